@@ -8,12 +8,12 @@ use percent_encoding::percent_decode_str;
 
 /// A server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct Endpoint {
     pub(crate) host: String,
     pub(crate) port: u16,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { host, port } = self;
         if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
@@ -26,8 +26,8 @@ pub(crate) struct Address {
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
     /// The login had no colon, and was taken for a password.
-    is_one_word: bool,
-    pub(crate) places: Vec<Place>,
+    has_single_credential: bool,
+    pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) database: u32,
     /// Its name at the Sentinels.
     pub(crate) primary: Option<String>,
@@ -35,16 +35,16 @@ pub(crate) struct Address {
 
 impl fmt::Debug for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let places = self.places.iter().map(|place| (&place.host, place.port));
+        let endpoints = self.endpoints.iter().map(|endpoint| (&endpoint.host, endpoint.port));
         f.write_str(&address::shown(
             if self.is_tls { "rediss" } else { "redis" },
-            places,
+            endpoints,
             &self.database.to_string(),
         ))
     }
 }
 
-fn wrong<T>(problem: &str) -> Result<T, InvalidSetting> {
+fn invalid<T>(problem: &str) -> Result<T, InvalidSetting> {
     Err(InvalidSetting::new("address", problem))
 }
 
@@ -59,7 +59,7 @@ impl Address {
             address::check_start(text, scheme)?;
         }
         if text.starts_with("redis-cli") {
-            return wrong("is a command line: write it as `redis://user:password@host:port`");
+            return invalid("is a command line: write it as `redis://user:password@host:port`");
         }
         let is_scheme =
             |scheme: &str| scheme.bytes().all(|byte| byte.is_ascii_alphabetic() || b"+-".contains(&byte));
@@ -68,20 +68,20 @@ impl Address {
         let scheme = scheme.to_ascii_lowercase();
         let (scheme, kind) = scheme.split_once(['+', '-']).unwrap_or((&scheme, ""));
         if scheme == "unix" || kind == "unix" || kind == "socket" || text.starts_with('/') {
-            return wrong("names a Unix socket, and only TCP is supported");
+            return invalid("names a Unix socket, and only TCP is supported");
         }
         if !["redis", "rediss", "valkey", "valkeys"].contains(&scheme)
             || !["", "sentinel", "cluster"].contains(&kind)
         {
-            return wrong("must begin with `redis://`, or with `rediss://` for TLS");
+            return invalid("must begin with `redis://`, or with `rediss://` for TLS");
         }
         if [",redis://", ",rediss://"].iter().any(|next| rest.replace(' ', "").contains(next)) {
-            return wrong(
+            return invalid(
                 "is several addresses: write them as one, `redis://user:password@host1:port,host2:port`",
             );
         }
         if rest.to_ascii_lowercase().replace(' ', "").contains("password=") {
-            return wrong(
+            return invalid(
                 "has `password=`: write it as `redis://:password@host:port` (`rediss://` for TLS), or set the password beside the address",
             );
         }
@@ -89,7 +89,7 @@ impl Address {
 
         // At the last one: so a password may have any character.
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        address.is_one_word = !login.contains(':');
+        address.has_single_credential = !login.contains(':');
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         [address.user, address.password] =
             [user, password].map(|part| (!part.is_empty()).then(|| decoded(part)));
@@ -97,8 +97,8 @@ impl Address {
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
         let port = if kind == "sentinel" { 26379 } else { 6379 };
-        address.places =
-            hosts.split([',', ';']).map(|host| place(host.trim(), port)).collect::<Result<_, _>>()?;
+        address.endpoints =
+            hosts.split([',', ';']).map(|host| parse_endpoint(host.trim(), port)).collect::<Result<_, _>>()?;
 
         for part in path.split('/').filter(|part| !part.is_empty()) {
             match part.parse() {
@@ -106,7 +106,7 @@ impl Address {
                 Err(_) if kind == "sentinel" && address.primary.is_none() => {
                     address.primary = Some(decoded(part))
                 }
-                Err(_) => return wrong("must have a database's number behind its hosts, or nothing"),
+                Err(_) => return invalid("must have a database's number behind its hosts, or nothing"),
             }
         }
         if fragment == "insecure" {
@@ -120,7 +120,7 @@ impl Address {
     /// Where the password is given beside it, `name@host` names a user.
     pub(crate) fn without_password(&mut self) {
         let password = self.password.take();
-        if self.is_one_word {
+        if self.has_single_credential {
             self.user = password;
         }
     }
@@ -129,39 +129,39 @@ impl Address {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         match (&*name.to_ascii_lowercase().replace('_', ""), &*value.to_ascii_lowercase().replace('_', "")) {
             ("db" | "database", _) => {
-                self.database = value.parse().or_else(|_| wrong("must have a number as its `db`"))?
+                self.database = value.parse().or_else(|_| invalid("must have a number as its `db`"))?
             }
             ("master" | "mastername" | "sentinelmasterid" | "servicename", _) => {
                 self.primary = Some(decoded(value))
             }
             ("ssl" | "tls", "true" | "1") => self.is_tls = true,
             ("sslcertreqs", "none" | "certnone") | ("insecure" | "skipverify", "true" | "1") => {
-                return wrong(
+                return invalid(
                     "asks not to check the server's certificate: name who vouches for it by `tls` instead",
                 );
             }
             // Other clients' business.
             ("protocol" | "sslcertreqs" | "family" | "decoderesponses", _)
             | ("ssl" | "tls", "false" | "0") => {}
-            _ => return wrong("has a parameter that is not known: there are `db`, `master` and `tls`"),
+            _ => return invalid("has a parameter that is not known: there are `db`, `master` and `tls`"),
         }
         Ok(())
     }
 }
 
-fn place(text: &str, default: u16) -> Result<Place, InvalidSetting> {
+fn parse_endpoint(text: &str, default: u16) -> Result<Endpoint, InvalidSetting> {
     let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((host, port)) => (host, port.strip_prefix(':').or((!port.is_empty()).then_some(port))),
         None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
     };
     if host.is_empty()
-        || !host.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._:%".contains(letter))
+        || !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:%".contains(c))
     {
-        return wrong("must name a host, as `redis://localhost:6379`; an IPv6 address stands in brackets");
+        return invalid("must name a host, as `redis://localhost:6379`; an IPv6 address stands in brackets");
     }
     match port.map_or(Ok(default), str::parse) {
-        Ok(port) if port > 0 => Ok(Place { host: host.to_owned(), port }),
-        _ => wrong("must have a port from 1 to 65535 behind its host; a password stands before an `@`"),
+        Ok(port) if port > 0 => Ok(Endpoint { host: host.to_owned(), port }),
+        _ => invalid("must have a port from 1 to 65535 behind its host; a password stands before an `@`"),
     }
 }
 
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ordinary_spellings_are_read() {
+    fn common_address_formats_are_parsed() {
         let cases = [
             ("localhost", "redis://localhost:6379/0", None, None, None),
             ("\u{feff} \"redis://h:1/\"\r\n", "redis://h:1/0", None, None, None),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_and_no_secret_is() {
+    fn invalid_address_is_explained_without_the_password() {
         let cases = [
             ("", "must name a host"),
             ("https://:hush@h", "must begin with"),
@@ -211,9 +211,9 @@ mod tests {
             ("rediss://h?ssl_cert_reqs=CERT_NONE", "certificate"),
             ("rediss://h/#insecure", "certificate"),
         ];
-        for (text, said) in cases {
+        for (text, expected) in cases {
             let error = Address::read(text).unwrap_err().to_string();
-            assert!(error.contains(said) && !error.contains("hush"), "{text}: {error}");
+            assert!(error.contains(expected) && !error.contains("hush"), "{text}: {error}");
         }
     }
 }

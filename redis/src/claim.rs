@@ -7,17 +7,17 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, state};
 use einmal::store::Groups;
 use futures_util::future::join_all;
 
-use crate::client::trouble::{Cause, Trouble};
+use crate::client::error::{Cause, CallError};
 use crate::client::{Call, Client};
 use crate::record::{self, Caller};
 use crate::scripts::{CLAIM, CLAIM_WHEN_FULL, READ};
-use crate::verbs::{Answer, Item, Said, said};
+use crate::batch::{StoreResult, BatchItem, KeyResult, key_results};
 
 /// After so many calls in a row that were all repeats, the next is read first. If it is none, that has cost a round trip.
-const MANY_REPEATS: u32 = 8;
+const READ_FIRST_STREAK: u32 = 8;
 
-impl Item for ClaimRequest {
-    type Answer = ClaimAnswer;
+impl BatchItem for ClaimRequest {
+    type Response = ClaimAnswer;
     const BEHIND: ClaimAnswer = ClaimAnswer::Behind;
 
     fn key(&self) -> &DedupKey {
@@ -28,54 +28,54 @@ impl Item for ClaimRequest {
         self.group
     }
 
-    fn saw(groups: &mut Groups, group: Option<u32>, answer: &Answer<ClaimAnswer>) {
-        groups.saw_claim(group, answer);
+    fn observe(groups: &mut Groups, group: Option<u32>, response: &StoreResult<ClaimAnswer>) {
+        groups.saw_claim(group, response);
     }
 
-    async fn send(client: &Client, items: &[&Self]) -> Vec<Answer<ClaimAnswer>> {
-        let repeats = client.repeats.load(Ordering::Relaxed);
+    async fn send(client: &Client, items: &[&Self]) -> Vec<StoreResult<ClaimAnswer>> {
+        let duplicate_streak = client.duplicate_streak.load(Ordering::Relaxed);
         // In a Cluster keys have different slots, and each would be two commands.
-        if repeats >= MANY_REPEATS
+        if duplicate_streak >= READ_FIRST_STREAK
             && !client.is_cluster
-            && let Some(answers) = read(client, items).await
+            && let Some(responses) = read(client, items).await
         {
-            return answers;
+            return responses;
         }
-        let answers = decide(client, items).await;
-        if answers.iter().all(|answer| answer.as_ref().is_ok_and(is_outcome)) {
-            client.repeats.fetch_add(1, Ordering::Relaxed);
+        let responses = decide(client, items).await;
+        if responses.iter().all(|response| response.as_ref().is_ok_and(is_outcome)) {
+            client.duplicate_streak.fetch_add(1, Ordering::Relaxed);
         } else {
-            client.repeats.store(0, Ordering::Relaxed);
+            client.duplicate_streak.store(0, Ordering::Relaxed);
         }
-        answers
+        responses
     }
 }
 
-const fn is_outcome(answer: &ClaimAnswer) -> bool {
-    matches!(answer, ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_))
+const fn is_outcome(response: &ClaimAnswer) -> bool {
+    matches!(response, ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_))
 }
 
 /// `None` unless each has an outcome that is durable, or the call fails.
-async fn read(client: &Client, items: &[&ClaimRequest]) -> Option<Vec<Answer<ClaimAnswer>>> {
+async fn read(client: &Client, items: &[&ClaimRequest]) -> Option<Vec<StoreResult<ClaimAnswer>>> {
     let mut call = Call::new(&READ, false);
     items.iter().for_each(|item| call.put_key(|name| client.keys.put_record(&item.key, name)));
     let reply = match client.call(call).await {
         Ok(reply) => reply,
-        Err(trouble) => return Some(items.iter().map(|_| Err(trouble.error.clone())).collect()),
+        Err(failure) => return Some(items.iter().map(|_| Err(failure.error.clone())).collect()),
     };
-    let mut answers = Vec::with_capacity(items.len());
-    for (item, said) in items.iter().zip(said(Ok(reply), items.iter().map(|item| &item.key))) {
-        let Ok(Said::Found(found)) = &said else { return None };
-        let (_, answer) = state::claim(found.record.as_ref(), item, found.now, found.fence());
-        if !is_outcome(&answer) || found.is_young() {
+    let mut responses = Vec::with_capacity(items.len());
+    for (item, result) in items.iter().zip(key_results(Ok(reply), items.iter().map(|item| &item.key))) {
+        let Ok(KeyResult::Observed(found)) = &result else { return None };
+        let (_, response) = state::claim(found.record.as_ref(), item, found.now, found.fence());
+        if !is_outcome(&response) || found.is_unconfirmed() {
             return None;
         }
-        answers.push(Ok(answer));
+        responses.push(Ok(response));
     }
-    Some(answers)
+    Some(responses)
 }
 
-async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<Answer<ClaimAnswer>> {
+async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<StoreResult<ClaimAnswer>> {
     let call = |script| {
         let (mut call, caller) = (Call::new(script, false), Caller::new());
         for item in items {
@@ -85,29 +85,29 @@ async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<Answer<ClaimAns
         call
     };
     let reply = match client.call(call(&CLAIM)).await {
-        Err(Trouble { cause: Cause::NoMemory, .. }) => client.call(call(&CLAIM_WHEN_FULL)).await,
+        Err(CallError { cause: Cause::NoMemory, .. }) => client.call(call(&CLAIM_WHEN_FULL)).await,
         reply => reply,
     };
-    let mut young = Vec::new();
-    let answer = |(at, (item, said)): (usize, (&&ClaimRequest, Answer<Said>))| {
-        let found = match said? {
-            Said::Behind => return Ok(ClaimAnswer::Behind),
-            said => said.found()?,
+    let mut unconfirmed = Vec::new();
+    let response = |(index, (item, result)): (usize, (&&ClaimRequest, StoreResult<KeyResult>))| {
+        let found = match result? {
+            KeyResult::Behind => return Ok(ClaimAnswer::Behind),
+            result => result.found()?,
         };
-        let answer =
-            found.agreed(&item.key, state::claim(found.record.as_ref(), item, found.now, found.fence()))?;
-        if is_outcome(&answer) && found.is_young() {
-            young.push((at, item.key.clone(), found));
+        let response =
+            found.verify_change(&item.key, state::claim(found.record.as_ref(), item, found.now, found.fence()))?;
+        if is_outcome(&response) && found.is_unconfirmed() {
+            unconfirmed.push((index, item.key.clone(), found));
         }
-        Ok(answer)
+        Ok(response)
     };
-    let said = said(reply, items.iter().map(|item| &item.key));
-    let mut answers: Vec<_> = items.iter().zip(said).enumerate().map(answer).collect();
-    let vouched = young.into_iter().map(async |(at, key, found)| (at, found.vouch(client, &key).await));
-    for (at, vouched) in join_all(vouched).await {
-        if let (Some(answer), Err(error)) = (answers.get_mut(at), vouched) {
-            *answer = Err(error);
+    let result = key_results(reply, items.iter().map(|item| &item.key));
+    let mut responses: Vec<_> = items.iter().zip(result).enumerate().map(response).collect();
+    let checks = unconfirmed.into_iter().map(async |(index, key, found)| (index, found.ensure_durable(client, &key).await));
+    for (index, result) in join_all(checks).await {
+        if let (Some(response), Err(error)) = (responses.get_mut(index), result) {
+            *response = Err(error);
         }
     }
-    answers
+    responses
 }

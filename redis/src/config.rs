@@ -157,7 +157,7 @@ impl RedisConfigBuilder {
             config.address.without_password();
         }
         [&config.password, &config.sentinel_password].into_iter().flatten().try_for_each(Password::check)?;
-        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if !(1..=64).contains(&config.prefix.len()) || !config.prefix.chars().all(is_plain) {
             return Err(InvalidSetting::new(
                 "prefix",

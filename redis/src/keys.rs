@@ -7,7 +7,7 @@ use crate::config::Placement;
 
 const SLOTS: u16 = 16384;
 /// So many marks are spread over a Cluster, so that each of its nodes has some.
-const MARKS: usize = 64;
+const MARKERS: usize = 64;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Keys {
@@ -43,21 +43,21 @@ impl Keys {
     }
 
     /// The same for those of a scope or an id. It can fit others too.
-    pub(crate) fn records_like(&self, query: &RecordQuery) -> String {
+    pub(crate) fn scan_pattern(&self, query: &RecordQuery) -> String {
         // The backslash first, or it would double those before the others.
-        let plain = |text: &str| {
+        let escape = |text: &str| {
             ['\\', '*', '?', '[']
                 .iter()
                 .fold(text.to_owned(), |text, sign| text.replace(*sign, &format!("\\{sign}")))
         };
         match (query.scope.as_ref().map(Scope::as_str), &query.id) {
-            (Some(scope), _) => format!("{}{}:{}:*", self.start, scope.len(), plain(scope)),
-            (None, Some(id)) => format!("{}:{}", self.all_records(), plain(id.as_str())),
+            (Some(scope), _) => format!("{}{}:{}:*", self.start, scope.len(), escape(scope)),
+            (None, Some(id)) => format!("{}:{}", self.all_records(), escape(id.as_str())),
             (None, None) => self.all_records(),
         }
     }
 
-    pub(crate) fn of_record(&self, name: &[u8]) -> Option<DedupKey> {
+    pub(crate) fn parse_record_name(&self, name: &[u8]) -> Option<DedupKey> {
         let (len, rest) = std::str::from_utf8(name).ok()?.strip_prefix(&self.start)?.split_once(':')?;
         let (scope, id) = rest.split_at_checked(len.parse().ok()?)?;
         let (prefix, scope) = scope.split_at(scope.ceil_char_boundary(scope.len().saturating_sub(MAX_LEN)));
@@ -66,10 +66,10 @@ impl Keys {
     }
 
     /// Keys that never expire. Where one is gone, so are the records.
-    pub(crate) fn marks(&self) -> Vec<String> {
+    pub(crate) fn markers(&self) -> Vec<String> {
         match self.placement {
             Placement::OneNode => vec![self.named("mark")],
-            Placement::ById => (0..MARKS).map(|number| self.named(&format!("mark:{number}"))).collect(),
+            Placement::ById => (0..MARKERS).map(|number| self.named(&format!("mark:{number}"))).collect(),
         }
     }
 
@@ -96,7 +96,7 @@ mod tests {
 
     /// The examples of the Cluster's specification.
     #[test]
-    fn slots_are_the_clusters() {
+    fn slots_match_the_cluster_specification() {
         assert_eq!(slot(b"123456789"), 0x31c3);
         assert_eq!(slot(b"foo{bar}{zap}"), slot(b"bar"));
         assert_eq!(slot(b"foo{{bar}}zap"), slot(b"{bar"));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_records_are_fixed_and_can_be_read_again() {
+    fn record_names_are_stable_and_round_trip() {
         let key = DedupKey::new(Scope::new("}a:b").unwrap(), MessageId::new("{1}:ä").unwrap());
         let long = DedupKey::new(
             Scope::with_prefix("http:", "ä".repeat(127)).unwrap(),
@@ -115,7 +115,7 @@ mod tests {
         {
             let keys = Keys::new("p", placement);
             assert_eq!(keys.record(&key), name.as_bytes());
-            assert!([&key, &long].iter().all(|key| keys.of_record(&keys.record(key)).as_ref() == Some(key)));
+            assert!([&key, &long].iter().all(|key| keys.parse_record_name(&keys.record(key)).as_ref() == Some(key)));
         }
     }
 }

@@ -33,7 +33,7 @@ mod queue;
 mod record;
 mod scripts;
 mod store;
-mod verbs;
+mod batch;
 
 pub use config::{Placement, RedisConfig, RedisConfigBuilder};
 pub use store::RedisStore;

@@ -10,7 +10,7 @@
 //!
 //! `{prefix}:queues` has their names, and `{prefix}:notes` the notes of accepted entries.
 
-mod answers;
+mod reply;
 
 use std::time::Duration;
 
@@ -24,16 +24,16 @@ use einmal::store::queue::{
 };
 use einmal::{DedupKey, StoreError, StoreErrorKind};
 
-use self::answers::Answers;
-use crate::client::trouble::{Cause, Trouble};
-use crate::client::{Call, Client, MOST_KEYS};
+use self::reply::ReplyReader;
+use crate::client::error::{Cause, CallError};
+use crate::client::{Call, Client, MAX_KEYS};
 use crate::record::{self, Caller, micros};
 use crate::scripts::{
-    ACCEPT, ACCEPT_WHEN_FULL, BURY, FINISH, HOLD, LIST, LOOK, NOTE, PUSH, RELEASE, SETTLE_WITH, Script, TAKE,
-    UNBURY,
+    ACCEPT, ACCEPT_WHEN_FULL, DEAD_LETTER, FINISH, HOLD, LIST, STATS, NOTE, PUSH, RELEASE, SETTLE_WITH, Script, TAKE,
+    REMOVE_DEAD_LETTERS,
 };
 use crate::store::RedisStore;
-use crate::verbs::{self, Answer, Item, Said, Settle};
+use crate::batch::{self, StoreResult, BatchItem, KeyResult, Settle};
 
 const SHARDS: u32 = 16;
 
@@ -65,18 +65,18 @@ fn bytes(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }
 
-fn of_entry(entry: &Entry) -> [Bytes; 3] {
+fn entry_arguments(entry: &Entry) -> [Bytes; 3] {
     let head =
         [&entry.id.as_bytes()[..], &entry.order.to_be_bytes(), &micros(entry.delay).to_be_bytes()].concat();
     [text(&entry.queue), head.into(), entry.body.clone()]
 }
 
-fn of_history(history: &History) -> Bytes {
+fn encode_history(history: &History) -> Bytes {
     postcard::to_stdvec(history).unwrap_or_default().into()
 }
 
-impl Item for (SettleRequest, Attached) {
-    type Answer = SettleAnswer;
+impl BatchItem for (SettleRequest, Attached) {
+    type Response = SettleAnswer;
     const BEHIND: SettleAnswer = Settle::BEHIND;
 
     fn key(&self) -> &DedupKey {
@@ -87,11 +87,11 @@ impl Item for (SettleRequest, Attached) {
         self.0.group
     }
 
-    fn saw(groups: &mut Groups, group: Option<u32>, answer: &Answer<SettleAnswer>) {
-        groups.saw_settle(group, answer);
+    fn observe(groups: &mut Groups, group: Option<u32>, response: &StoreResult<SettleAnswer>) {
+        groups.saw_settle(group, response);
     }
 
-    async fn send(client: &Client, items: &[&Self]) -> Vec<Answer<SettleAnswer>> {
+    async fn send(client: &Client, items: &[&Self]) -> Vec<StoreResult<SettleAnswer>> {
         let (caller, mut arguments) = (Caller::new(), Vec::new());
         for (request, _) in items {
             let mut argument = Vec::new();
@@ -105,112 +105,112 @@ impl Item for (SettleRequest, Attached) {
                 }),
             );
             arguments.push(text(entries.len()));
-            arguments.extend(entries.iter().flat_map(of_entry));
+            arguments.extend(entries.iter().flat_map(entry_arguments));
         }
         let reply = client
             .call(call(client, &SETTLE_WITH, items.iter().map(|item| item.key()), arguments, true))
             .await;
-        verbs::settled(client, reply, items.iter().map(|(request, _)| request))
+        batch::settled(client, reply, items.iter().map(|(request, _)| request))
     }
 }
 
 impl RedisStore {
-    async fn ask<T>(
+    async fn run_script<T>(
         &self,
         script: &'static Script,
         arguments: Vec<Bytes>,
         is_durable: bool,
-        read: impl FnOnce(Answers) -> Option<T>,
-    ) -> Answer<T> {
+        read: impl FnOnce(ReplyReader) -> Option<T>,
+    ) -> StoreResult<T> {
         let reply = self
             .client
             .call(call(&self.client, script, [], arguments, is_durable))
             .await
-            .map_err(Trouble::into_error)?;
-        read(Answers::of(reply)).ok_or_else(|| Trouble::odd().error)
+            .map_err(CallError::into_error)?;
+        read(ReplyReader::new(reply)).ok_or_else(|| CallError::unexpected_reply().error)
     }
 
-    async fn unbury(&self, queue: &QueueName, numbers: Vec<u64>, is_resent: bool) -> Answer<u64> {
+    async fn remove_dead_letters(&self, queue: &QueueName, numbers: Vec<u64>, is_resent: bool) -> StoreResult<u64> {
         let arguments = [text(queue), text(u8::from(is_resent))]
             .into_iter()
             .chain(numbers.into_iter().map(number).map(bytes));
-        self.ask(&UNBURY, arguments.collect(), true, |mut answers| answers.count()).await
+        self.run_script(&REMOVE_DEAD_LETTERS, arguments.collect(), true, |mut reader| reader.count()).await
     }
 }
 
 #[async_trait]
 impl QueueStore for RedisStore {
-    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Answer<SettleAnswer>> {
-        verbs::batch(&self.client, &requests).await
+    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<StoreResult<SettleAnswer>> {
+        batch::send_all(&self.client, &requests).await
     }
 
-    async fn push(&self, entries: Vec<Entry>) -> Answer<()> {
-        self.ask(&PUSH, entries.iter().flat_map(of_entry).collect(), true, |_| Some(())).await
+    async fn push(&self, entries: Vec<Entry>) -> StoreResult<()> {
+        self.run_script(&PUSH, entries.iter().flat_map(entry_arguments).collect(), true, |_| Some(())).await
     }
 
-    async fn accept(&self, requests: Vec<AcceptRequest>) -> Answer<Vec<AcceptAnswer>> {
-        let of_request = |request: &AcceptRequest| {
-            let mut head = record::print(request.fingerprint.as_ref()).to_vec();
+    async fn accept(&self, requests: Vec<AcceptRequest>) -> StoreResult<Vec<AcceptAnswer>> {
+        let request_arguments = |request: &AcceptRequest| {
+            let mut head = record::encode_fingerprint(request.fingerprint.as_ref()).to_vec();
             head.put_u8(request.failed_in.is_some().into());
             head.put_u64(request.failed_in.map_or(0, Fence::get));
-            [head.into()].into_iter().chain(of_entry(&request.entry))
+            [head.into()].into_iter().chain(entry_arguments(&request.entry))
         };
         let keys = || requests.iter().map(|request| &request.key);
         let call =
-            |script| call(&self.client, script, keys(), requests.iter().flat_map(of_request).collect(), true);
+            |script| call(&self.client, script, keys(), requests.iter().flat_map(request_arguments).collect(), true);
         let reply = match self.client.call(call(&ACCEPT)).await {
-            Err(Trouble { cause: Cause::NoMemory, .. }) => {
+            Err(CallError { cause: Cause::NoMemory, .. }) => {
                 Box::pin(self.client.call(call(&ACCEPT_WHEN_FULL))).await
             }
             reply => reply,
         };
-        if let Err(Trouble { cause: Cause::Undecodable(at), .. }) = &reply {
-            return Err(keys().nth(*at).map_or_else(|| Trouble::odd().error, verbs::undecodable));
+        if let Err(CallError { cause: Cause::Undecodable(index), .. }) = &reply {
+            return Err(keys().nth(*index).map_or_else(|| CallError::unexpected_reply().error, batch::undecodable));
         }
-        let answer = |(request, found): (&AcceptRequest, Answer<Said>)| {
+        let response = |(request, found): (&AcceptRequest, StoreResult<KeyResult>)| {
             let found = found?.found()?;
-            let answer = found
-                .agreed(&request.key, accept(found.record.as_ref(), request, found.now, found.fence()))?;
-            if let AcceptAnswer::Accepted(generation) = answer {
+            let response = found
+                .verify_change(&request.key, accept(found.record.as_ref(), request, found.now, found.fence()))?;
+            if let AcceptAnswer::Accepted(generation) = response {
                 self.client.confirmed_acceptance(&request.key, generation);
             }
-            Ok(answer)
+            Ok(response)
         };
-        requests.iter().zip(verbs::said(reply, keys())).map(answer).collect()
+        requests.iter().zip(batch::key_results(reply, keys())).map(response).collect()
     }
 
-    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Answer<Vec<Holding>> {
+    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> StoreResult<Vec<Holding>> {
         let leases = queues.iter().flat_map(|(queue, lease)| [text(queue), text(micros(*lease))]);
-        let read = |mut answers: Answers| {
-            queues.iter().map(|(queue, lease)| answers.holding(queue.clone(), *lease)).collect()
+        let read = |mut reader: ReplyReader| {
+            queues.iter().map(|(queue, lease)| reader.holding(queue.clone(), *lease)).collect()
         };
-        self.ask(&HOLD, [bytes(holder.as_bytes())].into_iter().chain(leases).collect(), false, read).await
+        self.run_script(&HOLD, [bytes(holder.as_bytes())].into_iter().chain(leases).collect(), false, read).await
     }
 
-    async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Answer<()> {
+    async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> StoreResult<()> {
         let mut arguments = vec![bytes(holder.as_bytes()), text(queue), text(u8::from(shards.is_none()))];
         arguments.extend(shards.unwrap_or_else(|| (0..SHARDS).collect()).iter().map(text));
-        self.ask(&RELEASE, arguments, false, |_| Some(())).await
+        self.run_script(&RELEASE, arguments, false, |_| Some(())).await
     }
 
-    async fn take(&self, mut take: Take) -> Answer<Takings> {
+    async fn take(&self, mut take: Take) -> StoreResult<Takings> {
         // The first can fill the answer, so none is always the first.
         let first = rand::random_range(0..take.shards.len().max(1));
         take.shards.rotate_left(first);
         let skip: Bytes = take.skip.iter().copied().flat_map(number).collect();
-        let mut arguments = vec![text(&take.queue), text(take.limit.min(MOST_KEYS)), text(take.bytes), skip];
+        let mut arguments = vec![text(&take.queue), text(take.limit.min(MAX_KEYS)), text(take.bytes), skip];
         arguments.extend(
             take.shards.iter().flat_map(|shard| [text(shard.number), bytes(number(shard.fence.get()))]),
         );
-        self.ask(&TAKE, arguments, true, |answers| answers.takings(&take.shards)).await
+        self.run_script(&TAKE, arguments, true, |reader| reader.takings(&take.shards)).await
     }
 
-    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Answer<Vec<bool>> {
-        let of_verdict = |(place, verdict): &(Place, Verdict)| {
+    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> StoreResult<Vec<bool>> {
+        let finish_arguments = |(place, verdict): &(Place, Verdict)| {
             let (kind, delay, reason, history) = match verdict {
                 Verdict::Done => (0, Duration::ZERO, Bytes::new(), Bytes::new()),
-                Verdict::Wait { delay, history } => (1, *delay, Bytes::new(), of_history(history)),
-                Verdict::Bury { reason, history } => (2, Duration::ZERO, text(reason), of_history(history)),
+                Verdict::Wait { delay, history } => (1, *delay, Bytes::new(), encode_history(history)),
+                Verdict::Bury { reason, history } => (2, Duration::ZERO, text(reason), encode_history(history)),
             };
             let (fence, delay) = (number(place.shard.fence.get()), micros(delay).to_be_bytes());
             [
@@ -221,13 +221,13 @@ impl QueueStore for RedisStore {
                 history,
             ]
         };
-        let arguments = [text(queue)].into_iter().chain(verdicts.iter().flat_map(of_verdict)).collect();
-        self.ask(&FINISH, arguments, true, |mut answers| verdicts.iter().map(|_| answers.flag()).collect())
+        let arguments = [text(queue)].into_iter().chain(verdicts.iter().flat_map(finish_arguments)).collect();
+        self.run_script(&FINISH, arguments, true, |mut reader| verdicts.iter().map(|_| reader.flag()).collect())
             .await
     }
 
-    async fn note(&self, id: EntryId, noting: Noting) -> Answer<Option<Progress>> {
-        let (what, words) = match noting {
+    async fn note(&self, id: EntryId, noting: Noting) -> StoreResult<Option<Progress>> {
+        let (action, payload) = match noting {
             Noting::Read => ("read", Bytes::new()),
             Noting::Cancel => ("cancel", Bytes::new()),
             Noting::Write(note) if note.len() <= MAX_NOTE => ("write", note),
@@ -238,24 +238,24 @@ impl QueueStore for RedisStore {
                 ));
             }
         };
-        self.ask(&NOTE, vec![bytes(id.as_bytes()), text(what), words], what != "read", |answers| {
-            Some(answers.progress())
+        self.run_script(&NOTE, vec![bytes(id.as_bytes()), text(action), payload], action != "read", |reader| {
+            Some(reader.progress())
         })
         .await
     }
 
-    async fn bury(&self, entry: Entry, reason: String, history: History) -> Answer<()> {
-        self.ask(
-            &BURY,
-            of_entry(&entry).into_iter().chain([reason.into(), of_history(&history)]).collect(),
+    async fn bury(&self, entry: Entry, reason: String, history: History) -> StoreResult<()> {
+        self.run_script(
+            &DEAD_LETTER,
+            entry_arguments(&entry).into_iter().chain([reason.into(), encode_history(&history)]).collect(),
             true,
             |_| Some(()),
         )
         .await
     }
 
-    async fn look(&self) -> Answer<Vec<Counts>> {
-        self.ask(&LOOK, Vec::new(), false, Answers::all_counts).await.map(Counts::without_origins)
+    async fn look(&self) -> StoreResult<Vec<Counts>> {
+        self.run_script(&STATS, Vec::new(), false, ReplyReader::all_counts).await.map(Counts::without_origins)
     }
 
     async fn list(
@@ -264,23 +264,23 @@ impl QueueStore for RedisStore {
         which: Which,
         after: Option<Bytes>,
         limit: usize,
-    ) -> Answer<Page> {
+    ) -> StoreResult<Page> {
         let list = if which == Which::Dead { "dead" } else { "ages" };
         let arguments = vec![
             text(queue),
             text(list),
             after.unwrap_or_default(),
-            text(limit.clamp(1, MOST_KEYS)),
+            text(limit.clamp(1, MAX_KEYS)),
             text(MAX_BYTES),
         ];
-        self.ask(&LIST, arguments, false, Answers::page).await
+        self.run_script(&LIST, arguments, false, ReplyReader::page).await
     }
 
-    async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Answer<u64> {
-        self.unbury(queue, numbers, true).await
+    async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> StoreResult<u64> {
+        self.remove_dead_letters(queue, numbers, true).await
     }
 
-    async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Answer<u64> {
-        self.unbury(queue, numbers, false).await
+    async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> StoreResult<u64> {
+        self.remove_dead_letters(queue, numbers, false).await
     }
 }

@@ -32,9 +32,9 @@ use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
 const LONG: u8 = 1;
 const SHORT: u8 = 2;
 const STARTED: u8 = 1;
-const ALONE: u8 = 2;
-const HAS_PRINT: u8 = 4;
-const PRINT_LEN: usize = 33;
+const ISOLATED: u8 = 2;
+const HAS_FINGERPRINT: u8 = 4;
+const FINGERPRINT_LEN: usize = 33;
 
 /// A time to come, as a script adds it to its clock.
 #[allow(clippy::cast_precision_loss, reason = "200 years are below 2^53 microseconds")]
@@ -47,7 +47,7 @@ pub(crate) fn micros(time: Duration) -> f64 {
     clippy::cast_sign_loss,
     reason = "scripts write whole numbers from 0"
 )]
-pub(crate) fn whole(bytes: &mut &[u8]) -> Option<u64> {
+pub(crate) fn read_f64_as_u64(bytes: &mut &[u8]) -> Option<u64> {
     Some(bytes.try_get_f64().ok()? as u64)
 }
 
@@ -68,11 +68,11 @@ pub(crate) fn read(bytes: &[u8]) -> Option<Record> {
 
 fn read_short(bytes: &mut &[u8]) -> Option<Record> {
     let [phase, flags] = array(bytes)?;
-    let (at, expires_at) = (Timestamp::from_micros(whole(bytes)?), Timestamp::from_micros(whole(bytes)?));
+    let (at, expires_at) = (Timestamp::from_micros(read_f64_as_u64(bytes)?), Timestamp::from_micros(read_f64_as_u64(bytes)?));
     let (fence, token) = (Fence::new(bytes.try_get_u64().ok()?), Token::from_bytes(array(bytes)?));
-    let fingerprint = match flags & HAS_PRINT {
+    let fingerprint = match flags & HAS_FINGERPRINT {
         0 => None,
-        _ => Some(postcard::from_bytes(bytes.split_off(bytes.len().checked_sub(PRINT_LEN)?..)?).ok()?),
+        _ => Some(postcard::from_bytes(bytes.split_off(bytes.len().checked_sub(FINGERPRINT_LEN)?..)?).ok()?),
     };
     let (phase, ended) = match phase {
         0 => {
@@ -93,11 +93,11 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
     let [phase, flags, ended_by] = array(bytes)?;
     let mut count = || bytes.try_get_u16().ok().map(u32::from);
     let counters = Counters { failures: count()?, interruptions: count()?, crashes: count()? };
-    let mut time = || whole(bytes).map(Timestamp::from_micros);
+    let mut time = || read_f64_as_u64(bytes).map(Timestamp::from_micros);
     let (at, expires_at, first_at) = (time()?, time()?, time()?);
     let mut fence = || bytes.try_get_u64().ok().map(Fence::new);
     let (fence, generation, ended_fence) = (fence()?, fence()?, fence()?);
-    let (ended_token, print) = (Token::from_bytes(array(bytes)?), array::<PRINT_LEN>(bytes)?);
+    let (ended_token, encoded) = (Token::from_bytes(array(bytes)?), array::<FINGERPRINT_LEN>(bytes)?);
 
     let reason = |bytes: &[u8]| postcard::from_bytes::<FailReason>(bytes).ok();
     let phase = match phase {
@@ -109,7 +109,7 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
                 lease_until: at,
                 stage,
                 started: flags & STARTED != 0,
-                alone: flags & ALONE != 0,
+                alone: flags & ISOLATED != 0,
             }
         }
         2 => Phase::Released { not_before: at },
@@ -130,20 +130,20 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
         }
         _ => return None,
     };
-    let verbs =
+    let transitions =
         [EndedBy::Complete, EndedBy::Retry, EndedBy::ForGood, EndedBy::DeadLettered, EndedBy::Release];
     let ended = match ended_by.checked_sub(1) {
         Some(verb) => {
-            Some(Ended { token: ended_token, fence: ended_fence, by: *verbs.get(usize::from(verb))? })
+            Some(Ended { token: ended_token, fence: ended_fence, by: *transitions.get(usize::from(verb))? })
         }
         None => None,
     };
-    let fingerprint = if let [0, ..] = print { None } else { Some(postcard::from_bytes(&print).ok()?) };
+    let fingerprint = if let [0, ..] = encoded { None } else { Some(postcard::from_bytes(&print).ok()?) };
     Some(Record { phase, fingerprint, counters, generation, fence, first_at, expires_at, ended })
 }
 
-pub(crate) fn print(fingerprint: Option<&Fingerprint>) -> [u8; PRINT_LEN] {
-    let mut bytes = [0; PRINT_LEN];
+pub(crate) fn encode_fingerprint(fingerprint: Option<&Fingerprint>) -> [u8; FINGERPRINT_LEN] {
+    let mut bytes = [0; FINGERPRINT_LEN];
     // It is a version and a hash, and fits.
     let _ = fingerprint.map(|fingerprint| postcard::to_slice(fingerprint, &mut bytes));
     bytes
@@ -174,19 +174,19 @@ impl Caller {
 pub(crate) const NO_GROUP: [u8; 9] = [0; 9];
 
 /// All but token and fingerprint.
-pub(crate) const CLAIM_TERMS: usize = 42;
+pub(crate) const CLAIM_PREFIX_LEN: usize = 42;
 /// All before the fence.
-pub(crate) const SETTLE_TERMS: usize = 47;
+pub(crate) const SETTLE_PREFIX_LEN: usize = 47;
 
 pub(crate) fn put_claim(request: &ClaimRequest, caller: Caller, bytes: &mut Vec<u8>) {
     let rules = &request.rules;
     caller.put(request.group, bytes);
-    bytes.put_u8(u8::from(request.started) * STARTED + u8::from(request.fingerprint.is_some()) * HAS_PRINT);
+    bytes.put_u8(u8::from(request.started) * STARTED + u8::from(request.fingerprint.is_some()) * HAS_FINGERPRINT);
     [rules.lease, rules.retention, rules.max_delay].into_iter().for_each(|time| bytes.put_f64(micros(time)));
     [rules.max_failures, rules.max_crashes].into_iter().for_each(|limit| bytes.put_u32(limit));
     bytes.put_slice(request.token.as_bytes());
     if request.fingerprint.is_some() {
-        bytes.put_slice(&print(request.fingerprint.as_ref()));
+        bytes.put_slice(&encode_fingerprint(request.fingerprint.as_ref()));
     }
 }
 

@@ -3,14 +3,14 @@
 use std::fmt;
 use std::sync::OnceLock;
 
-use crate::record::{CLAIM_TERMS, SETTLE_TERMS};
+use crate::record::{CLAIM_PREFIX_LEN, SETTLE_PREFIX_LEN};
 
 pub(crate) struct Script {
     pub(crate) source: &'static str,
     /// Its keys are records, each with one argument and one value in the answer: several calls can go as one.
     pub(crate) merges: bool,
     /// So many bytes of an argument are its terms, which are sent once for neighbours that share them.
-    pub(crate) terms: Option<usize>,
+    pub(crate) prefix_len: Option<usize>,
     /// It can't tell from the data whether it has run before, and keeps a receipt for that.
     pub(crate) has_receipt: bool,
     hash: OnceLock<String>,
@@ -18,7 +18,7 @@ pub(crate) struct Script {
 
 impl Script {
     const fn new(source: &'static str) -> Self {
-        Self { source, merges: false, terms: None, has_receipt: false, hash: OnceLock::new() }
+        Self { source, merges: false, prefix_len: None, has_receipt: false, hash: OnceLock::new() }
     }
 
     const fn merging(mut self) -> Self {
@@ -26,8 +26,8 @@ impl Script {
         self
     }
 
-    const fn with_terms(mut self, len: usize) -> Self {
-        self.terms = Some(len);
+    const fn with_prefix_len(mut self, len: usize) -> Self {
+        self.prefix_len = Some(len);
         self
     }
 
@@ -50,47 +50,47 @@ impl fmt::Debug for Script {
 /// With a first line `#!lua` the server looks at its memory before a script, and not in its middle. A full one refuses those
 /// that are `new_work`, and lets all others end. None says `no-writes`: a replica must refuse reads too.
 macro_rules! script {
-    (new_work $($rest:tt)+) => { Script::new(concat!("#!lua\nlocal IS_FULL = false\n", script!(@ "time"), script!(@ $($rest)+))) };
-    (once $($shared:literal)+, $verb:literal) => {
-        Script::new(concat!(script!(@), script!(@ $($shared)+), "local function verb()\n", script!(@ $verb), "end\n", script!(@ "once")))
+    (new_work $($rest:tt)+) => { Script::new(concat!("#!lua\nlocal IS_FULL = false\n", script!(@ "prelude"), script!(@ $($rest)+))) };
+    (once $($shared:literal)+, $main:literal) => {
+        Script::new(concat!(script!(@), script!(@ $($shared)+), "local function run_once()\n", script!(@ $main), "end\n", script!(@ "once")))
             .with_receipt()
     };
-    (@) => { concat!("#!lua flags=allow-oom\nlocal IS_FULL = true\n", script!(@ "time")) };
-    (@ $usual:literal or $verb:literal) => {
+    (@) => { concat!("#!lua flags=allow-oom\nlocal IS_FULL = true\n", script!(@ "prelude")) };
+    (@ $fast_path:literal or $main:literal) => {
         concat!(
-            script!(@ "forms"), "local function rules()\n", script!(@ "record" $verb),
-            "return function(...) return one_record(", $verb, ", ...) end\nend\n", script!(@ "stretches" $usual)
+            script!(@ "formats"), "local function rules()\n", script!(@ "record" $main),
+            "return function(...) return one_record(", $main, ", ...) end\nend\n", script!(@ "segments" $fast_path)
         )
     };
     (@ $($file:literal)+) => { concat!($(include_str!(concat!("lua/", $file, ".lua"))),+) };
     ($($rest:tt)+) => { Script::new(concat!(script!(@), script!(@ $($rest)+))) };
 }
 
-pub(crate) static CLAIM: Script = script!(new_work "claim_new" or "claim").merging().with_terms(CLAIM_TERMS);
-pub(crate) static CLAIM_WHEN_FULL: Script = script!("claim_new" or "claim").merging().with_terms(CLAIM_TERMS);
-pub(crate) static SETTLE: Script = script!("complete_first" or "settle").merging().with_terms(SETTLE_TERMS);
-pub(crate) static GET: Script = script!("forms" "record" "get").merging();
+pub(crate) static CLAIM: Script = script!(new_work "claim_new" or "claim").merging().with_prefix_len(CLAIM_PREFIX_LEN);
+pub(crate) static CLAIM_WHEN_FULL: Script = script!("claim_new" or "claim").merging().with_prefix_len(CLAIM_PREFIX_LEN);
+pub(crate) static SETTLE: Script = script!("complete_first" or "settle").merging().with_prefix_len(SETTLE_PREFIX_LEN);
+pub(crate) static GET: Script = script!("formats" "record" "get").merging();
 /// Tells the time for a plain `MGET` of its keys, and is refused by a replica, as that is not.
 pub(crate) static READ: Script = script!("read").merging();
-pub(crate) static VOUCH: Script = script!("forms" "record" "vouch").merging();
-pub(crate) static FORGET: Script = script!(once "forms" "record", "forget");
-pub(crate) static FORCE: Script = script!(once "forms" "record", "force");
+pub(crate) static ENSURE_DURABLE: Script = script!("formats" "record" "ensure_durable").merging();
+pub(crate) static FORGET: Script = script!(once "formats" "record", "forget");
+pub(crate) static FORCE: Script = script!(once "formats" "record", "force");
 
-pub(crate) static SETTLE_WITH: Script = script!("forms" "record" "settle" "queue/lists" "queue/settle_with");
-pub(crate) static ACCEPT: Script = script!(new_work "forms" "record" "queue/lists" "queue/accept");
-pub(crate) static ACCEPT_WHEN_FULL: Script = script!("forms" "record" "queue/lists" "queue/accept");
-pub(crate) static PUSH: Script = script!(once "queue/lists", "queue/push");
-pub(crate) static BURY: Script = script!(once "queue/lists", "queue/bury");
-pub(crate) static HOLD: Script = script!("queue/lists" "queue/hold");
-pub(crate) static RELEASE: Script = script!("queue/lists" "queue/release");
-pub(crate) static TAKE: Script = script!("queue/lists" "queue/take");
-pub(crate) static FINISH: Script = script!("queue/lists" "queue/finish");
-pub(crate) static NOTE: Script = script!("queue/lists" "queue/note");
-pub(crate) static LOOK: Script = script!("queue/lists" "queue/look");
-pub(crate) static LIST: Script = script!("queue/lists" "queue/list");
-pub(crate) static UNBURY: Script = script!(once "queue/lists", "queue/unbury");
+pub(crate) static SETTLE_WITH: Script = script!("formats" "record" "settle" "queue/common" "queue/settle_with");
+pub(crate) static ACCEPT: Script = script!(new_work "formats" "record" "queue/common" "queue/accept");
+pub(crate) static ACCEPT_WHEN_FULL: Script = script!("formats" "record" "queue/common" "queue/accept");
+pub(crate) static PUSH: Script = script!(once "queue/common", "queue/push");
+pub(crate) static DEAD_LETTER: Script = script!(once "queue/common", "queue/dead_letter");
+pub(crate) static HOLD: Script = script!("queue/common" "queue/hold");
+pub(crate) static RELEASE: Script = script!("queue/common" "queue/release");
+pub(crate) static TAKE: Script = script!("queue/common" "queue/take");
+pub(crate) static FINISH: Script = script!("queue/common" "queue/finish");
+pub(crate) static NOTE: Script = script!("queue/common" "queue/note");
+pub(crate) static STATS: Script = script!("queue/common" "queue/stats");
+pub(crate) static LIST: Script = script!("queue/common" "queue/list");
+pub(crate) static REMOVE_DEAD_LETTERS: Script = script!(once "queue/common", "queue/remove_dead_letters");
 
-pub(crate) static MARK: Script = script!("mark");
+pub(crate) static MARKER: Script = script!("marker");
 
 pub(crate) static ALL: [&Script; 22] = [
     &CLAIM,
@@ -98,31 +98,31 @@ pub(crate) static ALL: [&Script; 22] = [
     &SETTLE,
     &GET,
     &READ,
-    &VOUCH,
+    &ENSURE_DURABLE,
     &FORGET,
     &FORCE,
     &SETTLE_WITH,
     &ACCEPT,
     &ACCEPT_WHEN_FULL,
     &PUSH,
-    &BURY,
+    &DEAD_LETTER,
     &HOLD,
     &RELEASE,
     &TAKE,
     &FINISH,
     &NOTE,
-    &LOOK,
+    &STATS,
     &LIST,
-    &UNBURY,
-    &MARK,
+    &REMOVE_DEAD_LETTERS,
+    &MARKER,
 ];
 
-pub(crate) const RIGHTS: &str = include_str!("lua/rights.lua");
+pub(crate) const PERMISSIONS: &str = include_str!("lua/permissions.lua");
 
 /// What the scripts run, with as many arguments as each needs.
-pub(crate) const OF_RECORDS: [&str; 6] =
+pub(crate) const RECORD_COMMANDS: [&str; 6] =
     ["time", "get key", "mget key", "set key 0", "append key 0", "del key"];
-pub(crate) const OF_QUEUES: [&str; 14] = [
+pub(crate) const QUEUE_COMMANDS: [&str; 14] = [
     "hget key 0",
     "hset key 0 0",
     "hdel key 0",
@@ -144,10 +144,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rights_that_are_checked_are_those_that_the_scripts_need() {
+    fn checked_permissions_match_the_commands_that_scripts_call() {
         let first_word = |text: &'static str| text.split(['\'', ' ']).next().unwrap().to_lowercase();
         let called = ALL.iter().flat_map(|script| script.source.split("call('").skip(1)).map(first_word);
-        let checked = OF_RECORDS.into_iter().chain(OF_QUEUES).map(first_word);
+        let checked = RECORD_COMMANDS.into_iter().chain(QUEUE_COMMANDS).map(first_word);
         assert_eq!(called.collect::<std::collections::BTreeSet<_>>(), checked.collect());
     }
 }

@@ -15,12 +15,12 @@ use futures_util::future::join_all;
 use redis::cmd;
 
 use crate::client::Client;
-use crate::client::check::Promise;
+use crate::client::check::Guarantees;
 use crate::client::monitor;
-use crate::client::trouble::Trouble;
+use crate::client::error::CallError;
 use crate::config::{Placement, RedisConfig};
 use crate::scripts::{FORCE, FORGET, GET};
-use crate::verbs::{self, Answer, Settle};
+use crate::batch::{self, StoreResult, Settle};
 use crate::{list, record};
 
 /// A store on Redis or Valkey, which any number of processes share.
@@ -29,7 +29,7 @@ use crate::{list, record};
 #[derive(Clone, Debug)]
 pub struct RedisStore {
     pub(crate) client: Arc<Client>,
-    promise: Promise,
+    guarantees: Guarantees,
     local: LocalState,
 }
 
@@ -41,8 +41,8 @@ impl RedisStore {
     /// keeps no log while the disk is waited for.
     pub async fn connect(config: RedisConfig) -> Result<Self, StoreError> {
         let local = LocalState::default();
-        let (client, promise) = Box::pin(Client::connect(config, local.health().clone())).await?;
-        Ok(Self { client: Arc::new(client), promise, local })
+        let (client, guarantees) = Box::pin(Client::connect(config, local.health().clone())).await?;
+        Ok(Self { client: Arc::new(client), guarantees, local })
     }
 }
 
@@ -56,7 +56,7 @@ impl DedupStore for RedisStore {
             .shared(true)
             .counts_keys(false)
             .steady_clock(false);
-        capabilities.durable(self.promise.crash).durable_in_failover(self.promise.failover)
+        capabilities.durable(self.guarantees.crash).durable_in_failover(self.guarantees.failover)
     }
 
     fn local_state(&self) -> Option<&LocalState> {
@@ -67,27 +67,27 @@ impl DedupStore for RedisStore {
         (self.client.keys.placement == Placement::OneNode).then_some(self)
     }
 
-    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Answer<ClaimAnswer>> {
-        verbs::batch(&self.client, &requests).await
+    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<StoreResult<ClaimAnswer>> {
+        batch::send_all(&self.client, &requests).await
     }
 
-    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Answer<SettleAnswer>> {
+    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<StoreResult<SettleAnswer>> {
         let settle = |request: SettleRequest| {
             let is_durable = !matches!(request.verb, Verb::Started | Verb::Renew);
             Settle(request, is_durable)
         };
-        verbs::batch(&self.client, &requests.into_iter().map(settle).collect::<Vec<_>>()).await
+        batch::send_all(&self.client, &requests.into_iter().map(settle).collect::<Vec<_>>()).await
     }
 
-    async fn sync_starts(&self, claims: &[Claim]) -> Answer<()> {
+    async fn sync_starts(&self, claims: &[Claim]) -> StoreResult<()> {
         let started = |claim: &Claim| {
             Settle(SettleRequest { claim: claim.clone(), verb: Verb::Started, group: None }, true)
         };
-        for (claim, answer) in claims
+        for (claim, response) in claims
             .iter()
-            .zip(verbs::batch(&self.client, &claims.iter().map(started).collect::<Vec<_>>()).await)
+            .zip(batch::send_all(&self.client, &claims.iter().map(started).collect::<Vec<_>>()).await)
         {
-            if let SettleAnswer::Refused(_) = answer? {
+            if let SettleAnswer::Refused(_) = response? {
                 return Err(StoreError::new(
                     StoreErrorKind::Unavailable,
                     "the claim was lost before it was durable",
@@ -98,43 +98,43 @@ impl DedupStore for RedisStore {
         Ok(())
     }
 
-    async fn get(&self, key: &DedupKey) -> Answer<Option<Record>> {
-        let mut found = verbs::one(&self.client, &GET, key, Vec::new(), false).await?;
+    async fn get(&self, key: &DedupKey) -> StoreResult<Option<Record>> {
+        let mut found = batch::call_one(&self.client, &GET, key, Vec::new(), false).await?;
         found.record.take_if(|record| record.is_expired(found.now));
-        found.vouch(&self.client, key).await?;
+        found.ensure_durable(&self.client, key).await?;
         Ok(found.record)
     }
 
     /// It needs the right to `SCAN`, unless scope and id are both given. Records can be missed whose slot moves, or whose
     /// server starts again, between two pages.
-    async fn list_records(&self, query: RecordQuery) -> Answer<RecordPage> {
+    async fn list_records(&self, query: RecordQuery) -> StoreResult<RecordPage> {
         list::page(&self.client, &query).await
     }
 
-    async fn store_time(&self) -> Answer<Timestamp> {
+    async fn store_time(&self) -> StoreResult<Timestamp> {
         list::time(&self.client).await
     }
 
-    async fn forget(&self, key: &DedupKey) -> Answer<ForgetAnswer> {
-        let found = verbs::one(&self.client, &FORGET, key, Vec::new(), true).await?;
-        found.agreed(key, state::forget(found.record.as_ref(), found.now))
+    async fn forget(&self, key: &DedupKey) -> StoreResult<ForgetAnswer> {
+        let found = batch::call_one(&self.client, &FORGET, key, Vec::new(), true).await?;
+        found.verify_change(key, state::forget(found.record.as_ref(), found.now))
     }
 
-    async fn force(&self, key: &DedupKey, retention: Duration) -> Answer<ForceAnswer> {
+    async fn force(&self, key: &DedupKey, retention: Duration) -> StoreResult<ForceAnswer> {
         let argument = [&record::NO_GROUP[..], &record::micros(retention).to_be_bytes()].concat();
-        let found = verbs::one(&self.client, &FORCE, key, argument, true).await?;
-        let answer =
-            found.agreed(key, state::force(found.record.as_ref(), found.now, found.fence(), retention))?;
-        if let ForceAnswer::Forced(generation) = answer {
+        let found = batch::call_one(&self.client, &FORCE, key, argument, true).await?;
+        let response =
+            found.verify_change(key, state::force(found.record.as_ref(), found.now, found.fence(), retention))?;
+        if let ForceAnswer::Forced(generation) = response {
             tracing::warn!(%key, %generation, "forced to run again");
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Reads through all records until it has found as many. It needs the right to `SCAN`.
-    async fn expired_claims(&self, limit: usize) -> Answer<Vec<(DedupKey, Record)>> {
+    async fn expired_claims(&self, limit: usize) -> StoreResult<Vec<(DedupKey, Record)>> {
         let (client, mut lapsed) = (&*self.client, Vec::<(DedupKey, Record)>::new());
-        for link in client.all().await.map_err(Trouble::into_error)? {
+        for link in client.all().await.map_err(CallError::into_error)? {
             let mut cursor = Some(0_u64);
             while let Some(at) = cursor.filter(|_| lapsed.len() < limit) {
                 let scan = cmd("SCAN")
@@ -145,11 +145,11 @@ impl DedupStore for RedisStore {
                     .arg(500)
                     .clone();
                 let (next, names): (u64, Vec<Vec<u8>>) =
-                    link.command(&scan, false).await.map_err(Trouble::into_error)?;
+                    link.command(&scan, false).await.map_err(CallError::into_error)?;
                 cursor = (next != 0).then_some(next);
-                let keys: Vec<_> = names.iter().filter_map(|name| client.keys.of_record(name)).collect();
+                let keys: Vec<_> = names.iter().filter_map(|name| client.keys.parse_record_name(name)).collect();
                 let all =
-                    join_all(keys.iter().map(|key| verbs::one(client, &GET, key, Vec::new(), false))).await;
+                    join_all(keys.iter().map(|key| batch::call_one(client, &GET, key, Vec::new(), false))).await;
                 for (key, found) in keys.into_iter().zip(all) {
                     let found = match found {
                         // That is told when it is claimed.
@@ -168,18 +168,18 @@ impl DedupStore for RedisStore {
     }
 
     /// The server expires keys itself. Because this is called every second, it checks the servers instead.
-    async fn purge_expired(&self, _limit: usize) -> Answer<Purged> {
+    async fn purge_expired(&self, _limit: usize) -> StoreResult<Purged> {
         Box::pin(monitor::check_servers(&self.client))
             .await
             .map(|()| Purged::default())
-            .map_err(Trouble::into_error)
+            .map_err(CallError::into_error)
     }
 
     /// Its count is of all keys in the database, also those of others.
-    async fn stats(&self) -> Answer<Stats> {
+    async fn stats(&self) -> StoreResult<Stats> {
         let mut stats = Stats::default();
-        for link in self.client.all().await.map_err(Trouble::into_error)? {
-            stats.keys += link.command::<u64>(&cmd("DBSIZE"), false).await.map_err(Trouble::into_error)?;
+        for link in self.client.all().await.map_err(CallError::into_error)? {
+            stats.keys += link.command::<u64>(&cmd("DBSIZE"), false).await.map_err(CallError::into_error)?;
         }
         Ok(stats)
     }

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::trouble::{Cause, Trouble};
+use super::error::{Cause, CallError};
 
 /// For so long a failure is the answer.
-const REMEMBERED: Duration = Duration::from_millis(100);
+const FAILURE_TTL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Cached<T> {
     /// The last one, and whether it is still good.
     value: Mutex<(Option<Arc<T>>, bool)>,
-    failed: tokio::sync::Mutex<Option<(Instant, Trouble)>>,
+    failed: tokio::sync::Mutex<Option<(Instant, CallError)>>,
 }
 
 impl<T> Default for Cached<T> {
@@ -24,7 +24,7 @@ impl<T> Default for Cached<T> {
 }
 
 impl<T> Cached<T> {
-    pub(super) fn of(value: T) -> Self {
+    pub(super) fn new(value: T) -> Self {
         let cached = Self::default();
         cached.set(value);
         cached
@@ -42,38 +42,38 @@ impl<T> Cached<T> {
 
     /// Unless another has taken its place already.
     pub(super) fn forget(&self, value: &Arc<T>) {
-        let (last, is_good) = &mut *self.lock();
-        *is_good &= !last.as_ref().is_some_and(|last| Arc::ptr_eq(last, value));
+        let (last, is_valid) = &mut *self.lock();
+        *is_valid &= !last.as_ref().is_some_and(|last| Arc::ptr_eq(last, value));
     }
 
     /// Without waiting, if there is one.
-    pub(super) fn good(&self, is_usable: impl Fn(&T) -> bool) -> Option<Arc<T>> {
-        let (last, is_good) = &*self.lock();
-        last.as_ref().filter(|last| *is_good && is_usable(last)).cloned()
+    pub(super) fn cached(&self, is_usable: impl Fn(&T) -> bool) -> Option<Arc<T>> {
+        let (last, is_valid) = &*self.lock();
+        last.as_ref().filter(|last| *is_valid && is_usable(last)).cloned()
     }
 
     /// `make` is given the last one.
-    pub(super) async fn get<F: Future<Output = Result<T, Trouble>>>(
+    pub(super) async fn get<F: Future<Output = Result<T, CallError>>>(
         &self,
         is_usable: impl Fn(&T) -> bool,
         make: impl FnOnce(Option<Arc<T>>) -> F,
-    ) -> Result<Arc<T>, Trouble> {
-        if let Some(value) = self.good(&is_usable) {
+    ) -> Result<Arc<T>, CallError> {
+        if let Some(value) = self.cached(&is_usable) {
             return Ok(value);
         }
         let mut failed = self.failed.lock().await;
-        match (self.good(&is_usable), &*failed) {
+        match (self.cached(&is_usable), &*failed) {
             (Some(value), _) => return Ok(value),
-            (None, Some((at, trouble))) if at.elapsed() < REMEMBERED => {
-                return Err(Trouble { is_remembered: true, ..trouble.clone() });
+            (None, Some((at, failure))) if at.elapsed() < FAILURE_TTL => {
+                return Err(CallError { is_cached: true, ..failure.clone() });
             }
             _ => {}
         }
         let last = self.lock().0.clone();
         let made = Box::pin(make(last)).await;
         // A slot that has moved says nothing against the server.
-        let lasting = made.as_ref().err().filter(|trouble| trouble.cause != Cause::Moved);
-        *failed = lasting.map(|trouble| (Instant::now(), trouble.clone()));
+        let lasting = made.as_ref().err().filter(|failure| failure.cause != Cause::Moved);
+        *failed = lasting.map(|failure| (Instant::now(), failure.clone()));
         Ok(self.set(made?))
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct Reply {
     /// The server's time, in microseconds.
     pub(crate) now: u64,
     /// What this server wrote before this time is durable.
-    pub(crate) vouched: u64,
+    pub(crate) durable_before: u64,
     pub(crate) values: Vec<Value>,
 }
 

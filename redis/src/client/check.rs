@@ -10,31 +10,31 @@ use rand::seq::IndexedRandom;
 use redis::cmd;
 
 use super::connection::{Connection, Hello};
-use super::lane::Wait;
-use super::map::{Map, replica};
+use super::pipeline::DurabilityWait;
+use super::topology::{Topology, replica};
 use super::settings::{Readable, Settings};
-use super::trouble::{Cause, Trouble};
+use super::error::{Cause, CallError};
 use super::{Call, Client, rollback};
-use crate::address::Place;
+use crate::address::Endpoint;
 use crate::config::Placement;
 use crate::keys::Keys;
-use crate::scripts::{MARK, OF_QUEUES, OF_RECORDS, RIGHTS};
+use crate::scripts::{MARKER, QUEUE_COMMANDS, RECORD_COMMANDS, PERMISSIONS};
 
 /// What an answered write survives.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Promise {
+pub(crate) struct Guarantees {
     pub(crate) crash: bool,
     pub(crate) failover: bool,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Marks {
+pub(super) struct Markers {
     /// What each held when this process last saw it.
     seen: Mutex<HashMap<String, Vec<u8>>>,
     /// Once one was found gone, no call is made any more.
-    pub(super) lost: OnceLock<Trouble>,
+    pub(super) lost: OnceLock<CallError>,
     /// Each warning is given once.
-    said: Mutex<HashSet<String>>,
+    warned: Mutex<HashSet<String>>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -42,16 +42,16 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 pub(super) fn warn(client: &Client, problem: String) {
-    if lock(&client.marks.said).insert(problem.clone()) {
+    if lock(&client.markers.warned).insert(problem.clone()) {
         tracing::warn!("{problem}");
     }
 }
 
 /// `None` where the user may not ask, or the server has no such command.
-pub(super) fn unless_denied<T>(answer: Result<T, Trouble>) -> Result<Option<T>, Trouble> {
-    match answer {
-        Err(Trouble { cause: Cause::Denied, .. }) => Ok(None),
-        answer => answer.map(Some),
+pub(super) fn unless_denied<T>(response: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match response {
+        Err(CallError { cause: Cause::Denied, .. }) => Ok(None),
+        response => response.map(Some),
     }
 }
 
@@ -59,156 +59,156 @@ pub(super) async fn server(
     client: &Client,
     connection: &Connection,
     hello: &Hello,
-    map: &Map,
-) -> Result<(Promise, Wait, Readable), Trouble> {
-    let (config, place) = (&client.config, &connection.place);
+    topology: &Topology,
+) -> Result<(Guarantees, DurabilityWait, Readable), CallError> {
+    let (config, endpoint) = (&client.config, &connection.endpoint);
     if hello.role == "replica" {
-        return Err(replica(place));
+        return Err(replica(endpoint));
     }
     let version: Vec<u32> = hello.version.split('.').map_while(|part| part.parse().ok()).collect();
     if !version.is_empty() && version < vec![7, 2] {
-        return Err(Trouble::misuse(format!(
-            "Redis at {place} is of version {}; it needs Redis 7.2, or Valkey 8",
+        return Err(CallError::misuse(format!(
+            "Redis at {endpoint} is of version {}; it needs Redis 7.2, or Valkey 8",
             hello.version
         )));
     }
-    rights(client, connection).await?;
+    check_permissions(client, connection).await?;
 
     let mut settings =
         Settings::read(connection, Readable { info: true, config: config.wait_for_disk }).await?;
     let mut wait =
-        Wait { disk: config.wait_for_disk, replicas: config.wait_for_replicas, most: config.timeout };
+        DurabilityWait { disk: config.wait_for_disk, replicas: config.wait_for_replicas, timeout: config.timeout };
     if wait.disk {
-        match connection.ask::<(u32, u32)>(cmd("WAITAOF").arg(&[1, 0, 1])).await {
+        match connection.query::<(u32, u32)>(cmd("WAITAOF").arg(&[1, 0, 1])).await {
             Ok(_) => {}
-            Err(trouble) if trouble.error.to_string().contains("appendonly") => settings.has_no_aof = true,
-            Err(trouble)
-                if trouble.cause == Cause::Denied && !trouble.error.to_string().contains("NOPERM") =>
+            Err(failure) if failure.error.to_string().contains("appendonly") => settings.has_no_aof = true,
+            Err(failure)
+                if failure.cause == Cause::Denied && !failure.error.to_string().contains("NOPERM") =>
             {
                 warn(
                     client,
                     format!(
-                        "Redis at {place} has no `WAITAOF`: outcomes are answered before they are on its disk"
+                        "Redis at {endpoint} has no `WAITAOF`: outcomes are answered before they are on its disk"
                     ),
                 );
                 wait.disk = false;
             }
-            Err(trouble) => return Err(trouble),
+            Err(failure) => return Err(failure),
         }
     }
-    let promise = settings.judge(client, place, wait)?;
+    let guarantees = settings.evaluate(client, endpoint, wait)?;
 
-    let seen = lock(&client.marks.seen).clone();
-    for (mark, held) in seen.iter().filter(|(mark, _)| is_on(client, mark, place, map)) {
-        match connection.ask::<Option<Vec<u8>>>(cmd("GET").arg(mark)).await {
+    let seen = lock(&client.markers.seen).clone();
+    for (marker, value) in seen.iter().filter(|(marker, _)| is_on(client, marker, endpoint, topology)) {
+        match connection.query::<Option<Vec<u8>>>(cmd("GET").arg(marker)).await {
             // Its slot is on its way to another node.
-            Err(Trouble { cause: Cause::Ask(_), .. }) => {}
+            Err(CallError { cause: Cause::Ask(_), .. }) => {}
             found => {
-                if found?.as_ref() != Some(held) {
-                    mark_is_gone(client, mark, place, map)?;
+                if found?.as_ref() != Some(value) {
+                    marker_is_gone(client, marker, endpoint, topology)?;
                     break;
                 }
             }
         }
     }
-    rollback::check(client, connection, map, &settings, true).await?;
+    rollback::check(client, connection, topology, &settings, true).await?;
     // A durable store could read both at first, and must notice when it can again.
     let readable =
         if client.is_durable { Readable { info: true, config: true } } else { settings.readable() };
-    Ok((promise, wait, readable))
+    Ok((guarantees, wait, readable))
 }
 
-fn is_on(client: &Client, mark: &str, place: &Place, map: &Map) -> bool {
-    map.is_primary(place, client.slot(mark.as_bytes()))
+fn is_on(client: &Client, marker: &str, endpoint: &Endpoint, topology: &Topology) -> bool {
+    topology.is_primary(endpoint, client.slot(marker.as_bytes()))
 }
 
-async fn rights(client: &Client, connection: &Connection) -> Result<(), Trouble> {
+async fn check_permissions(client: &Client, connection: &Connection) -> Result<(), CallError> {
     let (key, has_queue) = (client.keys.named("mark"), client.keys.placement == Placement::OneNode);
     let mut commands: Vec<_> =
-        OF_RECORDS.iter().chain(OF_QUEUES.iter().filter(|_| has_queue)).copied().collect();
+        RECORD_COMMANDS.iter().chain(QUEUE_COMMANDS.iter().filter(|_| has_queue)).copied().collect();
     commands.extend(["evalsha 0 0", "script|load 0"]);
     commands.extend(client.is_cluster.then_some("asking"));
     commands.extend((client.config.wait_for_replicas > 0).then_some("wait 0 0"));
-    let missing: Vec<String> = connection.ask(cmd("EVAL").arg(RIGHTS).arg(0).arg(&key).arg(commands)).await?;
+    let missing: Vec<String> = connection.query(cmd("EVAL").arg(PERMISSIONS).arg(0).arg(&key).arg(commands)).await?;
     if missing.is_empty() {
         return Ok(());
     }
-    let (place, keys) = (&connection.place, client.keys.named("*"));
-    Err(Trouble::misuse(format!(
-        "at {place} the user needs the keys `~{keys}`, and on them may not run {}: add these rights",
+    let (endpoint, keys) = (&connection.endpoint, client.keys.named("*"));
+    Err(CallError::misuse(format!(
+        "at {endpoint} the user needs the keys `~{keys}`, and on them may not run {}: add these rights",
         missing.join(", ")
     )))
 }
 
 /// A server that has lost its data answers as if every id were new.
-fn mark_is_gone(client: &Client, mark: &str, place: &Place, map: &Map) -> Result<(), Trouble> {
+fn marker_is_gone(client: &Client, marker: &str, endpoint: &Endpoint, topology: &Topology) -> Result<(), CallError> {
     let problem = "Redis has lost this store's data, so ids that were done would run again";
     if !client.config.wait_for_disk && client.config.wait_for_replicas == 0 {
-        client.last_writes.forget(place, map);
-        let mut seen = lock(&client.marks.seen);
+        client.last_writes.forget(endpoint, topology);
+        let mut seen = lock(&client.markers.seen);
         // A new connection and the periodic check can find the same loss.
-        if seen.contains_key(mark) {
-            seen.retain(|other, _| !is_on(client, other, place, map));
+        if seen.contains_key(marker) {
+            seen.retain(|other, _| !is_on(client, other, endpoint, topology));
             let problem =
-                format!("{problem} (the key {mark} is gone); as no disk is waited for, the store goes on");
+                format!("{problem} (the key {marker} is gone); as no disk is waited for, the store goes on");
             client.monitor.data_lost("all", problem);
         }
         return Ok(());
     }
-    let lost = client.marks.lost.get_or_init(|| {
+    let lost = client.markers.lost.get_or_init(|| {
         let message = format!(
-            "{problem} (the key {mark} is gone): restore it; a start without `must_exist` makes a new store"
+            "{problem} (the key {marker} is gone): restore it; a start without `must_exist` makes a new store"
         );
         client.monitor.store_gone(&message);
-        Trouble::new(Cause::Other, StoreErrorKind::Poisoned, message)
+        CallError::new(Cause::Other, StoreErrorKind::Poisoned, message)
     });
     Err(lost.clone())
 }
 
 /// Finds a server that was emptied while its connections stayed. It reads one of the server's marks each time.
-pub(super) async fn still_there(client: &Client, place: &Place, map: &Map) -> Result<(), Trouble> {
-    let mut marks = client.keys.marks();
-    marks.retain(|mark| is_on(client, mark, place, map));
-    let Some(mark) = marks.choose(&mut rand::rng()) else { return Ok(()) };
-    let held = lock(&client.marks.seen).get(mark).cloned();
-    if held.is_some() && held != client.command(mark, cmd("GET").arg(mark)).await? {
-        mark_is_gone(client, mark, place, map)?;
+pub(super) async fn verify_markers(client: &Client, endpoint: &Endpoint, topology: &Topology) -> Result<(), CallError> {
+    let mut markers = client.keys.markers();
+    markers.retain(|marker| is_on(client, marker, endpoint, topology));
+    let Some(marker) = markers.choose(&mut rand::rng()) else { return Ok(()) };
+    let value = lock(&client.markers.seen).get(marker).cloned();
+    if value.is_some() && value != client.command(marker, cmd("GET").arg(marker)).await? {
+        marker_is_gone(client, marker, endpoint, topology)?;
     }
-    marks.retain(|mark| !lock(&client.marks.seen).contains_key(mark));
-    try_join_all(marks.iter().map(|mark| make_mark(client, mark))).await.map(drop)
+    markers.retain(|marker| !lock(&client.markers.seen).contains_key(marker));
+    try_join_all(markers.iter().map(|marker| create_marker(client, marker))).await.map(drop)
 }
 
 /// It has to last as long as the first record does.
-async fn make_mark(client: &Client, mark: &str) -> Result<(), Trouble> {
-    let mut call = Call::new(&MARK, true);
-    call.key(mark);
+async fn create_marker(client: &Client, marker: &str) -> Result<(), CallError> {
+    let mut call = Call::new(&MARKER, true);
+    call.key(marker);
     call.argument(Token::random().as_bytes());
     let reply = client.call(call).await?;
-    let Some(redis::Value::BulkString(held)) = reply.values.into_iter().next() else {
-        return Err(Trouble::odd());
+    let Some(redis::Value::BulkString(value)) = reply.values.into_iter().next() else {
+        return Err(CallError::unexpected_reply());
     };
-    lock(&client.marks.seen).insert(mark.to_owned(), held);
+    lock(&client.markers.seen).insert(marker.to_owned(), value);
     Ok(())
 }
 
-pub(super) async fn at_start(client: &Client) -> Result<Promise, Trouble> {
-    let (links, prefix, marks) = (client.all().await?, &client.config.prefix, client.keys.marks());
-    let read = async |mark: &String| client.command::<Option<Vec<u8>>>(mark, cmd("GET").arg(mark)).await;
-    let mut found = try_join_all(marks.iter().map(read)).await?;
+pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
+    let (links, prefix, markers) = (client.all().await?, &client.config.prefix, client.keys.markers());
+    let read = async |marker: &String| client.command::<Option<Vec<u8>>>(marker, cmd("GET").arg(marker)).await;
+    let mut found = try_join_all(markers.iter().map(read)).await?;
     // A script that touches a mark which is gone leaves an empty one.
-    found.iter_mut().for_each(|held| _ = held.take_if(|held| held.is_empty()));
-    let missing = found.iter().filter(|held| held.is_none()).count();
+    found.iter_mut().for_each(|value| _ = value.take_if(|value| value.is_empty()));
+    let missing = found.iter().filter(|value| value.is_none()).count();
     if missing > 0 && client.config.must_exist {
-        return Err(Trouble::misuse(format!(
+        return Err(CallError::misuse(format!(
             "the store {prefix:?} must exist, and Redis has lost it or never had it: restore it, or connect once without `must_exist`"
         )));
     }
-    if missing == marks.len() {
+    if missing == markers.len() {
         let other =
             if client.keys.placement == Placement::ById { Placement::OneNode } else { Placement::ById };
-        for mark in Keys::new(prefix, other).marks().iter().take(1) {
-            if unless_denied(read(mark).await)?.flatten().is_some() {
-                return Err(Trouble::misuse(format!(
+        for marker in Keys::new(prefix, other).markers().iter().take(1) {
+            if unless_denied(read(marker).await)?.flatten().is_some() {
+                return Err(CallError::misuse(format!(
                     "the store {prefix:?} was made with `Placement::{other:?}`: set that, or take another prefix"
                 )));
             }
@@ -221,11 +221,11 @@ pub(super) async fn at_start(client: &Client) -> Result<Promise, Trouble> {
             "a part of the store is not there; unless another process is making it now, a node has lost its data"
         );
     }
-    let (there, missing): (Vec<_>, Vec<_>) = marks.iter().zip(found).partition(|(_, held)| held.is_some());
-    lock(&client.marks.seen).extend(there.into_iter().filter_map(|(mark, held)| Some((mark.clone(), held?))));
-    try_join_all(missing.into_iter().map(|(mark, _)| make_mark(client, mark))).await?;
-    Ok(Promise {
-        crash: links.iter().all(|link| link.promise.crash),
-        failover: links.iter().all(|link| link.promise.failover),
+    let (present, missing): (Vec<_>, Vec<_>) = markers.iter().zip(found).partition(|(_, value)| value.is_some());
+    lock(&client.markers.seen).extend(present.into_iter().filter_map(|(marker, value)| Some((marker.clone(), value?))));
+    try_join_all(missing.into_iter().map(|(marker, _)| create_marker(client, marker))).await?;
+    Ok(Guarantees {
+        crash: links.iter().all(|link| link.guarantees.crash),
+        failover: links.iter().all(|link| link.guarantees.failover),
     })
 }

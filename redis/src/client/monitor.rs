@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::check::{self, lock};
-use super::map::{Map, replica};
+use super::topology::{Topology, replica};
 use super::memory::MemoryUse;
 use super::settings::Settings;
-use super::trouble::{Cause, Trouble};
+use super::error::{Cause, CallError};
 use super::{Client, rollback};
-use crate::address::Place;
+use crate::address::Endpoint;
 use crate::names;
 
 /// A loss is an event and not a state. It stays in the health long enough for an alert to fire.
@@ -61,7 +61,7 @@ pub(super) struct Server {
 pub(super) struct Monitor {
     health: HealthCell,
     prefix: Arc<str>,
-    servers: Mutex<BTreeMap<Place, Server>>,
+    servers: Mutex<BTreeMap<Endpoint, Server>>,
     /// When each kind of loss was last found.
     losses: Mutex<BTreeMap<&'static str, Instant>>,
 }
@@ -71,13 +71,13 @@ impl Monitor {
         Self { health, prefix: prefix.into(), servers: Mutex::default(), losses: Mutex::default() }
     }
 
-    pub(super) fn server<T>(&self, place: &Place, access: impl FnOnce(&mut Server) -> T) -> T {
-        access(lock(&self.servers).entry(place.clone()).or_default())
+    pub(super) fn server<T>(&self, endpoint: &Endpoint, access: impl FnOnce(&mut Server) -> T) -> T {
+        access(lock(&self.servers).entry(endpoint.clone()).or_default())
     }
 
     /// Sets or clears an issue of one server. Returns whether the issue is new.
-    pub(super) fn report(&self, issue: Issue, place: &Place, reason: Option<String>) -> bool {
-        let is_new = self.server(place, |server| match reason {
+    pub(super) fn report(&self, issue: Issue, endpoint: &Endpoint, reason: Option<String>) -> bool {
+        let is_new = self.server(endpoint, |server| match reason {
             Some(reason) => server.issues.insert(issue, reason).is_none(),
             None => {
                 server.issues.remove(&issue);
@@ -100,24 +100,24 @@ impl Monitor {
     }
 
     /// Follows the server's evictions and memory.
-    pub(super) fn observe(&self, place: &Place, settings: &Settings) {
+    pub(super) fn observe(&self, endpoint: &Endpoint, settings: &Settings) {
         if let Some(total) = settings.number("evicted_keys") {
-            self.observe_evictions(place, settings.info("run_id").unwrap_or_default(), total);
+            self.observe_evictions(endpoint, settings.info("run_id").unwrap_or_default(), total);
         }
         if let Some((used, max)) = settings.number("used_memory").zip(settings.number("maxmemory")) {
             let used = used.saturating_sub(settings.number("mem_not_counted_for_evict").unwrap_or_default());
-            let problem = self.server(place, |server| server.memory.sample(used, max)).map(|problem| {
-                format!("Redis at {place} {problem}; at the limit it refuses new IDs: raise it, or shorten the retention")
+            let problem = self.server(endpoint, |server| server.memory.sample(used, max)).map(|problem| {
+                format!("Redis at {endpoint} {problem}; at the limit it refuses new IDs: raise it, or shorten the retention")
             });
-            self.report(Issue::Memory, place, problem);
+            self.report(Issue::Memory, endpoint, problem);
         }
     }
 
-    fn observe_evictions(&self, place: &Place, run: &str, total: u64) {
-        let new = match self.server(place, |server| server.evicted.replace((run.to_owned(), total))) {
+    fn observe_evictions(&self, endpoint: &Endpoint, run: &str, total: u64) {
+        let new = match self.server(endpoint, |server| server.evicted.replace((run.to_owned(), total))) {
             None if total > 0 => {
                 return tracing::warn!(
-                    "Redis at {place} has evicted {total} keys since it started; IDs among them run again if they are \
+                    "Redis at {endpoint} has evicted {total} keys since it started; IDs among them run again if they are \
                      redelivered"
                 );
             }
@@ -130,7 +130,7 @@ impl Monitor {
         }
         metrics::counter!(names::EVICTED_KEYS, "prefix" => Arc::clone(&self.prefix)).increment(new);
         let problem = format!(
-            "Redis at {place} has evicted {total} keys, and IDs among them run again if they are redelivered: it needs \
+            "Redis at {endpoint} has evicted {total} keys, and IDs among them run again if they are redelivered: it needs \
              `maxmemory-policy noeviction`"
         );
         // A server that goes on evicting is logged once.
@@ -172,46 +172,46 @@ impl Monitor {
     }
 
     /// Forgets the servers that are no longer primaries of this store, with their issues.
-    fn retain(&self, primaries: &[Place]) {
-        lock(&self.servers).retain(|place, _| primaries.contains(place));
+    fn retain(&self, primaries: &[Endpoint]) {
+        lock(&self.servers).retain(|endpoint, _| primaries.contains(endpoint));
         Issue::ALL.into_iter().for_each(|issue| self.show(issue));
     }
 }
 
 /// Checks every primary as a new connection would. A failing server does not keep the others from being checked.
-pub(crate) async fn check_servers(client: &Client) -> Result<(), Trouble> {
+pub(crate) async fn check_servers(client: &Client) -> Result<(), CallError> {
     client.monitor.clear_old_losses();
-    client.marks.lost.get().cloned().map_or(Ok(()), Err)?;
-    let map = client.map().await?;
-    let primaries = client.primaries(&map).inspect_err(|_| client.map.forget(&map))?;
+    client.markers.lost.get().cloned().map_or(Ok(()), Err)?;
+    let topology = client.topology().await?;
+    let primaries = client.primaries(&topology).inspect_err(|_| client.topology.forget(&topology))?;
     client.monitor.retain(&primaries);
-    let results = join_all(primaries.iter().map(|place| check_server(client, place, &map))).await;
-    client.marks.lost.get().cloned().map_or(Ok(()), Err)?;
+    let results = join_all(primaries.iter().map(|endpoint| check_server(client, endpoint, &topology))).await;
+    client.markers.lost.get().cloned().map_or(Ok(()), Err)?;
     results.into_iter().collect()
 }
 
-async fn check_server(client: &Client, place: &Place, map: &Map) -> Result<(), Trouble> {
+async fn check_server(client: &Client, endpoint: &Endpoint, topology: &Topology) -> Result<(), CallError> {
     // This comes first because it reconnects and follows a failover, as every call does.
-    check::still_there(client, place, map).await?;
-    let map = client.map().await?;
-    if !client.primaries(&map)?.contains(place) {
+    check::verify_markers(client, endpoint, topology).await?;
+    let topology = client.topology().await?;
+    if !client.primaries(&topology)?.contains(endpoint) {
         return Ok(());
     }
-    let link = client.link(place, &map).await.inspect_err(|_| client.map.forget(&map))?;
+    let link = client.link(endpoint, &topology).await.inspect_err(|_| client.topology.forget(&topology))?;
     let checked = async {
-        let settings = Settings::read(link.quick(), link.readable).await?;
+        let settings = Settings::read(link.fast(), link.readable).await?;
         if settings.info("role") == Some("slave") {
-            return Err(replica(place));
+            return Err(replica(endpoint));
         }
-        settings.judge(client, place, link.wait)?;
-        rollback::check(client, link.quick(), &map, &settings, false).await
+        settings.evaluate(client, endpoint, link.wait)?;
+        rollback::check(client, link.fast(), &topology, &settings, false).await
     };
-    let Err(trouble) = checked.await else { return Ok(()) };
+    let Err(failure) = checked.await else { return Ok(()) };
     // Calls then need a new connection, which is refused for as long as a setting is wrong.
     link.close();
-    if trouble.cause != Cause::Other {
-        client.map.forget(&map);
+    if failure.cause != Cause::Other {
+        client.topology.forget(&topology);
     }
     // A planned failover is not an error: the next check finds the new primary.
-    if trouble.cause == Cause::Replica { Ok(()) } else { Err(trouble) }
+    if failure.cause == Cause::Replica { Ok(()) } else { Err(failure) }
 }

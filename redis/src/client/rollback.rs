@@ -16,10 +16,10 @@ use tokio::time::Instant;
 use super::Client;
 use super::check::lock;
 use super::connection::Connection;
-use super::map::Map;
+use super::topology::Topology;
 use super::settings::Settings;
-use super::trouble::{Cause, Trouble};
-use crate::address::Place;
+use super::error::{Cause, CallError};
+use crate::address::Endpoint;
 use crate::record;
 
 /// How long an accepted key is relied on. Its retention, which starts at its outcome, is not known here.
@@ -70,15 +70,15 @@ impl Client {
 
 impl LastWrites {
     /// Forgets the writes of a server whose loss has been reported.
-    pub(super) fn forget(&self, place: &Place, map: &Map) {
-        lock(&self.0).retain(|slot, _| !map.is_primary(place, *slot));
+    pub(super) fn forget(&self, endpoint: &Endpoint, topology: &Topology) {
+        lock(&self.0).retain(|slot, _| !topology.is_primary(endpoint, *slot));
     }
 
-    fn latest(&self, place: &Place, map: &Map) -> Option<(u16, Write)> {
+    fn latest(&self, endpoint: &Endpoint, topology: &Topology) -> Option<(u16, Write)> {
         let (writes, now) = (lock(&self.0), Instant::now());
         let valid = writes
             .iter()
-            .filter(|(slot, write)| map.is_primary(place, **slot) && now - write.at < write.valid_for);
+            .filter(|(slot, write)| topology.is_primary(endpoint, **slot) && now - write.at < write.valid_for);
         valid.max_by_key(|(_, write)| write.at).map(|(slot, write)| (*slot, write.clone()))
     }
 }
@@ -87,33 +87,33 @@ impl LastWrites {
 pub(super) async fn check(
     client: &Client,
     connection: &Connection,
-    map: &Map,
+    topology: &Topology,
     settings: &Settings,
     is_new_connection: bool,
-) -> Result<(), Trouble> {
-    let place = &connection.place;
+) -> Result<(), CallError> {
+    let endpoint = &connection.endpoint;
     let identity =
         settings.info("run_id").map(|run| [run, settings.info("master_replid").unwrap_or_default()].concat());
     let has_changed = match &identity {
-        Some(identity) => client.monitor.server(place, |server| server.identity.as_ref() != Some(identity)),
+        Some(identity) => client.monitor.server(endpoint, |server| server.identity.as_ref() != Some(identity)),
         None => is_new_connection,
     };
-    if let Some((slot, write)) = client.last_writes.latest(place, map) {
+    if let Some((slot, write)) = client.last_writes.latest(endpoint, topology) {
         let is_there = match connection
-            .ask::<Option<Vec<u8>>>(cmd("GET").arg(client.keys.record(&write.key)))
+            .query::<Option<Vec<u8>>>(cmd("GET").arg(client.keys.record(&write.key)))
             .await
         {
             Ok(found) => {
                 found.and_then(|bytes| record::read(&bytes)).is_some_and(|record| write.is_in(&record))
             }
-            Err(trouble) if matches!(trouble.cause, Cause::Broken | Cause::Silent) => return Err(trouble),
+            Err(failure) if matches!(failure.cause, Cause::Disconnected | Cause::Timeout) => return Err(failure),
             // Its slot is moving, for example, which says nothing about a loss.
             Err(_) => true,
         };
         if !is_there && has_changed {
-            client.last_writes.forget(place, map);
+            client.last_writes.forget(endpoint, topology);
             let problem = format!(
-                "Redis at {place} has come back with older data after a restart or a failover: the record of {} is lost, \
+                "Redis at {endpoint} has come back with older data after a restart or a failover: the record of {} is lost, \
                  and recently completed IDs will run again if they are redelivered. To prevent this, use `appendonly yes`, \
                  `appendfsync always` and `wait_for_replicas`",
                 write.key
@@ -124,6 +124,6 @@ pub(super) async fn check(
             lock(&client.last_writes.0).retain(|other, last| *other != slot || last.at != write.at);
         }
     }
-    client.monitor.server(place, |server| server.identity = identity);
+    client.monitor.server(endpoint, |server| server.identity = identity);
     Ok(())
 }

@@ -7,12 +7,12 @@ use std::collections::HashMap;
 use redis::cmd;
 
 use super::Client;
-use super::check::{Promise, unless_denied, warn};
+use super::check::{Guarantees, unless_denied, warn};
 use super::connection::Connection;
-use super::lane::Wait;
+use super::pipeline::DurabilityWait;
 use super::monitor::Issue;
-use super::trouble::{Cause, Trouble};
-use crate::address::Place;
+use super::error::{Cause, CallError};
+use crate::address::Endpoint;
 
 const OR_NO_DISK: &str = "or accept that by `wait_for_disk(false)`";
 
@@ -32,14 +32,14 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) async fn read(connection: &Connection, readable: Readable) -> Result<Self, Trouble> {
+    pub(super) async fn read(connection: &Connection, readable: Readable) -> Result<Self, CallError> {
         let mut settings = Self { info: None, config: None, has_no_aof: false };
         if readable.info {
             let sections = ["server", "memory", "persistence", "stats", "replication"];
-            settings.info = unless_denied(connection.ask(cmd("INFO").arg(&sections)).await)?;
+            settings.info = unless_denied(connection.query(cmd("INFO").arg(&sections)).await)?;
         }
         if readable.config {
-            settings.config = unless_denied(connection.ask(cmd("CONFIG").arg("GET").arg("*append*")).await)?;
+            settings.config = unless_denied(connection.query(cmd("CONFIG").arg("GET").arg("*append*")).await)?;
         }
         Ok(settings)
     }
@@ -61,11 +61,11 @@ impl Settings {
     }
 
     /// Judges the settings, reports the result in the store's health, and returns what the server guarantees.
-    pub(super) fn judge(&self, client: &Client, place: &Place, wait: Wait) -> Result<Promise, Trouble> {
+    pub(super) fn evaluate(&self, client: &Client, endpoint: &Endpoint, wait: DurabilityWait) -> Result<Guarantees, CallError> {
         let monitor = &client.monitor;
-        monitor.observe(place, self);
-        let refusal = self.refusal(client, wait).map(|problem| format!("Redis at {place} {problem}"));
-        if monitor.report(Issue::Settings, place, refusal.clone()) && client.has_started {
+        monitor.observe(endpoint, self);
+        let refusal = self.refusal(client, wait).map(|problem| format!("Redis at {endpoint} {problem}"));
+        if monitor.report(Issue::Settings, endpoint, refusal.clone()) && client.has_started {
             tracing::error!(
                 "{}; the store refuses all calls until then",
                 refusal.as_deref().unwrap_or_default()
@@ -73,29 +73,29 @@ impl Settings {
         }
         if let Some(refusal) = refusal {
             // Retryable, because an operator can fix these while the program runs.
-            return Err(Trouble::unavailable(Cause::Other, refusal));
+            return Err(CallError::unavailable(Cause::Other, refusal));
         }
 
-        let crash = self.is_durable(client, place) && wait.disk;
+        let crash = self.is_durable(client, endpoint) && wait.disk;
         let weaker = (client.is_durable && !crash).then(|| {
             format!(
-                "Redis at {place} was durable when the store connected, and now a power loss can take outcomes, whose \
+                "Redis at {endpoint} was durable when the store connected, and now a power loss can take outcomes, whose \
                  messages run again: it needs `appendfsync always`, and the commands `INFO`, `CONFIG GET` and `WAITAOF`"
             )
         });
-        monitor.report(Issue::Durability, place, weaker);
+        monitor.report(Issue::Durability, endpoint, weaker);
 
         let (replicas, needed) = (self.number("connected_slaves"), u64::from(wait.replicas));
         let too_few = replicas.filter(|all| *all < needed).map(|all| {
             format!(
-                "Redis at {place} has {all} replicas, and {needed} are waited for: no outcome is answered until they are there"
+                "Redis at {endpoint} has {all} replicas, and {needed} are waited for: no outcome is answered until they are there"
             )
         });
-        monitor.report(Issue::Replicas, place, too_few);
-        Ok(Promise { crash, failover: replicas.is_some_and(|all| needed >= all.max(1)) })
+        monitor.report(Issue::Replicas, endpoint, too_few);
+        Ok(Guarantees { crash, failover: replicas.is_some_and(|all| needed >= all.max(1)) })
     }
 
-    fn refusal(&self, client: &Client, wait: Wait) -> Option<String> {
+    fn refusal(&self, client: &Client, wait: DurabilityWait) -> Option<String> {
         if let Some(policy) = self.info("maxmemory_policy")
             && policy != "noeviction"
             && self.info("maxmemory") != Some("0")
@@ -120,8 +120,8 @@ impl Settings {
     }
 
     /// Whether the settings are known to be durable. It warns of those that are not, and of slow ones.
-    fn is_durable(&self, client: &Client, place: &Place) -> bool {
-        let warn = |problem: &str| warn(client, format!("Redis at {place} {problem}"));
+    fn is_durable(&self, client: &Client, endpoint: &Endpoint) -> bool {
+        let warn = |problem: &str| warn(client, format!("Redis at {endpoint} {problem}"));
         let shows_eviction = self.info("maxmemory_policy").is_some();
         if !shows_eviction {
             warn("does not say by `INFO` whether it evicts keys; it needs `maxmemory-policy noeviction`");

@@ -8,7 +8,7 @@ use einmal::{InvalidSetting, Tls};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::address::Place;
+use crate::address::Endpoint;
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
@@ -16,7 +16,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 #[derive(Clone, Default)]
 pub(crate) struct Connector {
-    pub(super) has_worked: Arc<AtomicBool>,
+    pub(super) has_connected: Arc<AtomicBool>,
     #[cfg(feature = "tls")]
     tls: Option<tokio_rustls::TlsConnector>,
 }
@@ -28,12 +28,12 @@ impl std::fmt::Debug for Connector {
 }
 
 impl Connector {
-    pub(super) async fn connect(&self, place: &Place) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect((&*place.host, place.port)).await?;
+    pub(super) async fn connect(&self, endpoint: &Endpoint) -> io::Result<Box<dyn Stream>> {
+        let stream = TcpStream::connect((&*endpoint.host, endpoint.port)).await?;
         stream.set_nodelay(true)?;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            let name = place.host.clone().try_into().map_err(io::Error::other)?;
+            let name = endpoint.host.clone().try_into().map_err(io::Error::other)?;
             return Ok(Box::new(tls.connect(name, stream).await?));
         }
         Ok(Box::new(stream))
@@ -49,11 +49,11 @@ impl Connector {
         use rustls::pki_types::pem::PemObject;
         use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-        let wrong = |problem| InvalidSetting::new("tls", problem);
+        let invalid = |problem| InvalidSetting::new("tls", problem);
         let certificates = |pem: &str| {
             CertificateDer::pem_slice_iter(pem.as_bytes())
                 .collect::<Result<Vec<_>, _>>()
-                .map_err(|_| wrong("has a damaged certificate"))
+                .map_err(|_| invalid("has a damaged certificate"))
         };
         let (trusted, mut roots) = (tls.roots(false), rustls::RootCertStore::empty());
         roots.add_parsable_certificates(certificates(trusted.own.unwrap_or_default())?);
@@ -61,24 +61,24 @@ impl Connector {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         if roots.is_empty() {
-            return Err(wrong("trusts nobody: name a root certificate that can be read"));
+            return Err(invalid("trusts nobody: name a root certificate that can be read"));
         }
         // Named, since a process can have two of them, and then none by default.
         let client =
             rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let client = client
             .with_safe_default_protocol_versions()
-            .map_err(|_| wrong("finds no version of TLS"))?
+            .map_err(|_| invalid("finds no version of TLS"))?
             .with_root_certificates(roots);
         let client = match tls.certificate_and_key() {
             Some((certificate, key)) => {
                 let key =
-                    PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| wrong("has a damaged key"))?;
+                    PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has a damaged key"))?;
                 let client = client.with_client_auth_cert(certificates(certificate)?, key);
-                client.map_err(|_| wrong("has a key and a certificate that don't belong together"))?
+                client.map_err(|_| invalid("has a key and a certificate that don't belong together"))?
             }
             None => client.with_no_client_auth(),
         };
-        Ok(Self { has_worked: Arc::default(), tls: Some(Arc::new(client).into()) })
+        Ok(Self { has_connected: Arc::default(), tls: Some(Arc::new(client).into()) })
     }
 }

@@ -1,7 +1,7 @@
 -- `state::force`.
 each_record(1, function(key, value, argument)
   local record = value and read(value)
-  if not record or is_expired(record) or is_live(record) then return KEPT end
-  return WRITTEN, write(key, fresh(fence_after(record), record.print, now + unpack_from('>d', argument, 10)))
+  if not record or is_expired(record) or is_live(record) then return UNCHANGED end
+  return WRITTEN, write(key, new_record(fence_after(record), record.fingerprint, now + unpack_from('>d', argument, 10)))
 end)
 return reply

@@ -1,8 +1,8 @@
 -- `state::forget`.
 each_record(1, function(key, value)
   local record = value and read(value)
-  if not record then return KEPT end
-  if not is_expired(record) and (is_live(record) or record.phase == PUBLISHES or record.phase == OWED) then return KEPT end
+  if not record then return UNCHANGED end
+  if not is_expired(record) and (is_live(record) or record.phase == PUBLISHING or record.phase == DEAD_LETTER_PENDING) then return UNCHANGED end
   reply[2] = 1
   if fence_after(record) == NOW_FENCE then
     call('DEL', key)

@@ -1,2 +1,2 @@
-each_record(1, function() return KEPT end)
+each_record(1, function() return UNCHANGED end)
 return reply

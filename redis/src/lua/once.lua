@@ -1,6 +1,6 @@
 -- The end of a script that must not do its work twice. Its last key is a receipt, which is this call's alone, and its last
 -- argument says for how many milliseconds the call can come again. Then it gets its first answer.
-local receipt, kept_for = KEYS[#KEYS], ARGV[#ARGV]
+local receipt, ttl_millis = KEYS[#KEYS], ARGV[#ARGV]
 local first = call('GET', receipt)
 if first then
   -- A write, so that `WAITAOF` vouches for the first run.
@@ -9,6 +9,6 @@ if first then
 end
 table.remove(KEYS)
 table.remove(ARGV)
-local answered = verb()
-if reply[2] == 1 then call('SET', receipt, cmsgpack.pack(answered), 'PX', kept_for) end
-return answered
+local response = run_once()
+if reply[2] == 1 then call('SET', receipt, cmsgpack.pack(response), 'PX', ttl_millis) end
+return response

@@ -1,46 +1,46 @@
 -- The verbs decide how a record changes, by the rules of core's `claim::state`. They answer with the record before that, and
 -- the client has core say what that means.
 local NO_FENCE, NO_TOKEN = string.rep('\0', 8), string.rep('\0', 16)
-local NO_PRINT = string.rep('\0', PRINT_LEN)
+local NO_FINGERPRINT = string.rep('\0', FINGERPRINT_LEN)
 -- Reasons, as postcard writes them.
 local ATTEMPTS, CRASH_LOOP = '\0', '\1'
 
 local function is_readable(value)
   local form, phase, flags = byte(value, 1, 3)
   if form == LONG then return #value >= LONG_LEN and phase <= FAILED end
-  return form == SHORT and #value >= SHORT_LEN and (phase == RUNS or phase == COMPLETED)
-    and (flags < HAS_PRINT or #value >= SHORT_LEN + PRINT_LEN)
+  return form == SHORT and #value >= SHORT_LEN and (phase == RUNNING or phase == COMPLETED)
+    and (flags < HAS_FINGERPRINT or #value >= SHORT_LEN + FINGERPRINT_LEN)
 end
 
 local function read_short(value)
-  local _, phase, flags, till, expires, fence, token = unpack_from(SHORT_HEAD .. 'c8c16', value)
+  local _, phase, flags, deadline, expires, fence, token = unpack_from(SHORT_HEAD .. 'c8c16', value)
   local high, low = unpack_from('>I4I4', fence)
   local record = {
-    phase = phase, flags = flags % HAS_PRINT, ended_by = 0, failures = 0, interruptions = 0, crashes = 0, till = till,
+    phase = phase, flags = flags % HAS_FINGERPRINT, ended_by = 0, failures = 0, interruptions = 0, crashes = 0, deadline = deadline,
     expires = expires, first = high * HALF + low, fence = fence, generation = fence, ended_fence = NO_FENCE,
-    ended_token = NO_TOKEN, print = NO_PRINT, token = token, tail = sub(value, SHORT_LEN + 1),
+    ended_token = NO_TOKEN, fingerprint = NO_FINGERPRINT, token = token, tail = sub(value, SHORT_LEN + 1),
   }
-  if flags >= HAS_PRINT then record.tail, record.print = sub(record.tail, 1, -PRINT_LEN - 1), sub(value, -PRINT_LEN) end
+  if flags >= HAS_FINGERPRINT then record.tail, record.fingerprint = sub(record.tail, 1, -FINGERPRINT_LEN - 1), sub(value, -FINGERPRINT_LEN) end
   if phase == COMPLETED then record.ended_by, record.ended_fence, record.ended_token, record.token = COMPLETE, fence, token, '' end
   return record
 end
 
 local function read(value)
   if byte(value) == SHORT then return read_short(value) end
-  local _, phase, flags, ended_by, failures, interruptions, crashes, till, expires, first, fence, generation, ended_fence,
-    ended_token, print = unpack_from(LONG_HEAD, value)
-  local is_held = phase <= PUBLISHES
+  local _, phase, flags, ended_by, failures, interruptions, crashes, deadline, expires, first, fence, generation, ended_fence,
+    ended_token, fingerprint = unpack_from(LONG_HEAD, value)
+  local is_held = phase <= PUBLISHING
   return {
     phase = phase, flags = flags, ended_by = ended_by, failures = failures, interruptions = interruptions, crashes = crashes,
-    till = till, expires = expires, first = first, fence = fence, generation = generation, ended_fence = ended_fence,
-    ended_token = ended_token, print = print,
+    deadline = deadline, expires = expires, first = first, fence = fence, generation = generation, ended_fence = ended_fence,
+    ended_token = ended_token, fingerprint = fingerprint,
     token = is_held and sub(value, LONG_LEN + 1, LONG_LEN + 16) or '',
     tail = sub(value, LONG_LEN + (is_held and 17 or 1)),
   }
 end
 
 local function is_live(record)
-  return record.phase <= PUBLISHES and now < record.till
+  return record.phase <= PUBLISHING and now < record.deadline
 end
 
 local function is_expired(record)
@@ -56,13 +56,13 @@ end
 
 local function encode(r)
   -- All that is counted, or has ended before, is followed by a claim with another fence.
-  if (r.phase == RUNS or r.phase == COMPLETED) and r.fence == r.generation and r.fence == fence_at(r.first) then
-    local print = r.print ~= NO_PRINT and r.print
-    return pack(SHORT_HEAD, SHORT, r.phase, r.flags + (print and HAS_PRINT or 0), r.till, r.expires) .. r.fence
-      .. (r.phase == RUNS and r.token or r.ended_token) .. r.tail .. (print or '')
+  if (r.phase == RUNNING or r.phase == COMPLETED) and r.fence == r.generation and r.fence == fence_at(r.first) then
+    local fingerprint = r.fingerprint ~= NO_FINGERPRINT and r.fingerprint
+    return pack(SHORT_HEAD, SHORT, r.phase, r.flags + (fingerprint and HAS_FINGERPRINT or 0), r.deadline, r.expires) .. r.fence
+      .. (r.phase == RUNNING and r.token or r.ended_token) .. r.tail .. (fingerprint or '')
   end
-  return pack(LONG_HEAD, LONG, r.phase, r.flags, r.ended_by, r.failures, r.interruptions, r.crashes, r.till, r.expires, r.first,
-    r.fence, r.generation, r.ended_fence, r.ended_token, r.print) .. (r.phase <= PUBLISHES and r.token or '') .. r.tail
+  return pack(LONG_HEAD, LONG, r.phase, r.flags, r.ended_by, r.failures, r.interruptions, r.crashes, r.deadline, r.expires, r.first,
+    r.fence, r.generation, r.ended_fence, r.ended_token, r.fingerprint) .. (r.phase <= PUBLISHING and r.token or '') .. r.tail
 end
 
 local function write(key, record)
@@ -85,66 +85,66 @@ local function fence_after(record)
 end
 
 -- A new generation.
-local function fresh(fence, print, expires)
+local function new_record(fence, fingerprint, expires)
   return {
-    phase = RELEASED, flags = 0, ended_by = 0, failures = 0, interruptions = 0, crashes = 0, till = now, expires = expires,
-    first = now, fence = fence, generation = fence, ended_fence = NO_FENCE, ended_token = NO_TOKEN, print = print, token = '',
+    phase = RELEASED, flags = 0, ended_by = 0, failures = 0, interruptions = 0, crashes = 0, deadline = now, expires = expires,
+    first = now, fence = fence, generation = fence, ended_fence = NO_FENCE, ended_token = NO_TOKEN, fingerprint = fingerprint, token = '',
     tail = '',
   }
 end
 
 -- `Fingerprint::conflicts_with`. The first byte of a fingerprint is its version; 0 is none.
-local function conflicts(kept, brought)
-  local one, other = byte(kept), byte(brought)
-  if one == other then return one ~= 0 and kept ~= brought end
+local function conflicts(stored, requested)
+  local one, other = byte(stored), byte(requested)
+  if one == other then return one ~= 0 and stored ~= requested end
   local function rounded(version)
     return version == 32 and 128 or version < 128 and version % 64 >= 32 and version - 32 or version
   end
-  return rounded(one) == rounded(other) and string.sub(kept, 2, 17) ~= string.sub(brought, 2, 17)
+  return rounded(one) == rounded(other) and string.sub(stored, 2, 17) ~= string.sub(requested, 2, 17)
 end
 
-local function either(kept, brought)
-  return byte(kept) ~= 0 and kept or brought
+local function stored_or_requested(stored, requested)
+  return byte(stored) ~= 0 and stored or requested
 end
 
-local function one_more(count)
+local function increment(count)
   return math.min(count + 1, 65535)
 end
 
-local function charge_interruption(record)
+local function count_interruption(record)
   if record.flags % 2 == STARTED then
-    record.interruptions = one_more(record.interruptions)
-    if record.flags >= ALONE then record.crashes = one_more(record.crashes) end
+    record.interruptions = increment(record.interruptions)
+    if record.flags >= ISOLATED then record.crashes = increment(record.crashes) end
   end
 end
 
 -- What is said of a key: the record that was there, in a table if it was replaced; without one, the status.
-local function found(status, value)
+local function key_result(status, value)
   if not value or status > WRITTEN then return status end
-  return status == KEPT and value or { value }
+  return status == UNCHANGED and value or { value }
 end
 
 -- `decide(key, value, argument, at)` returns a status, the value if it has written one, and whether its group goes on.
-local function one_record(decide, key, value, argument, at)
-  local status, new, goes_on = KEPT, nil, false
+local function one_record(decide, key, value, argument, index)
+  local status, new, group_continues = UNCHANGED, nil, false
   if is_behind(argument) then
     status = BEHIND
   elseif not value or is_readable(value) then
-    status, new, goes_on = decide(key, value, argument, at)
+    status, new, group_continues = decide(key, value, argument, index)
   end
-  if not goes_on and byte(argument) == 1 then
+  if not group_continues and byte(argument) == 1 then
     stopped = stopped or {}
     stopped[sub(argument, 1, 9)] = true
   end
-  reply[replied + at] = found(status, value)
+  reply[replied + index] = key_result(status, value)
   return new
 end
 
 -- For each key from `KEYS[first]` on.
 local function each_record(first, decide)
   local values, written = call('MGET', unpack(KEYS, first)), {}
-  for at = 1, #values do
-    local key = KEYS[first + at - 1]
-    written[key] = one_record(decide, key, written[key] or values[at], ARGV[at], at) or written[key]
+  for index = 1, #values do
+    local key = KEYS[first + index - 1]
+    written[key] = one_record(decide, key, written[key] or values[index], ARGV[index], index) or written[key]
   end
 end

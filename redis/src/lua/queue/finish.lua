@@ -16,11 +16,11 @@ local function apply(kind, number, delay, reason, history)
   end
 end
 
-while taken < #ARGV do
+while consumed < #ARGV do
   local kind, shard, fence, number, delay = unpack_from('>BI4c8c8d', argument())
   local reason, history, is_valid = argument(), argument(), is_held(queue, shard, fence)
   if is_valid then apply(kind, number, delay, reason, history) end
-  answer(is_valid and 1 or 0)
+  respond(is_valid and 1 or 0)
 end
 touch_store()
 return reply

@@ -3,10 +3,10 @@ local queue, list, after, limit, bytes = queue_of(argument()), argument(), argum
 for _, member in ipairs(call('ZRANGE', queue .. list, after == '' and '-' or '(' .. after, '+', 'BYLEX', 'LIMIT', 0, limit)) do
   local number = string.sub(member, -8)
   local row, value = row_of(queue, number)
-  answer(member)
-  answer(value)
-  answer(call('HGET', queue .. 'bodies', row.body))
-  answer(call('HGET', queue .. 'reasons', number))
+  respond(member)
+  respond(value)
+  respond(call('HGET', queue .. 'bodies', row.body))
+  respond(call('HGET', queue .. 'reasons', number))
   bytes = bytes - row.len
   if bytes <= 0 then break end
 end

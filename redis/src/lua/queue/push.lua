@@ -1,2 +1,2 @@
-while taken < #ARGV do push(argument(), argument(), argument()) end
+while consumed < #ARGV do push(argument(), argument(), argument()) end
 return reply

@@ -11,22 +11,22 @@ use redis::{Cmd, Pipeline, Value, cmd};
 use tokio::sync::mpsc;
 
 use super::connection::Connection;
-use super::run::{Run, Waiting};
-use super::trouble::{Cause, Trouble};
+use super::script_run::{ScriptRun, PendingCall};
+use super::error::{Cause, CallError};
 
-const MOST_CALLS: usize = 1024;
+const MAX_CALLS: usize = 1024;
 /// So many pipelines of the quick lane are under way at once. What comes meanwhile goes together in the next.
-const MOST_QUICK: usize = 3;
+const MAX_FAST_IN_FLIGHT: usize = 3;
 
 /// What has to have a write before it is answered.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wait {
+pub(super) struct DurabilityWait {
     pub(super) disk: bool,
     pub(super) replicas: u32,
-    pub(super) most: Duration,
+    pub(super) timeout: Duration,
 }
 
-impl Wait {
+impl DurabilityWait {
     pub(super) const fn is_none(self) -> bool {
         !self.disk && self.replicas == 0
     }
@@ -36,67 +36,67 @@ impl Wait {
     /// Each step is a round trip of its own, so that it finds its work done. In one pipeline with the writes, `WAITAOF` sleeps
     /// until Redis 7.2's next tick (100 ms). Without `WAIT` before it, a replica answers before its sync, and then only a
     /// second later.
-    async fn on(self, connection: &Connection) -> Result<(), Trouble> {
-        let Self { disk, replicas: needed, most } = self;
-        let (place, millis) = (&connection.place, most.as_millis().to_string());
-        let ask = async |command: &Cmd| {
+    async fn wait_on(self, connection: &Connection) -> Result<(), CallError> {
+        let Self { disk, replicas: needed, timeout } = self;
+        let (endpoint, millis) = (&connection.endpoint, timeout.as_millis().to_string());
+        let query = async |command: &Cmd| {
             let mut commands = Pipeline::new();
-            let answer = connection.ask_all(commands.add_command(command.clone()), most).await;
-            answer.inspect_err(|_| connection.close())?.pop().ok_or_else(Trouble::odd)
+            let response = connection.query_pipeline(commands.add_command(command.clone()), timeout).await;
+            response.inspect_err(|_| connection.close())?.pop().ok_or_else(CallError::unexpected_reply)
         };
         let (mut synced, mut replicas) = (1, needed);
         if needed > 0 {
-            replicas = connection.read(ask(cmd("WAIT").arg(needed).arg(&millis)).await?)?;
+            replicas = connection.read(query(cmd("WAIT").arg(needed).arg(&millis)).await?)?;
         }
         if disk && replicas >= needed {
             (synced, replicas) =
-                connection.read(ask(cmd("WAITAOF").arg(1).arg(needed).arg(&millis)).await?)?;
+                connection.read(query(cmd("WAITAOF").arg(1).arg(needed).arg(&millis)).await?)?;
         }
         let problem = match synced {
             0_u32 => format!(
-                "Redis at {place} has not synced a write within {most:?}: look at its disk, and at `appendfsync`"
+                "Redis at {endpoint} has not synced a write within {timeout:?}: look at its disk, and at `appendfsync`"
             ),
             _ if replicas < needed => {
                 let needs = if disk { "; a replica needs `appendonly yes`" } else { "" };
                 format!(
-                    "{replicas} replicas of Redis at {place} have a write after {most:?}, and {needed} are waited for{needs}"
+                    "{replicas} replicas of Redis at {endpoint} have a write after {timeout:?}, and {needed} are waited for{needs}"
                 )
             }
             _ => return Ok(()),
         };
-        Err(Trouble::unavailable(Cause::Other, problem))
+        Err(CallError::unavailable(Cause::Other, problem))
     }
 }
 
 /// For trouble after the writes have run: no cause must have them sent again as if they had not.
-fn after_writes(trouble: Trouble) -> Trouble {
-    let is_lost = matches!(trouble.cause, Cause::Broken | Cause::Silent);
-    Trouble { cause: if is_lost { trouble.cause } else { Cause::Other }, ..trouble }
+fn after_writes(failure: CallError) -> CallError {
+    let is_lost = matches!(failure.cause, Cause::Disconnected | Cause::Timeout);
+    CallError { cause: if is_lost { failure.cause } else { Cause::Other }, ..failure }
 }
 
-pub(super) struct Lane {
+pub(super) struct PipelineTask {
     pub(super) connection: Connection,
     /// `None` for calls that are answered at once.
-    pub(super) wait: Option<Wait>,
-    pub(super) vouched: Arc<AtomicU64>,
+    pub(super) wait: Option<DurabilityWait>,
+    pub(super) durable_before: Arc<AtomicU64>,
 }
 
-impl Lane {
+impl PipelineTask {
     /// Ends with its link. Callers are bounded by who makes them.
-    pub(super) async fn run(self, mut calls: mpsc::UnboundedReceiver<Waiting>) {
+    pub(super) async fn run(self, mut calls: mpsc::UnboundedReceiver<PendingCall>) {
         let mut waiting = Vec::new();
         let mut sent = FuturesUnordered::new();
         // One by one where `WAITAOF` follows: it would also wait for the writes of the next.
-        let most = if self.wait.is_some() { 1 } else { MOST_QUICK };
+        let max_in_flight = if self.wait.is_some() { 1 } else { MAX_FAST_IN_FLIGHT };
         loop {
             tokio::select! {
                 biased;
                 Some(()) = sent.next() => {}
-                count = calls.recv_many(&mut waiting, MOST_CALLS), if sent.len() < most => {
+                count = calls.recv_many(&mut waiting, MAX_CALLS), if sent.len() < max_in_flight => {
                     if count == 0 {
                         break;
                     }
-                    let runs = Run::all(waiting.drain(..).filter(|next| !next.answer.is_closed()));
+                    let runs = ScriptRun::all(waiting.drain(..).filter(|next| !next.response.is_closed()));
                     if !runs.is_empty() {
                         sent.push(self.send(runs));
                     }
@@ -106,73 +106,73 @@ impl Lane {
         while sent.next().await.is_some() {}
     }
 
-    async fn send(&self, runs: Vec<Run>) {
+    async fn send(&self, runs: Vec<ScriptRun>) {
         let mut commands = Pipeline::new();
         runs.iter().for_each(|run| run.add_to(&mut commands));
         let wait = self.wait.filter(|wait| !wait.is_none());
         // Read before the scripts run, so that it is not after their time.
-        let before = Some(self.vouched.load(Ordering::Relaxed)).filter(|before| *before != u64::MAX);
-        let mut values = match self.connection.ask_all(&commands, Duration::ZERO).await {
+        let before = Some(self.durable_before.load(Ordering::Relaxed)).filter(|before| *before != u64::MAX);
+        let mut values = match self.connection.query_pipeline(&commands, Duration::ZERO).await {
             Ok(values) => values.into_iter(),
-            Err(trouble) => {
+            Err(failure) => {
                 // An answer that comes late must not be waited for by the next.
                 self.connection.close();
                 for run in runs {
-                    run.tell(Err(trouble.clone()), 0).await;
+                    run.respond(Err(failure.clone()), 0).await;
                 }
                 return;
             }
         };
         let durable = match wait {
-            Some(wait) => wait.on(&self.connection).await.map_err(after_writes),
+            Some(wait) => wait.wait_on(&self.connection).await.map_err(after_writes),
             None => Ok(()),
         };
         for run in runs {
-            let ran = values
-                .nth(usize::from(run.is_asked))
-                .ok_or_else(Trouble::odd)
+            let result = values
+                .nth(usize::from(run.is_ask_redirect))
+                .ok_or_else(CallError::unexpected_reply)
                 .and_then(|value| self.read(value));
-            let ran = match run.is_read() {
+            let result = match run.is_read() {
                 true => {
                     let records = self.records(values.next());
-                    ran.and_then(|(now, ..)| Ok((now, false, records?)))
+                    result.and_then(|(now, ..)| Ok((now, false, records?)))
                 }
-                false => ran,
+                false => result,
             };
-            let ran = ran.and_then(|(now, has_written, values)| {
+            let result = result.and_then(|(now, has_written, values)| {
                 durable.clone()?;
                 if has_written && wait.is_some() {
-                    self.vouched.store(now, Ordering::Relaxed);
+                    self.durable_before.store(now, Ordering::Relaxed);
                 }
                 Ok((now, values))
             });
             // A clock that was set back gives new writes the times of old ones.
-            if let (Ok((now, _)), Some(before)) = (&ran, before)
+            if let (Ok((now, _)), Some(before)) = (&result, before)
                 && *now < before
             {
-                self.vouched.store(0, Ordering::Relaxed);
+                self.durable_before.store(0, Ordering::Relaxed);
             }
-            run.tell(ran, self.vouched.load(Ordering::Relaxed)).await;
+            run.respond(result, self.durable_before.load(Ordering::Relaxed)).await;
         }
     }
 
     /// The server's time, whether the script has written, and the rest.
-    fn read(&self, value: Value) -> Result<(u64, bool, std::vec::IntoIter<Value>), Trouble> {
-        let Value::Array(values) = self.connection.unless_error(value)? else { return Err(Trouble::odd()) };
+    fn read(&self, value: Value) -> Result<(u64, bool, std::vec::IntoIter<Value>), CallError> {
+        let Value::Array(values) = self.connection.unless_error(value)? else { return Err(CallError::unexpected_reply()) };
         let mut values = values.into_iter();
         match (values.next(), values.next()) {
             (Some(Value::Int(now)), Some(Value::Int(has_written))) => {
                 Ok((now.cast_unsigned(), has_written == 1, values))
             }
-            _ => Err(Trouble::odd()),
+            _ => Err(CallError::unexpected_reply()),
         }
     }
 
     /// The answer to an `MGET`.
-    fn records(&self, value: Option<Value>) -> Result<std::vec::IntoIter<Value>, Trouble> {
-        match self.connection.unless_error(value.ok_or_else(Trouble::odd)?)? {
+    fn records(&self, value: Option<Value>) -> Result<std::vec::IntoIter<Value>, CallError> {
+        match self.connection.unless_error(value.ok_or_else(CallError::unexpected_reply)?)? {
             Value::Array(records) => Ok(records.into_iter()),
-            _ => Err(Trouble::odd()),
+            _ => Err(CallError::unexpected_reply()),
         }
     }
 }

@@ -6,7 +6,7 @@ local now = time[1] * 1000000 + time[2]
 -- The time, whether anything was written, and then what the verb answers.
 local reply, replied = { now, 0 }, 2
 
-local function answer(value)
+local function respond(value)
   replied = replied + 1
   reply[replied] = value
 end

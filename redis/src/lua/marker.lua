@@ -3,5 +3,5 @@ local held = call('GET', KEYS[1])
 if not held or held == '' then held = ARGV[1] end
 call('SET', KEYS[1], held)
 reply[2] = 1
-answer(held)
+respond(held)
 return reply

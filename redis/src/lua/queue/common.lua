@@ -9,10 +9,10 @@ local SHARDS = 16
 local ROW = '>c16c8ddBc8'
 
 -- The next of the arguments.
-local taken = 0
+local consumed = 0
 local function argument()
-  taken = taken + 1
-  return ARGV[taken]
+  consumed = consumed + 1
+  return ARGV[consumed]
 end
 
 local function queue_of(name)
@@ -41,8 +41,8 @@ local function next_number(queue)
 end
 
 -- Adding 0 makes 0 of -0, which is no integer to the server.
-local function count(queue, what, by)
-  if call('HINCRBY', queue .. 'counts', what, digits(by + 0)) == 0 then call('HDEL', queue .. 'counts', what) end
+local function count(queue, field, by)
+  if call('HINCRBY', queue .. 'counts', field, digits(by + 0)) == 0 then call('HDEL', queue .. 'counts', field) end
 end
 
 local function row_of(queue, number)
@@ -100,8 +100,8 @@ local function put_dead(queue, number, row, reason, history)
   count(queue, 'dead_bytes', row.len)
 end
 
-local function aside_of(queue, order, most)
-  return call('ZRANGE', queue .. 'aside:' .. shard_of(order), '[' .. order, '(' .. order .. '\255', 'BYLEX', 'LIMIT', 0, most)
+local function blocked_entries(queue, order, max_count)
+  return call('ZRANGE', queue .. 'aside:' .. shard_of(order), '[' .. order, '(' .. order .. '\255', 'BYLEX', 'LIMIT', 0, max_count)
 end
 
 -- Takes an entry out of the list in which it is ready or aside. Its row, if it was in one.
@@ -111,7 +111,7 @@ local function unlist(queue, number)
   local shard = shard_of(row.order)
   if call('ZREM', queue .. 'ready:' .. shard, number) == 0 then
     if call('ZREM', queue .. 'aside:' .. shard, row.order .. number) == 0 then return nil end
-    if not aside_of(queue, row.order, 1)[1] then call('ZREM', queue .. 'waits:' .. shard, row.order) end
+    if not blocked_entries(queue, row.order, 1)[1] then call('ZREM', queue .. 'waits:' .. shard, row.order) end
   end
   reply[2] = 1
   return row
@@ -149,14 +149,14 @@ local function is_held(queue, shard, fence)
 end
 
 -- Its counts, its first entry by age, and whether somebody works on it.
-local function answer_counts(queue)
+local function respond_with_counts(queue)
   local is_attended = 0
   for _, lease in ipairs(call('HVALS', queue .. 'shards')) do
     if now < unpack_from('>d', lease, 17) then is_attended = 1 end
   end
-  answer(call('HGETALL', queue .. 'counts'))
-  answer(first_of(queue .. 'ages') or '')
-  answer(is_attended)
+  respond(call('HGETALL', queue .. 'counts'))
+  respond(first_of(queue .. 'ages') or '')
+  respond(is_attended)
 end
 
 -- Also in a call that is sent again and finds nothing to do, so that what it did before is vouched for.

@@ -2,7 +2,7 @@
 each_record(1, function(key, value, argument)
   local has_ended, generation = unpack_from('>Bc8', argument, 10)
   local record = value and read(value)
-  if not record or record.generation ~= generation or (has_ended == 1 and record.phase < COMPLETED) then return KEPT end
+  if not record or record.generation ~= generation or (has_ended == 1 and record.phase < COMPLETED) then return UNCHANGED end
   touch(key)
   return WRITTEN
 end)

@@ -13,9 +13,9 @@ use redis::{FromRedisValue, Value};
 
 use super::SHARDS;
 use crate::client::Reply;
-use crate::record::{array, whole};
+use crate::record::{array, read_f64_as_u64};
 
-pub(super) struct Answers {
+pub(super) struct ReplyReader {
     now: u64,
     values: std::vec::IntoIter<Value>,
 }
@@ -27,8 +27,8 @@ struct Row {
     history: History,
 }
 
-impl Answers {
-    pub(super) fn of(reply: Reply) -> Self {
+impl ReplyReader {
+    pub(super) fn new(reply: Reply) -> Self {
         Self { now: reply.now, values: reply.values.into_iter() }
     }
 
@@ -60,7 +60,7 @@ impl Answers {
     fn row(&mut self) -> Option<Row> {
         let row = self.bytes()?;
         let row = &mut &*row;
-        let (id, order, at) = (EntryId::from_bytes(array(row)?), row.try_get_u64().ok()?, whole(row)?);
+        let (id, order, at) = (EntryId::from_bytes(array(row)?), row.try_get_u64().ok()?, read_f64_as_u64(row)?);
         // Its length, whether it has a note, and where its body is.
         array::<17>(row)?;
         let history = if row.is_empty() { History::default() } else { postcard::from_bytes(row).ok()? };
@@ -75,7 +75,7 @@ impl Answers {
             queue,
             waiting: sum("waiting"),
             bytes: sum("bytes"),
-            oldest: whole(&mut &*first).and_then(|at| self.now.checked_sub(at)).map(Duration::from_micros),
+            oldest: read_f64_as_u64(&mut &*first).and_then(|at| self.now.checked_sub(at)).map(Duration::from_micros),
             dead: sums
                 .iter()
                 .filter_map(|(name, count)| Some((name.strip_prefix("dead:")?.to_owned(), *count)))
@@ -100,7 +100,7 @@ impl Answers {
             let (number, fence, surplus): (u32, Vec<u8>, bool) =
                 FromRedisValue::from_redis_value(value).ok()?;
             Some(ShardLease {
-                shard: Shard { number, fence: Fence::new(whole(&mut &*fence)?) },
+                shard: Shard { number, fence: Fence::new(read_f64_as_u64(&mut &*fence)?) },
                 left,
                 surplus,
             })
@@ -114,7 +114,7 @@ impl Answers {
         let mut takings = Takings { more: self.flag()?, entries: Vec::new() };
         while !self.is_at_end() {
             let (number, Row { id, order, age, history }, body) =
-                (whole(&mut &*self.bytes()?)?, self.row()?, self.bytes()?);
+                (read_f64_as_u64(&mut &*self.bytes()?)?, self.row()?, self.bytes()?);
             let shard = *shards.iter().find(|shard| u64::from(shard.number) == order % u64::from(SHARDS))?;
             takings.entries.push(Taken { place: Place { shard, number, order }, id, body, age, history });
         }
@@ -127,7 +127,7 @@ impl Answers {
             let (member, Row { id, age, history, .. }, body, reason) =
                 (self.bytes()?, self.row()?, self.bytes()?, self.next()?);
             page.entries.push(Listed {
-                number: whole(&mut &member.last_chunk::<8>()?[..])?,
+                number: read_f64_as_u64(&mut &member.last_chunk::<8>()?[..])?,
                 id,
                 body,
                 age,

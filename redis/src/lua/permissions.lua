@@ -1,10 +1,10 @@
 #!lua flags=no-writes,allow-oom,allow-stale
 -- Names those of the other arguments that this user may not run on the key ARGV[1]. A script that is refused one half-way is not undone.
 local missing = {}
-for at = 2, #ARGV do
+for index = 2, #ARGV do
   local words = {}
-  for word in string.gmatch(ARGV[at], '[^ |]+') do words[#words + 1] = word == 'key' and ARGV[1] or word end
+  for word in string.gmatch(ARGV[index], '[^ |]+') do words[#words + 1] = word == 'key' and ARGV[1] or word end
   local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words))
-  if not (is_known and is_allowed) then missing[#missing + 1] = string.match(ARGV[at], '%S+') end
+  if not (is_known and is_allowed) then missing[#missing + 1] = string.match(ARGV[index], '%S+') end
 end
 return missing

@@ -1,11 +1,11 @@
 -- The two forms of a record, as record.rs describes them, and what every verb of records needs.
 local LONG, LONG_HEAD, LONG_LEN = 1, '>BBBBHHHdddc8c8c8c16c33', 107
-local SHORT, SHORT_HEAD, SHORT_LEN, PRINT_LEN = 2, '>BBBdd', 43, 33
-local RUNS, PUBLISHES, RELEASED, OWED, COMPLETED, FAILED = 0, 1, 2, 3, 4, 5
-local STARTED, ALONE, HAS_PRINT = 1, 2, 4
+local SHORT, SHORT_HEAD, SHORT_LEN, FINGERPRINT_LEN = 2, '>BBBdd', 43, 33
+local RUNNING, PUBLISHING, RELEASED, DEAD_LETTER_PENDING, COMPLETED, FAILED = 0, 1, 2, 3, 4, 5
+local STARTED, ISOLATED, HAS_FINGERPRINT = 1, 2, 4
 -- A verb's number is also what its record says that it was ended by.
-local COMPLETE, RETRY, FOR_GOOD, DEAD_LETTERED, RELEASE, START, RENEW = 1, 2, 3, 4, 5, 6, 7
-local KEPT, WRITTEN, BEHIND, FULL, COMPLETED_AS_ASKED = 0, 1, 2, 3, 4
+local COMPLETE, RETRY, FAIL_PERMANENTLY, DEAD_LETTERED, RELEASE, START, RENEW = 1, 2, 3, 4, 5, 6, 7
+local UNCHANGED, WRITTEN, BEHIND, FULL, COMPLETED_ON_FAST_PATH = 0, 1, 2, 3, 4
 local UNTIL_OUTCOME = 200 * 365 * 24 * 3600 * 1000000
 local HALF = 4294967296
 local byte, sub, try_call = string.byte, string.sub, redis.pcall
@@ -29,9 +29,9 @@ local function millis_of(expires)
 end
 
 -- For a command that answers with a key's value. Another's key of another type is a record that can't be read, and fails no other.
-local function as_value(answer)
-  if type(answer) ~= 'table' then return answer end
-  if sub(answer.err, 1, 9) ~= 'WRONGTYPE' then error(answer) end
+local function as_value(result)
+  if type(result) ~= 'table' then return result end
+  if sub(result.err, 1, 9) ~= 'WRONGTYPE' then error(result) end
   return ''
 end
 

@@ -1,10 +1,10 @@
 -- The queue, whether they are sent again; then the numbers of dead letters.
-local queue, is_resent, found = queue_of(argument()), argument() == '1', 0
-while taken < #ARGV do
+local queue, is_resent, removed = queue_of(argument()), argument() == '1', 0
+while consumed < #ARGV do
   local number = argument()
   if call('ZREM', queue .. 'dead', number) == 1 then
     local row = row_of(queue, number)
-    found, reply[2] = found + 1, 1
+    removed, reply[2] = removed + 1, 1
     count(queue, 'dead:' .. call('HGET', queue .. 'reasons', number), -1)
     count(queue, 'dead_bytes', -row.len)
     call('HDEL', queue .. 'reasons', number)
@@ -18,5 +18,5 @@ while taken < #ARGV do
     end
   end
 end
-answer(found)
+respond(removed)
 return reply

@@ -3,21 +3,21 @@
 use einmal::{StoreError, StoreErrorKind};
 use redis::RedisError;
 
-use crate::address::Place;
+use crate::address::Endpoint;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     /// There is no connection, or it has ended. What was sent may have run.
-    Broken,
+    Disconnected,
     /// No answer came in time.
-    Silent,
+    Timeout,
     /// These have not run: the server is no primary, or does not have the slot, or not the script.
     Replica,
     Moved,
-    Ask(Place),
+    Ask(Endpoint),
     NoScript,
     /// Its slot is on its way to another node.
-    Soon,
+    TryAgain,
     NoMemory,
     /// The password is wrong, or missing.
     Login,
@@ -29,18 +29,18 @@ pub(crate) enum Cause {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Trouble {
+pub(crate) struct CallError {
     pub(crate) cause: Cause,
     pub(crate) error: StoreError,
     /// It is that of an earlier call.
-    pub(crate) is_remembered: bool,
+    pub(crate) is_cached: bool,
     /// Who has the slot now.
-    pub(crate) moved_to: Option<Box<Place>>,
+    pub(crate) moved_to: Option<Box<Endpoint>>,
 }
 
-impl Trouble {
+impl CallError {
     pub(crate) fn new(cause: Cause, kind: StoreErrorKind, message: impl Into<String>) -> Self {
-        Self { cause, error: StoreError::new(kind, message), is_remembered: false, moved_to: None }
+        Self { cause, error: StoreError::new(kind, message), is_cached: false, moved_to: None }
     }
 
     pub(crate) fn unavailable(cause: Cause, message: impl Into<String>) -> Self {
@@ -56,7 +56,7 @@ impl Trouble {
         Self::new(Cause::Login, StoreErrorKind::Misuse, message)
     }
 
-    pub(crate) fn odd() -> Self {
+    pub(crate) fn unexpected_reply() -> Self {
         Self::misuse("Redis answered in another form than expected")
     }
 
@@ -64,58 +64,58 @@ impl Trouble {
         self.error
     }
 
-    pub(crate) fn of(place: &Place, error: &RedisError) -> Self {
+    pub(crate) fn from_redis_error(endpoint: &Endpoint, error: &RedisError) -> Self {
         match error.code() {
-            Some(code) => Self::said(place, code, error.detail().unwrap_or_default()),
+            Some(code) => Self::from_server_error(endpoint, code, error.detail().unwrap_or_default()),
             // Its text can show the value that it could not read.
             None if !error.is_io_error() => Self::unavailable(
-                Cause::Broken,
-                format!("{place} did not answer as Redis does ({:?})", error.kind()),
+                Cause::Disconnected,
+                format!("{endpoint} did not answer as Redis does ({:?})", error.kind()),
             ),
             None => Self::unavailable(
-                Cause::Broken,
-                format!("the connection to Redis at {place} has ended ({error})"),
+                Cause::Disconnected,
+                format!("the connection to Redis at {endpoint} has ended ({error})"),
             ),
         }
     }
 
     /// Of the server's own error.
-    pub(crate) fn said(place: &Place, code: &str, words: &str) -> Self {
+    pub(crate) fn from_server_error(endpoint: &Endpoint, code: &str, message: &str) -> Self {
         // What follows can repeat the arguments.
-        let words = words.split(", with args").next().unwrap_or_default();
+        let message = message.split(", with args").next().unwrap_or_default();
         let (kind, cause) = match code {
             "MOVED" => (StoreErrorKind::Unavailable, Cause::Moved),
-            "ASK" => (StoreErrorKind::Unavailable, named(place, words).map_or(Cause::Moved, Cause::Ask)),
+            "ASK" => (StoreErrorKind::Unavailable, redirect_target(endpoint, message).map_or(Cause::Moved, Cause::Ask)),
             "READONLY" | "MASTERDOWN" => (StoreErrorKind::Unavailable, Cause::Replica),
             // A primary that has become a replica meanwhile.
-            "UNBLOCKED" => (StoreErrorKind::Unavailable, Cause::Broken),
+            "UNBLOCKED" => (StoreErrorKind::Unavailable, Cause::Disconnected),
             "NOSCRIPT" => (StoreErrorKind::Unavailable, Cause::NoScript),
-            "TRYAGAIN" => (StoreErrorKind::Unavailable, Cause::Soon),
+            "TRYAGAIN" => (StoreErrorKind::Unavailable, Cause::TryAgain),
             "CLUSTERDOWN" => (StoreErrorKind::Unavailable, Cause::Moved),
             "OOM" => {
-                let message = format!("Redis at {place} has reached its `maxmemory`, and takes no new key");
+                let message = format!("Redis at {endpoint} has reached its `maxmemory`, and takes no new key");
                 return Self::new(Cause::NoMemory, StoreErrorKind::Full, message);
             }
             "UNDECODABLE" => {
-                (StoreErrorKind::Undecodable, words.trim().parse().map_or(Cause::Other, Cause::Undecodable))
+                (StoreErrorKind::Undecodable, message.trim().parse().map_or(Cause::Other, Cause::Undecodable))
             }
             "NOPERM" => (StoreErrorKind::Misuse, Cause::Denied),
-            "ERR" if words.starts_with("unknown command") || words.starts_with("unknown subcommand") => {
+            "ERR" if message.starts_with("unknown command") || message.starts_with("unknown subcommand") => {
                 (StoreErrorKind::Misuse, Cause::Denied)
             }
             "NOAUTH" | "WRONGPASS" | "CROSSSLOT" | "WRONGTYPE" => (StoreErrorKind::Misuse, Cause::Other),
             _ => (StoreErrorKind::Unavailable, Cause::Other),
         };
-        let moved_to = named(place, words).filter(|_| code == "MOVED").map(Box::new);
-        Self { moved_to, ..Self::new(cause, kind, format!("Redis at {place} said: {code} {words}")) }
+        let moved_to = redirect_target(endpoint, message).filter(|_| code == "MOVED").map(Box::new);
+        Self { moved_to, ..Self::new(cause, kind, format!("Redis at {endpoint} said: {code} {message}")) }
     }
 }
 
 /// The server in `slot host:port`. Without a known host it is on that of the one which said so.
-fn named(place: &Place, words: &str) -> Option<Place> {
-    let (host, port) = words.split_once(' ')?.1.trim().rsplit_once(':')?;
-    Some(Place {
-        host: if host.is_empty() || host == "?" { place.host.clone() } else { host.to_owned() },
+fn redirect_target(endpoint: &Endpoint, message: &str) -> Option<Endpoint> {
+    let (host, port) = message.split_once(' ')?.1.trim().rsplit_once(':')?;
+    Some(Endpoint {
+        host: if host.is_empty() || host == "?" { endpoint.host.clone() } else { host.to_owned() },
         port: port.parse().ok()?,
     })
 }
