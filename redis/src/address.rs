@@ -1,4 +1,5 @@
-//! An address as people write it. No error repeats a part of it: any part can be a password that has slipped.
+//! Parsing of Redis addresses in their common formats. Errors never quote the address, because any part of it could
+//! be a misplaced password.
 
 use std::fmt;
 
@@ -6,7 +7,7 @@ use einmal::InvalidSetting;
 use einmal::connect::{address, unquoted};
 use percent_encoding::percent_decode_str;
 
-/// A server.
+/// The host and port of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Endpoint {
     pub(crate) host: String,
@@ -25,11 +26,11 @@ pub(crate) struct Address {
     pub(crate) is_tls: bool,
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
-    /// The login had no colon, and was taken for a password.
+    /// Whether the credentials had no colon, and were therefore read as a password.
     has_single_credential: bool,
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) database: u32,
-    /// Its name at the Sentinels.
+    /// The name under which the Sentinels monitor the primary.
     pub(crate) primary: Option<String>,
 }
 
@@ -68,7 +69,7 @@ impl Address {
         let scheme = scheme.to_ascii_lowercase();
         let (scheme, kind) = scheme.split_once(['+', '-']).unwrap_or((&scheme, ""));
         if scheme == "unix" || kind == "unix" || kind == "socket" || text.starts_with('/') {
-            return invalid("names a Unix socket, and only TCP is supported");
+            return invalid("names a Unix socket, but only TCP is supported");
         }
         if !["redis", "rediss", "valkey", "valkeys"].contains(&scheme)
             || !["", "sentinel", "cluster"].contains(&kind)
@@ -77,17 +78,17 @@ impl Address {
         }
         if [",redis://", ",rediss://"].iter().any(|next| rest.replace(' ', "").contains(next)) {
             return invalid(
-                "is several addresses: write them as one, `redis://user:password@host1:port,host2:port`",
+                "contains several addresses: write them as one, `redis://user:password@host1:port,host2:port`",
             );
         }
         if rest.to_ascii_lowercase().replace(' ', "").contains("password=") {
             return invalid(
-                "has `password=`: write it as `redis://:password@host:port` (`rediss://` for TLS), or set the password beside the address",
+                "has `password=`: write it as `redis://:password@host:port` (`rediss://` for TLS), or set the password separately from the address",
             );
         }
         let mut address = Self { is_tls: ["rediss", "valkeys"].contains(&scheme), ..Self::default() };
 
-        // At the last one: so a password may have any character.
+        // Split at the last `@`, so that a password may contain any character.
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         address.has_single_credential = !login.contains(':');
         let (user, password) = login.split_once(':').unwrap_or(("", login));
@@ -106,7 +107,7 @@ impl Address {
                 Err(_) if kind == "sentinel" && address.primary.is_none() => {
                     address.primary = Some(decoded(part))
                 }
-                Err(_) => return invalid("must have a database's number behind its hosts, or nothing"),
+                Err(_) => return invalid("may only have a database number after its hosts"),
             }
         }
         if fragment == "insecure" {
@@ -117,7 +118,7 @@ impl Address {
         Ok(address)
     }
 
-    /// Where the password is given beside it, `name@host` names a user.
+    /// Removes the password, because one is configured separately. The `name` in `name@host` then becomes the user.
     pub(crate) fn without_password(&mut self) {
         let password = self.password.take();
         if self.has_single_credential {
@@ -137,13 +138,13 @@ impl Address {
             ("ssl" | "tls", "true" | "1") => self.is_tls = true,
             ("sslcertreqs", "none" | "certnone") | ("insecure" | "skipverify", "true" | "1") => {
                 return invalid(
-                    "asks not to check the server's certificate: name who vouches for it by `tls` instead",
+                    "disables certificate verification, which is not supported: set a trusted root certificate with `tls` instead",
                 );
             }
-            // Other clients' business.
+            // These only configure other clients.
             ("protocol" | "sslcertreqs" | "family" | "decoderesponses", _)
             | ("ssl" | "tls", "false" | "0") => {}
-            _ => return invalid("has a parameter that is not known: there are `db`, `master` and `tls`"),
+            _ => return invalid("has an unknown parameter: the supported ones are `db`, `master` and `tls`"),
         }
         Ok(())
     }
@@ -157,11 +158,11 @@ fn parse_endpoint(text: &str, default: u16) -> Result<Endpoint, InvalidSetting> 
     if host.is_empty()
         || !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:%".contains(c))
     {
-        return invalid("must name a host, as `redis://localhost:6379`; an IPv6 address stands in brackets");
+        return invalid("must name a host, as in `redis://localhost:6379`; put an IPv6 address in brackets");
     }
     match port.map_or(Ok(default), str::parse) {
         Ok(port) if port > 0 => Ok(Endpoint { host: host.to_owned(), port }),
-        _ => invalid("must have a port from 1 to 65535 behind its host; a password stands before an `@`"),
+        _ => invalid("must have a port from 1 to 65535 after its host; a password must be followed by `@`"),
     }
 }
 
@@ -206,8 +207,8 @@ mod tests {
             ("redis://app:hush", "must have a port"),
             ("redis://h:99999", "must have a port"),
             ("redis://::1", "brackets"),
-            ("redis://h/hush", "database's number"),
-            ("redis://h?hush=1", "not known"),
+            ("redis://h/hush", "database number"),
+            ("redis://h?hush=1", "unknown parameter"),
             ("rediss://h?ssl_cert_reqs=CERT_NONE", "certificate"),
             ("rediss://h/#insecure", "certificate"),
         ];

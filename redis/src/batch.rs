@@ -1,4 +1,7 @@
-//! Calls for records: as few calls as their slots and groups allow, and what core makes of the answers.
+//! Sends claims and writes in as few calls as their slots and groups allow, and interprets the replies.
+//!
+//! A script returns the record that it found. The response is then computed from that record by
+//! `einmal::claim::state`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,7 +20,7 @@ use crate::scripts::{SETTLE, Script, ENSURE_DURABLE};
 
 pub(crate) type StoreResult<T> = Result<T, StoreError>;
 
-/// What a script has found at a key, and whether it has written another record there.
+/// The record that a script found at a key, and whether the script replaced it.
 pub(crate) struct Observed {
     pub(crate) record: Option<Record>,
     pub(crate) is_written: bool,
@@ -26,30 +29,33 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// The lowest fence that a script gives.
+    /// Returns the lowest fencing token that the script could have assigned.
     pub(crate) const fn fence(&self) -> Fence {
         Fence::new(self.now.as_micros())
     }
 
-    /// Core's answer holds only if the script has done what core would have.
+    /// Returns the response that `einmal::claim::state` computed, provided that the script agreed on whether to
+    /// write.
     pub(crate) fn verify_change<T>(&self, key: &DedupKey, (change, response): (Change, T)) -> StoreResult<T> {
         match (change != Change::Keep) == self.is_written {
             true => Ok(response),
             false => Err(StoreError::new(
                 StoreErrorKind::Misuse,
-                "the script in Redis has decided otherwise than Einmal's rules",
+                "the script in Redis made a decision that contradicts Einmal's state machine",
             )
             .with_key(key)),
         }
     }
 
-    /// Whether it has ended, and its generation, if it is something that the server has not vouched for yet.
+    /// If the record is an outcome or an acceptance that is not yet known to be durable, returns whether it is an
+    /// outcome, and its generation.
     fn unconfirmed(&self) -> Option<(bool, Fence)> {
         let record = self.record.as_ref()?;
         let (index, has_ended) = match &record.phase {
             Phase::Completed(outcome) => (outcome.index, true),
             Phase::Failed(failed) => (failed.index, true),
-            // It can have begun long before it was accepted. This is when it was last written.
+            // The first claim can be much older than the acceptance, so derive the time of the last write from the
+            // expiry.
             _ if record.is_accepted() => {
                 let written = record.expires_at.since(Timestamp::MIN.after(UNTIL_OUTCOME));
                 (Timestamp::MIN.after(written), false)
@@ -63,7 +69,7 @@ impl Observed {
         self.unconfirmed().is_some()
     }
 
-    /// Nobody is told of an outcome, or that work is accepted, before that is durable.
+    /// Waits until the record is durable. No caller may learn of an outcome or an acceptance before that.
     pub(crate) async fn ensure_durable(&self, client: &Client, key: &DedupKey) -> StoreResult<()> {
         let Some((has_ended, generation)) = self.unconfirmed() else { return Ok(()) };
         let argument = [&record::NO_GROUP[..], &[has_ended.into()], &generation.get().to_be_bytes()].concat();
@@ -77,22 +83,23 @@ impl Observed {
     }
 }
 
-/// What a script says of a key.
+/// A script's result for one key.
 pub(crate) enum KeyResult {
     Observed(Observed),
-    /// Another of its group.
+    /// The key was skipped, because an earlier key stopped its group.
     Behind,
+    /// The first claim completed its key, so the script did not return the old record.
     CompletedOnFastPath,
 }
 
 impl KeyResult {
-    /// For a script that says nothing else.
+    /// Returns the record, for a script that has no other results.
     pub(crate) fn found(self) -> StoreResult<Observed> {
         if let Self::Observed(found) = self { Ok(found) } else { Err(CallError::unexpected_reply().error) }
     }
 }
 
-/// One for each of `keys`, as `found` of `record.lua` writes it, or `MGET`.
+/// Decodes one result per key, from the format of `key_result` in `record.lua` or from an `MGET`.
 pub(crate) fn key_results<'a>(
     reply: Result<Reply, CallError>,
     keys: impl Iterator<Item = &'a DedupKey>,
@@ -109,7 +116,7 @@ pub(crate) fn key_results<'a>(
             Value::Int(1) => (None, true),
             Value::Int(2) => return Ok(KeyResult::Behind),
             Value::Int(3) => {
-                let problem = "Redis has reached its `maxmemory`, and takes no new key";
+                let problem = "Redis has reached its `maxmemory` and accepts no new keys";
                 return Err(StoreError::new(StoreErrorKind::Full, problem).with_key(key));
             }
             Value::Int(4) => return Ok(KeyResult::CompletedOnFastPath),
@@ -124,6 +131,7 @@ pub(crate) fn undecodable(key: &DedupKey) -> StoreError {
     StoreError::new(StoreErrorKind::Undecodable, "the record can't be read").with_key(key)
 }
 
+/// Runs `script` for a single key.
 pub(crate) async fn call_one(
     client: &Client,
     script: &'static Script,
@@ -137,7 +145,7 @@ pub(crate) async fn call_one(
     key_results(client.call(call).await, [key].into_iter()).next().ok_or_else(|| CallError::unexpected_reply().error)??.found()
 }
 
-/// What is asked of a key.
+/// A request for one key that is sent in batches: a claim or a write.
 pub(crate) trait BatchItem: Send + Sync {
     type Response: Send;
     const BEHIND: Self::Response;
@@ -145,15 +153,16 @@ pub(crate) trait BatchItem: Send + Sync {
     fn key(&self) -> &DedupKey;
     fn group(&self) -> Option<u32>;
     fn observe(groups: &mut Groups, group: Option<u32>, response: &StoreResult<Self::Response>);
-    /// `items` have one slot.
+    /// Sends `items`, which must all be in the same slot, in one call.
     fn send(client: &Client, items: &[&Self]) -> impl Future<Output = Vec<StoreResult<Self::Response>>> + Send;
 }
 
-/// Sends all at once that can go. What follows another of its group or key, and can't be in the same call, waits for its answer.
+/// Sends `items` with as much concurrency as possible. An item that follows another item of its group or key, and
+/// cannot share its call, waits for that item's response.
 pub(crate) async fn send_all<T: BatchItem>(client: &Client, items: &[T]) -> Vec<StoreResult<T::Response>> {
     match items {
         [only] => T::send(client, &[only]).await,
-        // In a box: else the future of a key that comes alone would have room for it.
+        // Boxed, so that the general case does not enlarge the future of a single-key call.
         _ => Box::pin(send_in_rounds(client, items)).await,
     }
 }
@@ -165,7 +174,7 @@ async fn send_in_rounds<T: BatchItem>(client: &Client, items: &[T]) -> Vec<Store
     let mut responses: Vec<_> = items.iter().map(|_| Ok(T::BEHIND)).collect();
     while !remaining.is_empty() {
         let mut calls = BTreeMap::<u16, (Vec<usize>, Vec<&T>)>::new();
-        // The slot in which a group goes on; `None` once one of it waits.
+        // `open` holds the slot in which each group continues, or `None` once one of its items has to wait.
         let (mut open, mut waiting) = (HashMap::new(), Vec::new());
         remaining.retain(|&(index, slot, item)| {
             if groups.is_behind(item.group()) {
@@ -195,7 +204,7 @@ async fn send_in_rounds<T: BatchItem>(client: &Client, items: &[T]) -> Vec<Store
     responses
 }
 
-/// A settle, and whether it waits for the disk.
+/// A write, and whether it waits for durability.
 pub(crate) struct Settle(pub(crate) SettleRequest, pub(crate) bool);
 
 impl BatchItem for Settle {

@@ -1,4 +1,5 @@
-//! Claims. A script decides them; but where only repeats come, as after a rebalance, a plain read answers at less cost.
+//! Claiming keys. A script normally decides each claim. During a streak of duplicates, as after a rebalance, a
+//! cheaper plain read is tried first.
 
 use std::sync::atomic::Ordering;
 
@@ -13,7 +14,8 @@ use crate::record::{self, Caller};
 use crate::scripts::{CLAIM, CLAIM_WHEN_FULL, READ};
 use crate::batch::{StoreResult, BatchItem, KeyResult, key_results};
 
-/// After so many calls in a row that were all repeats, the next is read first. If it is none, that has cost a round trip.
+/// After this many consecutive calls with only duplicates, the next call reads first. A wrong guess costs one round
+/// trip.
 const READ_FIRST_STREAK: u32 = 8;
 
 impl BatchItem for ClaimRequest {
@@ -34,7 +36,7 @@ impl BatchItem for ClaimRequest {
 
     async fn send(client: &Client, items: &[&Self]) -> Vec<StoreResult<ClaimAnswer>> {
         let duplicate_streak = client.duplicate_streak.load(Ordering::Relaxed);
-        // In a Cluster keys have different slots, and each would be two commands.
+        // In a Cluster, the keys have different slots, so each read would take two commands.
         if duplicate_streak >= READ_FIRST_STREAK
             && !client.is_cluster
             && let Some(responses) = read(client, items).await
@@ -55,7 +57,7 @@ const fn is_outcome(response: &ClaimAnswer) -> bool {
     matches!(response, ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_))
 }
 
-/// `None` unless each has an outcome that is durable, or the call fails.
+/// Responds from a plain read if every key has a durable outcome, or if the read fails. Otherwise returns `None`.
 async fn read(client: &Client, items: &[&ClaimRequest]) -> Option<Vec<StoreResult<ClaimAnswer>>> {
     let mut call = Call::new(&READ, false);
     items.iter().for_each(|item| call.put_key(|name| client.keys.put_record(&item.key, name)));
@@ -75,6 +77,7 @@ async fn read(client: &Client, items: &[&ClaimRequest]) -> Option<Vec<StoreResul
     Some(responses)
 }
 
+/// Runs the claim script. An outcome that it finds is returned only once it is durable.
 async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<StoreResult<ClaimAnswer>> {
     let call = |script| {
         let (mut call, caller) = (Call::new(script, false), Caller::new());

@@ -1,10 +1,11 @@
-//! Takes a call to the server that has its keys, and again where that has changed.
+//! The client, which routes each call to the server that owns its keys, and retries after redirects and failovers.
 //!
-//! Not the crate's own Cluster and Sentinel clients: `WAITAOF` must follow its write on one connection and hold up no claim,
-//! and they neither promise the one nor can the other.
+//! The redis crate's own Cluster and Sentinel clients are not used. `WAITAOF` must follow its write on the same
+//! connection, and must not delay claims. Those clients do not guarantee the first, and cannot provide the second.
 
-// The `map` says which server has a slot. A `link` to it has two connections, each a `lane` for `run`s. A new one is `checked`.
-// The `monitor` repeats that check periodically, with `settings`, `memory` and `rollback`.
+// `topology` maps each slot to its primary. A `link` to a primary has two connections, each with a `pipeline` task
+// that sends `script_run`s. `check` validates a new link. `monitor` repeats those checks periodically, using
+// `settings`, `memory` and `rollback`.
 mod cached;
 mod call;
 pub(crate) mod check;
@@ -42,10 +43,12 @@ use crate::address::Endpoint;
 use crate::config::{Placement, RedisConfig};
 use crate::keys::{Keys, slot};
 
-/// How often a call is sent before its caller hears of it; and the wait before that, where a slot is on its way.
+/// How many times a call is sent before its error is returned.
 const MAX_TRIES: u32 = 6;
+/// The delay before a retry while the call's slot is migrating.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// A receipt is kept for so many times the `timeout`. It must outlast all tries of its call, with their connecting.
+/// A receipt is retained for this multiple of `timeout`. It must outlast all retries of its call, including
+/// reconnects.
 const RECEIPT_TIMEOUTS: u32 = 100;
 
 #[derive(Debug)]
@@ -53,20 +56,20 @@ pub(crate) struct Client {
     pub(crate) config: RedisConfig,
     pub(crate) keys: Keys,
     pub(crate) is_cluster: bool,
-    /// How many calls in a row have claimed only keys that were done.
+    /// The number of consecutive calls that claimed only keys with an outcome.
     pub(crate) duplicate_streak: AtomicU32,
     topology: Cached<Topology>,
     links: Mutex<BTreeMap<Endpoint, Arc<Cached<Link>>>>,
     markers: Markers,
     monitor: Monitor,
     last_writes: LastWrites,
-    /// Whether the store called itself durable when it connected.
+    /// Whether the store reported itself as durable when it connected.
     is_durable: bool,
     has_started: bool,
 }
 
 impl Client {
-    /// Also finds what the servers promise.
+    /// Connects, and determines the durability guarantees of the servers.
     pub(crate) async fn connect(
         config: RedisConfig,
         health: HealthCell,
@@ -93,11 +96,12 @@ impl Client {
         Ok((client, guarantees))
     }
 
-    /// Keys of one slot can be in one call.
+    /// Returns the hash slot of `key`, or 0 outside a Cluster. Only keys in the same slot can share a call.
     pub(crate) fn slot(&self, key: &[u8]) -> u16 {
         if self.is_cluster { slot(key) } else { 0 }
     }
 
+    /// Runs a script on the primary that owns the call's keys.
     pub(crate) async fn call(&self, mut call: Call) -> Result<Reply, CallError> {
         let slot = call.keys().next().map_or(0, |key| self.slot(key));
         if call.script.has_receipt {
@@ -109,7 +113,7 @@ impl Client {
         self.send(slot, |link, is_ask_redirect| link.run(Arc::clone(&call), slot, is_ask_redirect)).await
     }
 
-    /// A command that can be sent twice, for the server that has `key`.
+    /// Sends a command to the primary that owns `key`. The command must be safe to send twice.
     pub(crate) async fn command<T: FromRedisValue>(&self, key: &str, command: &Cmd) -> Result<T, CallError> {
         self.send(
             self.slot(key.as_bytes()),
@@ -118,7 +122,7 @@ impl Client {
         .await
     }
 
-    /// The links to all servers that have keys of this store.
+    /// Returns the links to all primaries that hold keys of this store.
     pub(crate) async fn all(&self) -> Result<Vec<Arc<Link>>, CallError> {
         let (topology, mut links) = (self.topology().await?, Vec::new());
         for endpoint in &self.primaries(&topology)? {
@@ -127,7 +131,7 @@ impl Client {
         Ok(links)
     }
 
-    /// The servers that have keys of this store.
+    /// Returns the primaries that hold keys of this store.
     fn primaries(&self, topology: &Topology) -> Result<Vec<Endpoint>, CallError> {
         Ok(match self.keys.placement {
             Placement::ById => topology.primaries(),
@@ -148,11 +152,11 @@ impl Client {
                 Err(failure) => first = Some((topology, failure, Some(link))),
             }
         }
-        // In a box: else the future of every call would have room for it.
+        // Boxed, so that the retry loop does not enlarge the future of every call.
         Box::pin(self.send_with_retries(slot, send, first)).await
     }
 
-    /// As a rule nobody has to be asked, and no connection made.
+    /// Returns the route for the common case, in which the topology is fresh and the link is open.
     fn cached_route(&self, slot: u16) -> Option<(Arc<Topology>, Arc<Link>)> {
         let topology = self.topology.cached(Topology::is_fresh)?;
         let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
@@ -160,14 +164,15 @@ impl Client {
         Some((topology, link))
     }
 
-    /// `first` is the try that has failed already, if any.
+    /// Sends a call, reconnecting and following redirects as needed. `first` is the try that has already failed, if
+    /// any.
     async fn send_with_retries<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         slot: u16,
         send: impl Fn(Arc<Link>, bool) -> F,
         mut first: Option<(Arc<Topology>, CallError, Option<Arc<Link>>)>,
     ) -> Result<T, CallError> {
-        // Where a node has sent it, and whether for this once.
+        // `redirect` is the node that the call was redirected to, and whether that was a one-time `ASK` redirect.
         let (mut redirect, mut tries, mut stale_tries) = (None, 0, 0);
         loop {
             let (topology, failure, link) = match first.take() {
@@ -196,14 +201,15 @@ impl Client {
             redirect = match (&failure.cause, &link) {
                 _ if tries == MAX_TRIES || stale_tries > 2 => return Err(failure),
                 (Cause::Ask(other), _) => Some((other.clone(), true)),
-                // The node that tells of all slots may not know it yet.
+                // Follow the redirect directly, because the node that reports the topology may not know of the move
+                // yet.
                 (Cause::Moved, Some(_)) => failure.moved_to.map(|other| (*other, false)),
                 (Cause::NoScript, Some(link)) => link.load_scripts().await.map(|()| redirect)?,
                 (Cause::TryAgain, _) => {
                     tokio::time::sleep(RETRY_DELAY).await;
                     None
                 }
-                // It has not run, or can run twice.
+                // The call has not run, or is safe to run twice.
                 (Cause::Moved | Cause::Replica | Cause::Disconnected, _) => None,
                 _ => return Err(failure),
             };
@@ -213,7 +219,7 @@ impl Client {
     async fn map(&self) -> Result<Arc<Topology>, CallError> {
         let topology = self.cached_topology().await?;
         let Some(mut guard) = topology.poll_guard().await else { return Ok(Arc::clone(&topology)) };
-        // Who had the turn before may have found a newer one.
+        // The previous holder of the guard may have found a newer topology.
         let last = self.cached_topology().await?;
         if !Arc::ptr_eq(&last, &topology) {
             return Ok(last);
@@ -228,7 +234,8 @@ impl Client {
         self.topology.get(|_| true, discover).await.map_err(|failure| self.retryable_login(failure))
     }
 
-    /// A login that has worked is refused while its password is being changed.
+    /// Makes a login failure retryable after startup, because valid credentials are refused briefly during a password
+    /// rotation.
     fn retryable_login(&self, failure: CallError) -> CallError {
         match failure.cause {
             Cause::Login if self.has_started => CallError::unavailable(Cause::Login, failure.error.to_string()),

@@ -1,4 +1,4 @@
-//! What a store is told, checked when it is built.
+//! The store's configuration, and the builder that validates it.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,18 +8,18 @@ use einmal::{InvalidSetting, Password, Tls};
 use crate::address::Address;
 use crate::client::stream::Connector;
 
-/// Where the keys of a store lie in a Cluster. It can't be changed once the store has been made.
+/// How a store's keys are distributed in a Cluster. This cannot be changed after the store is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
-    /// Records are spread over all nodes by their ids. Such a store has no queue, for an outcome and its messages could not be
-    /// one write. The default on a Cluster.
+    /// Records are spread over all nodes by their IDs. Such a store has no queue, because an outcome and its messages
+    /// could not be written atomically. This is the default on a Cluster.
     ById,
-    /// All keys lie in one slot, and so on one node. A store needs this to send or to accept. To spread the load, give each
-    /// scope a store with a prefix of its own. The default elsewhere.
+    /// All keys are in one slot, and therefore on one node. The outbox and accepted work require this. To spread the
+    /// load, give each scope a store with its own prefix. This is the default outside a Cluster.
     OneNode,
 }
 
-/// Settings of a [`RedisStore`](crate::RedisStore). `Debug` shows no password.
+/// The configuration of a [`RedisStore`](crate::RedisStore). The `Debug` output does not include passwords.
 #[derive(Clone, Debug)]
 pub struct RedisConfig {
     pub(crate) address: Address,
@@ -35,7 +35,7 @@ pub struct RedisConfig {
     pub(crate) max_value: usize,
 }
 
-/// Which store it is, for people: without the login.
+/// Shows the servers, database and prefix, without credentials.
 impl fmt::Display for RedisConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} (prefix {})", self.address, self.prefix)
@@ -52,17 +52,19 @@ pub struct RedisConfigBuilder {
 }
 
 impl RedisConfig {
-    /// The defaults, for the server at `address`: see [`builder`](Self::builder).
+    /// Creates a configuration for `address`, with defaults for all other settings. See [`builder`](Self::builder)
+    /// for the format.
     ///
     /// # Errors
-    /// When the address can't be read.
+    /// Fails if the address is invalid.
     pub fn new(address: impl AsRef<str>) -> Result<Self, InvalidSetting> {
         Self::builder(address).build()
     }
 
-    /// For `redis://user:password@host:port/database`, or `rediss://` with TLS. Several hosts are apart by commas: nodes of a
-    /// Cluster, Sentinels, or servers of which one is the primary. Which it is, they say themselves. Sentinels that watch more
-    /// than one primary need `?master=name`.
+    /// Returns a builder for `redis://user:password@host:port/database`, or `rediss://…` for TLS.
+    ///
+    /// Separate several hosts with commas. They can be Cluster nodes, Sentinels, or servers of which one is the
+    /// primary, and the store detects which. If the Sentinels monitor more than one primary, add `?master=name`.
     pub fn builder(address: impl AsRef<str>) -> RedisConfigBuilder {
         let config = Self {
             address: Address::default(),
@@ -82,74 +84,82 @@ impl RedisConfig {
 }
 
 impl RedisConfigBuilder {
-    /// In place of the address's; `redis://name@host` then names a user. It is asked for at each new connection.
+    /// Sets the password, overriding the one in the address. It is fetched for each new connection. The `name` in
+    /// `redis://name@host` is then the user.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.config.password = Some(password.into());
         self
     }
 
-    /// That of the Sentinels, where they have another one than the servers.
+    /// Sets the Sentinels' password, if it differs from that of the servers.
     pub fn sentinel_password(mut self, password: impl Into<Password>) -> Self {
         self.config.sentinel_password = Some(password.into());
         self
     }
 
-    /// Certificates, for `rediss://`.
+    /// Sets the certificates for a `rediss://` address.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
         self
     }
 
-    /// What all its keys begin with: 1 to 64 letters, digits, `-`, `_` and `.`. Default `einmal`. Stores with other prefixes
-    /// know nothing of each other.
+    /// Sets the prefix of all the store's keys: 1 to 64 ASCII alphanumeric characters, `-`, `_` or `.`. The default
+    /// is `einmal`. Stores with different prefixes are independent.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.config.prefix = prefix.into();
         self
     }
 
-    /// Where its keys lie in a Cluster.
+    /// Sets how the store's keys are distributed in a Cluster.
     pub const fn placement(mut self, placement: Placement) -> Self {
         self.config.placement = Some(placement);
         self
     }
 
-    /// Whether an outcome is answered only once the server has it on its disk; by default it is. That needs `appendonly yes`.
-    /// Without it the store is not durable: **what a server forgets in a restart runs again**.
+    /// Sets whether an outcome is confirmed only once the server has written it to disk. The default is `true`, which
+    /// requires `appendonly yes`.
+    ///
+    /// With `false`, the store is not durable: **IDs that a server loses in a restart run again**.
     pub const fn wait_for_disk(mut self, waits: bool) -> Self {
         self.config.wait_for_disk = waits;
         self
     }
 
-    /// An outcome is answered only once so many replicas have it too; on their disks, unless that is not waited for. Default 0.
-    /// Only with all of them does a failover lose nothing, and then nothing is stored while one of them is away.
+    /// Sets how many replicas must have an outcome before it is confirmed. With `wait_for_disk`, they must have it on
+    /// disk. The default is 0.
+    ///
+    /// A failover is lossless only if the store waits for all replicas. In that case nothing can be stored while a
+    /// replica is unavailable.
     pub const fn wait_for_replicas(mut self, replicas: u32) -> Self {
         self.config.wait_for_replicas = replicas;
         self
     }
 
-    /// Refuses to connect where the store has not been made before. So a process that starts notices a server that has lost
-    /// its data, as one that runs always does. Default `false`.
+    /// Refuses to connect unless the store already exists. A starting process then detects a server that has lost its
+    /// data, which a running process always does. The default is `false`.
     pub const fn must_exist(mut self, must_exist: bool) -> Self {
         self.config.must_exist = must_exist;
         self
     }
 
-    /// The longest wait for a connection, an answer or the disk. 100 ms to 1 min, default 5 s.
+    /// Sets the timeout for connecting, for a reply, and for the disk sync. It ranges from 100 ms to 1 min, and the
+    /// default is 5 s.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.config.timeout = timeout;
         self
     }
 
-    /// The longest result that is kept, in bytes. Up to 1 MiB, default 256 KiB. All of it is in the server's memory.
+    /// Sets the maximum size of a stored result, in bytes, up to 1 MiB. The default is 256 KiB. All results are held
+    /// in the server's memory.
     pub const fn max_value(mut self, bytes: usize) -> Self {
         self.config.max_value = bytes;
         self
     }
 
-    /// The settings.
+    /// Validates the settings and builds the configuration.
     ///
     /// # Errors
-    /// Names the first that can't be used, and why.
+    /// Fails if a setting is invalid. The error names the first such setting and the reason.
     pub fn build(self) -> Result<RedisConfig, InvalidSetting> {
         let Self { mut config, address, tls } = self;
         config.address = address?;
@@ -161,7 +171,7 @@ impl RedisConfigBuilder {
         if !(1..=64).contains(&config.prefix.len()) || !config.prefix.chars().all(is_plain) {
             return Err(InvalidSetting::new(
                 "prefix",
-                "must have 1 to 64 letters, digits, `-`, `_` and `.`; the colon behind it is added",
+                "must have 1 to 64 ASCII alphanumeric characters, `-`, `_` or `.`; the colon after it is added automatically",
             ));
         }
         InvalidSetting::unless_within(

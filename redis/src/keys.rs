@@ -1,4 +1,4 @@
-//! The names of a store's keys, and their slots in a Cluster.
+//! The names of a store's Redis keys, and their hash slots in a Cluster.
 
 use einmal::store::RecordQuery;
 use einmal::{DedupKey, MAX_LEN, MessageId, Scope};
@@ -6,12 +6,12 @@ use einmal::{DedupKey, MAX_LEN, MessageId, Scope};
 use crate::config::Placement;
 
 const SLOTS: u16 = 16384;
-/// So many marks are spread over a Cluster, so that each of its nodes has some.
+/// The number of marker keys that are spread over a Cluster, so that every node has some.
 const MARKERS: usize = 64;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Keys {
-    /// `{prefix}:` puts all into one slot; `prefix:` spreads them.
+    /// The start of every key. `{prefix}:` puts all keys into one slot, and `prefix:` spreads them.
     start: String,
     pub(crate) placement: Placement,
 }
@@ -23,7 +23,8 @@ impl Keys {
         Self { start, placement }
     }
 
-    /// It says how long the scope is, so no two keys are one. All other names go on with a letter.
+    /// Appends the name of a record. It includes the scope's length, so distinct keys never collide. Only record
+    /// names have a digit after the prefix.
     pub(crate) fn put_record(&self, key: &DedupKey, name: &mut Vec<u8>) {
         let (scope, id) = (key.scope().as_str(), key.id().as_str());
         for part in [&self.start, itoa::Buffer::new().format(scope.len()), ":", scope, ":", id] {
@@ -37,14 +38,14 @@ impl Keys {
         name
     }
 
-    /// For `SCAN`.
+    /// Returns the `SCAN` pattern for all records.
     pub(crate) fn all_records(&self) -> String {
         format!("{}[0-9]*", self.start)
     }
 
-    /// The same for those of a scope or an id. It can fit others too.
+    /// Returns the `SCAN` pattern for the query's scope or ID. It may match other records too.
     pub(crate) fn scan_pattern(&self, query: &RecordQuery) -> String {
-        // The backslash first, or it would double those before the others.
+        // Escape the backslash first, or the backslashes added for the other characters would be doubled.
         let escape = |text: &str| {
             ['\\', '*', '?', '[']
                 .iter()
@@ -65,7 +66,7 @@ impl Keys {
         Some(DedupKey::new(scope.ok()?, MessageId::new(id.strip_prefix(':')?).ok()?))
     }
 
-    /// Keys that never expire. Where one is gone, so are the records.
+    /// Returns the marker keys, which never expire. If a marker is missing, the records on its server are lost too.
     pub(crate) fn markers(&self) -> Vec<String> {
         match self.placement {
             Placement::OneNode => vec![self.named("mark")],
@@ -73,7 +74,8 @@ impl Keys {
         }
     }
 
-    /// Names for the receipt of one call. Where keys are spread, one in 16,384 has the call's slot.
+    /// Generates random names for the receipt of one call. If keys are spread, one name in 16,384 is in the call's
+    /// slot.
     pub(crate) fn receipts(&self) -> impl Iterator<Item = Vec<u8>> {
         std::iter::repeat_with(|| self.named(&format!("receipt:{:x}", rand::random::<u128>())).into_bytes())
     }
@@ -83,7 +85,8 @@ impl Keys {
     }
 }
 
-/// By the Cluster's rule: of what is between the first braces, if anything is.
+/// Computes a key's hash slot as Redis Cluster does, using only the hash tag between the first braces if there is
+/// one.
 pub(crate) fn slot(key: &[u8]) -> u16 {
     let after_open = key.iter().position(|byte| *byte == b'{').and_then(|open| key.get(open + 1..));
     let tag = after_open.and_then(|rest| rest.get(..rest.iter().position(|byte| *byte == b'}')?));
@@ -94,7 +97,7 @@ pub(crate) fn slot(key: &[u8]) -> u16 {
 mod tests {
     use super::*;
 
-    /// The examples of the Cluster's specification.
+    /// The examples come from the Redis Cluster specification.
     #[test]
     fn slots_match_the_cluster_specification() {
         assert_eq!(slot(b"123456789"), 0x31c3);

@@ -1,4 +1,5 @@
-//! Einmal's store on Redis and Valkey: standalone, Sentinel or Cluster. Any number of processes share it.
+//! A Redis and Valkey store for Einmal, which any number of processes can share. It supports standalone servers,
+//! Sentinel and Cluster.
 //!
 //! ```no_run
 //! use einmal_redis::{RedisConfig, RedisStore};
@@ -10,18 +11,18 @@
 //! # }
 //! ```
 //!
-//! It needs Redis 7.2 or Valkey 8, with `appendonly yes` and `maxmemory-policy noeviction`. An outcome is answered only once
-//! `WAITAOF` has vouched for it. What a crash and a failover can lose under each setting is in the repository's
-//! `docs/redis.md`.
+//! The store requires Redis 7.2 or Valkey 8, with `appendonly yes` and `maxmemory-policy noeviction`. An outcome is
+//! confirmed only after `WAITAOF` has reported it as durable. `docs/redis.md` in the repository describes what a
+//! crash or a failover can lose under each setting.
 //!
 //! # Features
 //!
-//! | feature | default | what |
+//! | feature | default | enables |
 //! |---|---|---|
-//! | `tls` | no | `rediss://`, by rustls and ring |
+//! | `tls` | no | `rediss://` addresses, through rustls and ring |
 
-// Begin at `store`. A verb is one of the `scripts`, whose arguments and answers `record` and `queue` write and read. The
-// `client` takes it to its server.
+// Start reading at `store`. Each operation is one of the Lua `scripts`. `record` and `queue` encode their arguments
+// and decode their replies, and `client` routes each call to its server.
 mod address;
 mod claim;
 mod client;

@@ -1,4 +1,5 @@
-//! Lists of records: `SCAN` on one primary after the other. It knows names only, so states are told apart here.
+//! Paginated listing of records, by running `SCAN` on each primary in turn. `SCAN` only matches names, so states are
+//! filtered here.
 
 use bytes::{Buf, Bytes};
 use einmal::claim::{Phase, Record};
@@ -12,13 +13,14 @@ use crate::client::error::CallError;
 use crate::scripts::GET;
 use crate::batch::{self, StoreResult, Observed};
 
-/// How many names a `SCAN` looks at, and how many of those a call makes.
+/// The `COUNT` of one `SCAN`.
 const COUNT: usize = 500;
+/// The maximum number of `SCAN`s for one page.
 const SCANS: usize = 16;
-/// Of a longer result a page has only the length.
+/// For a result longer than this, a page contains only the length.
 const MAX_LISTED_RESULT: usize = 1024;
 
-/// Where a page begins.
+/// The position at which a page starts.
 #[derive(Default)]
 struct PageCursor {
     /// A checksum of the primaries' addresses.
@@ -50,7 +52,7 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
     let links = client.all().await.map_err(CallError::into_error)?;
     let addresses: Vec<_> = links.iter().map(|link| link.endpoint.to_string()).collect();
     let servers = crc16::State::<crc16::XMODEM>::calculate(addresses.join(" ").as_bytes());
-    // A cursor means nothing to another server: after a failover the list begins again.
+    // A `SCAN` cursor is only valid on the server that issued it, so the listing restarts after a failover.
     let mut position =
         position.filter(|position| position.servers == servers).unwrap_or(PageCursor { servers, ..PageCursor::default() });
 
@@ -67,7 +69,7 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
         let keys = names.iter().filter_map(|name| client.keys.parse_record_name(name)).collect();
         let found = matching_records(client, query, keys).await?;
         if found.len() > limit && count > limit {
-            // A page can't end within an answer: the same again, in smaller steps.
+            // A page cannot end in the middle of a `SCAN` reply, so repeat this `SCAN` with a smaller count.
             count = (count * limit / found.len()).min(count / 2).max(limit);
             continue;
         }
@@ -97,7 +99,7 @@ async fn matching_records(
     Ok(matching_records)
 }
 
-/// As `get`, a list shows no outcome before that is durable.
+/// Waits until the records are durable. Like `get`, a listing never shows an outcome before that.
 async fn durable_records(client: &Client, found: Vec<(DedupKey, Observed)>) -> StoreResult<Vec<(DedupKey, Record)>> {
     try_join_all(found.iter().map(|(key, found)| found.ensure_durable(client, key))).await?;
     Ok(found.into_iter().filter_map(|(key, found)| Some((key, truncate_result(found.record?)))).collect())
@@ -112,7 +114,7 @@ fn truncate_result(mut record: Record) -> Record {
     record
 }
 
-/// In a Cluster each primary has a clock of its own. This is one of them, and the same each time.
+/// Returns the server's time. In a Cluster each primary has its own clock, and this always reads the same one.
 pub(crate) async fn time(client: &Client) -> StoreResult<Timestamp> {
     let time = client.command::<(u64, u64)>(&client.keys.named(""), &cmd("TIME")).await;
     let (seconds, micros) = time.map_err(CallError::into_error)?;

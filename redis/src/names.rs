@@ -1,4 +1,5 @@
-//! The names of this crate's metrics. Those of the worker are in [`einmal::names`]. All carry the label `prefix`.
+//! The names of this crate's metrics, which all have the label `prefix`. The worker's metrics are in
+//! [`einmal::names`].
 
 /// Counter: times that a server was found to have lost data of the store, by label `extent`: `all` when it was flushed or
 /// came back empty, `recent` when it came back with older data.

@@ -1,14 +1,18 @@
-//! The queue: each method one script of `lua/queue`. A queue has 16 shards, and these keys behind `{prefix}:q:<length>:<name>:`
+//! The [`QueueStore`] implementation. Each method runs one script from `lua/queue`.
 //!
-//! | key | holds |
+//! A queue has 16 shards, and uses these keys under `{prefix}:q:<length>:<name>:`
+//!
+//! | key | contents |
 //! |---|---|
-//! | `rows`, `bodies`, `reasons` | by an entry's number: its head and history, its message, why it is a dead letter |
-//! | `ready:<shard>`, `delayed:<shard>`, `aside:<shard>`, `dead` | numbers; behind their time where delayed, and their key where aside |
-//! | `waits:<shard>` | until when each ordering key is aside |
-//! | `ages` | all that wait, by their times |
-//! | `counts`, `shards`, `holders` | sums and the last number; the leases; who works on it |
+//! | `rows`, `bodies`, `reasons` | Header and history, message, and dead-letter reason, by entry number |
+//! | `ready:<shard>`, `dead` | The numbers of ready entries, and of dead letters |
+//! | `delayed:<shard>` | The numbers of delayed entries, each prefixed with its due time |
+//! | `aside:<shard>` | The numbers of blocked entries, each prefixed with its ordering key |
+//! | `waits:<shard>` | The time until which each ordering key is blocked |
+//! | `ages` | All waiting entries, sorted by time |
+//! | `counts`, `shards`, `holders` | The totals and the last entry number, the shard leases, and the active holders |
 //!
-//! `{prefix}:queues` has their names, and `{prefix}:notes` the notes of accepted entries.
+//! `{prefix}:queues` holds the names of all queues, and `{prefix}:notes` holds the notes of accepted entries.
 
 mod reply;
 
@@ -37,6 +41,7 @@ use crate::batch::{self, StoreResult, BatchItem, KeyResult, Settle};
 
 const SHARDS: u32 = 16;
 
+/// Builds a call of a queue script. Its first two keys are described in `lua/queue/common.lua`.
 fn call<'a>(
     client: &Client,
     script: &'static Script,
@@ -55,7 +60,7 @@ fn text(text: impl ToString) -> Bytes {
     text.to_string().into()
 }
 
-/// Of an entry or a fence.
+/// Encodes an entry number or a fencing token as the scripts store it.
 #[allow(clippy::cast_precision_loss, reason = "they are microseconds since 1970")]
 fn number(number: u64) -> [u8; 8] {
     (number as f64).to_be_bytes()
@@ -194,7 +199,7 @@ impl QueueStore for RedisStore {
     }
 
     async fn take(&self, mut take: Take) -> StoreResult<Takings> {
-        // The first can fill the answer, so none is always the first.
+        // The first shard can fill the whole reply, so start at a random one.
         let first = rand::random_range(0..take.shards.len().max(1));
         take.shards.rotate_left(first);
         let skip: Bytes = take.skip.iter().copied().flat_map(number).collect();
@@ -234,7 +239,7 @@ impl QueueStore for RedisStore {
             Noting::Write(note) => {
                 return Err(StoreError::new(
                     StoreErrorKind::Misuse,
-                    format!("a note has at most {MAX_NOTE} bytes, not {}", note.len()),
+                    format!("a note may have at most {MAX_NOTE} bytes, but this one has {}", note.len()),
                 ));
             }
         };

@@ -1,22 +1,23 @@
-//! A record as it is stored, and a request as a script reads it. Numbers have their big end first; times are doubles.
+//! The stored format of a record, and the format of the requests that the scripts read. Numbers are big-endian, and
+//! times are doubles.
 //!
-//! | bytes | the long form |
+//! | bytes | long format |
 //! |---|---|
-//! | 1 each | the form (1), phase, flags (1 started, 2 alone), the verb that ended the last claim |
+//! | 1 each | format (1), phase, flags (1 started, 2 isolated), the transition that ended the last claim |
 //! | 2 each | failures, interruptions, crashes |
-//! | 8 each | the phase's time, when it expires, when it began; fence, generation, the ended claim's fence |
+//! | 8 each | the phase's time, expiry, first claim time, fencing token, generation, the ended claim's fencing token |
 //! | 16, 33 | the ended claim's token, the fingerprint |
-//! | the rest | the token of a claim that holds it; then its result or its reason, by postcard |
+//! | the rest | the current claim's token if there is one, then the result or failure reason in postcard |
 //!
-//! Most keys are claimed once, and completed by that claim. They have nothing to count, and their fence is also their
-//! generation and the time when they began.
+//! Most keys are claimed once, and completed by that claim. Their counters are zero, and their fencing token equals
+//! both their generation and their first claim time. They use a shorter format.
 //!
-//! | bytes | the short form |
+//! | bytes | short format |
 //! |---|---|
-//! | 1 each | the form (2), phase, flags (1 started, 4 with a fingerprint) |
-//! | 8 each | the phase's time, when it expires, the fence |
+//! | 1 each | format (2), phase, flags (1 started, 4 has a fingerprint) |
+//! | 8 each | the phase's time, expiry, fencing token |
 //! | 16 | the claim's token |
-//! | the rest | its result; last the fingerprint, if it has one |
+//! | the rest | the result, then the fingerprint if there is one |
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -36,7 +37,7 @@ const ISOLATED: u8 = 2;
 const HAS_FINGERPRINT: u8 = 4;
 const FINGERPRINT_LEN: usize = 33;
 
-/// A time to come, as a script adds it to its clock.
+/// Converts a duration into the microseconds that a script adds to its clock.
 #[allow(clippy::cast_precision_loss, reason = "200 years are below 2^53 microseconds")]
 pub(crate) fn micros(time: Duration) -> f64 {
     time.min(UNTIL_OUTCOME).as_micros() as f64
@@ -45,7 +46,7 @@ pub(crate) fn micros(time: Duration) -> f64 {
 #[allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "scripts write whole numbers from 0"
+    reason = "scripts only write non-negative integers"
 )]
 pub(crate) fn read_f64_as_u64(bytes: &mut &[u8]) -> Option<u64> {
     Some(bytes.try_get_f64().ok()? as u64)
@@ -57,7 +58,7 @@ pub(crate) fn array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     Some(*first)
 }
 
-/// `None` for what is damaged, or of a later form.
+/// Decodes a record. Returns `None` if it is corrupt or uses a newer format.
 pub(crate) fn read(bytes: &[u8]) -> Option<Record> {
     match bytes.split_first()? {
         (&SHORT, mut rest) => read_short(&mut rest),
@@ -121,7 +122,7 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
         }),
         5 => {
             let reason = reason(bytes)?;
-            // The attempt that ended in words was not charged.
+            // The counters do not include an attempt that failed permanently with a message.
             Phase::Failed(Failed {
                 attempts: counters.attempts() + u32::from(reason.detail().is_some()),
                 reason,
@@ -144,12 +145,12 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
 
 pub(crate) fn encode_fingerprint(fingerprint: Option<&Fingerprint>) -> [u8; FINGERPRINT_LEN] {
     let mut bytes = [0; FINGERPRINT_LEN];
-    // It is a version and a hash, and fits.
+    // This cannot fail, because a version and a hash always fit.
     let _ = fingerprint.map(|fingerprint| postcard::to_slice(fingerprint, &mut bytes));
     bytes
 }
 
-/// Tells the groups of one call from those of others in the same run.
+/// A per-call ID that separates one call's groups from those of other calls merged into the same script run.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller(u32);
 
@@ -170,12 +171,12 @@ impl Caller {
     }
 }
 
-/// How the argument of a key begins that is in no group.
+/// The start of the argument for a key that is in no group.
 pub(crate) const NO_GROUP: [u8; 9] = [0; 9];
 
-/// All but token and fingerprint.
+/// The length of a claim's shared prefix, which is everything except the token and the fingerprint.
 pub(crate) const CLAIM_PREFIX_LEN: usize = 42;
-/// All before the fence.
+/// The length of a write's shared prefix, which is everything before the fencing token.
 pub(crate) const SETTLE_PREFIX_LEN: usize = 47;
 
 pub(crate) fn put_claim(request: &ClaimRequest, caller: Caller, bytes: &mut Vec<u8>) {
@@ -202,7 +203,7 @@ pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usi
         Verb::Started => (6, Duration::ZERO),
         Verb::Renew => (7, Duration::ZERO),
     };
-    // The generation of a first claim is its fence, and is left out: so all first claims have the same terms.
+    // A first claim's generation equals its fencing token. It is left out, so that all first claims share one prefix.
     let is_first = claim.generation == claim.fence;
     bytes.put_slice(&[number, is_first.into()]);
     [rules.retention, rules.lease, delay.min(rules.max_delay)]
@@ -212,7 +213,7 @@ pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usi
     bytes.put_u64(if is_first { 0 } else { claim.generation.get() });
     bytes.put_u64(claim.fence.get());
     bytes.put_slice(claim.token.as_bytes());
-    // To write into memory does not fail.
+    // Writing to a `Vec` cannot fail.
     let _ = match verb {
         Verb::Complete { result } => {
             postcard::to_io(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)

@@ -1,4 +1,4 @@
-//! The scripts, one for each verb. They are put together from the files in `lua`.
+//! The Lua scripts, one per store operation. Each is concatenated from files in `lua` at compile time.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -7,11 +7,13 @@ use crate::record::{CLAIM_PREFIX_LEN, SETTLE_PREFIX_LEN};
 
 pub(crate) struct Script {
     pub(crate) source: &'static str,
-    /// Its keys are records, each with one argument and one value in the answer: several calls can go as one.
+    /// Whether several calls can be merged into one run. The script's keys must be records, each with one argument
+    /// and one reply value.
     pub(crate) merges: bool,
-    /// So many bytes of an argument are its terms, which are sent once for neighbours that share them.
+    /// The length of the argument prefix that is sent only once for adjacent arguments that share it.
     pub(crate) prefix_len: Option<usize>,
-    /// It can't tell from the data whether it has run before, and keeps a receipt for that.
+    /// Whether the script stores a receipt to detect a retry, because the data does not show whether it has already
+    /// run.
     pub(crate) has_receipt: bool,
     hash: OnceLock<String>,
 }
@@ -47,8 +49,11 @@ impl fmt::Debug for Script {
     }
 }
 
-/// With a first line `#!lua` the server looks at its memory before a script, and not in its middle. A full one refuses those
-/// that are `new_work`, and lets all others end. None says `no-writes`: a replica must refuse reads too.
+/// Concatenates a script from Lua files.
+///
+/// The `#!lua` shebang makes the server check its memory before a script starts instead of in the middle. A full
+/// server refuses the scripts marked `new_work`, and runs all others to completion. No script is flagged `no-writes`,
+/// because a replica must refuse reads too.
 macro_rules! script {
     (new_work $($rest:tt)+) => { Script::new(concat!("#!lua\nlocal IS_FULL = false\n", script!(@ "prelude"), script!(@ $($rest)+))) };
     (once $($shared:literal)+, $main:literal) => {
@@ -70,7 +75,7 @@ pub(crate) static CLAIM: Script = script!(new_work "claim_new" or "claim").mergi
 pub(crate) static CLAIM_WHEN_FULL: Script = script!("claim_new" or "claim").merging().with_prefix_len(CLAIM_PREFIX_LEN);
 pub(crate) static SETTLE: Script = script!("complete_first" or "settle").merging().with_prefix_len(SETTLE_PREFIX_LEN);
 pub(crate) static GET: Script = script!("formats" "record" "get").merging();
-/// Tells the time for a plain `MGET` of its keys, and is refused by a replica, as that is not.
+/// Returns the time for a plain `MGET` of its keys. Unlike the `MGET`, it is refused by a replica.
 pub(crate) static READ: Script = script!("read").merging();
 pub(crate) static ENSURE_DURABLE: Script = script!("formats" "record" "ensure_durable").merging();
 pub(crate) static FORGET: Script = script!(once "formats" "record", "forget");
@@ -119,7 +124,7 @@ pub(crate) static ALL: [&Script; 22] = [
 
 pub(crate) const PERMISSIONS: &str = include_str!("lua/permissions.lua");
 
-/// What the scripts run, with as many arguments as each needs.
+/// The commands that the scripts run, with placeholder arguments for the permission check.
 pub(crate) const RECORD_COMMANDS: [&str; 6] =
     ["time", "get key", "mget key", "set key 0", "append key 0", "del key"];
 pub(crate) const QUEUE_COMMANDS: [&str; 14] = [

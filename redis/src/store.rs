@@ -1,4 +1,4 @@
-//! The store's contract.
+//! [`RedisStore`] and its [`DedupStore`] implementation. Start reading the crate here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +23,9 @@ use crate::scripts::{FORCE, FORGET, GET};
 use crate::batch::{self, StoreResult, Settle};
 use crate::{list, record};
 
-/// A store on Redis or Valkey, which any number of processes share.
+/// A Redis or Valkey store that any number of processes can share.
 ///
-/// Cloning gives another handle of the same connections: two for each server.
+/// Clones share the same connections, of which there are two per primary.
 #[derive(Clone, Debug)]
 pub struct RedisStore {
     pub(crate) client: Arc<Client>,
@@ -34,11 +34,12 @@ pub struct RedisStore {
 }
 
 impl RedisStore {
-    /// Connects, and looks whether the servers can keep what the store promises. A store that is not there is made.
+    /// Connects, and checks that the servers can uphold the store's guarantees. The store is created if it does not
+    /// exist.
     ///
     /// # Errors
-    /// When no server can be reached, or a right is missing. Also for a server that is too old, is a replica, evicts keys, or
-    /// keeps no log while the disk is waited for.
+    /// Fails if no server is reachable or a permission is missing. Also fails if a server is too old, is a replica,
+    /// evicts keys, or has no append-only file while `wait_for_disk` is on.
     pub async fn connect(config: RedisConfig) -> Result<Self, StoreError> {
         let local = LocalState::default();
         let (client, guarantees) = Box::pin(Client::connect(config, local.health().clone())).await?;
@@ -50,7 +51,7 @@ impl RedisStore {
 #[deny(clippy::missing_trait_methods)]
 impl DedupStore for RedisStore {
     fn capabilities(&self) -> Capabilities {
-        // The name is in the refusal of whoever needs a queue.
+        // Features that need a queue quote this name when they refuse the store.
         let name = if self.queue().is_some() { "redis" } else { "redis, without `Placement::OneNode`" };
         let capabilities = Capabilities::new(name, self.client.config.max_value)
             .shared(true)
@@ -105,8 +106,8 @@ impl DedupStore for RedisStore {
         Ok(found.record)
     }
 
-    /// It needs the right to `SCAN`, unless scope and id are both given. Records can be missed whose slot moves, or whose
-    /// server starts again, between two pages.
+    /// Requires the `SCAN` permission, unless both scope and ID are given. Records can be missed if their slot
+    /// migrates, or their server restarts, between two pages.
     async fn list_records(&self, query: RecordQuery) -> StoreResult<RecordPage> {
         list::page(&self.client, &query).await
     }
@@ -131,7 +132,7 @@ impl DedupStore for RedisStore {
         Ok(response)
     }
 
-    /// Reads through all records until it has found as many. It needs the right to `SCAN`.
+    /// Scans the records until it has found `limit` claims. Requires the `SCAN` permission.
     async fn expired_claims(&self, limit: usize) -> StoreResult<Vec<(DedupKey, Record)>> {
         let (client, mut lapsed) = (&*self.client, Vec::<(DedupKey, Record)>::new());
         for link in client.all().await.map_err(CallError::into_error)? {
@@ -152,7 +153,7 @@ impl DedupStore for RedisStore {
                     join_all(keys.iter().map(|key| batch::call_one(client, &GET, key, Vec::new(), false))).await;
                 for (key, found) in keys.into_iter().zip(all) {
                     let found = match found {
-                        // That is told when it is claimed.
+                        // An undecodable record is reported when its key is claimed.
                         Err(error) if error.kind() == StoreErrorKind::Undecodable => continue,
                         found => found?,
                     };
@@ -167,7 +168,7 @@ impl DedupStore for RedisStore {
         Ok(lapsed)
     }
 
-    /// The server expires keys itself. Because this is called every second, it checks the servers instead.
+    /// Checks the servers, using the fact that this is called every second. Redis expires keys by itself.
     async fn purge_expired(&self, _limit: usize) -> StoreResult<Purged> {
         Box::pin(monitor::check_servers(&self.client))
             .await
@@ -175,7 +176,7 @@ impl DedupStore for RedisStore {
             .map_err(CallError::into_error)
     }
 
-    /// Its count is of all keys in the database, also those of others.
+    /// Counts all keys in the database, including those of other programs.
     async fn stats(&self) -> StoreResult<Stats> {
         let mut stats = Stats::default();
         for link in self.client.all().await.map_err(CallError::into_error)? {

@@ -1,4 +1,5 @@
-//! A value that is made when it is needed, by one caller at a time. While its server is away, all others are told so at once.
+//! A lazily created value, such as a connection, that only one caller creates at a time. A failure is cached briefly,
+//! so that other callers fail immediately while the server is unavailable.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -7,12 +8,12 @@ use tokio::time::Instant;
 
 use super::error::{Cause, CallError};
 
-/// For so long a failure is the answer.
+/// How long a failure is cached.
 const FAILURE_TTL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Cached<T> {
-    /// The last one, and whether it is still good.
+    /// The last value, and whether it is still valid.
     value: Mutex<(Option<Arc<T>>, bool)>,
     failed: tokio::sync::Mutex<Option<(Instant, CallError)>>,
 }
@@ -40,19 +41,19 @@ impl<T> Cached<T> {
         value
     }
 
-    /// Unless another has taken its place already.
+    /// Invalidates `value`, unless it has already been replaced.
     pub(super) fn forget(&self, value: &Arc<T>) {
         let (last, is_valid) = &mut *self.lock();
         *is_valid &= !last.as_ref().is_some_and(|last| Arc::ptr_eq(last, value));
     }
 
-    /// Without waiting, if there is one.
+    /// Returns the value if it is valid and usable, without waiting.
     pub(super) fn cached(&self, is_usable: impl Fn(&T) -> bool) -> Option<Arc<T>> {
         let (last, is_valid) = &*self.lock();
         last.as_ref().filter(|last| *is_valid && is_usable(last)).cloned()
     }
 
-    /// `make` is given the last one.
+    /// Returns the value, creating it if necessary. `make` receives the previous value.
     pub(super) async fn get<F: Future<Output = Result<T, CallError>>>(
         &self,
         is_usable: impl Fn(&T) -> bool,
@@ -71,7 +72,7 @@ impl<T> Cached<T> {
         }
         let last = self.lock().0.clone();
         let made = Box::pin(make(last)).await;
-        // A slot that has moved says nothing against the server.
+        // A moved slot does not mean that the server is unavailable, so that error is not cached.
         let lasting = made.as_ref().err().filter(|failure| failure.cause != Cause::Moved);
         *failed = lasting.map(|failure| (Instant::now(), failure.clone()));
         Ok(self.set(made?))

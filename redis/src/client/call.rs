@@ -1,26 +1,26 @@
-//! What a script is given, and what it answers.
+//! The keys and arguments of a script call, and its reply.
 
 use redis::Value;
 
 use crate::scripts::Script;
 
-/// Enough for a claim, or a completion with a short result.
+/// The initial buffer size, which fits a claim or a completion with a short result.
 const USUAL_BYTES: usize = 256;
 
-/// One run of a script. It has a key, and all its keys have one slot.
+/// One call of a script. It has at least one key, and all its keys are in the same slot.
 pub(crate) struct Call {
     pub(crate) script: &'static Script,
-    /// It is answered only when what it has written is as durable as the store gets.
+    /// Whether the reply waits until the call's writes are as durable as the store is configured to make them.
     pub(crate) is_durable: bool,
     pub(super) key_count: usize,
-    /// Keys and arguments in one allocation, each behind its kind and its length.
+    /// The keys and arguments in one allocation, each preceded by its kind and its length.
     parts: Vec<u8>,
 }
 
 pub(crate) struct Reply {
     /// The server's time, in microseconds.
     pub(crate) now: u64,
-    /// What this server wrote before this time is durable.
+    /// Everything that this server wrote before this time is durable.
     pub(crate) durable_before: u64,
     pub(crate) values: Vec<Value>,
 }

@@ -1,4 +1,7 @@
-//! The checks of a new connection, because a failover brings another server's settings, and the marks that show a lost store.
+//! Checks of a server's version, permissions, settings and marker keys.
+//!
+//! They run for every new connection, because a failover can lead to a server with different settings. A marker is a
+//! key that never expires, so a missing marker shows that the server has lost the store's data.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -20,7 +23,7 @@ use crate::config::Placement;
 use crate::keys::Keys;
 use crate::scripts::{MARKER, QUEUE_COMMANDS, RECORD_COMMANDS, PERMISSIONS};
 
-/// What an answered write survives.
+/// The kinds of failure that a confirmed write survives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Guarantees {
     pub(crate) crash: bool,
@@ -29,11 +32,11 @@ pub(crate) struct Guarantees {
 
 #[derive(Debug, Default)]
 pub(super) struct Markers {
-    /// What each held when this process last saw it.
+    /// The value of each marker when this process last read it.
     seen: Mutex<HashMap<String, Vec<u8>>>,
-    /// Once one was found gone, no call is made any more.
+    /// Set once a marker is found missing. All later calls fail with this error.
     pub(super) lost: OnceLock<CallError>,
-    /// Each warning is given once.
+    /// The warnings that were already logged, so that each is logged once.
     warned: Mutex<HashSet<String>>,
 }
 
@@ -47,7 +50,7 @@ pub(super) fn warn(client: &Client, problem: String) {
     }
 }
 
-/// `None` where the user may not ask, or the server has no such command.
+/// Turns the error for a denied or unknown command into `None`.
 pub(super) fn unless_denied<T>(response: Result<T, CallError>) -> Result<Option<T>, CallError> {
     match response {
         Err(CallError { cause: Cause::Denied, .. }) => Ok(None),
@@ -55,6 +58,8 @@ pub(super) fn unless_denied<T>(response: Result<T, CallError>) -> Result<Option<
     }
 }
 
+/// Checks the server of a new connection. Returns its guarantees, how to wait for its writes, and which of its
+/// settings can be read.
 pub(super) async fn server(
     client: &Client,
     connection: &Connection,
@@ -68,7 +73,7 @@ pub(super) async fn server(
     let version: Vec<u32> = hello.version.split('.').map_while(|part| part.parse().ok()).collect();
     if !version.is_empty() && version < vec![7, 2] {
         return Err(CallError::misuse(format!(
-            "Redis at {endpoint} is of version {}; it needs Redis 7.2, or Valkey 8",
+            "Redis at {endpoint} has version {}, but Redis 7.2 or Valkey 8 is required",
             hello.version
         )));
     }
@@ -88,7 +93,7 @@ pub(super) async fn server(
                 warn(
                     client,
                     format!(
-                        "Redis at {endpoint} has no `WAITAOF`: outcomes are answered before they are on its disk"
+                        "Redis at {endpoint} has no `WAITAOF`, so outcomes are confirmed before they are on disk"
                     ),
                 );
                 wait.disk = false;
@@ -101,7 +106,7 @@ pub(super) async fn server(
     let seen = lock(&client.markers.seen).clone();
     for (marker, value) in seen.iter().filter(|(marker, _)| is_on(client, marker, endpoint, topology)) {
         match connection.query::<Option<Vec<u8>>>(cmd("GET").arg(marker)).await {
-            // Its slot is on its way to another node.
+            // The marker's slot is migrating to another node.
             Err(CallError { cause: Cause::Ask(_), .. }) => {}
             found => {
                 if found?.as_ref() != Some(value) {
@@ -112,7 +117,7 @@ pub(super) async fn server(
         }
     }
     rollback::check(client, connection, topology, &settings, true).await?;
-    // A durable store could read both at first, and must notice when it can again.
+    // A durable store could run both commands at startup, so it keeps trying them to notice when they work again.
     let readable =
         if client.is_durable { Readable { info: true, config: true } } else { settings.readable() };
     Ok((guarantees, wait, readable))
@@ -135,14 +140,14 @@ async fn check_permissions(client: &Client, connection: &Connection) -> Result<(
     }
     let (endpoint, keys) = (&connection.endpoint, client.keys.named("*"));
     Err(CallError::misuse(format!(
-        "at {endpoint} the user needs the keys `~{keys}`, and on them may not run {}: add these rights",
+        "the user at {endpoint} may not run {} on the keys `~{keys}`: add these permissions",
         missing.join(", ")
     )))
 }
 
-/// A server that has lost its data answers as if every id were new.
+/// Handles a missing marker. A server that has lost its data would treat every ID as new.
 fn marker_is_gone(client: &Client, marker: &str, endpoint: &Endpoint, topology: &Topology) -> Result<(), CallError> {
-    let problem = "Redis has lost this store's data, so ids that were done would run again";
+    let problem = "Redis has lost this store's data, so completed IDs would run again";
     if !client.config.wait_for_disk && client.config.wait_for_replicas == 0 {
         client.last_writes.forget(endpoint, topology);
         let mut seen = lock(&client.markers.seen);
@@ -150,14 +155,14 @@ fn marker_is_gone(client: &Client, marker: &str, endpoint: &Endpoint, topology: 
         if seen.contains_key(marker) {
             seen.retain(|other, _| !is_on(client, other, endpoint, topology));
             let problem =
-                format!("{problem} (the key {marker} is gone); as no disk is waited for, the store goes on");
+                format!("{problem} (the key {marker} is gone); the store continues, because `wait_for_disk` is off");
             client.monitor.data_lost("all", problem);
         }
         return Ok(());
     }
     let lost = client.markers.lost.get_or_init(|| {
         let message = format!(
-            "{problem} (the key {marker} is gone): restore it; a start without `must_exist` makes a new store"
+            "{problem} (the key {marker} is gone): restore the data, or restart without `must_exist` to create a new store"
         );
         client.monitor.store_gone(&message);
         CallError::new(Cause::Other, StoreErrorKind::Poisoned, message)
@@ -165,7 +170,7 @@ fn marker_is_gone(client: &Client, marker: &str, endpoint: &Endpoint, topology: 
     Err(lost.clone())
 }
 
-/// Finds a server that was emptied while its connections stayed. It reads one of the server's marks each time.
+/// Detects a server that was flushed while its connections stayed open. Each call reads one of the server's markers.
 pub(super) async fn verify_markers(client: &Client, endpoint: &Endpoint, topology: &Topology) -> Result<(), CallError> {
     let mut markers = client.keys.markers();
     markers.retain(|marker| is_on(client, marker, endpoint, topology));
@@ -178,7 +183,7 @@ pub(super) async fn verify_markers(client: &Client, endpoint: &Endpoint, topolog
     try_join_all(markers.iter().map(|marker| create_marker(client, marker))).await.map(drop)
 }
 
-/// It has to last as long as the first record does.
+/// Creates a marker with a durable write, because it must survive whenever the first record does.
 async fn create_marker(client: &Client, marker: &str) -> Result<(), CallError> {
     let mut call = Call::new(&MARKER, true);
     call.key(marker);
@@ -191,16 +196,17 @@ async fn create_marker(client: &Client, marker: &str) -> Result<(), CallError> {
     Ok(())
 }
 
+/// Reads or creates the markers at startup, and returns the guarantees that all primaries provide.
 pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
     let (links, prefix, markers) = (client.all().await?, &client.config.prefix, client.keys.markers());
     let read = async |marker: &String| client.command::<Option<Vec<u8>>>(marker, cmd("GET").arg(marker)).await;
     let mut found = try_join_all(markers.iter().map(read)).await?;
-    // A script that touches a mark which is gone leaves an empty one.
+    // A script that touches a missing marker leaves an empty one behind.
     found.iter_mut().for_each(|value| _ = value.take_if(|value| value.is_empty()));
     let missing = found.iter().filter(|value| value.is_none()).count();
     if missing > 0 && client.config.must_exist {
         return Err(CallError::misuse(format!(
-            "the store {prefix:?} must exist, and Redis has lost it or never had it: restore it, or connect once without `must_exist`"
+            "the store {prefix:?} must exist, but Redis has lost it or never had it: restore it, or connect once without `must_exist`"
         )));
     }
     if missing == markers.len() {
@@ -209,16 +215,16 @@ pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
         for marker in Keys::new(prefix, other).markers().iter().take(1) {
             if unless_denied(read(marker).await)?.flatten().is_some() {
                 return Err(CallError::misuse(format!(
-                    "the store {prefix:?} was made with `Placement::{other:?}`: set that, or take another prefix"
+                    "the store {prefix:?} was created with `Placement::{other:?}`: set that placement, or use another prefix"
                 )));
             }
         }
-        tracing::warn!(prefix, placement = ?client.keys.placement, "Redis has no store of this prefix, so a new one is made; if it had one, ids that were done run again");
+        tracing::warn!(prefix, placement = ?client.keys.placement, "Redis has no store with this prefix, so a new one is created; if one existed before, its completed IDs will run again");
     } else if missing > 0 {
         tracing::warn!(
             prefix,
             missing,
-            "a part of the store is not there; unless another process is making it now, a node has lost its data"
+            "part of the store is missing; unless another process is creating it right now, a node has lost its data"
         );
     }
     let (present, missing): (Vec<_>, Vec<_>) = markers.iter().zip(found).partition(|(_, value)| value.is_some());

@@ -1,4 +1,4 @@
-//! One connection, logged in.
+//! A single authenticated connection to a Redis server or Sentinel.
 
 use std::collections::HashMap;
 use std::io;
@@ -26,7 +26,7 @@ pub(super) struct Connection {
     timeout: Duration,
 }
 
-/// Ends with the last handle, also while an answer is still missing.
+/// The connection's I/O task. It is aborted when the last handle is dropped, even if a reply is pending.
 #[derive(Debug)]
 struct Driver(JoinHandle<()>);
 
@@ -36,7 +36,7 @@ impl Drop for Driver {
     }
 }
 
-/// What a server says of itself. A proxy may say nothing.
+/// The server's reply to `HELLO`. The fields are empty behind a proxy that does not support the command.
 #[derive(Debug, Default)]
 pub(super) struct Hello {
     pub(super) mode: String,
@@ -46,7 +46,7 @@ pub(super) struct Hello {
 
 impl Connection {
     pub(super) async fn open(config: &RedisConfig, endpoint: &Endpoint) -> Result<(Self, Hello), CallError> {
-        // Once a server of this address has answered, its scheme is not the cause.
+        // Once a server at this address has responded, the scheme cannot be the cause of a failure.
         let has_connected = config.connector.has_connected.load(Ordering::Relaxed);
         let hint = match config.address.is_tls {
             _ if has_connected => "",
@@ -58,7 +58,7 @@ impl Connection {
                 let advice = match (error.kind(), error.to_string()) {
                     (_, reason) if reason.contains("not valid for name") => String::new(),
                     (_, reason) if reason.contains("peer certificate") => {
-                        "; name who vouches for it by `tls`".to_owned()
+                        "; set a trusted root certificate with `tls`".to_owned()
                     }
                     (InvalidData | UnexpectedEof | ConnectionReset, _) => hint.to_owned(),
                     _ => String::new(),
@@ -92,9 +92,9 @@ impl Connection {
                 Ok((this, hello))
             }
             Err(CallError { cause: cause @ (Cause::Disconnected | Cause::Timeout), error, .. }) => {
-                let more = if has_connected { "" } else { ", and may need a client's certificate" };
+                let more = if has_connected { "" } else { ", and may need a client certificate" };
                 let message =
-                    format!("Redis at {endpoint} takes a connection, and does not answer on it{hint}{more}");
+                    format!("Redis at {endpoint} accepts the connection but does not respond{hint}{more}");
                 let failure = CallError::unavailable(cause, message);
                 Err(CallError { error: failure.error.with_source(error), ..failure })
             }
@@ -102,7 +102,8 @@ impl Connection {
         }
     }
 
-    /// Only its answer tells whether it is a Sentinel. These often have no password, or another one.
+    /// Authenticates and sends `HELLO`. Only the reply shows whether the server is a Sentinel, which often has no
+    /// password or a different one.
     async fn log_in(&self, config: &RedisConfig) -> Result<Hello, CallError> {
         let current = async |password: &Password| {
             password.get().await.map_err(|error| CallError::unavailable(Cause::Other, error.to_string()))
@@ -121,7 +122,7 @@ impl Connection {
         }
         if let Some(password) = config.sentinel_password.as_ref().filter(|_| refused.is_some() || !has_login)
         {
-            // If it is refused too, the next command says so.
+            // If this password is refused too, the next command reports it.
             let _ = self.query::<()>(cmd("AUTH").arg(current(password).await?)).await;
         }
         let hello = match self.query::<HashMap<String, Value>>(cmd("HELLO").arg(2)).await {
@@ -136,7 +137,7 @@ impl Connection {
             Err(CallError { cause: Cause::Denied, .. }) => Ok(Hello::default()),
             Err(failure) if !has_login && failure.error.to_string().contains("NOAUTH") => {
                 Err(CallError::login(format!(
-                    "Redis at {} needs a password: write it as `redis://:password@host`; Sentinels with one of their own \
+                    "Redis at {} needs a password: write it as `redis://:password@host`; Sentinels with their own password \
                      need the right `sentinel_password`",
                     self.endpoint
                 )))
@@ -146,7 +147,7 @@ impl Connection {
         match (hello, refused) {
             (Ok(hello), _) if hello.mode == "sentinel" => Ok(hello),
             (_, Some(failure @ CallError { cause: Cause::Disconnected | Cause::Timeout, .. })) => Err(failure),
-            // That is said in place of any answer.
+            // The server sends this error in place of any reply, so the password is not at fault.
             (_, Some(failure)) if failure.error.to_string().contains("max number of clients") => Err(failure),
             (_, Some(failure)) => {
                 let advice = "in an address write `%` as %25; Sentinels with another password need `sentinel_password`";
@@ -172,7 +173,8 @@ impl Connection {
         self.read(value)
     }
 
-    /// One value for each command, which can be an error. `blocks` is how long the server may wait before it answers.
+    /// Sends a pipeline, and returns one value per command, which may be an error. `blocks` is how long the server
+    /// may block before it replies.
     pub(super) async fn query_pipeline(&self, commands: &Pipeline, blocks: Duration) -> Result<Vec<Value>, CallError> {
         self.with_timeout(
             self.timeout + blocks,
@@ -203,7 +205,7 @@ impl Connection {
             Ok(response) => response.map_err(|error| CallError::from_redis_error(&self.endpoint, &error)),
             Err(_) => Err(CallError::unavailable(
                 Cause::Timeout,
-                format!("Redis at {} has not answered within {limit:?}", self.endpoint),
+                format!("Redis at {} did not respond within {limit:?}", self.endpoint),
             )),
         }
     }

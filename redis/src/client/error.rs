@@ -1,4 +1,4 @@
-//! What went wrong with a call, and what follows from it.
+//! Classifies failed calls. The cause determines whether the client retries, reconnects or follows a redirect.
 
 use einmal::{StoreError, StoreErrorKind};
 use redis::RedisError;
@@ -7,23 +7,27 @@ use crate::address::Endpoint;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// There is no connection, or it has ended. What was sent may have run.
+    /// The connection failed or was closed. The call may have run.
     Disconnected,
-    /// No answer came in time.
+    /// No reply arrived in time.
     Timeout,
-    /// These have not run: the server is no primary, or does not have the slot, or not the script.
+    /// The server is not a primary. The call has not run.
     Replica,
+    /// The server does not own the slot. The call has not run.
     Moved,
+    /// The key has migrated to this node. The call has not run.
     Ask(Endpoint),
+    /// The server has not loaded the script. The call has not run.
     NoScript,
-    /// Its slot is on its way to another node.
+    /// The slot is migrating to another node.
     TryAgain,
+    /// The server has reached its `maxmemory`.
     NoMemory,
-    /// The password is wrong, or missing.
+    /// The password is wrong or missing.
     Login,
-    /// The user may not, or the server has no such command.
+    /// The user may not run the command, or the server does not know it.
     Denied,
-    /// The key of this number can't be read.
+    /// The record of the key at this index cannot be decoded.
     Undecodable(usize),
     Other,
 }
@@ -32,9 +36,9 @@ pub(crate) enum Cause {
 pub(crate) struct CallError {
     pub(crate) cause: Cause,
     pub(crate) error: StoreError,
-    /// It is that of an earlier call.
+    /// Whether this is the cached failure of an earlier call.
     pub(crate) is_cached: bool,
-    /// Who has the slot now.
+    /// The new owner of the slot, after a `MOVED` redirect.
     pub(crate) moved_to: Option<Box<Endpoint>>,
 }
 
@@ -47,7 +51,7 @@ impl CallError {
         Self::new(cause, StoreErrorKind::Unavailable, message)
     }
 
-    /// What no waiting mends.
+    /// Creates an error that retrying cannot fix.
     pub(crate) fn misuse(message: impl Into<String>) -> Self {
         Self::new(Cause::Other, StoreErrorKind::Misuse, message)
     }
@@ -57,7 +61,7 @@ impl CallError {
     }
 
     pub(crate) fn unexpected_reply() -> Self {
-        Self::misuse("Redis answered in another form than expected")
+        Self::misuse("Redis returned a reply in an unexpected format")
     }
 
     pub(crate) fn into_error(self) -> StoreError {
@@ -67,33 +71,33 @@ impl CallError {
     pub(crate) fn from_redis_error(endpoint: &Endpoint, error: &RedisError) -> Self {
         match error.code() {
             Some(code) => Self::from_server_error(endpoint, code, error.detail().unwrap_or_default()),
-            // Its text can show the value that it could not read.
+            // The error's text is left out, because it can contain the value that could not be parsed.
             None if !error.is_io_error() => Self::unavailable(
                 Cause::Disconnected,
-                format!("{endpoint} did not answer as Redis does ({:?})", error.kind()),
+                format!("{endpoint} did not respond with the Redis protocol ({:?})", error.kind()),
             ),
             None => Self::unavailable(
                 Cause::Disconnected,
-                format!("the connection to Redis at {endpoint} has ended ({error})"),
+                format!("the connection to Redis at {endpoint} was closed ({error})"),
             ),
         }
     }
 
-    /// Of the server's own error.
+    /// Classifies an error reply from the server.
     pub(crate) fn from_server_error(endpoint: &Endpoint, code: &str, message: &str) -> Self {
-        // What follows can repeat the arguments.
+        // The rest of the message can quote the command's arguments.
         let message = message.split(", with args").next().unwrap_or_default();
         let (kind, cause) = match code {
             "MOVED" => (StoreErrorKind::Unavailable, Cause::Moved),
             "ASK" => (StoreErrorKind::Unavailable, redirect_target(endpoint, message).map_or(Cause::Moved, Cause::Ask)),
             "READONLY" | "MASTERDOWN" => (StoreErrorKind::Unavailable, Cause::Replica),
-            // A primary that has become a replica meanwhile.
+            // The primary became a replica while the command was blocked.
             "UNBLOCKED" => (StoreErrorKind::Unavailable, Cause::Disconnected),
             "NOSCRIPT" => (StoreErrorKind::Unavailable, Cause::NoScript),
             "TRYAGAIN" => (StoreErrorKind::Unavailable, Cause::TryAgain),
             "CLUSTERDOWN" => (StoreErrorKind::Unavailable, Cause::Moved),
             "OOM" => {
-                let message = format!("Redis at {endpoint} has reached its `maxmemory`, and takes no new key");
+                let message = format!("Redis at {endpoint} has reached its `maxmemory` and accepts no new keys");
                 return Self::new(Cause::NoMemory, StoreErrorKind::Full, message);
             }
             "UNDECODABLE" => {
@@ -107,11 +111,11 @@ impl CallError {
             _ => (StoreErrorKind::Unavailable, Cause::Other),
         };
         let moved_to = redirect_target(endpoint, message).filter(|_| code == "MOVED").map(Box::new);
-        Self { moved_to, ..Self::new(cause, kind, format!("Redis at {endpoint} said: {code} {message}")) }
+        Self { moved_to, ..Self::new(cause, kind, format!("Redis at {endpoint} returned an error: {code} {message}")) }
     }
 }
 
-/// The server in `slot host:port`. Without a known host it is on that of the one which said so.
+/// Parses the `slot host:port` of a redirect. A missing host means the host of the server that sent it.
 fn redirect_target(endpoint: &Endpoint, message: &str) -> Option<Endpoint> {
     let (host, port) = message.split_once(' ')?.1.trim().rsplit_once(':')?;
     Some(Endpoint {

@@ -1,4 +1,5 @@
-//! The way to one server. `WAITAOF` blocks its connection, so claims have another.
+//! The pair of connections to one primary. `WAITAOF` blocks its connection, so durable writes use one connection and
+//! claims use the other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +22,7 @@ use crate::scripts;
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) endpoint: Endpoint,
-    /// The quick one, and the durable one.
+    /// The fast connection and the durable connection.
     connections: [Connection; 2],
     pipelines: [mpsc::UnboundedSender<PendingCall>; 2],
     pub(super) guarantees: Guarantees,
@@ -37,7 +38,7 @@ impl Link {
             if client.config.address.database > 0 {
                 let invalid = |failure: CallError| match failure.cause {
                     Cause::Other => CallError::misuse(format!(
-                        "Redis at {endpoint} does not have the database of the address: by default it has 0 to 15, in a Cluster only 0"
+                        "Redis at {endpoint} does not have the database given in the address: by default it has databases 0 to 15, and a Cluster has only 0"
                     )),
                     _ => failure,
                 };
@@ -50,7 +51,7 @@ impl Link {
         };
         let ((fast, hello), (durable, _)) = tokio::try_join!(open(), open())?;
         let (guarantees, wait, readable) = check::server(client, &fast, &hello, topology).await?;
-        // Where nothing is waited for, all is as durable as it gets.
+        // If the store waits for nothing, every write is already as durable as it will get.
         let durable_before = Arc::new(AtomicU64::new(if wait.is_none() { u64::MAX } else { 0 }));
         let pipelines = [(&fast, None), (&durable, Some(wait))].map(|(connection, wait)| {
             let (sender, calls) = mpsc::unbounded_channel();
@@ -74,7 +75,7 @@ impl Link {
         !self.is_closed.load(Ordering::Relaxed) && self.connections.iter().all(Connection::is_open)
     }
 
-    /// No new call comes this way. Those under way may end.
+    /// Stops new calls from using this link. Calls in flight may still finish.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
     }
@@ -92,11 +93,11 @@ impl Link {
         is_ask_redirect: bool,
     ) -> Result<Reply, CallError> {
         let ([fast, durable], (response, replies)) = (&self.pipelines, oneshot::channel());
-        // Its lane is gone only with the runtime that it was on.
+        // The send fails only if the runtime of the pipeline task has shut down.
         let _ = if call.is_durable { durable } else { fast }.send(PendingCall { call, slot, is_ask_redirect, response });
         replies
             .await
-            .unwrap_or_else(|_| Err(CallError::unavailable(Cause::Disconnected, "the call of Redis was cut off")))
+            .unwrap_or_else(|_| Err(CallError::unavailable(Cause::Disconnected, "the call to Redis was interrupted")))
     }
 
     pub(crate) async fn command<T: FromRedisValue>(

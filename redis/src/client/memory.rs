@@ -15,7 +15,7 @@ const MIN_SPAN: Duration = Duration::from_secs(20);
 const NOISE: u64 = 512 * 1024;
 const NEARLY_FULL_PERCENT: u64 = 95;
 
-/// Recent values of one server's used memory.
+/// Recent samples of one server's used memory.
 #[derive(Debug, Default)]
 pub(super) struct MemoryUse(VecDeque<(Instant, u64)>);
 

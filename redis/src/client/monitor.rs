@@ -1,4 +1,4 @@
-//! The periodic check of every primary, and the store's health issues.
+//! The periodic check of every primary, and the health issues that it reports.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,8 @@ use super::{Client, rollback};
 use crate::address::Endpoint;
 use crate::names;
 
-/// A loss is an event and not a state. It stays in the health long enough for an alert to fire.
+/// How long a loss is reported as a health issue. It is a one-time event, so it is shown long enough for an alert to
+/// fire.
 const LOSS_SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
 const DATA_LOSS: &str = "redis_data_loss";
 const EVICTIONS: &str = "redis_evictions";
@@ -26,7 +27,7 @@ const STORE_GONE: &str = "redis_store_gone";
 /// A health issue that lasts as long as its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Issue {
-    /// The store refuses the server, so this is the only one that fails readiness.
+    /// The store refuses the server. This is the only one of these issues that fails readiness.
     Settings,
     Durability,
     Replicas,
@@ -46,12 +47,12 @@ impl Issue {
     }
 }
 
-/// What is remembered of a primary between two checks.
+/// The state of a primary that is retained between checks.
 #[derive(Debug, Default)]
 pub(super) struct Server {
     /// Changes when the server restarts or is promoted.
     pub(super) identity: Option<String>,
-    /// Its `run_id`, and its `evicted_keys` in that run.
+    /// The server's `run_id`, and its `evicted_keys` in that run.
     evicted: Option<(String, u64)>,
     memory: MemoryUse,
     issues: BTreeMap<Issue, String>,
@@ -99,7 +100,7 @@ impl Monitor {
         }
     }
 
-    /// Follows the server's evictions and memory.
+    /// Tracks the server's evictions and memory use.
     pub(super) fn observe(&self, endpoint: &Endpoint, settings: &Settings) {
         if let Some(total) = settings.number("evicted_keys") {
             self.observe_evictions(endpoint, settings.info("run_id").unwrap_or_default(), total);
@@ -121,7 +122,7 @@ impl Monitor {
                      redelivered"
                 );
             }
-            // The count starts again with the server, and at `CONFIG RESETSTAT`.
+            // The counter resets when the server restarts, and at `CONFIG RESETSTAT`.
             Some((same, before)) if same == run && before <= total => total - before,
             _ => total,
         };
@@ -133,14 +134,14 @@ impl Monitor {
             "Redis at {endpoint} has evicted {total} keys, and IDs among them run again if they are redelivered: it needs \
              `maxmemory-policy noeviction`"
         );
-        // A server that goes on evicting is logged once.
+        // A server that keeps evicting is logged only once.
         if !self.health.has_issue(EVICTIONS) {
             tracing::error!(prefix = &*self.prefix, "{problem}");
         }
         self.show_loss(EVICTIONS, problem);
     }
 
-    /// Reports a loss after which the store goes on.
+    /// Reports a loss after which the store keeps working.
     pub(super) fn data_lost(&self, extent: &'static str, problem: String) {
         self.count_loss(extent, &problem);
         self.show_loss(DATA_LOSS, problem);

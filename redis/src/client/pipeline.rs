@@ -1,6 +1,7 @@
-//! Sends whatever waits for a connection as one pipeline, and never lingers for more.
+//! The task that sends all calls waiting for a connection as one pipeline, with no linger time.
 //!
-//! A durable lane sends `WAITAOF` after each pipeline. That so follows the writes on their own connection, and serves all of them.
+//! On the durable connection, each pipeline is followed by one `WAITAOF`. That keeps `WAITAOF` on the same connection
+//! as the writes, and confirms all of them together.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,10 +16,11 @@ use super::script_run::{ScriptRun, PendingCall};
 use super::error::{Cause, CallError};
 
 const MAX_CALLS: usize = 1024;
-/// So many pipelines of the quick lane are under way at once. What comes meanwhile goes together in the next.
+/// The maximum number of pipelines in flight on the fast connection. Further calls are batched into the next
+/// pipeline.
 const MAX_FAST_IN_FLIGHT: usize = 3;
 
-/// What has to have a write before it is answered.
+/// Where a write must arrive before it is confirmed: on the disk, on replicas, or both.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DurabilityWait {
     pub(super) disk: bool,
@@ -31,11 +33,12 @@ impl DurabilityWait {
         !self.disk && self.replicas == 0
     }
 
-    /// Waits for what `connection` has written and had answered. Both commands answer at their time limit too.
+    /// Waits until the writes that were acknowledged on `connection` are durable. `WAIT` and `WAITAOF` also reply
+    /// when their timeout expires.
     ///
-    /// Each step is a round trip of its own, so that it finds its work done. In one pipeline with the writes, `WAITAOF` sleeps
-    /// until Redis 7.2's next tick (100 ms). Without `WAIT` before it, a replica answers before its sync, and then only a
-    /// second later.
+    /// Each command is a separate round trip, so that the work it waits for is already done. In the same pipeline as
+    /// the writes, `WAITAOF` sleeps until Redis 7.2's next tick (100 ms). Without a preceding `WAIT`, a replica
+    /// reports before its sync, and reports again only a second later.
     async fn wait_on(self, connection: &Connection) -> Result<(), CallError> {
         let Self { disk, replicas: needed, timeout } = self;
         let (endpoint, millis) = (&connection.endpoint, timeout.as_millis().to_string());
@@ -54,12 +57,12 @@ impl DurabilityWait {
         }
         let problem = match synced {
             0_u32 => format!(
-                "Redis at {endpoint} has not synced a write within {timeout:?}: look at its disk, and at `appendfsync`"
+                "Redis at {endpoint} has not synced a write within {timeout:?}: check its disk and its `appendfsync` setting"
             ),
             _ if replicas < needed => {
                 let needs = if disk { "; a replica needs `appendonly yes`" } else { "" };
                 format!(
-                    "{replicas} replicas of Redis at {endpoint} have a write after {timeout:?}, and {needed} are waited for{needs}"
+                    "{replicas} replicas of Redis at {endpoint} confirmed a write within {timeout:?}, but `wait_for_replicas` is {needed}{needs}"
                 )
             }
             _ => return Ok(()),
@@ -68,7 +71,8 @@ impl DurabilityWait {
     }
 }
 
-/// For trouble after the writes have run: no cause must have them sent again as if they had not.
+/// Adjusts an error that occurs after the writes have run, so that the client does not resend them as if they had not
+/// run.
 fn after_writes(failure: CallError) -> CallError {
     let is_lost = matches!(failure.cause, Cause::Disconnected | Cause::Timeout);
     CallError { cause: if is_lost { failure.cause } else { Cause::Other }, ..failure }
@@ -76,17 +80,18 @@ fn after_writes(failure: CallError) -> CallError {
 
 pub(super) struct PipelineTask {
     pub(super) connection: Connection,
-    /// `None` for calls that are answered at once.
+    /// `None` on the fast connection, whose calls do not wait for durability.
     pub(super) wait: Option<DurabilityWait>,
     pub(super) durable_before: Arc<AtomicU64>,
 }
 
 impl PipelineTask {
-    /// Ends with its link. Callers are bounded by who makes them.
+    /// Runs until the link is dropped. The channel is unbounded, because the callers limit their own concurrency.
     pub(super) async fn run(self, mut calls: mpsc::UnboundedReceiver<PendingCall>) {
         let mut waiting = Vec::new();
         let mut sent = FuturesUnordered::new();
-        // One by one where `WAITAOF` follows: it would also wait for the writes of the next.
+        // Send one pipeline at a time if `WAITAOF` follows, because it would also wait for the next pipeline's
+        // writes.
         let max_in_flight = if self.wait.is_some() { 1 } else { MAX_FAST_IN_FLIGHT };
         loop {
             tokio::select! {
@@ -110,12 +115,12 @@ impl PipelineTask {
         let mut commands = Pipeline::new();
         runs.iter().for_each(|run| run.add_to(&mut commands));
         let wait = self.wait.filter(|wait| !wait.is_none());
-        // Read before the scripts run, so that it is not after their time.
+        // Read this before the scripts run, so that it cannot be later than their time.
         let before = Some(self.durable_before.load(Ordering::Relaxed)).filter(|before| *before != u64::MAX);
         let mut values = match self.connection.query_pipeline(&commands, Duration::ZERO).await {
             Ok(values) => values.into_iter(),
             Err(failure) => {
-                // An answer that comes late must not be waited for by the next.
+                // Close the connection, so that the next pipeline does not wait behind a late reply.
                 self.connection.close();
                 for run in runs {
                     run.respond(Err(failure.clone()), 0).await;
@@ -146,7 +151,7 @@ impl PipelineTask {
                 }
                 Ok((now, values))
             });
-            // A clock that was set back gives new writes the times of old ones.
+            // If the server's clock was set back, new writes would look older than the durable point, so reset it.
             if let (Ok((now, _)), Some(before)) = (&result, before)
                 && *now < before
             {
@@ -156,7 +161,7 @@ impl PipelineTask {
         }
     }
 
-    /// The server's time, whether the script has written, and the rest.
+    /// Splits a script's reply into the server's time, whether the script wrote anything, and the remaining values.
     fn read(&self, value: Value) -> Result<(u64, bool, std::vec::IntoIter<Value>), CallError> {
         let Value::Array(values) = self.connection.unless_error(value)? else { return Err(CallError::unexpected_reply()) };
         let mut values = values.into_iter();
@@ -168,7 +173,7 @@ impl PipelineTask {
         }
     }
 
-    /// The answer to an `MGET`.
+    /// Decodes the reply to an `MGET`.
     fn records(&self, value: Option<Value>) -> Result<std::vec::IntoIter<Value>, CallError> {
         match self.connection.unless_error(value.ok_or_else(CallError::unexpected_reply)?)? {
             Value::Array(records) => Ok(records.into_iter()),

@@ -22,7 +22,7 @@ use super::error::{Cause, CallError};
 use crate::address::Endpoint;
 use crate::record;
 
-/// How long an accepted key is relied on. Its retention, which starts at its outcome, is not known here.
+/// How long an accepted key is expected to exist. Its retention, which starts at its outcome, is not known here.
 const ACCEPTED_VALID_FOR: Duration = Duration::from_secs(3600);
 
 /// A write that a server has confirmed.
@@ -37,7 +37,8 @@ struct Write {
 }
 
 impl Write {
-    /// Another process may already have run a lost ID again, which shows in the generation or the fencing token.
+    /// Returns whether `record` contains this write. If another process has already run a lost ID again, the
+    /// generation or the fencing token differs.
     fn is_in(&self, record: &Record) -> bool {
         let has_outcome = matches!(record.phase, Phase::Completed(_) | Phase::Failed(_));
         record.generation == self.generation
@@ -107,7 +108,7 @@ pub(super) async fn check(
                 found.and_then(|bytes| record::read(&bytes)).is_some_and(|record| write.is_in(&record))
             }
             Err(failure) if matches!(failure.cause, Cause::Disconnected | Cause::Timeout) => return Err(failure),
-            // Its slot is moving, for example, which says nothing about a loss.
+            // Other errors, such as a migrating slot, do not indicate a loss.
             Err(_) => true,
         };
         if !is_there && has_changed {

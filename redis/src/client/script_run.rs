@@ -1,4 +1,4 @@
-//! Calls of one script and slot go as one run of it.
+//! Merges waiting calls that have the same script and slot into one `EVALSHA`, and splits its reply among them.
 
 use std::sync::Arc;
 
@@ -9,20 +9,21 @@ use super::error::CallError;
 use super::{Call, Reply};
 use crate::scripts::{READ, Script};
 
-/// The most keys in one run: it blocks the whole server, and Lua takes about 8,000 arguments.
+/// The maximum number of keys in one run. A script blocks the whole server, and Lua accepts about 8,000 arguments.
 pub(crate) const MAX_KEYS: usize = 1024;
-/// So many readers are answered before the first of them may ask again. Then the server works while the others are answered.
+/// After responding to this many readers, the task yields so that they can send their next calls. The server then has
+/// work while the remaining readers get their responses.
 const READERS_BEFORE_YIELD: usize = 32;
 
 pub(super) struct PendingCall {
     pub(super) call: Arc<Call>,
     pub(super) slot: u16,
-    /// Another node has sent it here, while its slot moves.
+    /// Whether another node redirected the call here with `ASK`, because its slot is migrating.
     pub(super) is_ask_redirect: bool,
     pub(super) response: oneshot::Sender<Result<Reply, CallError>>,
 }
 
-/// The server's time, and what is said to all calls of a run, in their order.
+/// The server's time, and the reply values for all calls of a run, in order.
 pub(super) type RunResult = Result<(u64, std::vec::IntoIter<Value>), CallError>;
 
 pub(super) struct ScriptRun {
@@ -34,6 +35,7 @@ pub(super) struct ScriptRun {
 }
 
 impl ScriptRun {
+    /// Groups the waiting calls into as few runs as is cheap to find.
     pub(super) fn all(waiting: impl Iterator<Item = PendingCall>) -> Vec<Self> {
         let mut runs: Vec<Self> = Vec::new();
         for next in waiting {
@@ -44,7 +46,7 @@ impl ScriptRun {
                     && (run.slot, run.is_ask_redirect) == (slot, is_ask_redirect)
                     && run.keys + keys <= MAX_KEYS
             };
-            // Among the last few: in a Cluster most have a slot of their own.
+            // Search only the last few runs, because in a Cluster most calls have a different slot.
             match runs.iter_mut().rev().take(4).filter(|_| script.merges).find(can_merge) {
                 Some(run) => {
                     run.keys += keys;
@@ -56,7 +58,7 @@ impl ScriptRun {
         runs
     }
 
-    /// Its records are the answer to a command of their own.
+    /// Returns whether this is a plain read, whose records come from a separate `MGET`.
     pub(super) fn is_read(&self) -> bool {
         std::ptr::eq(self.script, &READ)
     }
@@ -83,7 +85,7 @@ impl ScriptRun {
     }
 
     pub(super) async fn respond(self, mut result: RunResult, durable_before: u64) {
-        // Not writers: the fewer writes come together, the more often the server syncs.
+        // Do not yield for writers: smaller batches of writes would make the server sync more often.
         let yield_at = if self.is_read() { READERS_BEFORE_YIELD } else { usize::MAX };
         for (index, PendingCall { call, response, .. }) in self.calls.into_iter().enumerate() {
             if index == yield_at {
@@ -95,13 +97,14 @@ impl ScriptRun {
                 durable_before,
                 values: values.take(value_count).collect(),
             });
-            // Who does not wait any more needs no answer.
+            // A caller that was dropped needs no response.
             let _ = response.send(reply.map_err(|failure| failure.clone()));
         }
     }
 }
 
-/// As `segments.lua` reads them. Lua pays for each byte that it is given, and for each piece that it cuts off.
+/// Writes the arguments in the format of `segments.lua`, which sends a shared prefix only once. In Lua, every
+/// argument byte and every substring has a cost.
 fn add_segments<'a>(command: &mut Cmd, prefix_len: usize, arguments: impl Iterator<Item = &'a [u8]>) {
     let mut segments: Vec<(usize, &[u8])> = Vec::new();
     for (number, argument) in (1..).zip(arguments) {

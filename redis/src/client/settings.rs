@@ -1,6 +1,7 @@
-//! What a server reports about itself, and whether its settings keep the store's guarantees.
+//! Reads a server's settings, and evaluates whether they uphold the store's guarantees.
 //!
-//! A setting that is read to be wrong is refused. One that can't be read causes a warning, and the store is not durable.
+//! A server with an unsafe setting is refused. A setting that cannot be read causes a warning, and the store then
+//! does not report itself as durable.
 
 use std::collections::HashMap;
 
@@ -14,7 +15,7 @@ use super::monitor::Issue;
 use super::error::{Cause, CallError};
 use crate::address::Endpoint;
 
-const OR_NO_DISK: &str = "or accept that by `wait_for_disk(false)`";
+const OR_NO_DISK: &str = "or accept the risk with `wait_for_disk(false)`";
 
 /// Which commands a server responds to. A denied command is not repeated, because each denial is logged on the server.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +61,7 @@ impl Settings {
         Some(self.config.as_ref()?.get(name)?.as_str())
     }
 
-    /// Judges the settings, reports the result in the store's health, and returns what the server guarantees.
+    /// Evaluates the settings, reports the result in the store's health, and returns what the server guarantees.
     pub(super) fn evaluate(&self, client: &Client, endpoint: &Endpoint, wait: DurabilityWait) -> Result<Guarantees, CallError> {
         let monitor = &client.monitor;
         monitor.observe(endpoint, self);
@@ -79,7 +80,7 @@ impl Settings {
         let crash = self.is_durable(client, endpoint) && wait.disk;
         let weaker = (client.is_durable && !crash).then(|| {
             format!(
-                "Redis at {endpoint} was durable when the store connected, and now a power loss can take outcomes, whose \
+                "Redis at {endpoint} was durable when the store connected, and now a power loss can lose outcomes, whose \
                  messages run again: it needs `appendfsync always`, and the commands `INFO`, `CONFIG GET` and `WAITAOF`"
             )
         });
@@ -88,7 +89,7 @@ impl Settings {
         let (replicas, needed) = (self.number("connected_slaves"), u64::from(wait.replicas));
         let too_few = replicas.filter(|all| *all < needed).map(|all| {
             format!(
-                "Redis at {endpoint} has {all} replicas, and {needed} are waited for: no outcome is answered until they are there"
+                "Redis at {endpoint} has {all} replicas, but `wait_for_replicas` is {needed}: no outcome is confirmed until enough replicas are connected"
             )
         });
         monitor.report(Issue::Replicas, endpoint, too_few);
@@ -101,7 +102,7 @@ impl Settings {
             && self.info("maxmemory") != Some("0")
         {
             return Some(format!(
-                "evicts keys ({policy}), and what it forgets runs again: set `maxmemory-policy noeviction`"
+                "evicts keys ({policy}), so evicted IDs would run again: set `maxmemory-policy noeviction`"
             ));
         }
         let has_no_aof = self.has_no_aof
@@ -109,36 +110,36 @@ impl Settings {
             || self.config("appendonly") == Some("no");
         if wait.disk && has_no_aof {
             return Some(format!(
-                "keeps no log, and what it forgets in a restart runs again: set `appendonly yes`, {OR_NO_DISK}"
+                "has no append-only file, so IDs that it loses in a restart would run again: set `appendonly yes`, {OR_NO_DISK}"
             ));
         }
         (client.config.wait_for_disk && self.config("appendfsync") == Some("no")).then(|| {
             format!(
-                "never syncs its log, and a power loss takes half a minute of it: set `appendfsync always`, {OR_NO_DISK}"
+                "never syncs its append-only file, so a power loss can lose half a minute of writes: set `appendfsync always`, {OR_NO_DISK}"
             )
         })
     }
 
-    /// Whether the settings are known to be durable. It warns of those that are not, and of slow ones.
+    /// Returns whether the settings are known to be durable. Warns about settings that are not durable, or are slow.
     fn is_durable(&self, client: &Client, endpoint: &Endpoint) -> bool {
         let warn = |problem: &str| warn(client, format!("Redis at {endpoint} {problem}"));
         let shows_eviction = self.info("maxmemory_policy").is_some();
         if !shows_eviction {
-            warn("does not say by `INFO` whether it evicts keys; it needs `maxmemory-policy noeviction`");
+            warn("does not report through `INFO` whether it evicts keys; it needs `maxmemory-policy noeviction`");
         }
         if !client.config.wait_for_disk {
             return false;
         }
         if self.config("no-appendfsync-on-rewrite") == Some("yes") {
-            warn("has `no-appendfsync-on-rewrite yes`: while it saves, no outcome is answered");
+            warn("has `no-appendfsync-on-rewrite yes`: no outcome is confirmed while it saves");
         }
         match self.config("appendfsync") {
             // Valkey, and Redis 7.4 without the fix of redis/redis#13793, then answer `WAITAOF` before the sync.
             Some("everysec") => warn(
-                "syncs once a second: each outcome waits for up to two, and some versions answer before the sync, so the \
-                 store does not call itself durable; set `appendfsync always`",
+                "syncs once a second: each outcome waits up to two seconds, and some versions reply before the sync, so the \
+                 store does not report itself as durable; set `appendfsync always`",
             ),
-            None => warn("does not say by `CONFIG` how it syncs, so the store does not call itself durable"),
+            None => warn("does not report its `appendfsync` setting through `CONFIG`, so the store does not report itself as durable"),
             Some(_) => return shows_eviction,
         }
         false

@@ -1,4 +1,4 @@
-//! The bytes to a server, encrypted where the address asks for it.
+//! Opens the TCP stream to a server, with TLS if the address asks for it.
 
 use std::io;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl Connector {
         let certificates = |pem: &str| {
             CertificateDer::pem_slice_iter(pem.as_bytes())
                 .collect::<Result<Vec<_>, _>>()
-                .map_err(|_| invalid("has a damaged certificate"))
+                .map_err(|_| invalid("has an invalid certificate"))
         };
         let (trusted, mut roots) = (tls.roots(false), rustls::RootCertStore::empty());
         roots.add_parsable_certificates(certificates(trusted.own.unwrap_or_default())?);
@@ -61,19 +61,19 @@ impl Connector {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         if roots.is_empty() {
-            return Err(invalid("trusts nobody: name a root certificate that can be read"));
+            return Err(invalid("has no trusted root certificate: set one that can be read"));
         }
-        // Named, since a process can have two of them, and then none by default.
+        // The provider is explicit, because a process that links two providers has no default.
         let client =
             rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let client = client
             .with_safe_default_protocol_versions()
-            .map_err(|_| invalid("finds no version of TLS"))?
+            .map_err(|_| invalid("has no supported TLS version"))?
             .with_root_certificates(roots);
         let client = match tls.certificate_and_key() {
             Some((certificate, key)) => {
                 let key =
-                    PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has a damaged key"))?;
+                    PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has an invalid private key"))?;
                 let client = client.with_client_auth_cert(certificates(certificate)?, key);
                 client.map_err(|_| invalid("has a key and a certificate that don't belong together"))?
             }

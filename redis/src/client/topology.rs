@@ -1,4 +1,5 @@
-//! Which server is the primary of a slot. The servers of the address are asked, and say what they are.
+//! Topology discovery, which finds the primary of each slot. It asks the servers in the address whether they are
+//! standalone servers, Sentinels or Cluster nodes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::RangeInclusive;
@@ -15,18 +16,19 @@ use super::error::{Cause, CallError};
 use crate::address::Endpoint;
 use crate::config::RedisConfig;
 
-/// A primary that Sentinels have replaced takes writes for several seconds more, and loses them. So they are asked this often.
+/// How often the Sentinels are polled. A replaced primary accepts writes for several more seconds, and then loses
+/// them.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// No call goes by what they said so long ago.
+/// Calls wait for a new poll instead of using a result of this age.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// Those that were silent the last time are waited for no longer.
+/// The shortest poll timeout. It applies to Sentinels that did not respond to the previous poll.
 const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The last question to the Sentinels.
+/// The state of the last poll of the Sentinels.
 #[derive(Debug)]
 pub(super) struct SentinelPoll {
     at: Mutex<Instant>,
-    /// Held by who asks.
+    /// Whether that poll timed out. The lock is held by the caller that is polling.
     timed_out: tokio::sync::Mutex<bool>,
 }
 
@@ -51,7 +53,7 @@ pub(super) enum Topology {
         sentinel: Connection,
         last_poll: SentinelPoll,
     },
-    /// The ranges are in their order. `nodes` has the replicas too.
+    /// The ranges are sorted. `nodes` includes the replicas.
     Cluster {
         ranges: Vec<(RangeInclusive<u16>, Endpoint)>,
         nodes: Vec<Endpoint>,
@@ -59,7 +61,7 @@ pub(super) enum Topology {
 }
 
 impl Topology {
-    /// The first that knows decides. `known` are asked beside the address's.
+    /// Asks the servers in the address and in `known` concurrently. The first one that knows the topology decides.
     pub(super) async fn discover(config: &RedisConfig, known: &[Endpoint]) -> Result<Self, CallError> {
         let endpoints: BTreeSet<_> = config.address.endpoints.iter().chain(known).collect();
         let (mut responses, mut worst) = (
@@ -69,13 +71,13 @@ impl Topology {
         while let Some(response) = responses.next().await {
             match response {
                 Ok(Self::Standalone(primary)) => {
-                    // Processes would choose differently, and each run what the other has done.
+                    // With two primaries, processes could choose different ones and repeat each other's work.
                     let mut others = responses.filter_map(|response| std::future::ready(response.ok()));
                     return match timeout(MIN_POLL_TIMEOUT, others.next()).await {
                         Ok(Some(Self::Standalone(other))) => Err(CallError::unavailable(
                             Cause::Other,
                             format!(
-                                "{primary} and {other} are both primaries, and no Cluster: name only one, or make the other its replica"
+                                "{primary} and {other} are both primaries and do not form a Cluster: list only one, or make the other its replica"
                             ),
                         )),
                         _ => Ok(Self::Standalone(primary)),
@@ -101,7 +103,7 @@ impl Topology {
                 Ok(Self::Sentinel { primary, name, sentinel: connection, last_poll: SentinelPoll::now() })
             }
             _ if config.address.primary.is_some() => {
-                Err(CallError::misuse(format!("the address names a primary, and {endpoint} is no Sentinel")))
+                Err(CallError::misuse(format!("the address has a `master` name, but {endpoint} is not a Sentinel")))
             }
             (_, "replica") => Err(replica(endpoint)),
             _ => Ok(Self::Standalone(endpoint.clone())),
@@ -139,7 +141,7 @@ impl Topology {
         }
     }
 
-    /// Some who can be asked when those of the address are gone.
+    /// Returns a sample of Cluster nodes, to ask if the nodes in the address are gone.
     pub(super) fn known(&self) -> Vec<Endpoint> {
         let Self::Cluster { nodes, .. } = self else { return Vec::new() };
         rand::seq::IndexedRandom::sample(nodes.as_slice(), &mut rand::rng(), 4).cloned().collect()
@@ -149,7 +151,8 @@ impl Topology {
         !matches!(self, Self::Sentinel { last_poll, .. } if last_poll.age() >= POLL_INTERVAL)
     }
 
-    /// Where it is time to ask the Sentinels. One caller does, and the others go on; but after a pause all wait for it.
+    /// Returns the right to poll the Sentinels, if a poll is due. Normally one caller polls while the others
+    /// continue. Once the last result is older than [`MAX_AGE`], all callers wait.
     pub(super) async fn poll_guard(&self) -> Option<PollGuard<'_>> {
         let Self::Sentinel { last_poll, .. } = self else { return None };
         let age = last_poll.age();
@@ -160,14 +163,15 @@ impl Topology {
         }
     }
 
-    /// What Sentinels say now, where that may differ. Without any of them it stays as it is.
+    /// Polls the Sentinels, and returns a new topology if it may have changed. If no Sentinel responds, the current
+    /// topology stays.
     pub(super) async fn refreshed(&self, config: &RedisConfig, timed_out: &mut bool) -> Option<Self> {
         let Self::Sentinel { primary, name, sentinel, last_poll } = self else { return None };
         if last_poll.age() < POLL_INTERVAL {
             return None;
         }
         let poll_timeout = if *timed_out { MIN_POLL_TIMEOUT } else { MIN_POLL_TIMEOUT.max(config.timeout / 5) };
-        // So it stays if this caller gives up.
+        // Set this first, so that it stays set if this caller is cancelled.
         *timed_out = true;
         let refreshed = match timeout(poll_timeout, primary_of(sentinel, name)).await {
             Ok(Ok(reported)) => Ok((reported != *primary).then(|| Self::Sentinel {
@@ -203,7 +207,7 @@ async fn name_of_primary(config: &RedisConfig, sentinel: &Connection) -> Result<
     match <[_; 1]>::try_from(names) {
         Ok([only]) => Ok(only),
         Err(names) => Err(CallError::misuse(format!(
-            "the Sentinel at {} watches {names:?}: end the address with `?master=` and one of them",
+            "the Sentinel at {} monitors {names:?}: add `?master=` with one of these names to the address",
             sentinel.endpoint
         ))),
     }
@@ -214,7 +218,7 @@ async fn primary_of(sentinel: &Connection, name: &str) -> Result<Endpoint, CallE
         sentinel.query(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(name)).await?;
     let unknown = || {
         CallError::misuse(format!(
-            "the Sentinel at {} watches no primary of the name in the address",
+            "the Sentinel at {} monitors no primary with the name given in the address",
             sentinel.endpoint
         ))
     };
@@ -224,7 +228,7 @@ async fn primary_of(sentinel: &Connection, name: &str) -> Result<Endpoint, CallE
 async fn cluster(connection: &Connection) -> Result<Topology, CallError> {
     let node = |value: Value| {
         let mut parts = value.into_sequence().ok()?.into_iter();
-        // A node that does not know its own address means the one that it was reached by.
+        // A node that does not know its own address reports an empty host, meaning the host that it was reached at.
         let host =
             String::from_redis_value(parts.next()?).ok().filter(|host| !host.is_empty() && host != "?");
         Some(Endpoint {
@@ -243,7 +247,7 @@ async fn cluster(connection: &Connection) -> Result<Topology, CallError> {
     if ranges.is_empty() {
         return Err(CallError::unavailable(
             Cause::Other,
-            format!("Redis at {} is of a Cluster that has no slots yet", connection.endpoint),
+            format!("Redis at {} belongs to a Cluster that has no slots yet", connection.endpoint),
         ));
     }
     ranges.sort_by_key(|(range, _)| *range.start());

@@ -1,6 +1,7 @@
--- `state::claim`. With IS_FULL the server has no memory left, and only keys that it has are claimed.
+-- The Lua version of `state::claim`. If IS_FULL is set, the server is out of memory, and only existing keys are
+-- claimed.
 local function claim(key, value, argument)
-  -- A repeat, which is read no further.
+  -- A duplicate needs no further decoding.
   local form, phase = byte(value or '', 1, 2)
   if value and phase >= COMPLETED and now < unpack_from('>d', value, form == SHORT and 12 or 19) then return UNCHANGED, nil, true end
 

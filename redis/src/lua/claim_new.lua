@@ -1,4 +1,5 @@
--- Most keys are new, and their records differ only in the rest of their arguments: token and fingerprint.
+-- The fast path for claims. Most keys are new, and their records differ only in the argument's suffix: the token and
+-- the fingerprint.
 each_segment(function(first, last, prefix)
   local flags, lease, retention = unpack_from('>Bdd', prefix, 10)
   local expires = now + math.max(retention, lease)

@@ -1,12 +1,14 @@
+-- The fast path for writes: the completion of a key by its first claim.
 local FIRST_RUN = SHORT * 256 + RUNNING
--- How a completed record begins, by the length of its claim.
+-- The header of a completed record, by the length of the claimed record.
 local DONE = {
   [SHORT_LEN] = string.char(SHORT, COMPLETED, 0),
   [SHORT_LEN + FINGERPRINT_LEN] = string.char(SHORT, COMPLETED, HAS_FINGERPRINT),
 }
 local values, written = call('MGET', unpack(KEYS)), {}
 
--- Most keys are completed by their first claim. The rest of the argument is then the record's: fence, token and result.
+-- For such a completion, the argument's suffix is also the rest of the record: the fencing token, the token and the
+-- result.
 each_segment(function(first, last, prefix)
   local transition, is_first, retention = unpack_from('>BBd', prefix, 10)
   local millis = transition == COMPLETE and is_first == 1 and millis_of(now + retention)

@@ -1,4 +1,5 @@
--- Has a record that was read vouched for, if it is still there: of this generation, and with an outcome if it had one.
+-- Touches a record that was read earlier, so that the following `WAITAOF` covers it. The record must still have the
+-- same generation, and an outcome if it had one.
 each_record(1, function(key, value, argument)
   local has_ended, generation = unpack_from('>Bc8', argument, 10)
   local record = value and read(value)

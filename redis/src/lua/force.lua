@@ -1,4 +1,4 @@
--- `state::force`.
+-- The Lua version of `state::force`, which makes a key ready to run again.
 each_record(1, function(key, value, argument)
   local record = value and read(value)
   if not record or is_expired(record) or is_live(record) then return UNCHANGED end

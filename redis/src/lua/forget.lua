@@ -1,4 +1,4 @@
--- `state::forget`.
+-- The Lua version of `state::forget`, which deletes a key's record.
 each_record(1, function(key, value)
   local record = value and read(value)
   if not record then return UNCHANGED end
@@ -7,7 +7,8 @@ each_record(1, function(key, value)
   if fence_after(record) == NOW_FENCE then
     call('DEL', key)
   else
-    -- The clock would not give a higher fence yet, so the key stays for that, as one that has expired.
+    -- The clock would not yield a higher fencing token yet, so the key stays as an expired record to preserve its
+    -- token.
     local stays = math.max(record.expires, now + 1000)
     record.phase, record.expires, record.tail = RELEASED, 0, ''
     set(key, encode(record), stays)

@@ -1,2 +1,3 @@
+-- Returns the record of each key without changing it.
 each_record(1, function() return UNCHANGED end)
 return reply

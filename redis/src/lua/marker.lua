@@ -1,4 +1,4 @@
--- Makes a mark unless it is there, and answers with what it holds.
+-- Creates a marker key if it is missing, and returns its value.
 local held = call('GET', KEYS[1])
 if not held or held == '' then held = ARGV[1] end
 call('SET', KEYS[1], held)

@@ -1,9 +1,9 @@
--- The end of a script that must not do its work twice. Its last key is a receipt, which is this call's alone, and its last
--- argument says for how many milliseconds the call can come again. Then it gets its first answer.
+-- The end of a script that is not idempotent by itself. The last key is a receipt that is unique to this call, and
+-- the last argument is the number of milliseconds for which the call may be retried. A retry gets the first response.
 local receipt, ttl_millis = KEYS[#KEYS], ARGV[#ARGV]
 local first = call('GET', receipt)
 if first then
-  -- A write, so that `WAITAOF` vouches for the first run.
+  -- An empty write, so that `WAITAOF` also covers the first run.
   call('APPEND', receipt, '')
   return cmsgpack.unpack(first)
 end

@@ -1,5 +1,6 @@
 #!lua flags=no-writes,allow-oom,allow-stale
--- Names those of the other arguments that this user may not run on the key ARGV[1]. A script that is refused one half-way is not undone.
+-- Returns the commands in ARGV[2..] that this user may not run on the key ARGV[1]. They are checked in advance,
+-- because a script that is denied a command halfway is not rolled back.
 local missing = {}
 for index = 2, #ARGV do
   local words = {}

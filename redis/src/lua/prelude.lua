@@ -1,9 +1,9 @@
--- The head of every script. Times are the server's, in microseconds: a double holds them exactly.
+-- The start of every script. Times come from the server's clock, in microseconds, which a double holds exactly.
 local call, pack, unpack_from = redis.call, struct.pack, struct.unpack
 local time = call('TIME')
 local now = time[1] * 1000000 + time[2]
 
--- The time, whether anything was written, and then what the verb answers.
+-- The reply holds the time, whether anything was written, and then the script's own values.
 local reply, replied = { now, 0 }, 2
 
 local function respond(value)
@@ -11,7 +11,7 @@ local function respond(value)
   reply[replied] = value
 end
 
--- `tostring` and `..` keep only 14 digits.
+-- Formats an integer exactly. `tostring` and `..` keep only 14 digits.
 local function digits(number)
   return string.format('%.0f', number)
 end

@@ -1,2 +1,2 @@
--- Only the time. The records come by the `MGET` that is sent behind it.
+-- Returns only the time. The records come from the `MGET` that follows this script in the pipeline.
 return reply

@@ -1,8 +1,8 @@
--- The verbs decide how a record changes, by the rules of core's `claim::state`. They answer with the record before that, and
--- the client has core say what that means.
+-- Helpers that decode, encode and update records. The scripts change a record by the rules of `einmal::claim::state`,
+-- and return the previous record. The client then runs the same rules on that record to compute the response.
 local NO_FENCE, NO_TOKEN = string.rep('\0', 8), string.rep('\0', 16)
 local NO_FINGERPRINT = string.rep('\0', FINGERPRINT_LEN)
--- Reasons, as postcard writes them.
+-- Failure reasons in their postcard encoding.
 local ATTEMPTS, CRASH_LOOP = '\0', '\1'
 
 local function is_readable(value)
@@ -55,7 +55,7 @@ local function set(key, value, expires)
 end
 
 local function encode(r)
-  -- All that is counted, or has ended before, is followed by a claim with another fence.
+  -- The short format loses nothing here, because a record with counters or an ended claim has a newer fencing token.
   if (r.phase == RUNNING or r.phase == COMPLETED) and r.fence == r.generation and r.fence == fence_at(r.first) then
     local fingerprint = r.fingerprint ~= NO_FINGERPRINT and r.fingerprint
     return pack(SHORT_HEAD, SHORT, r.phase, r.flags + (fingerprint and HAS_FINGERPRINT or 0), r.deadline, r.expires) .. r.fence
@@ -69,7 +69,7 @@ local function write(key, record)
   return set(key, encode(record), record.expires)
 end
 
--- Changes nothing, but is a write: `WAITAOF` vouches for nothing that its own connection has not written.
+-- Makes an empty write, because `WAITAOF` only waits for writes on its own connection.
 local function touch(key)
   reply[2] = 1
   call('APPEND', key, '')
@@ -78,13 +78,13 @@ end
 local function fence_after(record)
   if not record then return NOW_FENCE end
   local high, low = unpack_from('>I4I4', record.fence)
-  -- Rounded only where it is far beyond the time.
+  -- The sum loses precision only when it is far beyond the current time.
   if high * HALF + low < now then return NOW_FENCE end
   if low < HALF - 1 then return pack('>I4I4', high, low + 1) end
   return high < HALF - 1 and pack('>I4I4', high + 1, 0) or record.fence
 end
 
--- A new generation.
+-- Returns the record for a new generation.
 local function new_record(fence, fingerprint, expires)
   return {
     phase = RELEASED, flags = 0, ended_by = 0, failures = 0, interruptions = 0, crashes = 0, deadline = now, expires = expires,
@@ -93,7 +93,8 @@ local function new_record(fence, fingerprint, expires)
   }
 end
 
--- `Fingerprint::conflicts_with`. The first byte of a fingerprint is its version; 0 is none.
+-- The Lua version of `Fingerprint::conflicts_with`. A fingerprint's first byte is its version, and 0 means no
+-- fingerprint.
 local function conflicts(stored, requested)
   local one, other = byte(stored), byte(requested)
   if one == other then return one ~= 0 and stored ~= requested end
@@ -118,13 +119,14 @@ local function count_interruption(record)
   end
 end
 
--- What is said of a key: the record that was there, in a table if it was replaced; without one, the status.
+-- Returns the reply value for a key: its previous record, wrapped in a table if it was replaced, or else the status.
 local function key_result(status, value)
   if not value or status > WRITTEN then return status end
   return status == UNCHANGED and value or { value }
 end
 
--- `decide(key, value, argument, at)` returns a status, the value if it has written one, and whether its group goes on.
+-- Processes one key. `decide(key, value, argument, index)` returns a status, the new value if it wrote one, and
+-- whether the key's group continues.
 local function one_record(decide, key, value, argument, index)
   local status, new, group_continues = UNCHANGED, nil, false
   if is_behind(argument) then
@@ -140,7 +142,7 @@ local function one_record(decide, key, value, argument, index)
   return new
 end
 
--- For each key from `KEYS[first]` on.
+-- Processes each key from `KEYS[first]` on.
 local function each_record(first, decide)
   local values, written = call('MGET', unpack(KEYS, first)), {}
   for index = 1, #values do

@@ -1,4 +1,5 @@
--- For a verb that does its commonest case in short. Most runs have no other, and don't pay for making the functions of the rest.
+-- Support for scripts with a fast path. Most runs never leave the fast path, so the functions of the slow path are
+-- only created on first use.
 local decide_one
 
 local function slow_path(key, value, argument, index)
@@ -6,7 +7,8 @@ local function slow_path(key, value, argument, index)
   return decide_one(key, value, argument, index)
 end
 
--- Arguments that begin with the same terms come without them. Behind all come, for each stretch of such, its end and its terms.
+-- Iterates over the segments, which are runs of adjacent arguments with the same prefix. The arguments arrive without
+-- their prefix, and are followed by each segment's last index and prefix.
 local function each_segment(on_segment)
   local last = 0
   for index = #KEYS + 1, #ARGV, 2 do

@@ -1,3 +1,6 @@
+-- Applies a transition, such as a renewal, a completion or a failure, to a claimed key.
+
+-- Returns whether the record already shows this transition, which means that the call is a retry.
 local function was_applied(record, transition, tail)
   local phase = record.phase
   if record.ended_by ~= transition then return false end
@@ -8,7 +11,7 @@ local function was_applied(record, transition, tail)
   return phase == PUBLISHING and (transition == RETRY or transition == FAIL_PERMANENTLY) and record.ended_fence == record.fence
 end
 
--- `state::settle`.
+-- The Lua version of `state::settle`.
 local function settle(key, value, argument)
   local transition, is_first, retention, lease, delay, max_failures, generation, fence, token, rest =
     unpack_from('>BBdddI4c8c8c16', argument, 10)

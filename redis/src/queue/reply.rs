@@ -1,4 +1,4 @@
-//! Reads what the queue's scripts answer. `None` is an answer of another form.
+//! Decodes the replies of the queue's scripts. A decoder returns `None` if the reply has an unexpected format.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl ReplyReader {
         let row = self.bytes()?;
         let row = &mut &*row;
         let (id, order, at) = (EntryId::from_bytes(array(row)?), row.try_get_u64().ok()?, read_f64_as_u64(row)?);
-        // Its length, whether it has a note, and where its body is.
+        // Skip the body's length, the note flag, and the body's number.
         array::<17>(row)?;
         let history = if row.is_empty() { History::default() } else { postcard::from_bytes(row).ok()? };
         Some(Row { id, order, age: Duration::from_micros(self.now.saturating_sub(at)), history })

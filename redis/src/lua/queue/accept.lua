@@ -1,4 +1,5 @@
--- `queue::accept`. For each key: its fingerprint and the generation of a redrive, and its entry.
+-- The Lua version of `queue::accept`. The arguments for each key are its fingerprint with the generation of a
+-- redrive, and its entry.
 for index = 3, #KEYS do
   local value = as_value(try_call('GET', KEYS[index]))
   if value and not is_readable(value) then return redis.error_reply('UNDECODABLE ' .. (index - 3)) end
@@ -23,7 +24,7 @@ local function accepted(old, fingerprint, is_redrive, failed_in)
   return new
 end
 
--- A server without memory only tells what it knows.
+-- A server that is out of memory only responds for keys that it already knows.
 if IS_FULL then
   for index = 3, #KEYS do
     local value, fingerprint, is_redrive, failed_in = call('GET', KEYS[index]), unpack_from('>c33Bc8', ARGV[4 * (index - 3) + 1])

@@ -1,14 +1,14 @@
--- The keys of a queue, which queue.rs describes, and how an entry moves through them.
+-- Helpers for all queue scripts. They move entries between the keys that queue.rs describes.
 --
--- KEYS[1] is the store's mark, beside which all of them lie. KEYS[2] never exists: so a Cluster refuses the script while their
--- slot moves, and not one command in its middle.
+-- KEYS[1] is the store's marker, which shares its prefix and slot with all those keys. KEYS[2] never exists. That
+-- makes a Cluster refuse the whole script while the slot is migrating, instead of one command in the middle.
 local STORE = string.sub(KEYS[1], 1, -5)
 local QUEUES, NOTES = STORE .. 'queues', STORE .. 'notes'
 local SHARDS = 16
--- Id, ordering key, since when it is due, the length of its body, whether it has a note, its body's number; then its history.
+-- A row holds the ID, ordering key, due time, body length, note flag and body number, followed by the history.
 local ROW = '>c16c8ddBc8'
 
--- The next of the arguments.
+-- `argument()` returns the next argument.
 local consumed = 0
 local function argument()
   consumed = consumed + 1
@@ -19,7 +19,7 @@ local function queue_of(name)
   return STORE .. 'q:' .. #name .. ':' .. name .. ':'
 end
 
--- Numbers are doubles with their big end first, so their bytes sort as they do.
+-- Numbers are big-endian doubles, so their bytes sort in numeric order.
 local function bytes_of(number)
   return pack('>d', number)
 end
@@ -32,7 +32,8 @@ local function first_of(key)
   return call('ZRANGE', key, 0, 0)[1]
 end
 
--- For entries and fences. It follows the clock, so that none comes again after a failover has lost it.
+-- Returns the next entry number or fencing token. It follows the clock, so that a number lost in a failover is not
+-- reused.
 local function next_number(queue)
   local number = math.max(now, (call('HGET', queue .. 'counts', 'last') or 0) + 1)
   call('HSET', queue .. 'counts', 'last', digits(number))
@@ -40,7 +41,7 @@ local function next_number(queue)
   return bytes_of(number)
 end
 
--- Adding 0 makes 0 of -0, which is no integer to the server.
+-- Adding 0 turns -0 into 0, because the server does not accept -0 as an integer.
 local function count(queue, field, by)
   if call('HINCRBY', queue .. 'counts', field, digits(by + 0)) == 0 then call('HDEL', queue .. 'counts', field) end
 end
@@ -72,7 +73,7 @@ local function count_in(queue, row, sign)
   count(queue, 'bytes', sign * row.len)
 end
 
--- An entry is three arguments: its queue's name; id, ordering key and delay; its body.
+-- An entry takes three arguments: its queue's name, its packed ID, ordering key and delay, and its body.
 local function new_row(name, head, body)
   local queue, id, order, delay = queue_of(name), unpack_from('>c16c8d', head)
   local number = next_number(queue)
@@ -104,7 +105,7 @@ local function blocked_entries(queue, order, max_count)
   return call('ZRANGE', queue .. 'aside:' .. shard_of(order), '[' .. order, '(' .. order .. '\255', 'BYLEX', 'LIMIT', 0, max_count)
 end
 
--- Takes an entry out of the list in which it is ready or aside. Its row, if it was in one.
+-- Removes an entry from the ready or blocked list. Returns its row if it was in one of them.
 local function unlist(queue, number)
   local row = row_of(queue, number)
   if not row then return nil end
@@ -117,7 +118,7 @@ local function unlist(queue, number)
   return row
 end
 
--- What was unlisted does not wait any more.
+-- Stops counting an unlisted entry as waiting, and removes its note.
 local function leave(queue, number, row)
   call('ZREM', queue .. 'ages', bytes_of(row.at) .. number)
   if row.has_note == 1 then call('HDEL', NOTES, row.id) end
@@ -137,7 +138,7 @@ local function done(queue, number)
   end
 end
 
--- The holder of a shard, until when, and its fence.
+-- Returns a shard's holder, lease expiry and fencing token.
 local function lease_of(queue, shard)
   local lease = call('HGET', queue .. 'shards', shard)
   if lease then return unpack_from('>c16dc8', lease) end
@@ -148,7 +149,7 @@ local function is_held(queue, shard, fence)
   return held == fence
 end
 
--- Its counts, its first entry by age, and whether somebody works on it.
+-- Responds with the queue's counts, its oldest entry, and whether any of its shards has a live lease.
 local function respond_with_counts(queue)
   local is_attended = 0
   for _, lease in ipairs(call('HVALS', queue .. 'shards')) do
@@ -159,7 +160,7 @@ local function respond_with_counts(queue)
   respond(is_attended)
 end
 
--- Also in a call that is sent again and finds nothing to do, so that what it did before is vouched for.
+-- Makes an empty write. `WAITAOF` then also covers the earlier run of a retried call that finds nothing left to do.
 local function touch_store()
   reply[2] = 1
   call('APPEND', KEYS[1], '')

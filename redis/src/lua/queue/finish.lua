@@ -1,4 +1,5 @@
--- The queue; then of each verdict: its kind with shard, fence, number and delay; a reason; a history.
+-- Removes, blocks or dead-letters entries that were taken. The arguments are the queue, and then three per entry: the
+-- disposition packed with the shard, fencing token, number and delay; the reason; and the history.
 local DONE, WAIT = 0, 1
 local queue = queue_of(argument())
 

@@ -1,5 +1,6 @@
--- The holder; then of each queue its name and the lease. For each: shard, fence and surplus of its leases; whether anything
--- is due; the counts.
+-- Acquires and renews shard leases. The arguments are the holder, and then each queue's name and lease duration.
+-- For each queue it returns the leases (shard, fencing token, surplus flag), whether any entry is due, and the
+-- counts.
 local holder_id = argument()
 
 local function is_due(queue, shard)

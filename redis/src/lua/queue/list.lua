@@ -1,4 +1,5 @@
--- The queue, the list, where to begin, the most entries and bytes. Answers with member, row, body and reason of each.
+-- Lists a page of entries. The arguments are the queue, the list, the cursor, and the limits on entries and bytes.
+-- For each entry it returns the sorted set member, the row, the body and the reason.
 local queue, list, after, limit, bytes = queue_of(argument()), argument(), argument(), argument(), tonumber(argument())
 for _, member in ipairs(call('ZRANGE', queue .. list, after == '' and '-' or '(' .. after, '+', 'BYLEX', 'LIMIT', 0, limit)) do
   local number = string.sub(member, -8)

@@ -1,4 +1,5 @@
--- An entry's id, what is done, and the words. A note is a byte that says whether it is cancelled, and the words.
+-- Reads or updates the note of an accepted entry. The arguments are the entry's ID, the action and the text.
+-- A stored note is one byte for whether the entry is cancelled, followed by the text.
 local id, noting, text = argument(), argument(), argument()
 local note = call('HGET', NOTES, id)
 if note and noting ~= 'read' then

@@ -1,4 +1,5 @@
--- The holder, the queue, whether it leaves; then the shards.
+-- Releases shard leases. The arguments are the holder, the queue, whether the holder leaves the queue, and the
+-- shards.
 local holder_id, queue = argument(), queue_of(argument())
 if argument() == '1' then call('ZREM', queue .. 'holders', holder_id) end
 while consumed < #ARGV do

@@ -1,4 +1,5 @@
--- The queue, whether they are sent again; then the numbers of dead letters.
+-- Resends or discards dead letters. The arguments are the queue, whether to resend, and the numbers of the dead
+-- letters.
 local queue, is_resent, removed = queue_of(argument()), argument() == '1', 0
 while consumed < #ARGV do
   local number = argument()

@@ -1,4 +1,5 @@
--- Behind the argument of each key comes, for each: the queue and number of the entry that is done, how many it has sent, and these.
+-- Applies writes together with their queue changes. One argument per key comes first. Then, for each key, come the
+-- queue and number of its finished entry, the number of entries that it sends, and those entries.
 local attached = {}
 consumed = #KEYS - 2
 for index = 1, #KEYS - 2 do

@@ -1,5 +1,6 @@
--- The queue, the most entries and bytes, the numbers to skip; then number and fence of each shard. Answers whether there is
--- more, and then with number, row and body of each entry.
+-- Takes the entries that are due. The arguments are the queue, the limits on entries and bytes, the numbers to skip,
+-- and then each shard's number and fencing token. It returns whether more entries are due, and then each entry's
+-- number, row and body.
 local MAX_RUN, MAX_MOVED = 32, 256
 local queue, limit, max_bytes, skipped = queue_of(argument()), tonumber(argument()), tonumber(argument()), argument()
 local skip, skips, shards = {}, #skipped / 8, {}
@@ -11,7 +12,7 @@ end
 local emitted, bytes, moved, MORE = 0, 0, 0, replied + 1
 respond(0)
 
--- Asked when there is one more.
+-- Call this only when there is another entry to take, because it sets the "more" flag if the reply is full.
 local function is_full(max_count)
   if emitted < max_count and bytes < max_bytes and moved < MAX_MOVED then return false end
   reply[MORE] = 1
@@ -84,6 +85,6 @@ if call('HGET', queue .. 'counts', 'waiting') then
   for _, shard in ipairs(shards) do take_blocked(shard, max_blocked) end
   for _, shard in ipairs(shards) do take_ready(shard) end
 end
--- No entry is taken before it is durable.
+-- Make the caller wait for `WAITAOF`, so that no entry is taken before it is durable.
 if emitted > 0 then touch_store() end
 return reply
