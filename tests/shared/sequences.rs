@@ -24,7 +24,7 @@ enum Step {
     ClaimAgain(Index),
     Settle { which: Index, recent: bool, verb: Verb },
     SettleAgain(Index),
-    SettleWithAGuess { which: Index, verb: Verb },
+    SettleWithWrongToken { which: Index, verb: Verb },
     Forget,
     Force,
     Purge,
@@ -46,7 +46,7 @@ pub(crate) fn rules(which: u8) -> Rules {
     Rules { lease, retention, max_failures, max_crashes, max_delay, max_result: usize::MAX }
 }
 
-fn verbs() -> impl Strategy<Value = Verb> {
+fn transitions() -> impl Strategy<Value = Verb> {
     let delay = prop_oneof![Just(0u64), 1..30u64].prop_map(seconds);
     let result = prop_oneof![
         Just(None),
@@ -80,14 +80,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         rules,
         started,
     });
-    let settle = (any::<Index>(), prop::bool::weighted(0.7), verbs())
+    let settle = (any::<Index>(), prop::bool::weighted(0.7), transitions())
         .prop_map(|(which, recent, verb)| Step::Settle { which, recent, verb });
     let step = prop_oneof![
         10 => claim,
         2 => any::<Index>().prop_map(Step::ClaimAgain),
         12 => settle,
         3 => any::<Index>().prop_map(Step::SettleAgain),
-        1 => (any::<Index>(), verbs()).prop_map(|(which, verb)| Step::SettleWithAGuess { which, verb }),
+        1 => (any::<Index>(), transitions()).prop_map(|(which, verb)| Step::SettleWithWrongToken { which, verb }),
         1 => Just(Step::Forget),
         1 => Just(Step::Force),
         1 => Just(Step::Purge),
@@ -97,7 +97,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// One key on both sides, and everything that its owners remember.
-struct Run<'a, S> {
+struct Comparison<'a, S> {
     server: &'a S,
     key: DedupKey,
     slot: Option<Record>,
@@ -119,12 +119,12 @@ pub(crate) trait Server: Sized {
     fn removed(&self, record: Record, now: Timestamp) -> Option<Record>;
 
     /// For a store that has another way to do that.
-    async fn complete_otherwise(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
+    async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
         self.store().complete(claim, result).await.unwrap()
     }
 }
 
-impl<S: Server> Run<'_, S> {
+impl<S: Server> Comparison<'_, S> {
     fn next_fence(&self) -> Fence {
         self.server.next_fence(self.now)
     }
@@ -140,9 +140,9 @@ impl<S: Server> Run<'_, S> {
 
     async fn claim(&mut self, request: ClaimRequest) -> Result<(), TestCaseError> {
         let (change, expected) = state::claim(self.slot.as_ref(), &request, self.now, self.next_fence());
-        let answer = self.server.store().claim(request).await.unwrap();
-        prop_assert_eq!(&answer, &expected);
-        if let ClaimAnswer::Acquired(claim) = answer {
+        let response = self.server.store().claim(request).await.unwrap();
+        prop_assert_eq!(&response, &expected);
+        if let ClaimAnswer::Acquired(claim) = response {
             self.claims.push(claim);
         }
         self.apply(change);
@@ -155,7 +155,7 @@ impl<S: Server> Run<'_, S> {
         match verb {
             // Half of the completions.
             Verb::Complete { result } if self.requests.len().is_multiple_of(2) => {
-                prop_assert_eq!(self.server.complete_otherwise(&claim, result).await, expected);
+                prop_assert_eq!(self.server.complete_by_alternate_path(&claim, result).await, expected);
             }
             verb => prop_assert_eq!(store.settle(&claim, verb).await.unwrap(), expected),
         }
@@ -192,7 +192,7 @@ impl<S: Server> Run<'_, S> {
                 let (claim, verb) = which.get(&self.settles).clone();
                 self.settle(claim, verb).await?;
             }
-            Step::SettleWithAGuess { which, verb } if !self.claims.is_empty() => {
+            Step::SettleWithWrongToken { which, verb } if !self.claims.is_empty() => {
                 let claim = Claim { token: Token::from_bytes([0; 16]), ..which.get(&self.claims).clone() };
                 self.settle(claim, verb).await?;
             }
@@ -234,7 +234,7 @@ impl<S: Server> Run<'_, S> {
 
 async fn run(server: &impl Server, steps: Vec<Step>) -> Result<(), TestCaseError> {
     let id = MessageId::new(u128::from_be_bytes(*Token::random().as_bytes()).to_string()).unwrap();
-    let mut run = Run {
+    let mut run = Comparison {
         server,
         key: DedupKey::new(Scope::new("s").unwrap(), id),
         slot: None,
@@ -244,10 +244,10 @@ async fn run(server: &impl Server, steps: Vec<Step>) -> Result<(), TestCaseError
         settles: Vec::new(),
     };
     server.set_clock(run.now).await;
-    let mut answer = Ok(());
+    let mut response = Ok(());
     for step in steps {
-        answer = run.take(step).await;
-        if answer.is_err() {
+        response = run.take(step).await;
+        if response.is_err() {
             break;
         }
     }
@@ -255,7 +255,7 @@ async fn run(server: &impl Server, steps: Vec<Step>) -> Result<(), TestCaseError
     server.set_clock(run.now.after(seconds(10_000))).await;
     server.store().purge_expired(10).await.unwrap();
     run.apply(state::Change::Remove);
-    answer
+    response
 }
 
 pub(crate) fn check(runtime: &Runtime, server: &impl Server) {

@@ -89,7 +89,7 @@ async fn step_for_a_missing_queue_stays_pending_until_the_queue_exists() {
 
 /// `pg_dump` holds such a lock for as long as it runs.
 #[tokio::test]
-async fn step_behind_a_long_lock_is_left_for_the_next_migrate() {
+async fn step_blocked_by_a_long_lock_is_left_for_the_next_migrate() {
     let Some(database) = released(true).await else { return };
     let (config, dump) = (database.config().build().unwrap(), database.client().await);
     dump.batch_execute("BEGIN; LOCK einmal.meta IN ACCESS SHARE MODE").await.unwrap();

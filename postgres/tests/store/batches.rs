@@ -6,32 +6,32 @@ use einmal::worker::Lanes;
 use einmal::{Context, DedupStore, Failure, Idempotent, Reply, TxHandler};
 use einmal_postgres::{PostgresStore, PostgresTx};
 
-use crate::common::work::{Ledger, settings, work};
+use crate::common::ledger::{Ledger, settings, work};
 use crate::common::{Schema, request};
 
 #[tokio::test]
-async fn a_batch_is_one_commit() {
-    let Some(ledger) = Ledger::make().await else { return };
-    let once = Idempotent::batch_in_tx(ledger.schema.store().await, ledger.clone(), settings(1)).unwrap();
-    work(&once, Lanes::Partition, "a b a c").await;
-    work(&once, Lanes::None, "d a e d").await;
+async fn batch_handler_commits_its_batch_once() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let idempotent = Idempotent::batch_in_tx(ledger.schema.store().await, ledger.clone(), settings(1)).unwrap();
+    work(&idempotent, Lanes::Partition, "a b a c").await;
+    work(&idempotent, Lanes::None, "d a e d").await;
     assert_eq!(ledger.commits().await, ["a b c", "d e"]);
 }
 
 #[tokio::test]
-async fn a_shared_transaction_is_bounded_in_count_and_time() {
-    let Some(ledger) = Ledger::make().await else { return };
-    let once =
-        Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), ledger.timeless(settings(4))).unwrap();
-    work(&once, Lanes::Partition, "a b c d e slow f g").await;
+async fn shared_transaction_is_limited_in_count_and_time() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let idempotent =
+        Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), ledger.with_manual_clock(settings(4))).unwrap();
+    work(&idempotent, Lanes::Partition, "a b c d e slow f g").await;
     assert_eq!(ledger.commits().await, ["a b c d", "e slow", "f g"]);
 }
 
 /// Leaves what it sees of itself and of the last message.
-struct Looks(PostgresStore, Schema);
+struct StateProbe(PostgresStore, Schema);
 
 #[async_trait]
-impl TxHandler<PostgresStore> for Looks {
+impl TxHandler<PostgresStore> for StateProbe {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         let has_started = async |key| {
             matches!(self.0.get(key).await.unwrap().unwrap().phase, Phase::InProgress { started: true, .. })
@@ -51,15 +51,15 @@ impl TxHandler<PostgresStore> for Looks {
 }
 
 #[tokio::test]
-async fn a_lanes_commit_says_that_the_next_handler_starts_and_no_other() {
-    let Some(ledger) = Ledger::make().await else { return };
+async fn lane_commit_marks_only_the_next_handler_as_started() {
+    let Some(ledger) = Ledger::create().await else { return };
     let store = ledger.schema.store().await;
-    let once = Idempotent::in_tx(
+    let idempotent = Idempotent::in_tx(
         store.clone(),
-        Looks(store.clone(), ledger.schema.clone()),
-        ledger.timeless(settings(1)),
+        StateProbe(store.clone(), ledger.schema.clone()),
+        ledger.with_manual_clock(settings(1)),
     );
-    work(&once.unwrap(), Lanes::Partition, "a a b c").await;
+    work(&idempotent.unwrap(), Lanes::Partition, "a a b c").await;
     for (id, seen) in
         [("a", "true false false 30s"), ("b", "true true false 30s"), ("c", "true true true 30s")]
     {
@@ -72,9 +72,9 @@ async fn a_lanes_commit_says_that_the_next_handler_starts_and_no_other() {
 
 /// Another worker claims `b` between the read of the batch and its insert.
 #[tokio::test]
-async fn no_claim_is_held_behind_a_key_that_another_was_quicker_at() {
+async fn ordered_batch_holds_no_claim_after_a_key_that_another_worker_claimed_first() {
     for (group, keys) in [(Some(0), 2), (None, 3)] {
-        let Some(schema) = Schema::make().await else { return };
+        let Some(schema) = Schema::create().await else { return };
         let store = schema.store().await;
         crate::common::claim(&store, "b").await;
         let hide = "CREATE TABLE @.hidden AS TABLE @.records; DELETE FROM @.records;
@@ -82,13 +82,13 @@ async fn no_claim_is_held_behind_a_key_that_another_was_quicker_at() {
                 $$ BEGIN INSERT INTO @.records TABLE @.hidden ON CONFLICT DO NOTHING; RETURN NULL; END $$;
             CREATE TRIGGER quicker BEFORE INSERT ON @.records WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION @.quicker()";
         schema.run(hide).await;
-        let answers =
+        let responses =
             store.claim_many(["a", "b", "c"].map(|id| ClaimRequest { group, ..request(id) }).into()).await;
         assert!(
-            matches!(answers[..2], [Ok(ClaimAnswer::Acquired(_)), Ok(ClaimAnswer::InProgress { .. })]),
-            "{answers:?}"
+            matches!(responses[..2], [Ok(ClaimAnswer::Acquired(_)), Ok(ClaimAnswer::InProgress { .. })]),
+            "{responses:?}"
         );
-        assert_eq!(matches!(answers[2], Ok(ClaimAnswer::Acquired(_))), group.is_none());
+        assert_eq!(matches!(responses[2], Ok(ClaimAnswer::Acquired(_))), group.is_none());
         assert_eq!(store.stats().await.unwrap().keys, keys);
     }
 }

@@ -7,21 +7,21 @@ use einmal::worker::Lanes;
 use einmal::{DedupStoreExt, Idempotent, TransactionalStore, TxAnswer};
 
 use crate::common::claim;
-use crate::common::work::{Ledger, Sql, settings, work};
+use crate::common::ledger::{Ledger, Sql, settings, work};
 
-pub(crate) async fn holds<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: S) {
-    commits_all_or_nothing(ledger, &store).await;
+pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: S) {
+    assert_commits_are_atomic(ledger, &store).await;
     // In a shared transaction one that fails is rolled back alone.
-    let once = Idempotent::in_tx(store.clone(), ledger.clone(), ledger.timeless(settings(32))).unwrap();
-    work(&once, Lanes::None, "a ignores b").await;
+    let idempotent = Idempotent::in_tx(store.clone(), ledger.clone(), ledger.with_manual_clock(settings(32))).unwrap();
+    work(&idempotent, Lanes::None, "a ignores b").await;
     assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
-    crate::queue::writes::are_stored_with_the_commit_only(&ledger.schema, &store).await;
-    crate::abandoned::ends_at_max_run(&store).await;
-    crate::abandoned::is_waited_for_uncharged(&store, &ledger.schema).await;
-    ledger.books_each_once(store).await;
+    crate::queue::writes::assert_entries_are_stored_only_on_commit(&ledger.schema, &store).await;
+    crate::cancellation::assert_statement_times_out_at_max_run(&store).await;
+    crate::cancellation::assert_lock_wait_ends_with_lock_timeout(&store, &ledger.schema).await;
+    ledger.assert_each_message_is_booked_once(store).await;
 }
 
-async fn commits_all_or_nothing<S: TransactionalStore<Tx: Sql>>(ledger: &Ledger, store: &S) {
+async fn assert_commits_are_atomic<S: TransactionalStore<Tx: Sql>>(ledger: &Ledger, store: &S) {
     let (held, lost, gone) =
         (claim(store, "held").await, claim(store, "lost").await, claim(store, "gone").await);
     for claim in [&lost, &gone] {
@@ -36,8 +36,8 @@ async fn commits_all_or_nothing<S: TransactionalStore<Tx: Sql>>(ledger: &Ledger,
     };
     let complete = Verb::Complete { result: None };
     for (stale, refusal) in [(&lost, Refusal::TakenOver), (&gone, Refusal::Superseded)] {
-        let answer = store.commit(book(stale).await, stale, None).await.unwrap();
-        assert_eq!(answer, TxAnswer::Settled(SettleAnswer::Refused(refusal)));
+        let response = store.commit(book(stale).await, stale, None).await.unwrap();
+        assert_eq!(response, TxAnswer::Settled(SettleAnswer::Refused(refusal)));
         for verb in [&complete, &Verb::Started] {
             let both = [(&held, &complete), (stale, verb)];
             let requests = both.map(|(claim, verb)| SettleRequest {
@@ -59,9 +59,9 @@ async fn commits_all_or_nothing<S: TransactionalStore<Tx: Sql>>(ledger: &Ledger,
 }
 
 #[tokio::test]
-async fn with_tokio_postgres() {
-    let Some(ledger) = Ledger::make().await else { return };
-    holds(&ledger, ledger.schema.store().await).await;
+async fn inbox_guarantees_hold_with_tokio_postgres() {
+    let Some(ledger) = Ledger::create().await else { return };
+    assert_inbox_guarantees(&ledger, ledger.schema.store().await).await;
 }
 
 macro_rules! with_sqlx {
@@ -80,16 +80,16 @@ macro_rules! with_sqlx {
             }
 
             #[tokio::test]
-            async fn the_inbox_holds() {
-                let Some(ledger) = Ledger::make().await else { return };
+            async fn inbox_guarantees_hold() {
+                let Some(ledger) = Ledger::create().await else { return };
                 let pool = $sqlx::PgPool::connect(ledger.schema.address()).await.unwrap();
-                holds(&ledger, Inbox::new(ledger.schema.store().await, pool.clone()).await.unwrap()).await;
+                assert_inbox_guarantees(&ledger, Inbox::new(ledger.schema.store().await, pool.clone()).await.unwrap()).await;
                 pool.close().await;
             }
 
             #[tokio::test]
-            async fn a_transaction_that_the_client_has_rolled_back_stores_no_outcome() {
-                let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
+            async fn transaction_rolled_back_by_the_client_stores_no_outcome() {
+                let Some(Ledger { schema, .. }) = Ledger::create().await else { return };
                 let pool = $sqlx::PgPool::connect(schema.address()).await.unwrap();
                 let inbox = Inbox::new(schema.store().await, pool.clone()).await.unwrap();
                 let held = claim(&inbox, "m").await;
@@ -102,8 +102,8 @@ macro_rules! with_sqlx {
             }
 
             #[tokio::test]
-            async fn a_pool_that_turns_read_only_charges_nobody() {
-                let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
+            async fn pool_that_turns_read_only_fails_with_a_retryable_error() {
+                let Some(Ledger { schema, .. }) = Ledger::create().await else { return };
                 let one = $sqlx::postgres::PgPoolOptions::new().max_connections(1);
                 let pool = one.connect(schema.address()).await.unwrap();
                 let inbox = Inbox::new(schema.store().await, pool.clone()).await.unwrap();
@@ -117,10 +117,10 @@ macro_rules! with_sqlx {
             }
 
             #[tokio::test]
-            async fn what_could_never_work_is_refused_at_once() {
-                let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
+            async fn unusable_pool_is_refused_at_startup() {
+                let Some(Ledger { schema, .. }) = Ledger::create().await else { return };
                 let options: $sqlx::postgres::PgConnectOptions = schema.address().parse().unwrap();
-                for (options, connections, words) in [
+                for (options, connections, expected) in [
                     (options.clone().database("template1"), 2, "another database"),
                     (options.clone().options([("role", "pg_monitor")]), 2, "needs USAGE"),
                     (
@@ -136,7 +136,7 @@ macro_rules! with_sqlx {
                     let pool = $sqlx::PgPool::connect_lazy_with(options);
                     let error = Inbox::new(store, pool.clone()).await.unwrap_err();
                     pool.close().await;
-                    assert!(error.to_string().contains(words), "{error}");
+                    assert!(error.to_string().contains(expected), "{error}");
                 }
             }
         }
@@ -173,19 +173,19 @@ mod with_diesel {
     }
 
     #[tokio::test]
-    async fn the_inbox_holds() {
-        let Some(ledger) = Ledger::make().await else { return };
+    async fn inbox_guarantees_hold() {
+        let Some(ledger) = Ledger::create().await else { return };
         let manager = AsyncDieselConnectionManager::<AsyncPgConnection>::new(ledger.schema.address());
         let pool = DieselPool::new(Pool::builder(manager).build().unwrap(), async |pool| pool.get().await);
-        holds(&ledger, Inbox::new(ledger.schema.store().await, pool).await.unwrap()).await;
+        assert_inbox_guarantees(&ledger, Inbox::new(ledger.schema.store().await, pool).await.unwrap()).await;
     }
 
     #[tokio::test]
-    async fn entries_go_into_an_own_transaction() {
+    async fn entries_in_a_user_transaction_appear_on_commit() {
         use einmal::store::queue::QueueStore;
         use einmal_postgres::TxPool;
 
-        let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
+        let Some(Ledger { schema, .. }) = Ledger::create().await else { return };
         let manager = AsyncDieselConnectionManager::<AsyncPgConnection>::new(schema.address());
         let (store, pool) = (schema.store().await, Pool::builder(manager).build().unwrap());
         let pool = || DieselPool::new(pool.clone(), async |pool| pool.get().await);

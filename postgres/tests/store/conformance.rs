@@ -7,5 +7,5 @@ einmal_testkit::conformance!({
     if address_or_skip(Service::Postgres, &test).is_none() {
         return;
     }
-    crate::common::Server::default()
+    crate::common::PostgresHarness::default()
 });

@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 use crate::common::{Schema, proxy, refused, request};
 
 #[tokio::test]
-async fn what_is_wrong_with_a_schema_is_said_in_one_sentence() {
-    let Some(schema) = Schema::make().await else { return };
+async fn missing_or_mismatched_schema_is_refused_with_a_fix() {
+    let Some(schema) = Schema::create().await else { return };
     let config = || schema.config().build().unwrap();
     let other = schema.config().prefix("other_").build().unwrap();
     let missing = refused(other.clone()).await;
@@ -35,8 +35,8 @@ async fn what_is_wrong_with_a_schema_is_said_in_one_sentence() {
 
 /// The tables are an administrator's, and the store's user has the rights that the documentation names.
 #[tokio::test]
-async fn a_user_without_further_rights_can_use_the_tables_of_an_administrator() {
-    let Some(schema) = Schema::make().await else { return };
+async fn role_with_only_the_documented_privileges_can_use_the_store() {
+    let Some(schema) = Schema::create().await else { return };
     let config = schema.config().prefix("dba_");
     for step in migrations(&config.clone().build().unwrap()) {
         schema.run_as_is(&step.sql).await;
@@ -49,7 +49,7 @@ async fn a_user_without_further_rights_can_use_the_tables_of_an_administrator() 
              GRANT SELECT, USAGE, UPDATE ON ALL SEQUENCES IN SCHEMA @ TO @_user",
         )
         .await;
-    let user = schema.config_of(&schema.sql("@_user")).prefix("dba_").build().unwrap();
+    let user = schema.config_as(&schema.sql("@_user")).prefix("dba_").build().unwrap();
     let store = PostgresStore::connect(user.clone()).await.unwrap();
     let ClaimAnswer::Acquired(held) = store.claim(request("m")).await.unwrap() else { panic!() };
     store.complete(&held, None).await.unwrap();
@@ -65,8 +65,8 @@ async fn a_user_without_further_rights_can_use_the_tables_of_an_administrator() 
 
 /// Rule 4: a healthy owner keeps its lease, whatever handlers do to the database.
 #[tokio::test]
-async fn handlers_that_hold_every_connection_starve_no_renewal() {
-    let Some(schema) = Schema::make().await else { return };
+async fn exhausted_handler_pool_does_not_block_renewals() {
+    let Some(schema) = Schema::create().await else { return };
     let config = schema.config().tx_connections(2).store_connections(1);
     let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();
     let ClaimAnswer::Acquired(held) = store.claim(request("m")).await.unwrap() else { panic!() };
@@ -84,26 +84,26 @@ async fn handlers_that_hold_every_connection_starve_no_renewal() {
 
 /// Across pools as across processes.
 #[tokio::test(flavor = "multi_thread")]
-async fn of_many_processes_one_gets_the_key() {
-    let Some(schema) = Schema::make().await else { return };
+async fn exactly_one_of_many_concurrent_claims_acquires_the_key() {
+    let Some(schema) = Schema::create().await else { return };
     let stores = join_all((0..4).map(|_| schema.store())).await;
     for round in 0..20 {
         let claims = (0..32).map(|n| {
             let store = stores[n % stores.len()].clone();
             tokio::spawn(async move { store.claim(request(&round.to_string())).await.unwrap() })
         });
-        let answers: Vec<ClaimAnswer> = join_all(claims).await.into_iter().map(Result::unwrap).collect();
-        let acquired = answers.iter().filter(|answer| matches!(answer, ClaimAnswer::Acquired(_))).count();
+        let responses: Vec<ClaimAnswer> = join_all(claims).await.into_iter().map(Result::unwrap).collect();
+        let acquired = responses.iter().filter(|response| matches!(response, ClaimAnswer::Acquired(_))).count();
         let waiting =
-            answers.iter().filter(|answer| matches!(answer, ClaimAnswer::InProgress { .. })).count();
+            responses.iter().filter(|response| matches!(response, ClaimAnswer::InProgress { .. })).count();
         assert_eq!((acquired, waiting), (1, 31));
     }
 }
 
 /// As after a failover: what was under way is an error, and then all goes on by itself.
 #[tokio::test]
-async fn connections_that_the_server_ends_are_replaced() {
-    let Some(schema) = Schema::make().await else { return };
+async fn connections_terminated_by_the_server_are_replaced() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     let ClaimAnswer::Acquired(held) = store.claim(request("m")).await.unwrap() else { panic!() };
     let tx = store.begin(&held).await.unwrap();
@@ -111,27 +111,27 @@ async fn connections_that_the_server_ends_are_replaced() {
     let error = store.commit(tx, &held, None).await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     let mut errors = 0;
-    let answer = loop {
+    let response = loop {
         match store.complete(&held, None).await {
-            Ok(answer) => break answer,
+            Ok(response) => break response,
             Err(error) => assert!(error.is_retryable(), "{error}"),
         }
         errors += 1;
         assert!(errors < 10, "it never comes back");
     };
-    assert_eq!(answer, SettleAnswer::Applied(Standing::Completed));
+    assert_eq!(response, SettleAnswer::Applied(Standing::Completed));
 }
 
 /// The connection is cut between a commit and its answer. It is an error, never a success; and the record
 /// tells that the effect is there.
 #[tokio::test]
-async fn a_commit_without_an_answer_is_told_by_the_record() {
+async fn commit_with_a_lost_response_is_an_error_and_shows_in_the_record() {
     let Some(address) =
-        address_or_skip(Service::Postgres, "a_commit_without_an_answer_is_told_by_the_record")
+        address_or_skip(Service::Postgres, "commit_with_a_lost_response_is_an_error_and_shows_in_the_record")
     else {
         return;
     };
-    let Some(schema) = Schema::make().await else { return };
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text)").await;
     let between = proxy::cut_after(&address, b"COMMIT\0").await;
     let through = PostgresConfig::builder(between).schema(schema.sql("@")).build().unwrap();
@@ -160,19 +160,19 @@ async fn a_commit_without_an_answer_is_told_by_the_record() {
 
 /// A runtime that ends takes with it what was under way there, and nobody else's turn.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_outlives_a_runtime() {
-    let Some(schema) = Schema::make().await else { return };
+async fn store_keeps_working_after_a_calling_runtime_shuts_down() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     // A thread that has to wait for its core can find the answer there at its first look.
-    let mut left_under_way = 0;
+    let mut left_in_flight = 0;
     for n in 0.. {
         let store = store.clone();
-        let asked = move || {
+        let start_claim = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async { store.claim(request(&n.to_string())).now_or_never().is_none() })
         };
-        left_under_way += usize::from(tokio::task::spawn_blocking(asked).await.unwrap());
-        if left_under_way == 4 {
+        left_in_flight += usize::from(tokio::task::spawn_blocking(start_claim).await.unwrap());
+        if left_in_flight == 4 {
             break;
         }
         assert!(n < 100, "they are answered at once");

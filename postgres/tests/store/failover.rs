@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use tokio_postgres::{Client, NoTls};
 use tokio_util::sync::CancellationToken;
 
-use crate::common::{own, request};
+use crate::common::{dedicated, request};
 
 const TASKS: usize = 4;
 /// As many are done before the failover, and again after it.
@@ -49,9 +49,9 @@ async fn until_many(done: &Mutex<HashSet<String>>, count: usize) {
 /// The standby is a synchronous one: then it has what was answered. The same store finds it, by an address that names
 /// both.
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_failover_the_work_goes_on_and_nothing_that_was_answered_is_lost() {
-    let test = "after_a_failover_the_work_goes_on_and_nothing_that_was_answered_is_lost";
-    let Some((_dir, primary)) = own::cluster(test) else { return };
+async fn failover_to_a_synchronous_standby_loses_no_confirmed_outcome() {
+    let test = "failover_to_a_synchronous_standby_loses_no_confirmed_outcome";
+    let Some((_dir, primary)) = dedicated::cluster(test) else { return };
     primary.start(&[]).unwrap();
     let client = connect(&primary.address()).await;
     client.batch_execute("CREATE TABLE ledger (id text)").await.unwrap();
@@ -74,11 +74,11 @@ async fn after_a_failover_the_work_goes_on_and_nothing_that_was_answered_is_lost
     let store = PostgresStore::connect(config).await.unwrap();
     let policy = Policy::builder().lease(Duration::from_secs(1)).build().unwrap();
     let settings = Settings::new(Scope::new("scope").unwrap()).policy(policy);
-    let once = Idempotent::in_tx(store.clone(), Book, settings).unwrap();
+    let idempotent = Idempotent::in_tx(store.clone(), Book, settings).unwrap();
 
     let (done, stop) = (Arc::new(Mutex::new(HashSet::new())), CancellationToken::new());
     let tasks = (0..TASKS).map(|task| {
-        let (once, done, stop) = (once.clone(), Arc::clone(&done), stop.clone());
+        let (idempotent, done, stop) = (idempotent.clone(), Arc::clone(&done), stop.clone());
         tokio::spawn(async move {
             let mut number = 0;
             // What was begun is done.
@@ -86,7 +86,7 @@ async fn after_a_failover_the_work_goes_on_and_nothing_that_was_answered_is_lost
                 let id = format!("{task} {number}");
                 let headers = vec![("message-id".into(), Some(Bytes::from(id.clone())))];
                 let delivery = Delivery::new(Position::in_log("t", 0, number), None).with_headers(headers);
-                match once.process(&delivery, &CancellationToken::new()).await {
+                match idempotent.process(&delivery, &CancellationToken::new()).await {
                     Disposition::Settle(_) => {
                         done.lock().unwrap().insert(id);
                         number += 1;

@@ -32,33 +32,33 @@ async fn run(request: Request<Body<Full<Bytes>>>) -> Result<Response<Full<Bytes>
 }
 
 #[tokio::test]
-async fn a_request_and_its_rows_are_one_transaction() {
-    let Some(schema) = Schema::make().await else { return };
+async fn http_response_and_handler_rows_commit_together() {
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text PRIMARY KEY)").await;
     let store = schema.store().await;
     let layer = IdempotencyLayer::builder_in_tx(store).unscoped().responses(ResponsePolicy::Everything);
     let service = layer.build().unwrap().layer(service_fn(run));
-    let ask = async |path: &str, key: &str, row: &str| {
+    let post = async |path: &str, key: &str, row: &str| {
         let sql = schema.sql(&format!("INSERT INTO @.ledger VALUES ('{row}')"));
         let request = Request::post(path).header("idempotency-key", key).body(Full::from(sql)).unwrap();
         let response = service.clone().ready().await.unwrap().call(request).await.unwrap();
         (response.status().as_u16(), response.headers().contains_key("idempotent-replayed"))
     };
-    assert_eq!(ask("/", "k1", "a").await, (200, false));
-    assert_eq!(ask("/", "k1", "a").await, (200, true));
+    assert_eq!(post("/", "k1", "a").await, (200, false));
+    assert_eq!(post("/", "k1", "a").await, (200, true));
     // The row is there already: in a transaction that has failed no response can be kept.
-    assert_eq!(ask("/", "k2", "a").await, (503, false));
-    assert_eq!(ask("/", "k2", "a").await, (503, false));
-    assert_eq!(ask("/rolls-back", "k3", "a").await, (422, false));
-    assert_eq!(ask("/rolls-back", "k3", "a").await, (422, true));
+    assert_eq!(post("/", "k2", "a").await, (503, false));
+    assert_eq!(post("/", "k2", "a").await, (503, false));
+    assert_eq!(post("/rolls-back", "k3", "a").await, (422, false));
+    assert_eq!(post("/rolls-back", "k3", "a").await, (422, true));
     let rows = schema.client().await.query(&schema.sql("SELECT id FROM @.ledger"), &[]).await.unwrap();
     assert_eq!(rows.len(), 1);
 }
 
 /// Nobody would send it again: its client has had a 202, or is told by the worker's response.
 #[tokio::test]
-async fn an_accepted_request_whose_transaction_loses_its_server_runs_again() {
-    let Some(schema) = Schema::make().await else { return };
+async fn accepted_request_runs_again_after_losing_its_connection() {
+    let Some(schema) = Schema::create().await else { return };
     let runs = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&runs);
     let handler = service_fn(move |request: Request<Body<Full<Bytes>>>| {

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::common::{Schema, claim, request};
 
 async fn schema() -> Option<Schema> {
-    let schema = Schema::make().await?;
+    let schema = Schema::create().await?;
     schema.run("CREATE TABLE @.ledger (id text, amount integer CHECK (amount > 0))").await;
     Some(schema)
 }
@@ -48,8 +48,8 @@ async fn effect_and_outcome_are_one_transaction() {
     book(&schema, &tx, "m").await;
     assert_eq!(booked(&schema).await, 0);
     assert_eq!(store.get(&held.key).await.unwrap().unwrap().phase_name(), "in_progress");
-    let answer = store.commit(tx, &held, Some(Bytes::from_static(b"r"))).await.unwrap();
-    assert_eq!(answer, TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
+    let response = store.commit(tx, &held, Some(Bytes::from_static(b"r"))).await.unwrap();
+    assert_eq!(response, TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
     assert_eq!(booked(&schema).await, 1);
     let ended = store.get(&held.key).await.unwrap().unwrap().ended.unwrap();
     assert_eq!(
@@ -61,13 +61,13 @@ async fn effect_and_outcome_are_one_transaction() {
     // The same once more is applied, as it was; what was written this time is not.
     let tx = store.begin(&held).await.unwrap();
     book(&schema, &tx, "again").await;
-    let answer = store.commit(tx, &held, Some(Bytes::from_static(b"r"))).await.unwrap();
-    assert_eq!(answer, TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
+    let response = store.commit(tx, &held, Some(Bytes::from_static(b"r"))).await.unwrap();
+    assert_eq!(response, TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
     assert_eq!(booked(&schema).await, 1);
 }
 
 #[tokio::test]
-async fn a_stale_owners_writes_are_rolled_back() {
+async fn stale_owner_writes_are_rolled_back() {
     let Some(schema) = schema().await else { return };
     let store = schema.store().await;
     let old = claim(&store, "m").await;
@@ -89,7 +89,7 @@ async fn a_stale_owners_writes_are_rolled_back() {
 
 /// Who must give way to another transaction is told so, and has written nothing.
 #[tokio::test]
-async fn a_serialization_failure_is_a_conflict() {
+async fn serialization_failure_is_a_conflict() {
     let Some(schema) = schema().await else { return };
     let store = schema.store().await;
     let held = claim(&store, "m").await;
@@ -105,17 +105,17 @@ async fn a_serialization_failure_is_a_conflict() {
 
 /// The server answers a COMMIT after a statement that failed with a roll-back, and calls it a success.
 #[tokio::test]
-async fn a_transaction_that_has_failed_is_not_taken_for_committed() {
+async fn commit_of_an_aborted_transaction_is_an_error() {
     let Some(schema) = schema().await else { return };
     let store = schema.store().await;
-    for alone in [false, true] {
-        let held = claim(&store, &format!("{alone}")).await;
+    for without_outcome in [false, true] {
+        let held = claim(&store, &format!("{without_outcome}")).await;
         let tx = store.begin(&held).await.unwrap();
         book(&schema, &tx, "m").await;
         let error =
             tx.execute(&schema.sql("INSERT INTO @.ledger VALUES ('secret', -1)"), &[]).await.unwrap_err();
         assert!(!error.is_retryable() && !format!("{error:?}").contains("secret"), "{error:?}");
-        if alone {
+        if without_outcome {
             store.commit_alone(tx).await.unwrap_err();
         } else {
             store.commit(tx, &held, None).await.unwrap_err();
@@ -126,7 +126,7 @@ async fn a_transaction_that_has_failed_is_not_taken_for_committed() {
 }
 
 #[tokio::test]
-async fn an_unclaimed_transaction_is_committed_without_an_outcome() {
+async fn commit_without_a_claim_stores_no_outcome() {
     let Some(schema) = schema().await else { return };
     let store = schema.store().await;
     let held = claim(&store, "m").await;
@@ -157,35 +157,35 @@ impl TxHandler<PostgresStore> for Book {
 
 /// Rule 2, and what a failed attempt leaves: its counters, and no write.
 #[tokio::test]
-async fn a_failed_handler_leaves_only_its_counters() {
+async fn failed_handler_leaves_only_its_counters() {
     let Some(schema) = schema().await else { return };
     let store = schema.store().await;
     let handler = Book { schema: schema.clone(), runs: AtomicUsize::new(0) };
     let backoff = Backoff { initial: Duration::from_millis(1), ..Backoff::default() };
     let settings = Settings::new(Scope::new("scope").unwrap())
         .policy(Policy::builder().backoff(backoff).build().unwrap());
-    let once = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
+    let idempotent = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
     let delivery = delivery("m");
     let stop = CancellationToken::new();
-    assert!(matches!(once.process(&delivery, &stop).await, Disposition::Later { .. }));
+    assert!(matches!(idempotent.process(&delivery, &stop).await, Disposition::Later { .. }));
     assert_eq!(booked(&schema).await, 0);
     let record = store.get(&request("m").key).await.unwrap().unwrap();
     assert_eq!((record.phase_name(), record.counters.failures), ("released", 1));
     loop {
-        match once.process(&delivery, &stop).await {
+        match idempotent.process(&delivery, &stop).await {
             Disposition::Later { retry_after, .. } => tokio::time::sleep(retry_after).await,
             Disposition::Settle(_) => break,
             other => panic!("{other:?}"),
         }
     }
-    assert!(matches!(once.process(&delivery, &stop).await, Disposition::Settle(_)), "a repeat");
+    assert!(matches!(idempotent.process(&delivery, &stop).await, Disposition::Settle(_)), "a repeat");
     assert_eq!(booked(&schema).await, 1);
 }
 
 /// What the user's own rules refuse is the message's failure, whenever the server says so: else it would be the store's
 /// trouble, and come again for ever.
 #[tokio::test]
-async fn what_the_database_refuses_is_charged_to_the_message() {
+async fn constraint_or_trigger_error_counts_as_an_attempt() {
     struct Insert(String);
 
     #[async_trait]
@@ -210,9 +210,9 @@ async fn what_the_database_refuses_is_charged_to_the_message() {
     let store = schema.store().await;
     for (id, table) in [("at the commit", "entries"), ("by a trigger", "guarded")] {
         let insert = Insert(schema.sql(&format!("INSERT INTO @.{table} VALUES (1)")));
-        let once =
+        let idempotent =
             Idempotent::in_tx(store.clone(), insert, Settings::new(Scope::new("scope").unwrap())).unwrap();
-        let disposition = once.process(&delivery(id), &CancellationToken::new()).await;
+        let disposition = idempotent.process(&delivery(id), &CancellationToken::new()).await;
         assert!(matches!(disposition, Disposition::Later { .. }), "{id}: {disposition:?}");
         let record = store.get(&request(id).key).await.unwrap().unwrap();
         assert_eq!((record.phase_name(), record.counters.failures), ("released", 1), "{id}");
@@ -221,7 +221,7 @@ async fn what_the_database_refuses_is_charged_to_the_message() {
 
 /// Two lock each other out: the server ends one of them, which runs again and is not charged.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_victim_of_a_deadlock_runs_again_uncharged() {
+async fn deadlock_victim_runs_again_without_counting_an_attempt() {
     struct Transfer(Schema, Arc<Barrier>, AtomicUsize);
 
     #[async_trait]
@@ -243,12 +243,12 @@ async fn the_victim_of_a_deadlock_runs_again_uncharged() {
     let store = schema.store().await;
     let handler = Transfer(schema.clone(), Arc::new(Barrier::new(2)), AtomicUsize::new(0));
     let settings = Settings::new(Scope::new("scope").unwrap());
-    let once = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
+    let idempotent = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
     let both = ["there", "back"].map(|id| {
-        let once = once.clone();
+        let idempotent = idempotent.clone();
         tokio::spawn(async move {
             loop {
-                match once.process(&delivery(id), &CancellationToken::new()).await {
+                match idempotent.process(&delivery(id), &CancellationToken::new()).await {
                     Disposition::Settle(_) => break,
                     Disposition::Later { retry_after, .. } => tokio::time::sleep(retry_after).await,
                     Disposition::Unsettled(problem) => assert!(!problem.is_fatal(), "{problem}"),
@@ -266,7 +266,7 @@ async fn the_victim_of_a_deadlock_runs_again_uncharged() {
 /// Rule 6: a handler that does something long in the middle of its transaction will do so each time. Uncharged it would
 /// have its effect outside for ever.
 #[tokio::test]
-async fn a_handler_that_leaves_its_transaction_idle_for_longer_than_its_lease_is_charged() {
+async fn transaction_idle_for_longer_than_the_lease_counts_as_an_attempt() {
     struct Idle(Schema);
 
     #[async_trait]
@@ -292,12 +292,12 @@ async fn a_handler_that_leaves_its_transaction_idle_for_longer_than_its_lease_is
     let store = schema.store().await;
     let policy = Policy::builder().lease(Duration::from_secs(1)).build().unwrap();
     let settings = Settings::new(Scope::new("scope").unwrap()).policy(policy);
-    let once = Idempotent::in_tx(store.clone(), Idle(schema.clone()), settings).unwrap();
+    let idempotent = Idempotent::in_tx(store.clone(), Idle(schema.clone()), settings).unwrap();
     for id in ["at a statement", "at the commit"] {
         // On a busy machine a lease as short as this one can be lost, which charges nobody.
         let mut tries = 0;
         while !matches!(
-            once.process(&delivery(id), &CancellationToken::new()).await,
+            idempotent.process(&delivery(id), &CancellationToken::new()).await,
             Disposition::Later { .. }
         ) {
             tries += 1;
@@ -311,7 +311,7 @@ async fn a_handler_that_leaves_its_transaction_idle_for_longer_than_its_lease_is
 
 /// A table is changed under handlers whose statements are prepared.
 #[tokio::test]
-async fn a_changed_table_troubles_handlers_once() {
+async fn altered_table_fails_a_prepared_statement_only_once() {
     let Some(schema) = schema().await else { return };
     let store = schema.store().await;
     let mut refused = 0;

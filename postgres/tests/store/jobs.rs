@@ -8,7 +8,7 @@ use einmal::{DedupKey, DedupStore, MessageId, Policy, Scope, TransactionalStore}
 use tokio_util::sync::CancellationToken;
 
 use crate::common::claim;
-use crate::common::work::{Ledger, Sql};
+use crate::common::ledger::{Ledger, Sql};
 
 const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
@@ -25,7 +25,7 @@ async fn drain(store: &impl DedupStore, worker: JobWorker) {
     tokio::time::timeout(Duration::from_secs(120), both).await.unwrap().unwrap();
 }
 
-async fn runs_only_what_was_committed<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: &S) {
+async fn assert_only_committed_jobs_run<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: &S) {
     let (jobs, held) = (Jobs::builder(store.clone(), "own").build().unwrap(), claim(store, "own").await);
     let begin = async |id: &str| {
         let mut tx = store.begin(&held).await.unwrap();
@@ -49,7 +49,7 @@ async fn runs_only_what_was_committed<S: TransactionalStore<Tx: Sql> + Clone>(le
 }
 
 /// A key that waits does not expire. Each way to commit an outcome must end that. Says whether jobs shared a commit.
-async fn begins_the_retention<S: TransactionalStore<Tx: Sql> + Clone>(
+async fn assert_retention_starts_at_the_outcome<S: TransactionalStore<Tx: Sql> + Clone>(
     ledger: &Ledger,
     store: &S,
     kind: &str,
@@ -58,7 +58,7 @@ async fn begins_the_retention<S: TransactionalStore<Tx: Sql> + Clone>(
     let jobs = Jobs::builder(store.clone(), kind).build().unwrap();
     let ids = Vec::from_iter((0..20).map(|number| format!("{kind}-{number}")));
     let enqueue = async || jobs.enqueue_all(ids.iter().map(|id| Job::new(id, ""))).await.unwrap();
-    assert!(enqueue().await.iter().all(|answer| *answer == Enqueued::New));
+    assert!(enqueue().await.iter().all(|response| *response == Enqueued::New));
     ledger.schema.advance(10 * RETENTION).await;
 
     let policy = Policy::builder().retention(RETENTION).batch(100, Duration::ZERO);
@@ -75,11 +75,11 @@ async fn begins_the_retention<S: TransactionalStore<Tx: Sql> + Clone>(
         let key = DedupKey::new(Scope::new(jobs.name()).unwrap(), MessageId::new(id).unwrap());
         let record = store.get(&key).await.unwrap().unwrap();
         let Phase::Completed(outcome) = &record.phase else { panic!("{record:?}") };
-        let kept = record.expires_at.since(outcome.at);
-        assert!(kept.abs_diff(RETENTION) < Duration::from_secs(60), "{id} is kept for {kept:?}");
+        let retained = record.expires_at.since(outcome.at);
+        assert!(retained.abs_diff(RETENTION) < Duration::from_secs(60), "{id} is kept for {retained:?}");
     }
     assert!(
-        enqueue().await.iter().all(|answer| matches!(answer, Enqueued::Known(status) if !status.is_open()))
+        enqueue().await.iter().all(|response| matches!(response, Enqueued::Known(status) if !status.is_open()))
     );
 
     // A purge finds records by a time of their own.
@@ -90,27 +90,27 @@ async fn begins_the_retention<S: TransactionalStore<Tx: Sql> + Clone>(
     commits.len() < ids.len()
 }
 
-async fn hold<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: S) {
-    runs_only_what_was_committed(ledger, &store).await;
-    assert!(!begins_the_retention(ledger, &store, "alone").await);
+async fn assert_job_guarantees<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: S) {
+    assert_only_committed_jobs_run(ledger, &store).await;
+    assert!(!assert_retention_starts_at_the_outcome(ledger, &store, "alone").await);
     for kind in ["shared", "batch"] {
         // On a busy machine the time for sharing can be over after one job.
         let mut tries = 0..20;
-        while !begins_the_retention(ledger, &store, kind).await {
+        while !assert_retention_starts_at_the_outcome(ledger, &store, kind).await {
             assert!(tries.next().is_some(), "{kind}: each job has a commit of its own");
         }
     }
 }
 
 #[tokio::test]
-async fn a_job_runs_if_its_transaction_commits_and_its_retention_begins_with_its_outcome() {
-    let Some(ledger) = Ledger::make().await else { return };
-    hold(&ledger, ledger.schema.store().await).await;
+async fn job_runs_only_if_committed_and_its_retention_starts_at_its_outcome() {
+    let Some(ledger) = Ledger::create().await else { return };
+    assert_job_guarantees(&ledger, ledger.schema.store().await).await;
 }
 
 #[tokio::test]
-async fn a_job_in_a_transaction_of_ones_own_runs_only_if_that_commits() {
-    let Some(ledger) = Ledger::make().await else { return };
+async fn job_in_a_user_transaction_runs_only_if_that_commits() {
+    let Some(ledger) = Ledger::create().await else { return };
     let (store, mut client) = (ledger.schema.store().await, ledger.schema.client().await);
     let jobs = Jobs::builder(store.clone(), "own").build().unwrap();
     for id in ["undone", "committed"] {
@@ -128,23 +128,23 @@ async fn a_job_in_a_transaction_of_ones_own_runs_only_if_that_commits() {
 
 #[cfg(feature = "sqlx-0_9")]
 #[tokio::test]
-async fn jobs_hold_with_sqlx() {
-    let Some(ledger) = Ledger::make().await else { return };
+async fn job_guarantees_hold_with_sqlx() {
+    let Some(ledger) = Ledger::create().await else { return };
     let pool = sqlx_0_9::PgPool::connect(ledger.schema.address()).await.unwrap();
     let inbox = einmal_postgres::Inbox::new(ledger.schema.store().await, pool.clone()).await.unwrap();
-    hold(&ledger, inbox).await;
+    assert_job_guarantees(&ledger, inbox).await;
     pool.close().await;
 }
 
 #[cfg(feature = "diesel-async")]
 #[tokio::test]
-async fn jobs_hold_with_diesel() {
+async fn job_guarantees_hold_with_diesel() {
     use diesel_async::AsyncPgConnection;
     use diesel_async::pooled_connection::{AsyncDieselConnectionManager, deadpool::Pool};
     use einmal_postgres::{DieselPool, Inbox};
 
-    let Some(ledger) = Ledger::make().await else { return };
+    let Some(ledger) = Ledger::create().await else { return };
     let manager = AsyncDieselConnectionManager::<AsyncPgConnection>::new(ledger.schema.address());
     let pool = DieselPool::new(Pool::builder(manager).build().unwrap(), async |pool| pool.get().await);
-    hold(&ledger, Inbox::new(ledger.schema.store().await, pool).await.unwrap()).await;
+    assert_job_guarantees(&ledger, Inbox::new(ledger.schema.store().await, pool).await.unwrap()).await;
 }

@@ -76,8 +76,8 @@ fn start(schema: &Schema) -> Child {
 /// Three processes share the store and are killed again and again with work in flight. In the inbox nothing is lost and
 /// nothing doubled.
 #[tokio::test(flavor = "multi_thread")]
-async fn twenty_kills_at_random_lose_and_double_nothing_in_the_inbox() {
-    let Some(schema) = Schema::make().await else { return };
+async fn random_worker_kills_neither_lose_nor_duplicate_inbox_writes() {
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text)").await;
     let client = schema.client().await;
     let mut workers: Vec<Child> = (0..3).map(|_| start(&schema)).collect();
@@ -95,7 +95,7 @@ async fn twenty_kills_at_random_lose_and_double_nothing_in_the_inbox() {
     let count = schema.sql("SELECT count(*), count(DISTINCT id) FROM @.ledger");
     let row = client.query_one(&count, &[]).await.unwrap();
     assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (IDS as i64, IDS as i64));
-    let cut_off = schema.sql("SELECT count(*) FROM @.records WHERE interruptions > 0");
-    let cut_off: i64 = client.query_one(&cut_off, &[]).await.unwrap().get(0);
-    eprintln!("{cut_off} ids were in flight at a kill");
+    let interrupted = schema.sql("SELECT count(*) FROM @.records WHERE interruptions > 0");
+    let interrupted: i64 = client.query_one(&interrupted, &[]).await.unwrap().get(0);
+    eprintln!("{interrupted} ids were in flight at a kill");
 }

@@ -4,13 +4,13 @@ use einmal::claim::{ClaimAnswer, SettleAnswer, Standing};
 use einmal::{DedupStoreExt, StoreErrorKind, TransactionalStore, TxAnswer};
 use einmal_services::skip;
 
-use crate::common::{Schema, own, request};
+use crate::common::{Schema, dedicated, request};
 
 /// What an error means is told by its SQLSTATE alone.
 #[tokio::test]
-async fn scenario_25_errors_are_understood_in_any_language() {
-    let test = "scenario_25_errors_are_understood_in_any_language";
-    let Some((_dir, mut server)) = own::cluster(test) else { return };
+async fn errors_are_classified_in_any_server_language() {
+    let test = "errors_are_classified_in_any_server_language";
+    let Some((_dir, mut server)) = dedicated::cluster(test) else { return };
     let missing = || skip(test, "german-messages", ": install PostgreSQL with its translations");
     if server.speak("de").is_err() {
         return missing();
@@ -44,7 +44,7 @@ async fn scenario_25_errors_are_understood_in_any_language() {
     let released = store.release(&held, std::time::Duration::ZERO).await.unwrap();
     assert!(matches!(released, SettleAnswer::Applied(Standing::Released { .. })), "{released:?}");
     client.batch_execute(&schema.sql("BEGIN; SELECT FROM @.records FOR UPDATE")).await.unwrap();
-    let answer = store.claim(request("m")).await.unwrap();
+    let response = store.claim(request("m")).await.unwrap();
     client.batch_execute("ROLLBACK").await.unwrap();
-    assert!(matches!(answer, ClaimAnswer::InProgress { .. }), "{answer:?}");
+    assert!(matches!(response, ClaimAnswer::InProgress { .. }), "{response:?}");
 }

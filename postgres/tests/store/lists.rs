@@ -18,8 +18,8 @@ async fn list(store: &impl DedupStore, mut query: RecordQuery) -> (Vec<String>, 
 }
 
 #[tokio::test]
-async fn a_call_looks_at_a_stretch_and_an_id_or_a_scope_is_found_at_once() {
-    let Some(schema) = Schema::make().await else { return };
+async fn listing_scans_a_bounded_range_and_finds_an_id_or_scope_in_one_call() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     store.complete(&claim(&store, "done").await, None).await.unwrap();
     // In a scope behind that one. Those released are at both sides of a stretch's end, and the very last.

@@ -10,17 +10,17 @@
 #[allow(dead_code, reason = "other tests use the rest")]
 mod common;
 
-mod abandoned;
+mod cancellation;
 mod additive;
 mod batches;
-mod blame;
-mod bounds;
+mod handler_errors;
+mod key_limits;
 mod clients;
 mod conformance;
 mod connections;
 mod error_text;
 mod failover;
-mod fences;
+mod fencing_tokens;
 mod http;
 mod inbox;
 mod jobs;
@@ -31,13 +31,13 @@ mod monitor;
 mod pooler;
 mod purge;
 mod queue;
-mod release;
-mod scenarios;
+mod released_worker;
+mod faults;
 mod schema_change;
 mod sequences;
-mod server;
+mod server_failures;
 mod slow_calls;
-mod state;
+mod state_machine;
 mod switchover;
 #[cfg(feature = "tls")]
 mod tls;

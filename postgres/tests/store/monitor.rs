@@ -9,7 +9,7 @@ use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 
 use crate::common::database::Database;
 use crate::common::drivers::{Driver, test_every_driver};
-use crate::common::{Schema, claim, connect, own, request, until};
+use crate::common::{Schema, claim, connect, dedicated, request, until};
 use crate::queue::entry;
 
 test_every_driver!(truncate_after_an_inbox_commit_is_reported);
@@ -32,7 +32,7 @@ async fn issues(store: &impl DedupStore) -> String {
 
 #[tokio::test]
 async fn truncate_is_reported_for_15_minutes_even_if_the_id_has_run_again() {
-    let Some(schema) = Schema::make().await else { return };
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     let request =
         SettleRequest { claim: claim(&store, "a").await, verb: Verb::Complete { result: None }, group: None };
@@ -64,7 +64,7 @@ async fn truncate_after_an_inbox_commit_is_reported<D: Driver>() {
 
 #[tokio::test]
 async fn expiry_and_forget_or_force_by_another_process_are_not_reported() {
-    let Some(schema) = Schema::make().await else { return };
+    let Some(schema) = Schema::create().await else { return };
     let (store, operator) = (schema.store().await, schema.store().await);
     let retention = Policy::default().rules().retention;
     for cause in ["force", "forget", "expiry"] {
@@ -84,7 +84,7 @@ async fn expiry_and_forget_or_force_by_another_process_are_not_reported() {
 
 #[tokio::test]
 async fn failover_that_loses_only_the_last_outcome_is_reported_despite_newer_outcomes() {
-    let Some((_dir, primary)) = own::cluster("failover_that_loses_only_the_last_outcome") else { return };
+    let Some((_dir, primary)) = dedicated::cluster("failover_that_loses_only_the_last_outcome") else { return };
     primary.start(&[]).unwrap();
     migrate(&PostgresConfig::new(primary.address()).unwrap()).await.unwrap();
     let dir = einmal_services::server_folder().unwrap();
@@ -108,7 +108,7 @@ async fn failover_that_loses_only_the_last_outcome_is_reported_despite_newer_out
 
 #[tokio::test]
 async fn fsync_off_and_a_missing_standby_are_reported_while_they_last() {
-    let Some((_dir, server)) = own::cluster("fsync_off_and_a_missing_standby") else { return };
+    let Some((_dir, server)) = dedicated::cluster("fsync_off_and_a_missing_standby") else { return };
     server.start(&[]).unwrap();
     let admin = connect(&server.address()).await;
     let set = async |setting: &str| {

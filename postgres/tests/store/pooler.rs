@@ -6,14 +6,14 @@ use einmal_postgres::PostgresStore;
 use futures_util::future::join_all;
 
 use crate::common::pooler::Pooler;
-use crate::common::work::Ledger;
+use crate::common::ledger::Ledger;
 use crate::common::{Schema, request};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn claims_outcomes_and_transactions_go_through_a_pooler() {
-    let test = "claims_outcomes_and_transactions_go_through_a_pooler";
+async fn claims_outcomes_and_transactions_work_through_a_pooler() {
+    let test = "claims_outcomes_and_transactions_work_through_a_pooler";
     let Some(pooler) = Pooler::start(test, "").await else { return };
-    let Some(schema) = Schema::make().await else { return };
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text PRIMARY KEY)").await;
     let config = schema.config_at(&pooler.address).pooler(true).store_connections(8).tx_connections(8);
     let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();
@@ -40,15 +40,15 @@ async fn claims_outcomes_and_transactions_go_through_a_pooler() {
 }
 
 #[tokio::test]
-async fn the_inbox_holds_in_both_modes_of_a_pooler() {
+async fn inbox_guarantees_hold_in_both_pooler_modes() {
     let session = "pool_mode = session\ndefault_pool_size = 30\nignore_startup_parameters = options";
-    for (settings, is_told) in [("default_pool_size = 4", true), (session, true), (session, false)] {
-        let Some(pooler) = Pooler::start("the_inbox_holds_in_both_modes_of_a_pooler", settings).await else {
+    for (settings, is_declared) in [("default_pool_size = 4", true), (session, true), (session, false)] {
+        let Some(pooler) = Pooler::start("inbox_guarantees_hold_in_both_pooler_modes", settings).await else {
             return;
         };
-        let Some(ledger) = Ledger::make().await else { return };
+        let Some(ledger) = Ledger::create().await else { return };
         let config =
-            ledger.schema.config_at(&pooler.address).pooler(is_told).tx_connections(3).build().unwrap();
-        crate::clients::holds(&ledger, PostgresStore::connect(config).await.unwrap()).await;
+            ledger.schema.config_at(&pooler.address).pooler(is_declared).tx_connections(3).build().unwrap();
+        crate::clients::assert_inbox_guarantees(&ledger, PostgresStore::connect(config).await.unwrap()).await;
     }
 }

@@ -7,28 +7,28 @@ use einmal::{DedupStore, Policy};
 use einmal_postgres::PostgresStore;
 use futures_util::future::join_all;
 
-use crate::common::{Schema, own, request};
+use crate::common::{Schema, dedicated, request};
 
 const OLD: usize = 2000;
 
 async fn complete(store: &PostgresStore, ids: impl Iterator<Item = String>) {
-    let answers = store.claim_many(ids.map(|id| request(&id)).collect()).await;
-    let settle = |answer| match answer {
+    let responses = store.claim_many(ids.map(|id| request(&id)).collect()).await;
+    let settle = |response| match response {
         Ok(ClaimAnswer::Acquired(claim)) => {
             SettleRequest { claim, verb: Verb::Complete { result: None }, group: None }
         }
         other => panic!("{other:?}"),
     };
-    for answer in store.settle_many(answers.into_iter().map(settle).collect()).await {
-        answer.unwrap();
+    for response in store.settle_many(responses.into_iter().map(settle).collect()).await {
+        response.unwrap();
     }
 }
 
 /// Several processes purge at once, and each record is taken away by one of them. Who claims and completes goes on, and
 /// the counts are right after it.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_28_purges_at_once_share_the_work_and_hold_nobody_up() {
-    let Some(schema) = Schema::make().await else { return };
+async fn concurrent_purges_share_the_work_without_blocking_claims() {
+    let Some(schema) = Schema::create().await else { return };
     let stores = join_all((0..4).map(|_| schema.store())).await;
     complete(&stores[0], (0..OLD).map(|n| format!("old {n}"))).await;
     schema.advance(Policy::default().rules().retention + Duration::from_secs(1)).await;
@@ -64,8 +64,8 @@ async fn scenario_28_purges_at_once_share_the_work_and_hold_nobody_up() {
 /// However much has expired: a batch that looked through all of it would take seconds where there are millions. In a
 /// server of its own: what was taken away is met again for as long as a transaction of another's can still see it.
 #[tokio::test]
-async fn a_purge_reads_little_more_than_it_takes_away() {
-    let Some((_dir, server)) = own::cluster("a_purge_reads_little_more_than_it_takes_away") else { return };
+async fn purge_reads_little_more_than_it_deletes() {
+    let Some((_dir, server)) = dedicated::cluster("purge_reads_little_more_than_it_deletes") else { return };
     server.start(&[]).unwrap();
     let schema = Schema::at(server.address()).await;
     let store = schema.store().await;
@@ -78,8 +78,8 @@ async fn a_purge_reads_little_more_than_it_takes_away() {
     // What a connection has read is told when it ends.
     drop(store);
     let client = schema.client().await;
-    let there = schema.sql("SELECT FROM pg_stat_activity WHERE application_name = '@'");
-    while !client.query(&there, &[]).await.unwrap().is_empty() {
+    let present = schema.sql("SELECT FROM pg_stat_activity WHERE application_name = '@'");
+    while !client.query(&present, &[]).await.unwrap().is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let read = schema.sql("SELECT idx_tup_read FROM pg_stat_user_indexes WHERE schemaname = '@' AND indexrelname = 'records_look_at'");

@@ -6,7 +6,7 @@ use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 
 use crate::common::database::Database;
 use crate::common::proxy::MovableAddress;
-use crate::common::{claim, connect, own, until, until_row};
+use crate::common::{claim, connect, dedicated, until, until_row};
 use crate::queue::{drain, entry};
 
 /// The state of the sequences after `pg_dump --schema-only`.
@@ -90,7 +90,7 @@ async fn role_that_may_not_repair_a_sequence_reports_it_until_it_is_repaired() {
 #[tokio::test]
 async fn running_store_repairs_sequences_after_a_switch_by_logical_replication() {
     let (Some((_old_dir, old)), Some((_new_dir, new))) =
-        (own::cluster("sequences"), own::cluster("sequences"))
+        (dedicated::cluster("sequences"), dedicated::cluster("sequences"))
     else {
         return;
     };

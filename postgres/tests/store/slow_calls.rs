@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 
 use crate::common::database::Database;
 use crate::common::drivers::{Driver, TokioPostgres, test_every_driver};
-use crate::common::work::Sql;
+use crate::common::ledger::Sql;
 use crate::common::{request, until_row};
 
 test_every_driver!(idle_timeout_starts_at_the_first_statement_where_the_client_allows_it);

@@ -17,8 +17,8 @@ use tokio_postgres::Client;
 use crate::common::database::Database;
 use crate::common::drivers::{Driver, POOL_SIZE, test_every_driver};
 use crate::common::proxy::MovableAddress;
-use crate::common::work::{Sql, settings, work};
-use crate::common::{claim, connect, own, request, until_row};
+use crate::common::ledger::{Sql, settings, work};
+use crate::common::{claim, connect, dedicated, request, until_row};
 
 test_every_driver!(
     work_moves_to_the_new_primary_and_nothing_commits_on_the_old_one,
@@ -61,7 +61,7 @@ fn promote_standby(primary: &Cluster, address: &MovableAddress) -> (TempDir, Clu
 }
 
 async fn work_moves_to_the_new_primary_and_nothing_commits_on_the_old_one<D: Driver>() {
-    let Some((_dir, primary)) = own::cluster("switchover") else { return };
+    let Some((_dir, primary)) = dedicated::cluster("switchover") else { return };
     primary.start(&[]).unwrap();
     let (old, address) = (connect(&primary.address()).await, MovableAddress::new(&primary).await);
     old.batch_execute("CREATE TABLE public.ledger (id text)").await.unwrap();
@@ -130,7 +130,7 @@ async fn claim_that_only_the_transaction_misses_is_not_a_conflict<D: Driver>() {
 #[cfg(feature = "sqlx-0_8")]
 #[tokio::test]
 async fn pool_follows_the_store_away_from_an_old_primary_that_still_takes_writes() {
-    let Some((_dir, primary)) = own::cluster("switchover") else { return };
+    let Some((_dir, primary)) = dedicated::cluster("switchover") else { return };
     primary.start(&[]).unwrap();
     let (old, address) = (connect(&primary.address()).await, MovableAddress::new(&primary).await);
     old.batch_execute("CREATE TABLE public.ledger (id text)").await.unwrap();

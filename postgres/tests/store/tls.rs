@@ -10,7 +10,7 @@ use einmal_services::postgres::Programs;
 use tempfile::TempDir;
 
 use crate::common::pooler::Pooler;
-use crate::common::{Schema, own, request};
+use crate::common::{Schema, dedicated, request};
 
 /// A certificate for 127.0.0.1 that vouches for itself, and its key.
 fn certificate(dir: &TempDir, name: &str) -> (String, String) {
@@ -38,15 +38,15 @@ fn certificate(dir: &TempDir, name: &str) -> (String, String) {
 }
 
 #[tokio::test]
-async fn a_server_is_trusted_by_its_certificate_only() {
+async fn server_is_trusted_only_with_a_trusted_certificate() {
     let dir = TempDir::new().unwrap();
     let (pem, key) = certificate(&dir, "server");
     let (stranger, _) = certificate(&dir, "stranger");
     let settings =
         format!("client_tls_sslmode = require\nclient_tls_key_file = {key}\nclient_tls_cert_file = {pem}");
-    let test = "a_server_is_trusted_by_its_certificate_only";
+    let test = "server_is_trusted_only_with_a_trusted_certificate";
     let Some(pooler) = Pooler::start(test, &settings).await else { return };
-    let Some(schema) = Schema::make().await else { return };
+    let Some(schema) = Schema::create().await else { return };
     let trusting = |pem: &str| Tls::default().trust(fs::read_to_string(pem).unwrap());
     let connect = async |mode: &str, tls: Tls| {
         let config = schema.config_at(&format!("{}?sslmode={mode}", pooler.address)).pooler(true).tls(tls);
@@ -63,9 +63,9 @@ async fn a_server_is_trusted_by_its_certificate_only() {
 
 /// As a hosted one: a private root, a password by SCRAM, and a name that its certificate does not have.
 #[tokio::test]
-async fn the_address_of_a_hosted_database_works_and_its_password_can_change() {
-    let test = "the_address_of_a_hosted_database_works_and_its_password_can_change";
-    let Some((dir, server)) = own::cluster(test) else { return };
+async fn hosted_database_address_works_and_its_password_can_rotate() {
+    let test = "hosted_database_address_works_and_its_password_can_rotate";
+    let Some((dir, server)) = dedicated::cluster(test) else { return };
     let ((pem, key), (stranger, _)) = (certificate(&dir, "server"), certificate(&dir, "stranger"));
     Programs::find().unwrap().give(key.as_ref()).unwrap();
     let rules = "host all einmal 127.0.0.1/32 trust\nhostssl all app 127.0.0.1/32 scram-sha-256\n";
@@ -81,14 +81,14 @@ async fn the_address_of_a_hosted_database_works_and_its_password_can_change() {
         let config = schema.config_at(&format!("postgres://{host}:{}/postgres?{query}", server.port()));
         PostgresStore::connect(config.user("app").password(Password::file(&secret)).build().unwrap()).await
     };
-    for (host, query, cure) in [
+    for (host, query, fix) in [
         ("127.0.0.1", String::new(), "`sslmode=require`"),
         ("127.0.0.1", "sslmode=require".to_owned(), "`sslrootcert`"),
         ("localhost", format!("sslmode=verify-full&sslrootcert={pem}"), "`sslmode=verify-ca`"),
         ("localhost", format!("sslmode=verify-ca&sslrootcert={stranger}"), "certificate"),
     ] {
-        let said = connect(host, &format!("hostaddr=127.0.0.1&{query}")).await.unwrap_err().to_string();
-        assert!(said.contains(cure), "{query}: {said}");
+        let message = connect(host, &format!("hostaddr=127.0.0.1&{query}")).await.unwrap_err().to_string();
+        assert!(message.contains(fix), "{query}: {message}");
     }
     let query = format!("sslmode=verify-ca&sslrootcert={pem}&channel_binding=require&schema=My%20Shop");
     let store = connect("localhost", &query).await.unwrap();
@@ -110,13 +110,13 @@ async fn the_address_of_a_hosted_database_works_and_its_password_can_change() {
 
 /// The request to cancel has a connection of its own.
 #[tokio::test]
-async fn an_abandoned_statement_is_stopped_over_tls() {
-    let Some((dir, server)) = own::cluster("an_abandoned_statement_is_stopped_over_tls") else { return };
+async fn dropped_statement_is_cancelled_over_tls() {
+    let Some((dir, server)) = dedicated::cluster("dropped_statement_is_cancelled_over_tls") else { return };
     let (pem, key) = certificate(&dir, "server");
     Programs::find().unwrap().give(key.as_ref()).unwrap();
     server.start(&["ssl=on", &format!("ssl_cert_file={pem}"), &format!("ssl_key_file={key}")]).unwrap();
     let schema = Schema::at(server.address()).await;
     let config = schema.config_at(&format!("{}?sslmode=verify-ca&sslrootcert={pem}", server.address()));
     let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();
-    crate::abandoned::holds_up_nobody(&store, &schema).await;
+    crate::cancellation::assert_dropped_statement_blocks_nobody(&store, &schema).await;
 }

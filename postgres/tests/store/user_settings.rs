@@ -12,11 +12,11 @@ use tracing::instrument::WithSubscriber;
 
 use crate::common::database::Database;
 use crate::common::drivers::{Driver, test_every_driver};
-use crate::common::work::Sql;
+use crate::common::ledger::Sql;
 use crate::common::{claim, request};
 use crate::queue::{HOLDER, drain, entry, name, take};
 
-test_every_driver!(handler_transaction_keeps_remote_apply, stricter_timeouts_of_the_user_stay);
+test_every_driver!(handler_transaction_keeps_remote_apply, stricter_user_timeouts_are_preserved);
 
 /// Migrates, and records the level that each write to Einmal's tables is committed with.
 async fn record_commit_levels(database: &Database) {
@@ -127,7 +127,7 @@ async fn handler_transaction_keeps_remote_apply<D: Driver>() {
     }
 }
 
-async fn stricter_timeouts_of_the_user_stay<D: Driver>() {
+async fn stricter_user_timeouts_are_preserved<D: Driver>() {
     let Some(database) = Database::create().await else { return };
     database.run("CREATE TABLE public.seen (limits text)").await;
     // The lease is 30 s. A lock wait must end before the statement does, or it would count as an attempt.

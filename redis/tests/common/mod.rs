@@ -31,7 +31,7 @@ impl Node {
     }
 
     /// One whose wall clock is as `time` says, in the words of libfaketime.
-    pub fn at(program: &Path, time: &str) -> Option<Self> {
+    pub fn with_fake_clock(program: &Path, time: &str) -> Option<Self> {
         let Some(library) = libfaketime() else {
             einmal_services::skip(std::thread::current().name().unwrap(), "faketime", ": install it");
             return None;
@@ -74,13 +74,13 @@ impl Node {
     }
 
     /// A command whose words have no spaces.
-    pub async fn ask<T: FromRedisValue>(&self, line: &str) -> T {
+    pub async fn query<T: FromRedisValue>(&self, line: &str) -> T {
         self.run(redis::Cmd::new().arg(line.split(' ').collect::<Vec<_>>())).await
     }
 
     /// Microseconds.
     pub async fn now(&self) -> u64 {
-        let (seconds, micros): (u64, u64) = self.ask("TIME").await;
+        let (seconds, micros): (u64, u64) = self.query("TIME").await;
         seconds * 1_000_000 + micros
     }
 }

@@ -8,15 +8,15 @@ use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
 use einmal_redis::{RedisConfig, RedisConfigBuilder};
 
 use crate::common::{Node, key, request};
-use crate::tools::{claim, completing, connect, finish, is_done, name, patiently, refused, until};
+use crate::helpers::{claim, completing, connect, finish, is_done, name, retry_while_unavailable, assert_refused, until};
 
 on_both!(
-    what_the_replica_had_not_received_runs_again,
-    with_the_replica_waited_for_nothing_that_was_answered_is_lost,
-    a_primary_that_restarts_empty_empties_its_replica,
-    a_clock_that_is_behind_lowers_only_the_fences_of_lost_records,
+    outcome_that_the_replica_missed_runs_again_after_failover,
+    failover_with_wait_for_replicas_loses_no_confirmed_outcome,
+    primary_that_restarts_empty_empties_its_replica,
+    slow_replica_clock_lowers_only_the_fencing_tokens_of_lost_records,
     durable_in_failover_needs_all_replicas,
-    a_replica_is_asked_for_the_write_and_then_for_its_sync,
+    replica_wait_sends_both_wait_and_waitaof,
 );
 
 struct Pair {
@@ -25,13 +25,13 @@ struct Pair {
 }
 
 impl Pair {
-    async fn of(primary: Node, replica: Node) -> Self {
+    async fn new(primary: Node, replica: Node) -> Self {
         replica.follow(&primary).await;
         Self { primary, replica }
     }
 
     async fn start(program: &Path, settings: &[&str]) -> Self {
-        Self::of(Node::start(program, settings), Node::start(program, settings)).await
+        Self::new(Node::start(program, settings), Node::start(program, settings)).await
     }
 
     fn config(&self) -> RedisConfigBuilder {
@@ -40,38 +40,38 @@ impl Pair {
     }
 
     /// From now on the replica receives nothing.
-    async fn part(&self) {
+    async fn disconnect_replica(&self) {
         self.replica
-            .ask::<()>(&format!("REPLICAOF 127.0.0.1 {}", einmal_services::free_port().unwrap()))
+            .query::<()>(&format!("REPLICAOF 127.0.0.1 {}", einmal_services::free_port().unwrap()))
             .await;
     }
 
     async fn fail_over(&mut self) {
         self.primary.server.kill();
-        self.replica.ask::<()>("REPLICAOF NO ONE").await;
+        self.replica.query::<()>("REPLICAOF NO ONE").await;
     }
 }
 
-async fn what_the_replica_had_not_received_runs_again(program: &Path) {
+async fn outcome_that_the_replica_missed_runs_again_after_failover(program: &Path) {
     let mut pair = Pair::start(program, &[]).await;
     let store = connect(pair.config()).await.unwrap();
     finish(&store, "received").await;
     until(async || pair.replica.has_outcome("received").await).await;
-    pair.part().await;
+    pair.disconnect_replica().await;
     finish(&store, "behind").await;
     pair.fail_over().await;
     assert!(is_done(&store, "received").await);
     finish(&store, "behind").await;
 }
 
-async fn with_the_replica_waited_for_nothing_that_was_answered_is_lost(program: &Path) {
+async fn failover_with_wait_for_replicas_loses_no_confirmed_outcome(program: &Path) {
     for disk in [true, false] {
         let mut pair = Pair::start(program, &[]).await;
         let store = connect(pair.config().wait_for_disk(disk).wait_for_replicas(1)).await.unwrap();
         finish(&store, "answered").await;
-        pair.part().await;
+        pair.disconnect_replica().await;
         let outcome = completing(&store, &claim(&store, "behind").await);
-        assert!(pair.primary.holds_up(&outcome, 1).await);
+        assert!(pair.primary.blocks(&outcome, 1).await);
         pair.fail_over().await;
         // The new primary needs a replica too.
         let next = Node::start(program, &[]);
@@ -81,33 +81,33 @@ async fn with_the_replica_waited_for_nothing_that_was_answered_is_lost(program: 
     }
 }
 
-async fn a_primary_that_restarts_empty_empties_its_replica(program: &Path) {
+async fn primary_that_restarts_empty_empties_its_replica(program: &Path) {
     let mut pair = Pair::start(program, &["appendonly no"]).await;
     let store = connect(pair.config().wait_for_disk(false).wait_for_replicas(1)).await.unwrap();
     finish(&store, "a").await;
     assert!(pair.replica.has_outcome("a").await);
     // It would connect again by itself, but only after a second.
-    pair.part().await;
+    pair.disconnect_replica().await;
     pair.primary.server.start().unwrap();
     pair.replica.follow(&pair.primary).await;
-    assert!(!pair.replica.ask::<bool>(&format!("EXISTS {}", name("a"))).await);
-    let after = patiently(|| store.claim(request("a"))).await;
-    refused(after, StoreErrorKind::Poisoned, "has lost this store's data");
+    assert!(!pair.replica.query::<bool>(&format!("EXISTS {}", name("a"))).await);
+    let after = retry_while_unavailable(|| store.claim(request("a"))).await;
+    assert_refused(after, StoreErrorKind::Poisoned, "has lost this store's data");
 }
 
-async fn a_clock_that_is_behind_lowers_only_the_fences_of_lost_records(program: &Path) {
-    let Some(replica) = Node::at(program, "-3600") else { return };
-    let mut pair = Pair::of(Node::start(program, &[]), replica).await;
+async fn slow_replica_clock_lowers_only_the_fencing_tokens_of_lost_records(program: &Path) {
+    let Some(replica) = Node::with_fake_clock(program, "-3600") else { return };
+    let mut pair = Pair::new(Node::start(program, &[]), replica).await;
     let store = connect(pair.config()).await.unwrap();
-    let (held, kept) = (claim(&store, "held").await, finish(&store, "kept").await);
+    let (held, replicated) = (claim(&store, "held").await, finish(&store, "kept").await);
     until(async || pair.replica.has_outcome("kept").await).await;
-    pair.part().await;
+    pair.disconnect_replica().await;
     let lost = claim(&store, "lost").await;
     pair.fail_over().await;
 
     assert!(is_done(&store, "kept").await);
     let forced = store.force(&key("kept"), Duration::from_secs(60)).await.unwrap();
-    assert!(matches!(forced, ForceAnswer::Forced(fence) if fence > kept.fence), "{forced:?}");
+    assert!(matches!(forced, ForceAnswer::Forced(fence) if fence > replicated.fence), "{forced:?}");
     assert!(claim(&store, "lost").await.fence < lost.fence);
     assert_eq!(store.complete(&lost, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
 
@@ -119,28 +119,28 @@ async fn a_clock_that_is_behind_lowers_only_the_fences_of_lost_records(program: 
 async fn durable_in_failover_needs_all_replicas(program: &Path) {
     let primary = Node::start(program, &[]);
     primary.store().await;
-    let promised = async |disk, replicas| {
+    let guarantees = async |disk, replicas| {
         let store = connect(primary.config().wait_for_disk(disk).wait_for_replicas(replicas)).await.unwrap();
         (store.capabilities().durable, store.capabilities().durable_in_failover)
     };
-    assert_eq!(promised(true, 0).await, (true, false));
-    assert_eq!(promised(false, 0).await, (false, false));
+    assert_eq!(guarantees(true, 0).await, (true, false));
+    assert_eq!(guarantees(false, 0).await, (false, false));
     let replicas = [Node::start(program, &[]), Node::start(program, &[])];
     replicas[0].follow(&primary).await;
-    assert_eq!(promised(true, 0).await, (true, false));
-    assert_eq!(promised(true, 1).await, (true, true));
-    assert_eq!(promised(false, 1).await, (false, true));
+    assert_eq!(guarantees(true, 0).await, (true, false));
+    assert_eq!(guarantees(true, 1).await, (true, true));
+    assert_eq!(guarantees(false, 1).await, (false, true));
     replicas[1].follow(&primary).await;
-    assert_eq!(promised(true, 1).await, (true, false));
-    assert_eq!(promised(true, 2).await, (true, true));
+    assert_eq!(guarantees(true, 1).await, (true, false));
+    assert_eq!(guarantees(true, 2).await, (true, true));
 }
 
 /// Asked for both at once, it tells of its sync only a second later.
-async fn a_replica_is_asked_for_the_write_and_then_for_its_sync(program: &Path) {
+async fn replica_wait_sends_both_wait_and_waitaof(program: &Path) {
     let pair = Pair::start(program, &[]).await;
     let store = connect(pair.config().wait_for_replicas(1)).await.unwrap();
-    pair.primary.ask::<()>("CONFIG RESETSTAT").await;
+    pair.primary.query::<()>("CONFIG RESETSTAT").await;
     finish(&store, "a").await;
-    let calls: String = pair.primary.ask("INFO commandstats").await;
+    let calls: String = pair.primary.query("INFO commandstats").await;
     assert!(calls.contains("cmdstat_wait:calls=1,") && calls.contains("cmdstat_waitaof:calls=1,"), "{calls}");
 }

@@ -9,58 +9,58 @@ use einmal::store::queue::{AcceptAnswer, QueueStore, UNTIL_OUTCOME};
 use einmal::{DedupStore, DedupStoreExt};
 
 use crate::common::{Node, key, request};
-use crate::tools::{COMPLETED, acquired, claim, finish, give_back, is_done, name, refused, to_accept};
+use crate::helpers::{COMPLETED, acquired, claim, finish, claim_and_release, is_done, name, assert_refused, accept_request};
 
 on_both!(
-    a_key_expires_after_its_retention_and_never_within_its_lease,
+    key_expires_after_its_retention_and_never_within_its_lease,
     keys_of_one_call_keep_their_own_rules,
-    a_record_that_has_expired_is_not_completed_while_its_key_is_still_there,
-    a_key_does_not_expire_while_its_accepted_entry_waits,
-    a_key_of_another_type_fails_alone_and_stays,
-    a_right_that_is_taken_away_is_named,
-    a_full_server_refuses_new_keys_and_lets_running_work_end,
-    a_full_server_accepts_nothing_new_and_knows_what_it_has_accepted,
+    expired_record_cannot_be_completed_while_its_key_still_exists,
+    accepted_key_does_not_expire_while_its_entry_waits,
+    key_of_another_type_fails_only_its_own_request_and_is_preserved,
+    revoked_permission_is_named_in_the_error,
+    full_server_refuses_new_keys_and_lets_running_work_finish,
+    full_server_refuses_new_work_and_recognizes_accepted_work,
 );
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// By the server's clock, which stands still; in whole seconds, for Valkey's moves a little even so.
-async fn lives(node: &Node, id: &str) -> Option<Duration> {
-    let millis: i64 = node.ask(&format!("PTTL {}", name(id))).await;
+async fn ttl(node: &Node, id: &str) -> Option<Duration> {
+    let millis: i64 = node.query(&format!("PTTL {}", name(id))).await;
     assert_ne!(millis, -2, "there is no such key");
     u64::try_from(millis).ok().map(|millis| Duration::from_secs((millis + 500) / 1000))
 }
 
-fn with(id: &str, lease: Duration, retention: Duration) -> ClaimRequest {
+fn request_with(id: &str, lease: Duration, retention: Duration) -> ClaimRequest {
     let request = request(id);
     ClaimRequest { rules: Rules { lease, retention, ..request.rules }, ..request }
 }
 
-async fn a_key_expires_after_its_retention_and_never_within_its_lease(program: &Path) {
-    let Some(node) = Node::at(program, "2030-01-01 00:00:00") else { return };
+async fn key_expires_after_its_retention_and_never_within_its_lease(program: &Path) {
+    let Some(node) = Node::with_fake_clock(program, "2030-01-01 00:00:00") else { return };
     let store = node.store().await;
-    let long = acquired(store.claim(with("long", HOUR, 5 * HOUR)).await);
-    let short = acquired(store.claim(with("short", 3 * HOUR, HOUR)).await);
-    assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
+    let long = acquired(store.claim(request_with("long", HOUR, 5 * HOUR)).await);
+    let short = acquired(store.claim(request_with("short", 3 * HOUR, HOUR)).await);
+    assert_eq!((ttl(&node, "long").await, ttl(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
 
     node.move_clock("2030-01-01 00:10:00").await;
     store.renew(&short).await.unwrap();
     store.complete(&long, None).await.unwrap();
-    assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
+    assert_eq!((ttl(&node, "long").await, ttl(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
 
     // Neither a repeat nor the same call again lets it live longer, or for ever.
     node.move_clock("2030-01-01 01:10:00").await;
     assert!(is_done(&node.store().await, "long").await);
     assert_eq!(store.complete(&long, None).await.unwrap(), COMPLETED);
     store.complete(&short, None).await.unwrap();
-    assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(4 * HOUR), Some(HOUR)));
+    assert_eq!((ttl(&node, "long").await, ttl(&node, "short").await), (Some(4 * HOUR), Some(HOUR)));
 }
 
 async fn keys_of_one_call_keep_their_own_rules(program: &Path) {
-    let Some(node) = Node::at(program, "2030-01-01 00:00:00") else { return };
+    let Some(node) = Node::with_fake_clock(program, "2030-01-01 00:00:00") else { return };
     let store = node.store().await;
-    let both = async || (lives(&node, "long").await, lives(&node, "short").await);
-    let claims = store.claim_many(vec![with("long", HOUR, 5 * HOUR), with("short", 3 * HOUR, HOUR)]).await;
+    let both = async || (ttl(&node, "long").await, ttl(&node, "short").await);
+    let claims = store.claim_many(vec![request_with("long", HOUR, 5 * HOUR), request_with("short", 3 * HOUR, HOUR)]).await;
     assert_eq!(both().await, (Some(5 * HOUR), Some(3 * HOUR)));
 
     let complete = |claim| SettleRequest { claim, verb: Verb::Complete { result: None }, group: None };
@@ -71,7 +71,7 @@ async fn keys_of_one_call_keep_their_own_rules(program: &Path) {
 }
 
 /// A key outlives its record by up to a millisecond.
-async fn a_record_that_has_expired_is_not_completed_while_its_key_is_still_there(program: &Path) {
+async fn expired_record_cannot_be_completed_while_its_key_still_exists(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
     let claim = claim(&store, "a").await;
@@ -80,75 +80,75 @@ async fn a_record_that_has_expired_is_not_completed_while_its_key_is_still_there
     assert_eq!(store.complete(&claim, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
 }
 
-async fn a_key_does_not_expire_while_its_accepted_entry_waits(program: &Path) {
-    let Some(node) = Node::at(program, "2030-01-01 00:00:00") else { return };
+async fn accepted_key_does_not_expire_while_its_entry_waits(program: &Path) {
+    let Some(node) = Node::with_fake_clock(program, "2030-01-01 00:00:00") else { return };
     let store = node.store().await;
-    give_back(&store, "old").await;
-    store.accept(vec![to_accept("new"), to_accept("old")]).await.unwrap();
-    assert_eq!((lives(&node, "new").await, lives(&node, "old").await), (None, None));
+    claim_and_release(&store, "old").await;
+    store.accept(vec![accept_request("new"), accept_request("old")]).await.unwrap();
+    assert_eq!((ttl(&node, "new").await, ttl(&node, "old").await), (None, None));
 
     // As its worker claims and settles it.
-    let attempt = async || acquired(store.claim(with("new", HOUR, UNTIL_OUTCOME)).await);
+    let attempt = async || acquired(store.claim(request_with("new", HOUR, UNTIL_OUTCOME)).await);
     node.move_clock("2030-01-01 00:01:00").await;
     store.fail(&attempt().await, Failing::Retry { delay: Duration::ZERO }).await.unwrap();
-    assert_eq!(lives(&node, "new").await, None);
+    assert_eq!(ttl(&node, "new").await, None);
     node.move_clock("2030-01-01 00:02:00").await;
     let mut last = attempt().await;
-    assert_eq!(lives(&node, "new").await, None);
+    assert_eq!(ttl(&node, "new").await, None);
     last.rules.retention = 5 * HOUR;
     store.complete(&last, None).await.unwrap();
-    assert_eq!(lives(&node, "new").await, Some(5 * HOUR));
+    assert_eq!(ttl(&node, "new").await, Some(5 * HOUR));
 }
 
-async fn a_key_of_another_type_fails_alone_and_stays(program: &Path) {
+async fn key_of_another_type_fails_only_its_own_request_and_is_preserved(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    node.ask::<()>(&format!("HSET {} a b", name("hash"))).await;
+    node.query::<()>(&format!("HSET {} a b", name("hash"))).await;
     for (retention, other) in [(HOUR, "a"), (UNTIL_OUTCOME, "b")] {
-        let mut answers = store.claim_many(["hash", other].map(|id| with(id, HOUR, retention)).into()).await;
-        refused(answers.remove(0), Undecodable, "s/hash");
-        acquired(answers.remove(0));
+        let mut responses = store.claim_many(["hash", other].map(|id| request_with(id, HOUR, retention)).into()).await;
+        assert_refused(responses.remove(0), Undecodable, "s/hash");
+        acquired(responses.remove(0));
     }
-    refused(store.accept(vec![to_accept("hash")]).await, Undecodable, "s/hash");
-    assert_eq!(node.ask::<String>(&format!("HGET {} a", name("hash"))).await, "b");
+    assert_refused(store.accept(vec![accept_request("hash")]).await, Undecodable, "s/hash");
+    assert_eq!(node.query::<String>(&format!("HGET {} a", name("hash"))).await, "b");
 }
 
 /// A script's other errors are not taken for an unreadable record.
-async fn a_right_that_is_taken_away_is_named(program: &Path) {
+async fn revoked_permission_is_named_in_the_error(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    node.ask::<()>("ACL SETUSER default -set").await;
+    node.query::<()>("ACL SETUSER default -set").await;
     let error = store.claim(request("a")).await.unwrap_err();
     assert!(error.kind() != Undecodable && error.to_string().contains("'set'"), "{error:?}");
 }
 
-async fn a_full_server_refuses_new_keys_and_lets_running_work_end(program: &Path) {
+async fn full_server_refuses_new_keys_and_lets_running_work_finish(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
     finish(&store, "done").await;
-    give_back(&store, "waits").await;
+    claim_and_release(&store, "waits").await;
     let running = claim(&store, "runs").await;
-    node.ask::<()>("CONFIG SET maxmemory 1").await;
+    node.query::<()>("CONFIG SET maxmemory 1").await;
 
-    let mut answers = store.claim_many(vec![request("new"), request("waits")]).await;
-    refused(answers.remove(0), Full, "`maxmemory`");
-    assert_eq!(store.complete(&acquired(answers.remove(0)), None).await.unwrap(), COMPLETED);
+    let mut responses = store.claim_many(vec![request("new"), request("waits")]).await;
+    assert_refused(responses.remove(0), Full, "`maxmemory`");
+    assert_eq!(store.complete(&acquired(responses.remove(0)), None).await.unwrap(), COMPLETED);
     assert_eq!(store.renew(&running).await.unwrap(), SettleAnswer::Applied(Standing::Held));
     assert_eq!(store.complete(&running, Some(vec![7; 10_000].into())).await.unwrap(), COMPLETED);
     // Also for a process that starts now.
     assert!(is_done(&node.store().await, "done").await);
 
-    node.ask::<()>("CONFIG SET maxmemory 0").await;
+    node.query::<()>("CONFIG SET maxmemory 0").await;
     finish(&store, "new").await;
 }
 
-async fn a_full_server_accepts_nothing_new_and_knows_what_it_has_accepted(program: &Path) {
+async fn full_server_refuses_new_work_and_recognizes_accepted_work(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    store.accept(vec![to_accept("known")]).await.unwrap();
-    node.ask::<()>("CONFIG SET maxmemory 1").await;
-    refused(store.accept(vec![to_accept("known"), to_accept("new")]).await, Full, "`maxmemory`");
-    assert!(!node.ask::<bool>(&format!("EXISTS {}", name("new"))).await);
-    let again = store.accept(vec![to_accept("known")]).await.unwrap();
+    store.accept(vec![accept_request("known")]).await.unwrap();
+    node.query::<()>("CONFIG SET maxmemory 1").await;
+    assert_refused(store.accept(vec![accept_request("known"), accept_request("new")]).await, Full, "`maxmemory`");
+    assert!(!node.query::<bool>(&format!("EXISTS {}", name("new"))).await);
+    let again = store.accept(vec![accept_request("known")]).await.unwrap();
     assert!(matches!(again[..], [AcceptAnswer::Known(_)]), "{again:?}");
 }

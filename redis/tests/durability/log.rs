@@ -14,11 +14,11 @@ thread_local! {
 pub(crate) fn listen() {
     // Only the first test sets it.
     let _ = tracing::subscriber::set_global_default(Listener);
-    taken();
+    take_lines();
 }
 
 /// Those since the last call.
-pub(crate) fn taken() -> String {
+pub(crate) fn take_lines() -> String {
     LINES.take()
 }
 

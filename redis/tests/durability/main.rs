@@ -15,12 +15,12 @@ macro_rules! on_both {
 
             #[test]
             fn redis() {
-                crate::tools::run(Flavour::Redis, super::$name);
+                crate::helpers::run(Flavour::Redis, super::$name);
             }
 
             #[test]
             fn valkey() {
-                crate::tools::run(Flavour::Valkey, super::$name);
+                crate::helpers::run(Flavour::Valkey, super::$name);
             }
         }
     )+};
@@ -29,17 +29,17 @@ macro_rules! on_both {
 #[path = "../common/mod.rs"]
 mod common;
 
-mod again;
+mod retries;
 mod checks;
 mod disk;
 mod failover;
-mod first;
+mod fast_path;
 mod keys;
 mod log;
-mod loss;
+mod data_loss;
 mod monitor;
 mod proxy;
-mod repeats;
-mod rights;
-mod tools;
-mod waits;
+mod duplicates;
+mod permissions;
+mod helpers;
+mod sync_waits;

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::common::{Node, key, request};
 use crate::log;
-use crate::tools::{connect, finish, is_done, patiently, refused, to_accept, until};
+use crate::helpers::{connect, finish, is_done, retry_while_unavailable, assert_refused, accept_request, until};
 
 on_both!(
     setting_that_is_changed_while_connected_is_refused_until_it_is_fixed,
@@ -34,7 +34,7 @@ fn health(store: &RedisStore) -> Health {
 
 /// The health after a check that succeeded.
 async fn check(store: &RedisStore) -> Health {
-    patiently(|| store.purge_expired(1)).await.unwrap();
+    retry_while_unavailable(|| store.purge_expired(1)).await.unwrap();
     health(store)
 }
 
@@ -50,7 +50,7 @@ fn assert_healthy(health: &Health) {
 
 /// How many errors that contain `text` were logged since the log was last read.
 fn errors_with(text: &str) -> usize {
-    log::taken().lines().filter(|line| line.starts_with("ERROR") && line.contains(text)).count()
+    log::take_lines().lines().filter(|line| line.starts_with("ERROR") && line.contains(text)).count()
 }
 
 async fn skip_time(seconds: u64) {
@@ -79,14 +79,14 @@ async fn setting_that_is_changed_while_connected_is_refused_until_it_is_fixed(pr
         ("appendonly", "no", "yes"),
     ] {
         let advice = format!("set `{setting} {good}`");
-        log::taken();
-        node.ask::<()>(&format!("CONFIG SET {setting} {bad}")).await;
-        refused(store.purge_expired(1).await, Unavailable, &advice);
-        refused(store.claim(request("b")).await, Unavailable, &advice);
+        log::take_lines();
+        node.query::<()>(&format!("CONFIG SET {setting} {bad}")).await;
+        assert_refused(store.purge_expired(1).await, Unavailable, &advice);
+        assert_refused(store.claim(request("b")).await, Unavailable, &advice);
         let health = health(&store);
         assert!(!health.ready && health.reasons.concat().contains(&advice), "{health:?}");
-        assert_eq!(log::taken().matches(&advice).count(), 1);
-        node.ask::<()>(&format!("CONFIG SET {setting} {good}")).await;
+        assert_eq!(log::take_lines().matches(&advice).count(), 1);
+        node.query::<()>(&format!("CONFIG SET {setting} {good}")).await;
         assert_healthy(&check(&store).await);
         assert!(is_done(&store, "a").await);
     }
@@ -106,9 +106,9 @@ async fn process_with_only_a_relay_checks_the_server_too(program: &Path) {
     let relay = Relay::builder(node.store().await).destination("out", Discard).build().unwrap();
     let shutdown = CancellationToken::new();
     let change_setting = async {
-        node.ask::<()>("CONFIG SET appendfsync everysec").await;
+        node.query::<()>("CONFIG SET appendfsync everysec").await;
         until(async || relay.health().has_issue("redis_durability")).await;
-        node.ask::<()>("CONFIG SET appendfsync always").await;
+        node.query::<()>("CONFIG SET appendfsync always").await;
         until(async || relay.health().read().reasons.is_empty()).await;
         shutdown.cancel();
     };
@@ -118,9 +118,9 @@ async fn process_with_only_a_relay_checks_the_server_too(program: &Path) {
 async fn weaker_sync_setting_degrades_a_durable_store_until_it_is_fixed(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    node.ask::<()>("CONFIG SET appendfsync everysec").await;
+    node.query::<()>("CONFIG SET appendfsync everysec").await;
     assert_degraded(&check(&store).await, "appendfsync always");
-    node.ask::<()>("CONFIG SET appendfsync always").await;
+    node.query::<()>("CONFIG SET appendfsync always").await;
     assert_healthy(&check(&store).await);
 }
 
@@ -130,9 +130,9 @@ async fn evictions_between_two_checks_are_logged_counted_and_reported(program: &
     let node = Node::start(program, &[]);
     let store = node.store().await;
     finish(&store, "a").await;
-    node.ask::<()>("CONFIG SET maxmemory-policy volatile-lru maxmemory 1").await;
+    node.query::<()>("CONFIG SET maxmemory-policy volatile-lru maxmemory 1").await;
     until(async || node.info("evicted_keys").await == "1").await;
-    node.ask::<()>("CONFIG SET maxmemory-policy noeviction maxmemory 0").await;
+    node.query::<()>("CONFIG SET maxmemory-policy noeviction maxmemory 0").await;
     assert_degraded(&check(&store).await, "has evicted");
     check(&store).await;
     assert_eq!(errors_with("has evicted"), 1);
@@ -140,7 +140,7 @@ async fn evictions_between_two_checks_are_logged_counted_and_reported(program: &
 
     // A process that starts later can only warn.
     assert_healthy(&check(&node.store().await).await);
-    assert!(log::taken().contains("has evicted"));
+    assert!(log::take_lines().contains("has evicted"));
 }
 
 async fn restart_from_an_older_snapshot_is_reported(program: &Path) {
@@ -150,9 +150,9 @@ async fn restart_from_an_older_snapshot_is_reported(program: &Path) {
         let mut node = Node::start(program, &["appendonly no"]);
         let store = connect(node.config().wait_for_disk(false)).await.unwrap();
         finish(&store, "early").await;
-        node.ask::<()>("SAVE").await;
+        node.query::<()>("SAVE").await;
         match is_accepted {
-            true => drop(store.accept(vec![to_accept("late")]).await.unwrap()),
+            true => drop(store.accept(vec![accept_request("late")]).await.unwrap()),
             false => drop(finish(&store, "late").await),
         }
         node.server.start().unwrap();
@@ -174,7 +174,7 @@ async fn failover_is_reported_only_if_it_lost_an_outcome(program: &Path) {
         let store = connect(RedisConfig::builder(address).timeout(Duration::from_secs(60))).await.unwrap();
         finish(&store, "received").await;
         until(async || replica.has_outcome("received").await).await;
-        replica.ask::<()>("REPLICAOF NO ONE").await;
+        replica.query::<()>("REPLICAOF NO ONE").await;
         if is_behind {
             finish(&store, "behind").await;
         }
@@ -204,9 +204,9 @@ async fn flushed_server_is_counted_and_reported(program: &Path) {
     let _recording = metrics::set_default_local_recorder(&recorder);
     let node = Node::start(program, &[]);
     let (strict, lenient) = (node.store().await, connect(node.config().wait_for_disk(false)).await.unwrap());
-    node.ask::<()>("FLUSHALL").await;
+    node.query::<()>("FLUSHALL").await;
     for _ in 0..2 {
-        refused(strict.purge_expired(1).await, Poisoned, "has lost this store's data");
+        assert_refused(strict.purge_expired(1).await, Poisoned, "has lost this store's data");
         assert!(!health(&strict).ready);
         assert_degraded(&check(&lenient).await, "has lost this store's data");
     }
@@ -217,10 +217,10 @@ async fn memory_that_will_be_full_within_hours_is_reported_ahead(program: &Path)
     let node = Node::start(program, &["maxmemory 100mb"]);
     let store = node.store().await;
     assert_healthy(&check(&store).await);
-    node.ask::<()>("SETRANGE other 2000000 x").await;
+    node.query::<()>("SETRANGE other 2000000 x").await;
     skip_time(21).await;
     assert_degraded(&check(&store).await, "will reach its `maxmemory`");
-    node.ask::<()>("CONFIG SET maxmemory 100gb").await;
+    node.query::<()>("CONFIG SET maxmemory 100gb").await;
     assert_healthy(&check(&store).await);
 }
 
@@ -230,8 +230,8 @@ async fn loss_report_and_memory_forecast_clear_by_themselves() {
     let Some(program) = einmal_services::redis::Flavour::Redis.program_or_skip() else { return };
     let node = Node::start(&program, &["maxmemory 100mb"]);
     let store = connect(node.config().wait_for_disk(false)).await.unwrap();
-    node.ask::<()>("FLUSHALL").await;
-    node.ask::<()>("SETRANGE other 2000000 x").await;
+    node.query::<()>("FLUSHALL").await;
+    node.query::<()>("SETRANGE other 2000000 x").await;
     skip_time(21).await;
     assert_eq!(check(&store).await.reasons.len(), 2);
     skip_time(61).await;

@@ -9,7 +9,7 @@ use einmal_services::proxy::{self, Action, Direction, Hook};
 use tokio::sync::oneshot;
 
 use crate::common::Node;
-use crate::tools::connect;
+use crate::helpers::connect;
 
 /// What happens to the command at which the proxy has paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(crate) enum Fate {
     /// The connection is closed before the command reaches the server.
     Cut,
     /// The command runs, and the connection is closed before the reply reaches the client.
-    Unanswered,
+    ReplyLost,
 }
 
 struct Breakpoint {
@@ -36,7 +36,7 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     /// Starts a proxy for `node`, and returns it with a store that connects through it.
-    pub(crate) async fn before(node: &Node) -> (Self, RedisStore) {
+    pub(crate) async fn start(node: &Node) -> (Self, RedisStore) {
         let breakpoint = Arc::default();
         let new_hook = {
             let breakpoint = Arc::clone(&breakpoint);
@@ -61,9 +61,9 @@ impl Proxy {
     }
 
     /// Runs `call`, and loses the reply to its first script.
-    pub(crate) async fn losing_an_answer<T>(&self, call: impl Future<Output = T>) -> T {
+    pub(crate) async fn with_lost_reply<T>(&self, call: impl Future<Output = T>) -> T {
         let stopped = self.stop_at("EVALSHA", 0);
-        tokio::join!(call, async { stopped.await.unwrap().send(Fate::Unanswered).unwrap() }).0
+        tokio::join!(call, async { stopped.await.unwrap().send(Fate::ReplyLost).unwrap() }).0
     }
 }
 
@@ -102,7 +102,7 @@ impl Hook for RedisHook {
             Direction::ToClient => {}
             Direction::ToBroker => match self.fate(parse_command(frame).unwrap().0).await {
                 Fate::Cut => return Action::Close,
-                Fate::Unanswered => self.lose_reply.store(true, Ordering::Relaxed),
+                Fate::ReplyLost => self.lose_reply.store(true, Ordering::Relaxed),
                 Fate::Sent => {}
             },
         }

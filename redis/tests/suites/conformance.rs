@@ -10,23 +10,23 @@ use einmal_testkit::conformance::{Bounds, Harness};
 
 use crate::common::Node;
 
-struct Ahead {
+struct RedisHarness {
     node: Node,
     millis: AtomicU64,
 }
 
-impl Ahead {
-    fn of(flavour: Flavour) -> Option<Self> {
-        Some(Self { node: Node::at(&flavour.program_or_skip()?, "+0")?, millis: AtomicU64::new(0) })
+impl RedisHarness {
+    fn new(flavour: Flavour) -> Option<Self> {
+        Some(Self { node: Node::with_fake_clock(&flavour.program_or_skip()?, "+0")?, millis: AtomicU64::new(0) })
     }
 }
 
 #[async_trait::async_trait]
-impl Harness for Ahead {
+impl Harness for RedisHarness {
     type Store = RedisStore;
 
     async fn open(&self, _: Bounds) -> RedisStore {
-        self.node.ask::<()>("FLUSHALL").await;
+        self.node.query::<()>("FLUSHALL").await;
         self.node.store().await
     }
 
@@ -65,14 +65,14 @@ impl Harness for Ahead {
 macro_rules! suites {
     ($name:ident, $flavour:expr) => {
         mod $name {
-            use super::{Ahead, Flavour};
+            use super::{RedisHarness, Flavour};
 
-            einmal_testkit::conformance!(if let Some(harness) = Ahead::of($flavour) {
+            einmal_testkit::conformance!(if let Some(harness) = RedisHarness::new($flavour) {
                 harness
             } else {
                 return;
             });
-            einmal_testkit::queue_conformance!(if let Some(harness) = Ahead::of($flavour) {
+            einmal_testkit::queue_conformance!(if let Some(harness) = RedisHarness::new($flavour) {
                 harness
             } else {
                 return;

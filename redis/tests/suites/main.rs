@@ -11,4 +11,4 @@
 mod common;
 
 mod conformance;
-mod state;
+mod state_machine;

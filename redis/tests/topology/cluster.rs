@@ -10,10 +10,10 @@ use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{Placement, RedisStore};
 
 use crate::common::{key, request};
-use crate::nodes::Cluster;
-use crate::steps::{
-    all_completed, are_done, claim, completions, config, ids, on_both, open, records, refusal, until,
-    until_said, work,
+use crate::test_cluster::Cluster;
+use crate::helpers::{
+    assert_all_completed, assert_done, claim, completions, config, ids, on_both, open, records, refusal, until,
+    until_reply_contains, work,
 };
 
 fn entry() -> Entry {
@@ -32,27 +32,27 @@ async fn complete_across(
     claims: &[Claim],
     change: impl Future<Output = ()>,
 ) {
-    cluster[gate].ask::<()>("CLIENT PAUSE 600000 WRITE").await;
+    cluster[gate].query::<()>("CLIENT PAUSE 600000 WRITE").await;
     let meanwhile = async {
-        until_said(&cluster[gate], "INFO clients", "blocked_clients:1").await;
+        until_reply_contains(&cluster[gate], "INFO clients", "blocked_clients:1").await;
         change.await;
-        cluster[gate].ask::<()>("CLIENT UNPAUSE").await;
+        cluster[gate].query::<()>("CLIENT UNPAUSE").await;
     };
-    all_completed(tokio::join!(store.settle_many(completions(claims, Some(0))), meanwhile).0);
+    assert_all_completed(tokio::join!(store.settle_many(completions(claims, Some(0))), meanwhile).0);
 }
 
 #[test]
-fn records_spread_by_default_and_such_a_store_has_no_queue() {
+fn default_placement_spreads_records_and_has_no_queue() {
     on_both(async |program| {
         let cluster = Cluster::start(program, 3, false, &[]).await;
         let (store, all) = (cluster[0].store().await, ids("m", 300));
         work(&store, &all).await;
-        are_done(&cluster[2].store().await, &all).await;
+        assert_done(&cluster[2].store().await, &all).await;
         let mut keys = 0;
-        for at in 0..3 {
-            assert!((70..130).contains(&records(&cluster[at]).await));
-            assert_eq!(cluster.said(at, "MOVED").await, 0, "each call goes straight to its node");
-            keys += cluster[at].ask::<u64>("DBSIZE").await;
+        for index in 0..3 {
+            assert!((70..130).contains(&records(&cluster[index]).await));
+            assert_eq!(cluster.error_count(index, "MOVED").await, 0, "each call goes straight to its node");
+            keys += cluster[index].query::<u64>("DBSIZE").await;
         }
         assert_eq!(store.stats().await.unwrap().keys, keys);
 
@@ -71,13 +71,13 @@ fn records_spread_by_default_and_such_a_store_has_no_queue() {
         // Braces in an id choose its slot.
         let odd = ["{a}1", "{a}2", "{}", "}{", "{b"];
         work(&store, &odd).await;
-        are_done(&store, &odd).await;
+        assert_done(&store, &odd).await;
         for id in odd {
             assert_eq!(store.forget(&key(id)).await.unwrap(), ForgetAnswer::Forgotten, "a receipt fits {id}");
         }
 
-        let said = einmal::relay::Relay::builder(store).build().unwrap_err().to_string();
-        assert!(said.contains("queue") && said.contains("`Placement::OneNode`"), "{said}");
+        let message = einmal::relay::Relay::builder(store).build().unwrap_err().to_string();
+        assert!(message.contains("queue") && message.contains("`Placement::OneNode`"), "{message}");
         let other = cluster[0].config().placement(Placement::OneNode);
         assert!(!refusal(other, "was made with `Placement::ById`").await.is_retryable());
         open(cluster[0].config().prefix("one").placement(Placement::OneNode)).await;
@@ -87,7 +87,7 @@ fn records_spread_by_default_and_such_a_store_has_no_queue() {
 }
 
 #[test]
-fn a_store_on_one_node_has_a_queue_and_keeps_it_when_its_slot_moves() {
+fn one_node_placement_keeps_its_queue_when_its_slot_migrates() {
     on_both(async |program| {
         let cluster = Cluster::start(program, 2, false, &[]).await;
         let (store, done) = (open(cluster[0].config().placement(Placement::OneNode)).await, ids("m", 20));
@@ -95,29 +95,29 @@ fn a_store_on_one_node_has_a_queue_and_keeps_it_when_its_slot_moves() {
         let (from, to) = (cluster.owner(slot), 1 - cluster.owner(slot));
         let sending = |request| (request, Attached { entries: [entry()].into(), done: None });
         let requests = completions(&claim(&store, &done).await, None);
-        all_completed(queue.settle_with(requests.into_iter().map(sending).collect()).await);
+        assert_all_completed(queue.settle_with(requests.into_iter().map(sending).collect()).await);
         assert_eq!((waiting(&store).await, records(&cluster[from]).await), (20, 20));
-        assert_eq!(cluster[to].ask::<u64>("DBSIZE").await, 0);
+        assert_eq!(cluster[to].query::<u64>("DBSIZE").await, 0);
 
         // Wherever its keys are by then, single ones are served and the queue is not.
         cluster.begin_move(slot, from, to).await;
-        for (most, id) in [(0, "none moved"), (10, "some moved"), (10_000, "all moved")] {
-            cluster.move_keys(slot, from, to, most).await;
+        for (max, id) in [(0, "none moved"), (10, "some moved"), (10_000, "all moved")] {
+            cluster.move_keys(slot, from, to, max).await;
             work(&store, &[id]).await;
             for id in &done {
-                are_done(&store, &[id]).await;
+                assert_done(&store, &[id]).await;
             }
             assert!(queue.push(vec![entry()]).await.unwrap_err().is_retryable(), "{id}");
         }
         cluster.end_move(slot, from, to).await;
         queue.push(vec![entry()]).await.unwrap();
         assert_eq!((waiting(&store).await, records(&cluster[to]).await), (21, 23));
-        are_done(&store, &done).await;
+        assert_done(&store, &done).await;
     });
 }
 
 #[test]
-fn slots_move_in_the_middle_of_a_batch() {
+fn batch_completes_while_its_slots_migrate() {
     on_both(async |program| {
         let cluster = Cluster::start(program, 3, false, &[]).await;
         let (store, mut all) = (cluster[0].store().await, cluster.ids_on(0, "m", 4).await);
@@ -126,33 +126,33 @@ fn slots_move_in_the_middle_of_a_batch() {
         for id in &all {
             slots.push(cluster.slot(id).await);
         }
-        let [before, _, left, asked, moved] = slots[..] else { panic!("five slots") };
+        let [before, _, left, redirected, moved] = slots[..] else { panic!("five slots") };
         let change = async {
-            for slot in [before, left, asked, moved] {
+            for slot in [before, left, redirected, moved] {
                 cluster.begin_move(slot, 0, 1).await;
             }
-            cluster.move_keys(asked, 0, 1, 100).await;
+            cluster.move_keys(redirected, 0, 1, 100).await;
             cluster.end_move(before, 0, 1).await;
             cluster.end_move(moved, 0, 1).await;
         };
         complete_across((&cluster, 2), &store, &claim(&store, &all).await, change).await;
-        assert!(cluster.said(0, "ASK").await > 0 && cluster.said(0, "MOVED").await > 0);
-        are_done(&store, &all).await;
+        assert!(cluster.error_count(0, "ASK").await > 0 && cluster.error_count(0, "MOVED").await > 0);
+        assert_done(&store, &all).await;
 
         cluster.end_move(left, 0, 1).await;
-        cluster.end_move(asked, 0, 1).await;
+        cluster.end_move(redirected, 0, 1).await;
         assert_eq!((records(&cluster[0]).await, records(&cluster[1]).await), (0, 4));
         until("calls go straight to the new node", async || {
-            let before = cluster.said(0, "MOVED").await;
-            are_done(&store, &all).await;
-            cluster.said(0, "MOVED").await == before
+            let before = cluster.error_count(0, "MOVED").await;
+            assert_done(&store, &all).await;
+            cluster.error_count(0, "MOVED").await == before
         })
         .await;
     });
 }
 
 #[test]
-fn a_moved_slot_is_found_though_the_node_that_is_asked_is_behind() {
+fn moved_redirect_is_followed_when_the_reported_topology_is_stale() {
     on_both(async |program| {
         let cluster = Cluster::start(program, 2, false, &["user default on nopass ~* +@all -cluster|slots"]);
         let cluster = cluster.await;
@@ -166,7 +166,7 @@ fn a_moved_slot_is_found_though_the_node_that_is_asked_is_behind() {
 }
 
 #[test]
-fn a_planned_failover_in_the_middle_of_a_batch_is_not_noticed() {
+fn batch_completes_during_a_planned_failover() {
     on_both(async |program| {
         let cluster = Cluster::start(program, 2, true, &[]).await;
         let (store, mut all) = (cluster[0].store().await, cluster.ids_on(0, "m", 6).await);
@@ -174,10 +174,10 @@ fn a_planned_failover_in_the_middle_of_a_batch_is_not_noticed() {
         let change = async {
             // It is given up after five seconds.
             let fail_over = async {
-                while !cluster[2].ask::<String>("INFO replication").await.contains("role:master") {
+                while !cluster[2].query::<String>("INFO replication").await.contains("role:master") {
                     let _ =
-                        crate::steps::attempt::<()>(&cluster[2].server.address(), "CLUSTER FAILOVER").await;
-                    let done = until_said(&cluster[2], "INFO replication", "role:master");
+                        crate::helpers::attempt::<()>(&cluster[2].server.address(), "CLUSTER FAILOVER").await;
+                    let done = until_reply_contains(&cluster[2], "INFO replication", "role:master");
                     let _ = tokio::time::timeout(Duration::from_secs(10), done).await;
                 }
             };
@@ -185,13 +185,13 @@ fn a_planned_failover_in_the_middle_of_a_batch_is_not_noticed() {
             cluster.until_primary(2).await;
         };
         complete_across((&cluster, 1), &store, &claim(&store, &all).await, change).await;
-        are_done(&store, &all).await;
+        assert_done(&store, &all).await;
         assert_eq!(records(&cluster[2]).await, 6);
     });
 }
 
 #[test]
-fn a_primary_dies_in_the_middle_of_a_batch_and_nothing_answered_is_lost() {
+fn primary_crash_during_a_batch_loses_no_confirmed_outcome() {
     on_both(async |program| {
         let mut cluster = Cluster::start(program, 2, true, &[]).await;
         let store = open(cluster[0].config().wait_for_replicas(1)).await;
@@ -199,23 +199,23 @@ fn a_primary_dies_in_the_middle_of_a_batch_and_nothing_answered_is_lost() {
         let (dying, living) = (cluster.ids_on(0, "a", 11).await, cluster.ids_on(1, "b", 5).await);
         let all = [&dying[1..], &living[..]].concat();
         let claims = claim(&store, &all).await;
-        all_completed(store.settle_many(completions(&claims[..5], None)).await);
+        assert_all_completed(store.settle_many(completions(&claims[..5], None)).await);
 
         // From now on the replica hears nothing.
-        cluster[2].ask::<()>("CONFIG SET masterauth wrong").await;
-        cluster[2].ask::<()>("CLIENT KILL TYPE master").await;
+        cluster[2].query::<()>("CONFIG SET masterauth wrong").await;
+        cluster[2].query::<()>("CLIENT KILL TYPE master").await;
         let kill = async {
             let name = format!("GET einmal:1:s:{}", all[5]);
-            let has_result = async || cluster[0].ask::<Vec<u8>>(&name).await.ends_with(all[5].as_bytes());
+            let has_result = async || cluster[0].query::<Vec<u8>>(&name).await.ends_with(all[5].as_bytes());
             until("the primary has an outcome", has_result).await;
             cluster.nodes[0].server.kill();
         };
-        let (mut answers, ()) = tokio::join!(store.settle_many(completions(&claims[5..], None)), kill);
-        all_completed(answers.split_off(5));
-        assert!(answers.iter().all(|answer| answer.as_ref().is_err_and(|error| error.is_retryable())));
+        let (mut responses, ()) = tokio::join!(store.settle_many(completions(&claims[5..], None)), kill);
+        assert_all_completed(responses.split_off(5));
+        assert!(responses.iter().all(|response| response.as_ref().is_err_and(|error| error.is_retryable())));
 
         // The only node of the address is gone.
-        cluster[2].ask::<()>("CLUSTER FAILOVER TAKEOVER").await;
+        cluster[2].query::<()>("CLUSTER FAILOVER TAKEOVER").await;
         cluster.until_primary(2).await;
         until("the new primary is found", async || store.get(&key(&dying[0])).await.is_ok()).await;
         store.claim(request(&dying[0])).await.unwrap();
@@ -223,10 +223,10 @@ fn a_primary_dies_in_the_middle_of_a_batch_and_nothing_answered_is_lost() {
 
         // Outcomes need a replica again.
         cluster.nodes[0].server.start().unwrap();
-        until_said(&cluster[0], "INFO replication", "master_link_status:up").await;
-        are_done(&store, &[&all[..5], &living[..]].concat()).await;
-        all_completed(store.settle_many(completions(&claims[5..10], None)).await);
-        are_done(&store, &all).await;
+        until_reply_contains(&cluster[0], "INFO replication", "master_link_status:up").await;
+        assert_done(&store, &[&all[..5], &living[..]].concat()).await;
+        assert_all_completed(store.settle_many(completions(&claims[5..10], None)).await);
+        assert_done(&store, &all).await;
     });
 }
 
@@ -237,16 +237,16 @@ fn periodic_check_covers_every_primary() {
         let store = cluster[0].store().await;
         let health = store.local_state().unwrap().health();
         for node in &cluster.nodes {
-            node.ask::<()>("CONFIG SET maxmemory-policy allkeys-lru").await;
+            node.query::<()>("CONFIG SET maxmemory-policy allkeys-lru").await;
             store.purge_expired(1).await.unwrap_err();
             let expected = format!("{} evicts keys", node.server.port);
             assert!(health.read().reasons.concat().contains(&expected), "{:?}", health.read());
-            node.ask::<()>("CONFIG SET maxmemory-policy noeviction").await;
+            node.query::<()>("CONFIG SET maxmemory-policy noeviction").await;
             until("the fixed setting", async || store.purge_expired(1).await.is_ok()).await;
             assert_eq!(health.read().reasons, [""; 0]);
         }
         // One check finds a flushed node, whichever it is.
-        cluster[1].ask::<()>("FLUSHALL").await;
+        cluster[1].query::<()>("FLUSHALL").await;
         assert!(store.purge_expired(1).await.unwrap_err().is_fatal());
     });
 }

@@ -11,7 +11,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata};
 
 use crate::common::{Node, key, request};
-use crate::steps::{are_done, attempt, config, on_both, open, records, refusal, until, until_said, work};
+use crate::helpers::{assert_done, attempt, config, on_both, open, records, refusal, until, until_reply_contains, work};
 
 /// All that this program logs, at any level.
 static LOG: Mutex<String> = Mutex::new(String::new());
@@ -46,7 +46,7 @@ impl tracing::Subscriber for Log {
 }
 
 #[test]
-fn a_password_may_have_any_character_and_is_never_shown() {
+fn password_may_contain_any_character_and_is_never_shown() {
     const PASSWORD: &str = "hush@:/?#&=+, ;[ä]%";
     tracing::subscriber::set_global_default(Log).unwrap();
     // Other tests have begun.
@@ -64,16 +64,16 @@ fn a_password_may_have_any_character_and_is_never_shown() {
             at(":hush-old@").password(PASSWORD),
         ] {
             let store = open(config.clone().prefix("p")).await;
-            are_done(&store, &["m"]).await;
+            assert_done(&store, &["m"]).await;
             let shown = format!("{config:?} {store:#?}");
             assert!(shown.contains(&port.to_string()) && !shown.contains("hush"), "{shown}");
         }
-        for (login, words) in [
+        for (login, expected) in [
             ("", "needs a password"),
             (":hush@", "the login is refused"),
             ("hush:hush@", "the login is refused"),
         ] {
-            assert!(!refusal(at(login), words).await.is_retryable());
+            assert!(!refusal(at(login), expected).await.is_retryable());
         }
     });
     let log = LOG.lock().unwrap().clone();
@@ -82,20 +82,20 @@ fn a_password_may_have_any_character_and_is_never_shown() {
 }
 
 #[test]
-fn a_user_has_its_password_in_the_address_or_beside_it() {
+fn user_password_works_in_the_address_or_as_a_setting() {
     on_both(async |program| {
         let node = Node::start(program, &["user default off", "user a@b on >hush ~{einmal}:* +@all"]);
         let at = |login: &str| config(format!("redis://{login}@127.0.0.1:{}", node.server.port));
         work(&open(at("a%40b:hush")).await, &["m"]).await;
         for config in [at("a@b:hush"), at("a%40b:").password("hush"), at("a%40b").password("hush")] {
-            are_done(&open(config).await, &["m"]).await;
+            assert_done(&open(config).await, &["m"]).await;
         }
         refusal(at(":hush"), "the login is refused").await;
     });
 }
 
 #[test]
-fn a_server_without_a_password_or_without_auth_does_not_repeat_one() {
+fn refused_auth_command_does_not_leak_the_password() {
     on_both(async |program| {
         for settings in ["", "rename-command AUTH \"\""] {
             let node = Node::start(program, &[settings]);
@@ -105,7 +105,7 @@ fn a_server_without_a_password_or_without_auth_does_not_repeat_one() {
 }
 
 #[test]
-fn a_password_can_change_while_the_store_runs() {
+fn password_can_rotate_while_the_store_runs() {
     on_both(async |program| {
         let node = Node::start(program, &["user app on >hush-1 ~* +@all"]);
         let file = node.folder.path().join("secret");
@@ -115,19 +115,19 @@ fn a_password_can_change_while_the_store_runs() {
         let store = open(config.clone()).await;
         work(&store, &["m"]).await;
 
-        node.ask::<()>("ACL SETUSER app resetpass >hush-2").await;
-        node.ask::<()>("CLIENT KILL USER app").await;
+        node.query::<()>("ACL SETUSER app resetpass >hush-2").await;
+        node.query::<()>("CLIENT KILL USER app").await;
         let between = store.claim(request("n")).await.unwrap_err();
         assert!(between.is_retryable() && between.to_string().contains("login is refused"), "{between}");
         assert!(!refusal(config, "login is refused").await.is_retryable(), "at the start it is wrong");
         std::fs::write(&file, "hush-2\n").unwrap();
         until("the new one is used", async || store.get(&key("n")).await.is_ok()).await;
-        are_done(&store, &["m"]).await;
+        assert_done(&store, &["m"]).await;
     });
 }
 
 #[test]
-fn a_server_with_too_many_clients_has_not_refused_the_login() {
+fn max_clients_error_is_not_reported_as_a_refused_login() {
     on_both(async |program| {
         let node = Node::start(program, &["requirepass hush", "maxclients 1"]);
         let address = format!("redis://:hush@127.0.0.1:{}", node.server.port);
@@ -141,23 +141,23 @@ fn a_server_with_too_many_clients_has_not_refused_the_login() {
 }
 
 #[test]
-fn a_database_is_kept_across_connections() {
+fn database_is_selected_again_after_reconnecting() {
     on_both(async |program| {
         let node = Node::start(program, &[]);
         let address = node.server.address();
         let store = open(config(format!("{address}/5"))).await;
         work(&store, &["first"]).await;
-        node.ask::<()>("CLIENT KILL TYPE normal").await;
+        node.query::<()>("CLIENT KILL TYPE normal").await;
         work(&store, &["second"]).await;
         assert_eq!(attempt::<u64>(&format!("{address}/5"), "DBSIZE").await, Ok(3));
-        assert_eq!(node.ask::<u64>("DBSIZE").await, 0);
-        are_done(&open(config(format!("{address}?db=5"))).await, &["first", "second"]).await;
+        assert_eq!(node.query::<u64>("DBSIZE").await, 0);
+        assert_done(&open(config(format!("{address}?db=5"))).await, &["first", "second"]).await;
         assert!(!refusal(config(format!("{address}/16")), "does not have the database").await.is_retryable());
     });
 }
 
 #[test]
-fn of_several_hosts_the_primary_is_taken_also_when_they_change_places() {
+fn primary_is_found_among_several_hosts_also_after_a_failover() {
     on_both(async |program| {
         let one = Node::start(program, &[]);
         let two = Node::start(program, &[&format!("replicaof 127.0.0.1 {}", one.server.port)]);
@@ -168,14 +168,14 @@ fn of_several_hosts_the_primary_is_taken_also_when_they_change_places() {
         refusal(two.config(), "is a replica").await;
         assert!(refusal(config(format!("127.0.0.1:{dead}")), "can't be reached").await.is_retryable());
 
-        until_said(&one, "INFO replication", "state=online").await;
-        one.ask::<()>("FAILOVER").await;
-        until_said(&one, "INFO replication", "master_failover_state:no-failover").await;
+        until_reply_contains(&one, "INFO replication", "state=online").await;
+        one.query::<()>("FAILOVER").await;
+        until_reply_contains(&one, "INFO replication", "master_failover_state:no-failover").await;
         work(&store, &["after"]).await;
-        are_done(&store, &["before"]).await;
+        assert_done(&store, &["before"]).await;
         assert_eq!(records(&two).await, 2);
 
-        one.ask::<()>("REPLICAOF NO ONE").await;
+        one.query::<()>("REPLICAOF NO ONE").await;
         let both = config(format!("127.0.0.1:{},127.0.0.1:{}", one.server.port, two.server.port));
         refusal(both, "are both primaries").await;
     });

@@ -12,7 +12,7 @@ mod common;
 
 mod cluster;
 mod logins;
-mod nodes;
+mod test_cluster;
 mod sentinel;
-mod steps;
+mod helpers;
 mod tls;

@@ -9,8 +9,8 @@ use einmal_services::redis::Server;
 use futures_util::future::join_all;
 
 use crate::common::Node;
-use crate::steps::{
-    are_done, attempt, config, ids, on_both, open, records, refusal, until, until_said, work,
+use crate::helpers::{
+    assert_done, attempt, config, ids, on_both, open, records, refusal, until, until_reply_contains, work,
 };
 
 fn watching(name: &str, primary: &Node) -> String {
@@ -21,7 +21,7 @@ fn watching(name: &str, primary: &Node) -> String {
 async fn pair(program: &Path) -> (Node, Node) {
     let primary = Node::start(program, &[]);
     let replica = Node::start(program, &[&format!("replicaof 127.0.0.1 {}", primary.server.port)]);
-    until_said(&replica, "INFO replication", "master_link_status:up").await;
+    until_reply_contains(&replica, "INFO replication", "master_link_status:up").await;
     (primary, replica)
 }
 
@@ -32,7 +32,7 @@ async fn until_known(sentinel: &Server) {
 
 async fn work_before(store: &RedisStore, replica: &Node) {
     work(store, &["before"]).await;
-    let record = async || replica.ask::<Vec<u8>>("GET {einmal}:1:s:before").await;
+    let record = async || replica.query::<Vec<u8>>("GET {einmal}:1:s:before").await;
     until("the replica has it", async || record().await.ends_with(b"before")).await;
 }
 
@@ -49,11 +49,11 @@ async fn fail_over_while_idle(sentinel: &Server, store: &RedisStore, replica: &N
     let all = ids("after", 8);
     join_all(all.chunks(1).map(|id| work(store, id))).await;
     assert_eq!(records(replica).await, 9);
-    are_done(store, &[all, vec!["before".to_owned()]].concat()).await;
+    assert_done(store, &[all, vec!["before".to_owned()]].concat()).await;
 }
 
 #[test]
-fn the_next_call_reaches_the_new_primary_when_the_old_one_is_dead() {
+fn next_call_reaches_the_new_primary_when_the_old_one_is_dead() {
     on_both(async |program| {
         let (mut primary, replica) = pair(program).await;
         let sentinel = Node::start(program, &[&watching("mine", &primary)]);
@@ -67,7 +67,7 @@ fn the_next_call_reaches_the_new_primary_when_the_old_one_is_dead() {
 
 /// The old one would take writes for some seconds more, and lose them.
 #[test]
-fn the_next_call_reaches_the_new_primary_though_the_old_one_answers() {
+fn next_call_reaches_the_new_primary_while_the_old_one_still_responds() {
     on_both(async |program| {
         let (primary, replica) = pair(program).await;
         let sentinel = Node::start(program, &[&watching("mine", &primary)]);
@@ -78,7 +78,7 @@ fn the_next_call_reaches_the_new_primary_though_the_old_one_answers() {
 }
 
 #[test]
-fn work_goes_on_without_a_sentinel_and_another_tells_of_the_failover() {
+fn store_works_without_sentinels_and_learns_of_a_failover_from_another_one() {
     on_both(async |program| {
         let (primary, replica) = pair(program).await;
         let (watch, folder) = (watching("mine", &primary), tempfile::tempdir().unwrap());
@@ -97,7 +97,7 @@ fn work_goes_on_without_a_sentinel_and_another_tells_of_the_failover() {
 }
 
 #[test]
-fn the_name_of_the_primary_is_needed_where_there_are_two() {
+fn master_name_is_required_if_a_sentinel_monitors_two_primaries() {
     on_both(async |program| {
         let [one, two] = [(); 2].map(|()| Node::start(program, &[]));
         let sentinel = Node::start(program, &[&watching("one", &one), &watching("Two", &two)]);
@@ -109,12 +109,12 @@ fn the_name_of_the_primary_is_needed_where_there_are_two() {
         refusal(config(format!("{}?master=one", one.server.address())), "is no Sentinel").await;
 
         work(&open(config(format!("{address}/3?master=Two"))).await, &["m"]).await;
-        assert!(two.ask::<String>("INFO keyspace").await.contains("db3:keys=2"));
+        assert!(two.query::<String>("INFO keyspace").await.contains("db3:keys=2"));
     });
 }
 
 #[test]
-fn sentinels_have_no_password_or_the_same_or_their_own() {
+fn sentinels_work_with_no_password_the_same_password_or_their_own() {
     on_both(async |program| {
         let (locked, free) = (Node::start(program, &["requirepass hush-1"]), Node::start(program, &[]));
         let start = |primary, more| Node::start(program, &[&watching("mine", primary), more]);
@@ -126,7 +126,7 @@ fn sentinels_have_no_password_or_the_same_or_their_own() {
 
         let sentinel = start(&locked, "requirepass hush-2");
         let store = open(with_login(&sentinel).sentinel_password("hush-2")).await;
-        are_done(&store, &["none", "same"]).await;
+        assert_done(&store, &["none", "same"]).await;
         assert!(!format!("{store:?}").contains("hush"));
         refusal(with_login(&sentinel), "`sentinel_password`").await;
         refusal(with_login(&sentinel).sentinel_password("hush-3"), "`sentinel_password`").await;

@@ -9,7 +9,7 @@ use einmal_services::free_port;
 use tempfile::TempDir;
 
 use crate::common::Node;
-use crate::steps::{are_done, config, ids, on_both, open, records, refusal, work};
+use crate::helpers::{assert_done, config, ids, on_both, open, records, refusal, work};
 
 /// A root, and what it has signed for 127.0.0.1.
 struct Authority(TempDir);
@@ -56,21 +56,21 @@ impl Authority {
 }
 
 #[test]
-fn a_server_is_trusted_by_its_root_and_its_name() {
+fn server_certificate_must_match_the_trusted_root_and_the_host_name() {
     let (ours, theirs) = (Authority::new(), Authority::new());
     on_both(async |program| {
         let (_node, port) = ours.server(program, "tls-auth-clients no\nrequirepass hush");
         let at = |host| config(format!("rediss://:hush@{host}:{port}"));
         let (store, all) = (open(at("127.0.0.1").tls(ours.trusted())).await, ids("m", 2000));
         work(&store, &all).await;
-        are_done(&store, &all).await;
+        assert_done(&store, &all).await;
         refusal(at("127.0.0.1").tls(theirs.trusted()), "name who vouches for it by `tls`").await;
         refusal(at("localhost").tls(ours.trusted()), "not valid for name").await;
     });
 }
 
 #[test]
-fn the_wrong_scheme_is_named() {
+fn tls_mismatch_error_names_the_right_scheme() {
     let ours = Authority::new();
     on_both(async |program| {
         let (node, port) = ours.server(program, "tls-auth-clients no");
@@ -79,28 +79,28 @@ fn the_wrong_scheme_is_named() {
         let plain =
             config(format!("rediss://127.0.0.1:{}", node.server.port)).timeout(Duration::from_millis(300));
         refusal(plain.tls(ours.trusted()), "needs `redis://`").await;
-        let said = node.config().tls(ours.trusted()).build().unwrap_err().to_string();
-        assert!(said.contains("`rediss://`"), "{said}");
+        let message = node.config().tls(ours.trusted()).build().unwrap_err().to_string();
+        assert!(message.contains("`rediss://`"), "{message}");
     });
 }
 
 #[tokio::test]
-async fn a_handshake_that_is_answered_in_plain_names_the_scheme() {
+async fn plaintext_reply_to_a_tls_handshake_names_the_right_scheme() {
     use tokio::io::AsyncWriteExt;
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config =
         config(format!("rediss://{}", listener.local_addr().unwrap())).tls(Authority::new().trusted());
-    let answer = async {
+    let response = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(b"-ERR unknown command\r\n").await.unwrap();
         stream
     };
-    tokio::join!(refusal(config, "needs `redis://`"), answer);
+    tokio::join!(refusal(config, "needs `redis://`"), response);
 }
 
 #[test]
-fn a_client_shows_its_certificate() {
+fn client_certificate_is_presented_and_its_key_is_never_shown() {
     let (ours, theirs) = (Authority::new(), Authority::new());
     on_both(async |program| {
         let (_node, port) = ours.server(program, "tls-auth-clients yes");
@@ -115,8 +115,8 @@ fn a_client_shows_its_certificate() {
 
         refusal(bare.clone(), "a client's certificate").await;
         refusal(showing(&theirs, &theirs), "a client's certificate").await;
-        let said = showing(&ours, &theirs).build().unwrap_err().to_string();
-        assert!(said.contains("don't belong together"), "{said}");
+        let message = showing(&ours, &theirs).build().unwrap_err().to_string();
+        assert!(message.contains("don't belong together"), "{message}");
     });
 }
 

@@ -3,7 +3,7 @@
 use einmal::TransactionalStore;
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 
-use super::work::Sql;
+use super::ledger::Sql;
 
 /// The number of connections that handlers have.
 pub(crate) const POOL_SIZE: usize = 4;

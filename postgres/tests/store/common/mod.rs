@@ -2,10 +2,10 @@
 
 pub(crate) mod database;
 pub(crate) mod drivers;
-pub(crate) mod own;
+pub(crate) mod dedicated;
 pub(crate) mod pooler;
 pub(crate) mod proxy;
-pub(crate) mod work;
+pub(crate) mod ledger;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -21,16 +21,16 @@ use tokio_postgres::{Client, NoTls};
 
 /// A schema with Einmal's tables, whose clock a test can push on. Gone with its last handle.
 #[derive(Clone)]
-pub(crate) struct Schema(Arc<Names>);
+pub(crate) struct Schema(Arc<SchemaGuard>);
 
-struct Names {
+struct SchemaGuard {
     address: String,
     schema: String,
 }
 
 impl Schema {
     /// In the server that tests have; `None` after the test was written down as skipped.
-    pub(crate) async fn make() -> Option<Self> {
+    pub(crate) async fn create() -> Option<Self> {
         let test = std::thread::current().name().unwrap_or("postgres").to_owned();
         Some(Self::at(address_or_skip(Service::Postgres, &test)?).await)
     }
@@ -39,7 +39,7 @@ impl Schema {
     pub(crate) async fn at(address: String) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let next = NEXT.fetch_add(1, Ordering::Relaxed);
-        let schema = Self(Arc::new(Names { address, schema: format!("t{}_{next}", std::process::id()) }));
+        let schema = Self(Arc::new(SchemaGuard { address, schema: format!("t{}_{next}", std::process::id()) }));
         migrate(&schema.config().build().unwrap()).await.unwrap();
         schema
             .run(
@@ -68,10 +68,10 @@ impl Schema {
     }
 
     /// The same as another user.
-    pub(crate) fn config_of(&self, user: &str) -> PostgresConfigBuilder {
+    pub(crate) fn config_as(&self, user: &str) -> PostgresConfigBuilder {
         let Some((scheme, rest)) = self.0.address.split_once("://") else { panic!("no address") };
-        let place = rest.split_once('@').map_or(rest, |(_, place)| place);
-        self.config_at(&format!("{scheme}://{user}@{place}"))
+        let location = rest.split_once('@').map_or(rest, |(_, location)| location);
+        self.config_at(&format!("{scheme}://{user}@{location}"))
     }
 
     pub(crate) async fn store(&self) -> PostgresStore {
@@ -153,7 +153,7 @@ pub(crate) async fn connect(address: &str) -> Client {
     client
 }
 
-impl Drop for Names {
+impl Drop for SchemaGuard {
     fn drop(&mut self) {
         // A test that fails with a transaction open can't roll it back while its runtime waits here.
         let sql = "SELECT pg_terminate_backend(a.pid) FROM pg_stat_activity a WHERE a.state = 'idle in transaction' AND a.pid IN (
@@ -172,13 +172,13 @@ impl Drop for Names {
 
 /// The suite's harness.
 #[derive(Default)]
-pub(crate) struct Server {
+pub(crate) struct PostgresHarness {
     last: Mutex<Option<(Schema, Bounds)>>,
     opened: Mutex<Vec<PostgresStore>>,
     pooler: Option<pooler::Pooler>,
 }
 
-impl Server {
+impl PostgresHarness {
     pub(crate) fn behind(pooler: pooler::Pooler) -> Self {
         Self { pooler: Some(pooler), ..Self::default() }
     }
@@ -204,11 +204,11 @@ impl Server {
 }
 
 #[async_trait]
-impl Harness for Server {
+impl Harness for PostgresHarness {
     type Store = PostgresStore;
 
     async fn open(&self, bounds: Bounds) -> PostgresStore {
-        let schema = Schema::make().await.unwrap();
+        let schema = Schema::create().await.unwrap();
         *self.last.lock().unwrap() = Some((schema, bounds));
         self.open_again().await
     }

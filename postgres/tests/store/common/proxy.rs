@@ -15,9 +15,9 @@ pub(crate) async fn cut_after(address: &str, last: &'static [u8]) -> String {
 }
 
 /// One that cuts each connection after some calls and answers: before a call has reached the server, or after it has, or
-/// after its answer has come. As often as once in `most` of these, until it is `healed`.
-pub(crate) async fn cut_at_random(address: &str, most: u32, healed: Arc<AtomicBool>) -> String {
-    between(address, move |client, server| pass_some(client, server, most, Arc::clone(&healed))).await
+/// after its answer has come. As often as once in `max` of these, until it is `healed`.
+pub(crate) async fn cut_at_random(address: &str, max: u32, healed: Arc<AtomicBool>) -> String {
+    between(address, move |client, server| pass_some(client, server, max, Arc::clone(&healed))).await
 }
 
 /// One that keeps all that clients say.
@@ -27,7 +27,7 @@ pub(crate) async fn listening(address: &str) -> (String, Arc<Mutex<Vec<u8>>>) {
     let pass = move |mut client: TcpStream, mut server: TcpStream| {
         let kept = Arc::clone(&kept);
         async move {
-            let ((mut asks, mut hears), (mut answers, mut is_asked)) = (client.split(), server.split());
+            let ((mut asks, mut hears), (mut responses, mut is_asked)) = (client.split(), server.split());
             let keep = async {
                 let mut asked = vec![0; 1 << 16];
                 while let Ok(len @ 1..) = asks.read(&mut asked).await {
@@ -37,7 +37,7 @@ pub(crate) async fn listening(address: &str) -> (String, Arc<Mutex<Vec<u8>>>) {
             };
             tokio::select! {
                 () = keep => {}
-                _ = tokio::io::copy(&mut answers, &mut hears) => {}
+                _ = tokio::io::copy(&mut responses, &mut hears) => {}
             }
         }
     };
@@ -98,7 +98,7 @@ async fn pass(mut client: TcpStream, mut server: TcpStream, last: &[u8]) {
             read = client.read(&mut asked) => {
                 let Ok(len @ 1..) = read else { return };
                 server.write_all(&asked[..len]).await.unwrap();
-                if asked[..len].windows(last.len()).any(|words| words == last) {
+                if asked[..len].windows(last.len()).any(|expected| expected == last) {
                     drop(client);
                     let _ = server.read(&mut answered).await;
                     return;
@@ -114,9 +114,9 @@ async fn pass(mut client: TcpStream, mut server: TcpStream, last: &[u8]) {
     }
 }
 
-async fn pass_some(mut client: TcpStream, mut server: TcpStream, most: u32, healed: Arc<AtomicBool>) {
+async fn pass_some(mut client: TcpStream, mut server: TcpStream, max: u32, healed: Arc<AtomicBool>) {
     let (mut asked, mut answered) = (vec![0; 1 << 16], vec![0; 1 << 16]);
-    let cut = || !healed.load(Ordering::Relaxed) && rand::random_range(0..most) == 0;
+    let cut = || !healed.load(Ordering::Relaxed) && rand::random_range(0..max) == 0;
     loop {
         tokio::select! {
             read = client.read(&mut asked) => {

@@ -8,7 +8,7 @@ mod direct {
         if address_or_skip(Service::Postgres, &test).is_none() {
             return;
         }
-        crate::common::Server::default()
+        crate::common::PostgresHarness::default()
     });
 }
 
@@ -16,6 +16,6 @@ mod pooled {
     einmal_testkit::queue_conformance!({
         let test = std::thread::current().name().unwrap_or("conformance").to_owned();
         let Some(pooler) = crate::common::pooler::Pooler::start(&test, "").await else { return };
-        crate::common::Server::behind(pooler)
+        crate::common::PostgresHarness::behind(pooler)
     });
 }

@@ -58,9 +58,9 @@ async fn read(schema: &Schema, client: &Client) -> i64 {
 }
 
 #[tokio::test]
-async fn calls_look_into_indexes_on_full_and_on_empty_shards() {
+async fn queue_calls_use_indexes_on_full_and_empty_shards() {
     for (before, after) in [("", ""), ("ANALYZE", ""), ("", "ANALYZE")] {
-        let Some(schema) = Schema::make().await else { return };
+        let Some(schema) = Schema::create().await else { return };
         let client = schema.client().await;
         let run = async |sql: &str| client.batch_execute(&schema.sql(sql)).await.unwrap();
         let analyze = async |command: &str| {
@@ -79,11 +79,11 @@ async fn calls_look_into_indexes_on_full_and_on_empty_shards() {
         run(FILL).await;
         analyze(after).await;
         run("BEGIN").await;
-        for (call, most) in calls() {
+        for (call, max) in calls() {
             let so_far = read(&schema, &client).await;
             run(&call).await;
             let rows = read(&schema, &client).await - so_far;
-            assert!(rows <= most, "{rows} rows after {before:?} and {after:?}: {call}");
+            assert!(rows <= max, "{rows} rows after {before:?} and {after:?}: {call}");
         }
         run("ROLLBACK").await;
     }

@@ -21,10 +21,10 @@ type Payload = (u64, u64);
 
 /// Notes each payload, with the relay that has delivered it.
 #[derive(Clone, Default)]
-struct Notes(usize, Arc<Mutex<Vec<(usize, Payload)>>>);
+struct Recorder(usize, Arc<Mutex<Vec<(usize, Payload)>>>);
 
 #[async_trait]
-impl Destination for Notes {
+impl Destination for Recorder {
     /// Leases are kept three times a second.
     fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy { time_limit: Duration::from_secs(1), ..DeliveryPolicy::default() }
@@ -38,9 +38,9 @@ impl Destination for Notes {
 }
 
 /// Runs until what it returns is awaited.
-fn relay(store: PostgresStore, notes: Notes) -> impl Future<Output = ()> {
+fn relay(store: PostgresStore, recorder: Recorder) -> impl Future<Output = ()> {
     let (relay, stop) =
-        (Relay::builder(store).destination("out", notes).build().unwrap(), CancellationToken::new());
+        (Relay::builder(store).destination("out", recorder).build().unwrap(), CancellationToken::new());
     let stopped = stop.clone();
     let task = tokio::spawn(async move { relay.run(stopped).await.unwrap() });
     async move {
@@ -50,19 +50,19 @@ fn relay(store: PostgresStore, notes: Notes) -> impl Future<Output = ()> {
 }
 
 #[tokio::test]
-async fn relays_share_the_shards_and_hand_them_over_with_nothing_doubled_or_out_of_order() {
-    let Some(schema) = Schema::make().await else { return };
-    let (store, notes) = (schema.store().await, Notes::default());
+async fn relays_share_and_hand_over_shards_without_duplicates_or_reordering() {
+    let Some(schema) = Schema::create().await else { return };
+    let (store, recorder) = (schema.store().await, Recorder::default());
     // No lease ends, however slow the machine.
     schema
         .run("CREATE OR REPLACE FUNCTION @.now() RETURNS bigint LANGUAGE sql AS 'SELECT 1::bigint << 50'")
         .await;
     let settings = Settings::new(Scope::new("scope").unwrap()).outbox(Outbox::new(["out"]));
-    let once = Idempotent::new(store.clone(), |_: Context| async { Ok::<_, Failure>(()) }, settings).unwrap();
+    let idempotent = Idempotent::new(store.clone(), |_: Context| async { Ok::<_, Failure>(()) }, settings).unwrap();
     let mut rounds = 0;
     let mut send_until_delivered_by = async |relay: usize| {
         until(async || {
-            let sender = once.sender_of(request(&rounds.to_string()).key).await.unwrap();
+            let sender = idempotent.sender_of(request(&rounds.to_string()).key).await.unwrap();
             for key in 0..64_u64 {
                 sender
                     .send(Message::to("out").in_order_of(key.to_string()).payload(format!("{key} {rounds}")))
@@ -70,11 +70,11 @@ async fn relays_share_the_shards_and_hand_them_over_with_nothing_doubled_or_out_
             }
             store.push(sender.close()).await.unwrap();
             rounds += 1;
-            notes.1.lock().unwrap().iter().any(|(by, _)| *by == relay)
+            recorder.1.lock().unwrap().iter().any(|(by, _)| *by == relay)
         })
         .await;
     };
-    let start = async |number| relay(schema.store().await, Notes(number, Arc::clone(&notes.1)));
+    let start = async |number| relay(schema.store().await, Recorder(number, Arc::clone(&recorder.1)));
     let first = start(1).await;
     send_until_delivered_by(1).await;
     let second = start(2).await;
@@ -90,7 +90,7 @@ async fn relays_share_the_shards_and_hand_them_over_with_nothing_doubled_or_out_
     third.await;
 
     let mut next = HashMap::new();
-    for (_, (key, count)) in notes.1.lock().unwrap().iter() {
+    for (_, (key, count)) in recorder.1.lock().unwrap().iter() {
         assert_eq!(next.insert(*key, count + 1).unwrap_or(0), *count, "of {key}");
     }
     assert_eq!(next.into_values().collect::<Vec<_>>(), [rounds; 64]);
@@ -99,16 +99,16 @@ async fn relays_share_the_shards_and_hand_them_over_with_nothing_doubled_or_out_
 }
 
 #[tokio::test]
-async fn an_idle_relay_makes_one_query_a_turn_for_all_its_queues() {
-    let Some(schema) = Schema::make().await else { return };
-    let (address, said) = proxy::listening(schema.address()).await;
+async fn idle_relay_makes_one_query_per_poll_for_all_its_queues() {
+    let Some(schema) = Schema::create().await else { return };
+    let (address, sent) = proxy::listening(schema.address()).await;
     // As behind a pooler, so that each query's text is sent.
     let store =
         PostgresStore::connect(schema.config_at(&address).pooler(true).build().unwrap()).await.unwrap();
-    let relay = Relay::builder(store).destination("a", Notes::default()).destination("b", Notes::default());
+    let relay = Relay::builder(store).destination("a", Recorder::default()).destination("b", Recorder::default());
     let relay = relay.build().unwrap();
-    said.lock().unwrap().clear();
-    let count = |words| String::from_utf8_lossy(&said.lock().unwrap()).matches(words).count();
+    sent.lock().unwrap().clear();
+    let count = |expected| String::from_utf8_lossy(&sent.lock().unwrap()).matches(expected).count();
     tokio::select! {
         ended = relay.run(CancellationToken::new()) => panic!("{ended:?}"),
         () = until(async || count("queue_hold") >= 4) => {}
@@ -118,8 +118,8 @@ async fn an_idle_relay_makes_one_query_a_turn_for_all_its_queues() {
 }
 
 #[tokio::test]
-async fn leases_are_written_only_when_a_quarter_has_passed() {
-    let Some(schema) = Schema::make().await else { return };
+async fn shard_leases_are_renewed_only_after_a_quarter_of_their_duration() {
+    let Some(schema) = Schema::create().await else { return };
     let (store, client) = (schema.store().await, schema.client().await);
     let sql = "SELECT string_agg(v, ' ') FROM (SELECT concat(xmin, ' ', xmax) v FROM @.queue_shards
         UNION ALL SELECT concat(xmin, ' ', xmax) FROM @.queue_holders) t";
@@ -135,9 +135,9 @@ async fn leases_are_written_only_when_a_quarter_has_passed() {
 }
 
 #[tokio::test]
-async fn a_finish_and_a_take_over_of_its_shard_exclude_each_other() {
-    let Some(schema) = Schema::make().await else { return };
-    let (store, client, heir) = (schema.store().await, schema.client().await, Token::random());
+async fn finish_and_shard_takeover_exclude_each_other() {
+    let Some(schema) = Schema::create().await else { return };
+    let (store, client, successor) = (schema.store().await, schema.client().await, Token::random());
     let (queue, run) = (name(), async |sql: &str| client.batch_execute(&schema.sql(sql)).await.unwrap());
     store.push(vec![entry(3, "a")]).await.unwrap();
     let fence = take(&store).await[0].place.shard.fence.get();
@@ -148,11 +148,11 @@ async fn a_finish_and_a_take_over_of_its_shard_exclude_each_other() {
         "BEGIN; SELECT @.queue_finish('{queue}', '{{3}}', '{{{fence}}}', '{{3}}', '{{0}}', {nothing})"
     ))
     .await;
-    assert_eq!(shards(&hold(&store, heir).await).len(), 15);
+    assert_eq!(shards(&hold(&store, successor).await).len(), 15);
     run("COMMIT").await;
-    assert_eq!(shards(&hold(&store, heir).await).len(), 16);
+    assert_eq!(shards(&hold(&store, successor).await).len(), 16);
 
-    store.release(heir, &queue, None).await.unwrap();
+    store.release(successor, &queue, None).await.unwrap();
     let place = take(&store).await[0].place;
     schema.advance(2 * LEASE).await;
     run(&format!("BEGIN; SELECT FROM @.queue_hold(1, 'heir', ARRAY['{queue}'], '{{3600000000}}')")).await;

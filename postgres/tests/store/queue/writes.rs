@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tokio_postgres::IsolationLevel;
 
 use super::{drain, entry, name, take};
-use crate::common::work::Sql;
+use crate::common::ledger::Sql;
 use crate::common::{Schema, claim, request};
 
 fn complete(claim: &Claim) -> SettleRequest {
@@ -18,7 +18,7 @@ fn complete(claim: &Claim) -> SettleRequest {
 }
 
 /// With one entry and with two, which are different statements. `clients` runs it for each client.
-pub(crate) async fn are_stored_with_the_commit_only<S: TransactionalStore<Tx: Sql>>(
+pub(crate) async fn assert_entries_are_stored_only_on_commit<S: TransactionalStore<Tx: Sql>>(
     schema: &Schema,
     inbox: &S,
 ) {
@@ -70,8 +70,8 @@ pub(crate) async fn are_stored_with_the_commit_only<S: TransactionalStore<Tx: Sq
 }
 
 #[tokio::test]
-async fn no_outcome_is_stored_where_its_entries_are_refused() {
-    let Some(schema) = Schema::make().await else { return };
+async fn outcome_is_not_stored_if_its_entries_are_refused() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     schema.run("ALTER TABLE @.queue_ready ADD CHECK (false)").await;
     let held = claim(&store, "m").await;
@@ -86,8 +86,8 @@ async fn no_outcome_is_stored_where_its_entries_are_refused() {
 }
 
 #[tokio::test]
-async fn what_is_inserted_first_and_committed_last_is_taken_and_keeps_nobody_waiting() {
-    let Some(schema) = Schema::make().await else { return };
+async fn entry_that_commits_late_is_taken_and_blocks_no_other_writer() {
+    let Some(schema) = Schema::create().await else { return };
     let (store, mut slow, mut other) = (schema.store().await, schema.client().await, schema.client().await);
     let slow = slow.build_transaction().isolation_level(IsolationLevel::Serializable).start().await.unwrap();
     slow.batch_execute("SET LOCAL synchronous_commit = off").await.unwrap();
@@ -108,12 +108,12 @@ async fn what_is_inserted_first_and_committed_last_is_taken_and_keeps_nobody_wai
 /// A batch is sorted by its keys, and cut where it is long or names a key twice.
 #[tokio::test]
 async fn entries_are_stored_in_the_order_of_their_requests() {
-    let Some(schema) = Schema::make().await else { return };
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     let ids: Vec<_> = (1000..2100).rev().map(|id| id.to_string()).collect();
     let mut requests = Vec::new();
-    for (id, answer) in ids.iter().zip(store.claim_many(ids.iter().map(|id| request(id)).collect()).await) {
-        let Ok(ClaimAnswer::Acquired(claim)) = answer else { panic!() };
+    for (id, response) in ids.iter().zip(store.claim_many(ids.iter().map(|id| request(id)).collect()).await) {
+        let Ok(ClaimAnswer::Acquired(claim)) = response else { panic!() };
         if id == "1010" {
             requests.push((SettleRequest { verb: Verb::Renew, ..complete(&claim) }, Attached::default()));
         }
@@ -124,8 +124,8 @@ async fn entries_are_stored_in_the_order_of_their_requests() {
 }
 
 #[tokio::test]
-async fn the_counts_of_connections_that_are_gone_are_folded() {
-    let Some(schema) = Schema::make().await else { return };
+async fn queue_counts_of_closed_connections_are_merged() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     for _ in 0..40 {
         let mut client = schema.client().await;
@@ -143,32 +143,32 @@ async fn the_counts_of_connections_that_are_gone_are_folded() {
 
 /// The claim with which an accepted key's outcome is stored.
 async fn accepted(store: &PostgresStore, id: &str) -> Claim {
-    let asked = request(id);
+    let original = request(id);
     let accept =
-        AcceptRequest { key: asked.key.clone(), fingerprint: None, failed_in: None, entry: entry(1, id) };
+        AcceptRequest { key: original.key.clone(), fingerprint: None, failed_in: None, entry: entry(1, id) };
     store.accept(vec![accept]).await.unwrap();
-    let rules = asked.rules;
-    let mut for_ever: Rules = rules;
-    for_ever.retention = UNTIL_OUTCOME;
-    let answer = store.claim(ClaimRequest { rules: for_ever, ..asked }).await.unwrap();
-    let ClaimAnswer::Acquired(claim) = answer else { panic!() };
+    let rules = original.rules;
+    let mut unexpiring: Rules = rules;
+    unexpiring.retention = UNTIL_OUTCOME;
+    let response = store.claim(ClaimRequest { rules: unexpiring, ..original }).await.unwrap();
+    let ClaimAnswer::Acquired(claim) = response else { panic!() };
     Claim { rules, ..claim }
 }
 
 #[tokio::test]
-async fn accepted_keys_are_purged_after_their_outcomes_by_whichever_statement() {
-    let Some(schema) = Schema::make().await else { return };
+async fn accepted_keys_are_purged_whichever_statement_stored_their_outcome() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
-    let (alone, in_tx) = (accepted(&store, "alone").await, accepted(&store, "in tx").await);
-    store.complete(&alone, None).await.unwrap();
+    let (single, in_tx) = (accepted(&store, "alone").await, accepted(&store, "in tx").await);
+    store.complete(&single, None).await.unwrap();
     store.commit(store.begin(&in_tx).await.unwrap(), &in_tx, None).await.unwrap();
-    schema.advance(2 * alone.rules.retention).await;
+    schema.advance(2 * single.rules.retention).await;
     assert_eq!(store.purge_expired(10).await.unwrap().removed, 2);
 }
 
 #[tokio::test]
-async fn a_key_is_not_aside_after_outcomes_have_removed_its_entries_at_once() {
-    let Some(schema) = Schema::make().await else { return };
+async fn ordering_key_is_unblocked_after_concurrent_outcomes_remove_its_entries() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     store.push((0..8).map(|_| entry(1, "")).collect()).await.unwrap();
     let wait = Verdict::Wait { delay: Duration::ZERO, history: History::default() };
@@ -190,8 +190,8 @@ async fn a_key_is_not_aside_after_outcomes_have_removed_its_entries_at_once() {
 
 #[cfg(feature = "sqlx-0_8")]
 #[tokio::test]
-async fn with_sqlx_entries_go_into_an_own_transaction_and_into_none_that_has_ended() {
-    let Some(schema) = Schema::make().await else { return };
+async fn sqlx_entries_attach_to_a_user_transaction_but_not_to_an_ended_one() {
+    let Some(schema) = Schema::create().await else { return };
     let (store, pool) = (schema.store().await, sqlx::PgPool::connect(schema.address()).await.unwrap());
     let inbox = einmal_postgres::Inbox::new(store.clone(), pool.clone()).await.unwrap();
     let mut ended = inbox.begin(&claim(&inbox, "m").await).await.unwrap();

@@ -12,8 +12,8 @@ use crate::common::{Schema, request};
 
 /// Few keys come and go at random, in each way that a claim can go. Some insertions stand still for a while.
 #[tokio::test(flavor = "multi_thread")]
-async fn of_one_key_each_claim_has_a_higher_fence_than_the_one_before() {
-    let Some(schema) = Schema::make().await else { return };
+async fn fencing_tokens_of_a_key_increase_under_concurrent_claims_and_deletes() {
+    let Some(schema) = Schema::create().await else { return };
     schema.store().await;
     schema
         .run(
@@ -32,10 +32,10 @@ async fn of_one_key_each_claim_has_a_higher_fence_than_the_one_before() {
             for _ in 0..60 {
                 let (first, count) = (rand::random_range(0..4), rand::random_range(1..4));
                 let requests = (first..first + count).map(|id| request(&format!("{}", id % 4))).collect();
-                let answers = store.claim_many(requests).await;
+                let responses = store.claim_many(requests).await;
                 let mut held = Vec::new();
-                for answer in answers {
-                    let ClaimAnswer::Acquired(claim) = answer.unwrap() else { continue };
+                for response in responses {
+                    let ClaimAnswer::Acquired(claim) = response.unwrap() else { continue };
                     let fence = claim.fence.get();
                     let before = last.lock().unwrap().insert(claim.key.to_string(), fence);
                     assert!(before.is_none_or(|before| before < fence), "{fence} after {before:?}");
@@ -54,8 +54,8 @@ async fn of_one_key_each_claim_has_a_higher_fence_than_the_one_before() {
 /// After a clock that ran ahead, only the store knows the last fence of a record that was taken away. Whoever claims its
 /// key at that moment gets a higher one too, whichever way the claim goes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_that_is_taken_away_leaves_its_fence_to_who_waits_for_that() {
-    let Some(schema) = Schema::make().await else { return };
+async fn claim_that_waits_for_a_delete_gets_a_higher_fencing_token() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     assert!(matches!(store.claim(request("m")).await.unwrap(), ClaimAnswer::Acquired(_)));
     schema
@@ -64,12 +64,12 @@ async fn a_record_that_is_taken_away_leaves_its_fence_to_who_waits_for_that() {
     let other = schema.client().await;
     // With much room, with less, with next to none, and in a batch. Each may have been there before, or not.
     for (max_keys, others) in [(100_000_000, 0), (400_000, 0), (5000, 0), (100_000_000, 1)] {
-        for there in [false, true] {
+        for present in [false, true] {
             let store =
                 PostgresStore::connect(schema.config().max_keys(max_keys).build().unwrap()).await.unwrap();
             schema.run("DELETE FROM @.records; UPDATE @.copy SET fence = fence + 1000000000000").await;
             let insert = "INSERT INTO @.records SELECT * FROM @.copy; ";
-            let (before, within) = if there { (insert, "") } else { ("", insert) };
+            let (before, within) = if present { (insert, "") } else { ("", insert) };
             schema.run(before).await;
             let held = schema.sql(&format!("BEGIN; {within}SELECT FROM @.records FOR UPDATE"));
             other.batch_execute(&held).await.unwrap();
@@ -81,7 +81,7 @@ async fn a_record_that_is_taken_away_leaves_its_fence_to_who_waits_for_that() {
                         ClaimAnswer::Acquired(claim) => break claim,
                         // It waited for too long.
                         ClaimAnswer::InProgress { .. } => {}
-                        answer => panic!("{answer:?}"),
+                        response => panic!("{response:?}"),
                     }
                 }
             });
@@ -94,7 +94,7 @@ async fn a_record_that_is_taken_away_leaves_its_fence_to_who_waits_for_that() {
             let fence = claim.await.unwrap().fence.get();
             assert!(
                 fence > u64::try_from(gone).unwrap(),
-                "{max_keys} {others} {there}: {fence} after {gone}"
+                "{max_keys} {others} {present}: {fence} after {gone}"
             );
         }
     }

@@ -8,7 +8,7 @@ use einmal_postgres::tokio_postgres::Client;
 use einmal_postgres::{PostgresStore, PostgresTx};
 
 use crate::common::pooler::Pooler;
-use crate::common::work::Sql;
+use crate::common::ledger::Sql;
 use crate::common::{Schema, request};
 
 /// One whose statements no time limit ends.
@@ -27,7 +27,7 @@ async fn blocker(schema: &Schema) -> Client {
     blocker
 }
 
-async fn blocks_somebody(blocker: &Client) -> bool {
+async fn is_blocking_a_session(blocker: &Client) -> bool {
     let sql = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
     !blocker.query(sql, &[]).await.unwrap().is_empty()
 }
@@ -35,7 +35,7 @@ async fn blocks_somebody(blocker: &Client) -> bool {
 async fn drop_when_blocked<T>(blocker: &Client, call: impl Future<Output = T>) {
     tokio::select! {
         _ = call => panic!("it was not blocked"),
-        () = async { while !blocks_somebody(blocker).await {} } => {}
+        () = async { while !is_blocking_a_session(blocker).await {} } => {}
     }
 }
 
@@ -53,7 +53,7 @@ async fn abandon(store: &PostgresStore, schema: &Schema, blocker: &Client, by_cl
     tx.execute(&insert("(2)"), &[]).await.unwrap();
 }
 
-pub(crate) async fn holds_up_nobody(store: &PostgresStore, schema: &Schema) {
+pub(crate) async fn assert_dropped_statement_blocks_nobody(store: &PostgresStore, schema: &Schema) {
     let blocker = blocker(schema).await;
     for by_client in [false, true] {
         abandon(store, schema, &blocker, by_client).await;
@@ -61,7 +61,7 @@ pub(crate) async fn holds_up_nobody(store: &PostgresStore, schema: &Schema) {
 }
 
 /// Nobody cancels the statement here, as nobody can with another client or behind a pooler.
-pub(crate) async fn ends_at_max_run<S: TransactionalStore<Tx: Sql>>(store: &S) {
+pub(crate) async fn assert_statement_times_out_at_max_run<S: TransactionalStore<Tx: Sql>>(store: &S) {
     let mut request = request("abandoned");
     request.rules.lease = Duration::from_secs(3600);
     let ClaimAnswer::Acquired(claim) = store.claim(request).await.unwrap() else { panic!("not acquired") };
@@ -71,7 +71,7 @@ pub(crate) async fn ends_at_max_run<S: TransactionalStore<Tx: Sql>>(store: &S) {
 }
 
 /// Whoever waits for its locks meanwhile gives up before its own time is over, which is not charged.
-pub(crate) async fn is_waited_for_uncharged<S: TransactionalStore<Tx: Sql>>(store: &S, schema: &Schema) {
+pub(crate) async fn assert_lock_wait_ends_with_lock_timeout<S: TransactionalStore<Tx: Sql>>(store: &S, schema: &Schema) {
     let (_blocker, claim) = (blocker(schema).await, crate::common::claim(store, "waits").await);
     let mut tx = store.begin_for(&claim, Duration::from_secs(4)).await.unwrap();
     let failure = tx.run(schema.sql("INSERT INTO @.numbers VALUES (1)")).await.unwrap_err();
@@ -79,8 +79,8 @@ pub(crate) async fn is_waited_for_uncharged<S: TransactionalStore<Tx: Sql>>(stor
 }
 
 #[tokio::test]
-async fn a_lock_timeout_of_the_user_stays() {
-    let Some(schema) = Schema::make().await else { return };
+async fn user_lock_timeout_is_preserved() {
+    let Some(schema) = Schema::create().await else { return };
     let sign = if schema.address().contains('?') { '&' } else { '?' };
     let config = schema.config_at(&format!("{}{sign}options=-c%20lock_timeout%3D7s", schema.address()));
     let (tx, _) = begin(&PostgresStore::connect(config.build().unwrap()).await.unwrap(), "m").await;
@@ -88,18 +88,18 @@ async fn a_lock_timeout_of_the_user_stays() {
 }
 
 #[tokio::test]
-async fn its_statement_is_stopped_and_holds_up_nobody() {
-    let Some(schema) = Schema::make().await else { return };
-    holds_up_nobody(&schema.store().await, &schema).await;
+async fn dropped_transaction_cancels_its_statement_and_releases_its_locks() {
+    let Some(schema) = Schema::create().await else { return };
+    assert_dropped_statement_blocks_nobody(&schema.store().await, &schema).await;
 }
 
 /// Several times, for a request to cancel would not harm the pooler each time.
 #[tokio::test]
-async fn behind_a_pooler_only_its_connection_is_given_up() {
-    let test = "behind_a_pooler_only_its_connection_is_given_up";
+async fn dropped_transaction_behind_a_pooler_only_closes_its_connection() {
+    let test = "dropped_transaction_behind_a_pooler_only_closes_its_connection";
     let Some(pooler) = Pooler::start(test, "").await else { return };
     for _ in 0..6 {
-        let Some(schema) = Schema::make().await else { return };
+        let Some(schema) = Schema::create().await else { return };
         let config = schema.config_at(&pooler.address).pooler(true).tx_connections(1).build().unwrap();
         let (store, blocker) = (PostgresStore::connect(config).await.unwrap(), blocker(&schema).await);
         let (tx, _) = begin(&store, "stuck").await;
@@ -107,13 +107,13 @@ async fn behind_a_pooler_only_its_connection_is_given_up() {
         drop(tx);
         let (tx, claim) = begin(&store, "next").await;
         store.commit(tx, &claim, None).await.unwrap();
-        assert!(blocks_somebody(&blocker).await);
+        assert!(is_blocking_a_session(&blocker).await);
     }
 }
 
 #[tokio::test]
-async fn its_commit_is_not_stopped() {
-    let Some(schema) = Schema::make().await else { return };
+async fn dropped_commit_is_not_cancelled() {
+    let Some(schema) = Schema::create().await else { return };
     let (store, blocker) = (schema.store().await, blocker(&schema).await);
     let (tx, claim) = begin(&store, "commits").await;
     let late = schema.sql("SET CONSTRAINTS ALL DEFERRED; INSERT INTO @.numbers VALUES (1)");
@@ -121,7 +121,7 @@ async fn its_commit_is_not_stopped() {
     drop_when_blocked(&blocker, store.commit(tx, &claim, None)).await;
 
     // By the time that a later one is stopped, this one would have been. It is on another store, and so connection.
-    let other = Schema::make().await.unwrap();
+    let other = Schema::create().await.unwrap();
     abandon(&other.store().await, &other, &self::blocker(&other).await, false).await;
-    assert!(blocks_somebody(&blocker).await);
+    assert!(is_blocking_a_session(&blocker).await);
 }

@@ -66,11 +66,11 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Ledger {
 #[async_trait]
 impl<S: TransactionalStore<Tx: Sql>> BatchTxHandler<S> for Ledger {
     async fn handle(&self, batch: Vec<Context>, tx: &mut S::Tx) -> Result<Answers, Failure> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for context in batch {
-            answers.push(TxHandler::<S>::handle(self, context, tx).await);
+            responses.push(TxHandler::<S>::handle(self, context, tx).await);
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
@@ -81,22 +81,22 @@ pub(crate) fn settings(shared_tx: usize) -> Settings {
 }
 
 /// Until all are settled.
-pub(crate) async fn work(once: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) {
+pub(crate) async fn work(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) {
     let (mut hand, source) = hand_source();
     for (offset, id) in (0..).zip(ids.split(' ')) {
         let headers = vec![("message-id".into(), Some(id.to_owned().into()))];
         hand.push(Delivery::new(Position::in_log("t", 0, offset), None).with_headers(headers));
     }
     hand.end();
-    let worker = Worker::new(once, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap();
+    let worker = Worker::new(idempotent, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap();
     let run = worker.run(source, CancellationToken::new());
     tokio::time::timeout(Duration::from_secs(120), run).await.unwrap().unwrap();
     assert!(hand.wait_all().await.iter().all(|fate| *fate == Fate::Settled));
 }
 
 impl Ledger {
-    pub(crate) async fn make() -> Option<Self> {
-        let schema = Schema::make().await?;
+    pub(crate) async fn create() -> Option<Self> {
+        let schema = Schema::create().await?;
         let tables = "CREATE TABLE @.ledger (id text, number serial, tx int8 DEFAULT txid_current());
             CREATE TABLE @.deferred (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)";
         schema.run(tables).await;
@@ -108,7 +108,7 @@ impl Ledger {
     }
 
     /// With a clock that only the message `slow` moves.
-    pub(crate) fn timeless(&self, settings: Settings) -> Settings {
+    pub(crate) fn with_manual_clock(&self, settings: Settings) -> Settings {
         settings.clock(self.clock.shared())
     }
 
@@ -121,7 +121,7 @@ impl Ledger {
     }
 
     /// With each kind of handler and of trouble: every row once, in order, and only the guilty are charged.
-    pub(crate) async fn books_each_once<S: TransactionalStore<Tx: Sql> + Clone>(&self, store: S) {
+    pub(crate) async fn assert_each_message_is_booked_once<S: TransactionalStore<Tx: Sql> + Clone>(&self, store: S) {
         let ids = "a fails b a swallows c deferred ignores deadlock cut d b";
         for (lanes, kind) in
             [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| [1, 32, 0].map(|kind| (lanes, kind)))
@@ -156,10 +156,10 @@ impl Ledger {
             assert_eq!(booked, wanted, "{lanes:?} {kind}");
             for id in wanted {
                 let record = store.get(&request(id).key).await.unwrap().unwrap();
-                let is_guilty = ["fails", "swallows", "deferred"].contains(&id);
+                let is_at_fault = ["fails", "swallows", "deferred"].contains(&id);
                 assert_eq!(
                     (record.phase_name(), record.counters.attempts()),
-                    ("completed", is_guilty.into()),
+                    ("completed", is_at_fault.into()),
                     "{lanes:?} {kind} {id}"
                 );
             }

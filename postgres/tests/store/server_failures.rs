@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;
 use tokio_postgres::{NoTls, connect};
 
-use crate::common::{own, request};
+use crate::common::{dedicated, request};
 
 /// It answers a commit before its log is on the disk, unless it is told otherwise.
 const SETTINGS: [&str; 2] = ["synchronous_commit=off", "wal_writer_delay=10s"];
@@ -20,8 +20,8 @@ const SETTINGS: [&str; 2] = ["synchronous_commit=off", "wal_writer_delay=10s"];
 const TASKS: usize = 4;
 const EACH: usize = 1000;
 
-fn acquired(answer: Result<ClaimAnswer, StoreError>) -> Claim {
-    match answer.unwrap() {
+fn acquired(response: Result<ClaimAnswer, StoreError>) -> Claim {
+    match response.unwrap() {
         ClaimAnswer::Acquired(claim) => claim,
         other => panic!("{other:?}"),
     }
@@ -30,9 +30,9 @@ fn acquired(answer: Result<ClaimAnswer, StoreError>) -> Claim {
 /// Rule 1: what was answered is on the disk, also where the server's default is to answer before. The same store goes on
 /// when the server is back.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_that_was_answered_is_lost_with_the_server() {
-    let test = "nothing_that_was_answered_is_lost_with_the_server";
-    let Some((_dir, server)) = own::cluster(test) else { return };
+async fn server_crash_loses_no_confirmed_outcome() {
+    let test = "server_crash_loses_no_confirmed_outcome";
+    let Some((_dir, server)) = dedicated::cluster(test) else { return };
     server.start(&SETTINGS).unwrap();
     let config = PostgresConfig::new(server.address()).unwrap();
     migrate(&config).await.unwrap();
@@ -41,27 +41,27 @@ async fn nothing_that_was_answered_is_lost_with_the_server() {
         // Claimed before, for each claim would bring to the disk what was answered before it.
         let requests = (0..TASKS * EACH).map(|n| request(&format!("{round} {n}"))).collect();
         let held: Vec<Claim> = store.claim_many(requests).await.into_iter().map(acquired).collect();
-        let answered = Arc::new(AtomicU64::new(0));
+        let confirmed = Arc::new(AtomicU64::new(0));
         let work = held.chunks(EACH).map(|held| {
-            let (store, held, answered) = (store.clone(), held.to_vec(), Arc::clone(&answered));
+            let (store, held, confirmed) = (store.clone(), held.to_vec(), Arc::clone(&confirmed));
             tokio::spawn(async move {
                 let mut done = Vec::new();
                 for held in held {
                     match store.complete(&held, None).await {
-                        Ok(answer) => assert_eq!(answer, SettleAnswer::Applied(Standing::Completed)),
+                        Ok(response) => assert_eq!(response, SettleAnswer::Applied(Standing::Completed)),
                         Err(error) => {
                             assert!(error.is_retryable(), "{error}");
                             break;
                         }
                     }
                     done.push(held.key);
-                    answered.fetch_add(1, Ordering::Relaxed);
+                    confirmed.fetch_add(1, Ordering::Relaxed);
                 }
                 done
             })
         });
         let work: Vec<_> = work.collect();
-        while answered.load(Ordering::Relaxed) < 100 {
+        while confirmed.load(Ordering::Relaxed) < 100 {
             assert!(!work.iter().any(JoinHandle::is_finished), "a completion failed before the kill");
             tokio::task::yield_now().await;
         }
@@ -83,8 +83,8 @@ async fn nothing_that_was_answered_is_lost_with_the_server() {
 
 /// Else a store could grow past its bound. Each crash may count some that were not made.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_of_the_server_leaves_no_key_uncounted() {
-    let Some((_dir, server)) = own::cluster("a_crash_of_the_server_leaves_no_key_uncounted") else { return };
+async fn server_crash_leaves_no_key_uncounted() {
+    let Some((_dir, server)) = dedicated::cluster("server_crash_leaves_no_key_uncounted") else { return };
     server.start(&SETTINGS).unwrap();
     migrate(&PostgresConfig::new(server.address()).unwrap()).await.unwrap();
     let mut before = 0;
@@ -114,23 +114,23 @@ async fn a_crash_of_the_server_leaves_no_key_uncounted() {
         let (client, connection) = connect(&server.address(), NoTls).await.unwrap();
         tokio::spawn(connection);
         let sql = "SELECT count(*) FROM einmal.records";
-        let there = u64::try_from(client.query_one(sql, &[]).await.unwrap().get::<_, i64>(0)).unwrap();
+        let present = u64::try_from(client.query_one(sql, &[]).await.unwrap().get::<_, i64>(0)).unwrap();
         let store = PostgresStore::connect(PostgresConfig::new(server.address()).unwrap()).await.unwrap();
         let counted = store.stats().await.unwrap().keys;
-        let most = there.max(before + made) + 32 + TASKS as u64;
-        assert!((there..=most).contains(&counted), "{there} there, {made} made, {counted} counted");
-        before = there;
+        let max = present.max(before + made) + 32 + TASKS as u64;
+        assert!((present..=max).contains(&counted), "{present} there, {made} made, {counted} counted");
+        before = present;
         client.execute("SELECT einmal.recount(false)", &[]).await.unwrap();
-        assert_eq!(store.stats().await.unwrap().keys, there);
+        assert_eq!(store.stats().await.unwrap().keys, present);
     }
 }
 
 /// With `durable_claims` off a crash takes claims, and then what their holders say changes nothing, nor do they write
 /// anything in the inbox. Outcomes stay.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_of_the_server_takes_claims_only_where_that_was_asked_for() {
-    let test = "a_crash_of_the_server_takes_claims_only_where_that_was_asked_for";
-    let Some((_dir, server)) = own::cluster(test) else { return };
+async fn server_crash_loses_claims_only_without_durable_claims() {
+    let test = "server_crash_loses_claims_only_without_durable_claims";
+    let Some((_dir, server)) = dedicated::cluster(test) else { return };
     server.start(&SETTINGS).unwrap();
     for durable in [true, false] {
         let config = PostgresConfig::builder(server.address()).durable_claims(durable).build().unwrap();
@@ -163,9 +163,9 @@ async fn a_crash_of_the_server_takes_claims_only_where_that_was_asked_for() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         // Alone, and with others.
-        let alone = acquired(store.claim(id("alone")).await);
+        let single = acquired(store.claim(id("alone")).await);
         let both = store.claim_many(vec![id("one"), id("two")]).await.into_iter().map(acquired);
-        let held: Vec<Claim> = std::iter::once(alone).chain(both).collect();
+        let held: Vec<Claim> = std::iter::once(single).chain(both).collect();
         // As the others get it. It ends by this before it does anything else.
         signal(Signal::QUIT);
         signal(Signal::CONT);
@@ -176,7 +176,7 @@ async fn a_crash_of_the_server_takes_claims_only_where_that_was_asked_for() {
             async move {
                 loop {
                     match store.claim(request.clone()).await {
-                        Ok(answer) => return answer,
+                        Ok(response) => return response,
                         Err(error) => assert!(error.is_retryable(), "{error}"),
                     }
                 }
@@ -184,9 +184,9 @@ async fn a_crash_of_the_server_takes_claims_only_where_that_was_asked_for() {
         };
         assert!(matches!(again("done").await, ClaimAnswer::Completed(_)), "an outcome was lost");
         for (held, name) in held.iter().zip(["alone", "one", "two"]) {
-            let answer = again(name).await;
-            let is_held = matches!(answer, ClaimAnswer::InProgress { .. });
-            assert_eq!(is_held, durable, "{name}: {answer:?}");
+            let response = again(name).await;
+            let is_held = matches!(response, ClaimAnswer::InProgress { .. });
+            assert_eq!(is_held, durable, "{name}: {response:?}");
             let applied = SettleAnswer::Applied(Standing::Completed);
             let tx = store.begin(held).await.unwrap();
             tx.execute("INSERT INTO public.effects VALUES ($1)", &[&name]).await.unwrap();
@@ -203,9 +203,9 @@ async fn a_crash_of_the_server_takes_claims_only_where_that_was_asked_for() {
 
 /// Whoever calls it gets an error in its time, and not an answer that is none. Then all goes on by itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_stands_still_is_an_error_until_it_goes_on() {
-    let test = "a_server_that_stands_still_is_an_error_until_it_goes_on";
-    let Some((_dir, server)) = own::cluster(test) else { return };
+async fn frozen_server_causes_retryable_errors_until_it_resumes() {
+    let test = "frozen_server_causes_retryable_errors_until_it_resumes";
+    let Some((_dir, server)) = dedicated::cluster(test) else { return };
     server.start(&[]).unwrap();
     let config = PostgresConfig::new(server.address()).unwrap();
     migrate(&config).await.unwrap();
@@ -223,11 +223,11 @@ async fn a_server_that_stands_still_is_an_error_until_it_goes_on() {
     let (completed, claimed) = tokio::join!(store.complete(&held, None), store.claim(request("new")));
     assert!(completed.unwrap_err().is_retryable() && claimed.unwrap_err().is_retryable());
     server.signal("CONT").unwrap();
-    let answer = loop {
+    let response = loop {
         match store.complete(&held, None).await {
-            Ok(answer) => break answer,
+            Ok(response) => break response,
             Err(error) => assert!(error.is_retryable(), "{error}"),
         }
     };
-    assert_eq!(answer, SettleAnswer::Applied(Standing::Completed));
+    assert_eq!(response, SettleAnswer::Applied(Standing::Completed));
 }

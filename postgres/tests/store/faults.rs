@@ -28,7 +28,7 @@ const IDS: usize = 1000;
 const BATCH: usize = 20;
 const DONE: TxAnswer = TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed));
 /// Tells a child what it is, and where its work is.
-const WORK: &str = "EINMAL_SCENARIO";
+const WORK: &str = "EINMAL_TEST_CHILD";
 
 async fn acquire(store: &PostgresStore, id: &str) -> Claim {
     match store.claim(request(id)).await.unwrap() {
@@ -46,7 +46,7 @@ fn delivery(id: &str) -> Delivery {
 fn child(schema: &Schema, task: &str) -> Child {
     let mut command = Command::new(env::current_exe().unwrap());
     command
-        .args(["--exact", &format!("scenarios::{task}"), "--nocapture"])
+        .args(["--exact", &format!("faults::{task}"), "--nocapture"])
         .env(WORK, format!("{} {}", schema.sql("@"), schema.address()));
     command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
 }
@@ -75,8 +75,8 @@ async fn claimer() {
             for first in (0..IDS).step_by(BATCH) {
                 let requests = (first..first + BATCH).map(|id| request(&id.to_string())).collect();
                 let (mut ran, mut settles) = (Vec::new(), Vec::new());
-                for answer in store.claim_many(requests).await {
-                    if let ClaimAnswer::Acquired(claim) = answer.unwrap() {
+                for response in store.claim_many(requests).await {
+                    if let ClaimAnswer::Acquired(claim) = response.unwrap() {
                         ran.push(claim.key.id().as_str().to_owned());
                         settles.push(SettleRequest {
                             claim,
@@ -86,8 +86,8 @@ async fn claimer() {
                     }
                 }
                 client.execute(&note, &[&ran]).await.unwrap();
-                for answer in store.settle_many(settles).await {
-                    answer.unwrap();
+                for response in store.settle_many(settles).await {
+                    response.unwrap();
                 }
             }
         })
@@ -96,8 +96,8 @@ async fn claimer() {
 }
 
 #[tokio::test]
-async fn scenario_7_sixteen_tasks_in_two_processes_run_each_of_a_thousand_ids_once() {
-    let Some(schema) = Schema::make().await else { return };
+async fn sixteen_tasks_in_two_processes_run_each_id_once() {
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.runs (id text)").await;
     for mut child in [child(&schema, "claimer"), child(&schema, "claimer")] {
         assert!(tokio::task::spawn_blocking(move || child.wait().unwrap()).await.unwrap().success());
@@ -109,8 +109,8 @@ async fn scenario_7_sixteen_tasks_in_two_processes_run_each_of_a_thousand_ids_on
 
 /// A claim is never part of the handler's transaction: whatever it is answered, that one goes on.
 #[tokio::test]
-async fn scenario_26_a_claim_that_meets_a_known_key_leaves_the_handlers_transaction_usable() {
-    let Some(schema) = Schema::make().await else { return };
+async fn duplicate_claim_leaves_the_handler_transaction_usable() {
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text)").await;
     let store = schema.store().await;
     let known = acquire(&store, "known").await;
@@ -138,12 +138,12 @@ async fn writer() {
 }
 
 #[tokio::test]
-async fn scenario_27_killed_between_write_and_outcome_the_effect_is_there_once() {
-    let Some(schema) = Schema::make().await else { return };
+async fn kill_between_write_and_outcome_leaves_the_effect_once() {
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text)").await;
     let mut child = child(&schema, "writer");
-    let mut said = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(said.any(|line| line == "written"));
+    let mut output = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(output.any(|line| line == "written"));
     child.kill().unwrap();
     child.wait().unwrap();
 
@@ -172,14 +172,14 @@ impl TxHandler<PostgresStore> for Book {
 
 /// Neither who waits for its next attempt nor who waits for a copy has a transaction open meanwhile.
 #[tokio::test]
-async fn scenario_30_nobody_waits_inside_a_transaction() {
-    let Some(schema) = Schema::make().await else { return };
+async fn waiting_messages_hold_no_open_transaction() {
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text)").await;
     let store = schema.store().await;
     let held = acquire(&store, "elsewhere").await;
     let settings = Settings::new(Scope::new("scope").unwrap());
-    let once = Idempotent::in_tx(store.clone(), Book(schema.clone()), settings).unwrap();
-    let worker = Worker::new(&once, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
+    let idempotent = Idempotent::in_tx(store.clone(), Book(schema.clone()), settings).unwrap();
+    let worker = Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
     let (mut hand, source) = hand_source();
     let shutdown = CancellationToken::new();
     let running = tokio::spawn({
@@ -187,7 +187,7 @@ async fn scenario_30_nobody_waits_inside_a_transaction() {
         async move { worker.run(source, shutdown).await }
     });
     hand.push(delivery("fails"));
-    let copy = hand.push(delivery("elsewhere"));
+    let duplicate = hand.push(delivery("elsewhere"));
 
     let client = schema.client().await;
     let open =
@@ -207,7 +207,7 @@ async fn scenario_30_nobody_waits_inside_a_transaction() {
         assert!(!open().await);
     }
     store.complete(&held, None).await.unwrap();
-    assert_eq!(copy.wait().await, Fate::Settled);
+    assert_eq!(duplicate.wait().await, Fate::Settled);
     shutdown.cancel();
     running.await.unwrap().unwrap();
 }
@@ -217,8 +217,8 @@ const EACH: i64 = 12;
 
 /// Connections are cut before, while and after the server does what it was asked for. What is settled is done once.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_34_whenever_a_connection_is_cut_a_message_ends_done_once_or_unsettled() {
-    let Some(schema) = Schema::make().await else { return };
+async fn random_connection_cuts_apply_each_message_exactly_once() {
+    let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text)").await;
     let healed = Arc::new(AtomicBool::new(true));
     let between = proxy::cut_at_random(schema.address(), 30, Arc::clone(&healed)).await;
@@ -226,15 +226,15 @@ async fn scenario_34_whenever_a_connection_is_cut_a_message_ends_done_once_or_un
     healed.store(false, Ordering::Relaxed);
     let policy = Policy::builder().lease(Duration::from_secs(1)).build().unwrap();
     let settings = Settings::new(Scope::new("scope").unwrap()).policy(policy);
-    let once = Idempotent::in_tx(store, Book(schema.clone()), settings).unwrap();
+    let idempotent = Idempotent::in_tx(store, Book(schema.clone()), settings).unwrap();
     let tasks = (0..8).map(|task| {
-        let once = once.clone();
+        let idempotent = idempotent.clone();
         tokio::spawn(async move {
             let mut unsettled = 0;
             for number in 0..EACH {
                 let delivery = delivery(&format!("{task} {number}"));
                 loop {
-                    match once.process(&delivery, &CancellationToken::new()).await {
+                    match idempotent.process(&delivery, &CancellationToken::new()).await {
                         Disposition::Settle(_) => break,
                         Disposition::Later { retry_after, .. } => tokio::time::sleep(retry_after).await,
                         Disposition::Unsettled(problem) => assert!(!problem.is_fatal(), "{problem}"),

@@ -15,8 +15,8 @@ use crate::common::{Schema, refused, request};
 
 /// A bound is exact, however many ask for its last room at once.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_room_is_given_out_once() {
-    let Some(schema) = Schema::make().await else { return };
+async fn concurrent_claims_never_exceed_max_keys() {
+    let Some(schema) = Schema::create().await else { return };
     let config = schema.config().max_keys(10).store_connections(8).build().unwrap();
     let store = PostgresStore::connect(config).await.unwrap();
     let claim = |n: usize| {
@@ -26,7 +26,7 @@ async fn the_last_room_is_given_out_once() {
                 // Whoever waited for too long asks again.
                 match store.claim(request(&n.to_string())).await {
                     Ok(ClaimAnswer::InProgress { retry_after }) => tokio::time::sleep(retry_after).await,
-                    Ok(answer) => break matches!(answer, ClaimAnswer::Acquired(_)),
+                    Ok(response) => break matches!(response, ClaimAnswer::Acquired(_)),
                     Err(error) => {
                         assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
                         break false;
@@ -42,20 +42,20 @@ async fn the_last_room_is_given_out_once() {
 
 /// Many batches at once are not more than what is left: near a bound one waits for the other to be counted.
 #[tokio::test]
-async fn batches_wait_for_each_other_before_they_could_pass_a_bound() {
-    let Some(schema) = Schema::make().await else { return };
+async fn batches_near_the_key_limit_are_serialized() {
+    let Some(schema) = Schema::create().await else { return };
     let (one, other) = (schema.client().await, schema.client().await);
-    let room = schema.sql("SELECT @.rooms(ARRAY[''::bytea], 1000, 12000, 12000)");
-    one.batch_execute(&format!("BEGIN; {room}")).await.unwrap();
-    let answer = other.batch_execute(&format!("SET statement_timeout = 100; {room}")).await;
+    let reserve = schema.sql("SELECT @.rooms(ARRAY[''::bytea], 1000, 12000, 12000)");
+    one.batch_execute(&format!("BEGIN; {reserve}")).await.unwrap();
+    let response = other.batch_execute(&format!("SET statement_timeout = 100; {reserve}")).await;
     one.batch_execute("COMMIT").await.unwrap();
-    assert_eq!(answer.unwrap_err().code(), Some(&SqlState::QUERY_CANCELED));
+    assert_eq!(response.unwrap_err().code(), Some(&SqlState::QUERY_CANCELED));
 }
 
 /// In another isolation it would have looked before it waited for those who write.
 #[tokio::test]
-async fn records_are_not_counted_by_an_older_look() {
-    let Some(schema) = Schema::make().await else { return };
+async fn recount_requires_read_committed() {
+    let Some(schema) = Schema::create().await else { return };
     let count = schema.sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT @.recount(false)");
     let error = schema.client().await.batch_execute(&count).await.unwrap_err();
     assert!(error.as_db_error().unwrap().message().contains("READ COMMITTED"), "{error:?}");
@@ -63,13 +63,13 @@ async fn records_are_not_counted_by_an_older_look() {
 
 /// Far from its bounds a store does not count its keys at each claim, but notices when they are reached.
 #[tokio::test]
-async fn a_bound_is_noticed_when_others_have_reached_it() {
-    let Some(schema) = Schema::make().await else { return };
-    let of_scope = schema.config().max_keys_per_scope(20_000).build().unwrap();
-    let uncounted = refused(of_scope.clone()).await;
+async fn key_limit_reached_by_other_processes_is_enforced() {
+    let Some(schema) = Schema::create().await else { return };
+    let per_scope = schema.config().max_keys_per_scope(20_000).build().unwrap();
+    let uncounted = refused(per_scope.clone()).await;
     assert!(uncounted.contains("max_keys_per_scope") && uncounted.contains("recount(true)"), "{uncounted}");
-    migrate(&of_scope).await.unwrap();
-    let stores = [schema.store().await, PostgresStore::connect(of_scope).await.unwrap()];
+    migrate(&per_scope).await.unwrap();
+    let stores = [schema.store().await, PostgresStore::connect(per_scope).await.unwrap()];
     for (n, store) in stores.iter().enumerate() {
         assert!(matches!(
             store.claim(request(&format!("first {n}"))).await.unwrap(),
@@ -93,8 +93,8 @@ async fn a_bound_is_noticed_when_others_have_reached_it() {
 
 /// Scopes are counted from when the first of them has a bound. What others claim meanwhile is counted once.
 #[tokio::test(flavor = "multi_thread")]
-async fn scopes_are_counted_anew_while_others_claim() {
-    let Some(schema) = Schema::make().await else { return };
+async fn enabling_scope_counts_during_claims_counts_each_key_once() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     let done = Arc::new(AtomicBool::new(false));
     let claims = (0..8).map(|caller| {
@@ -104,8 +104,8 @@ async fn scopes_are_counted_anew_while_others_claim() {
             for n in 0.. {
                 // Some come alone, and some together.
                 let requests = (0..1 + n % 2).map(|part| request(&format!("{caller} {n} {part}"))).collect();
-                for answer in store.claim_many(requests).await {
-                    match answer {
+                for response in store.claim_many(requests).await {
+                    match response {
                         Ok(ClaimAnswer::Acquired(_)) => made += 1,
                         // It waited for too long for the count.
                         Ok(ClaimAnswer::InProgress { .. }) => {}
@@ -136,8 +136,8 @@ async fn scopes_are_counted_anew_while_others_claim() {
 
 /// Connections share their rows of the counts in 64 groups; one whose commit takes long must hold up no other.
 #[tokio::test]
-async fn a_transaction_that_stays_open_holds_up_no_other_ones_counts() {
-    let Some(schema) = Schema::make().await else { return };
+async fn open_transaction_does_not_block_the_counts_of_other_connections() {
+    let Some(schema) = Schema::create().await else { return };
     let group = async |client: &Client| {
         client.query_one("SELECT pg_backend_pid() % 64", &[]).await.unwrap().get::<_, i32>(0)
     };
@@ -156,8 +156,8 @@ async fn a_transaction_that_stays_open_holds_up_no_other_ones_counts() {
 
 /// A claim that fails at its last step is not counted, though the sequence takes nothing back.
 #[tokio::test]
-async fn what_is_taken_back_is_not_counted() {
-    let Some(schema) = Schema::make().await else { return };
+async fn rolled_back_claim_is_not_counted() {
+    let Some(schema) = Schema::create().await else { return };
     let config = schema.config().max_keys_per_scope(1_000_000).build().unwrap();
     migrate(&config).await.unwrap();
     let store = PostgresStore::connect(config).await.unwrap();
@@ -171,26 +171,26 @@ async fn what_is_taken_back_is_not_counted() {
 
 /// A VACUUM can take hours. Whoever writes would wait for it too, behind the count.
 #[tokio::test]
-async fn a_count_gives_up_behind_a_vacuum() {
-    let Some(schema) = Schema::make().await else { return };
+async fn recount_fails_instead_of_waiting_for_a_vacuum() {
+    let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     let vacuum = schema.client().await;
-    let as_it_locks = "BEGIN; LOCK TABLE @.records IN SHARE UPDATE EXCLUSIVE MODE";
-    vacuum.batch_execute(&schema.sql(as_it_locks)).await.unwrap();
-    let of_scope = schema.config().max_keys_per_scope(1000).build().unwrap();
-    let error = migrate(&of_scope).await.unwrap_err();
+    let vacuum_lock = "BEGIN; LOCK TABLE @.records IN SHARE UPDATE EXCLUSIVE MODE";
+    vacuum.batch_execute(&schema.sql(vacuum_lock)).await.unwrap();
+    let per_scope = schema.config().max_keys_per_scope(1000).build().unwrap();
+    let error = migrate(&per_scope).await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     assert!(matches!(store.claim(request("m")).await.unwrap(), ClaimAnswer::Acquired(_)));
     vacuum.batch_execute("COMMIT").await.unwrap();
-    migrate(&of_scope).await.unwrap();
+    migrate(&per_scope).await.unwrap();
 }
 
 /// What has expired makes way though no purge has come, wherever it is; and nothing that lives does.
 #[tokio::test]
-async fn who_is_refused_for_want_of_room_looks_for_what_has_expired() {
+async fn claim_at_the_key_limit_reclaims_expired_records() {
     const LIVE: u64 = 2500;
     for in_scope in [true, false] {
-        let Some(schema) = Schema::make().await else { return };
+        let Some(schema) = Schema::create().await else { return };
         let config = if in_scope {
             schema.config().max_keys_per_scope(LIVE + 2)
         } else {
@@ -205,8 +205,8 @@ async fn who_is_refused_for_want_of_room_looks_for_what_has_expired() {
             (short.rules.lease, short.rules.retention) = (Duration::from_secs(1), Duration::from_secs(1));
             requests.push(short);
         }
-        for answer in store.claim_many(requests).await {
-            assert!(matches!(answer.unwrap(), ClaimAnswer::Acquired(_)));
+        for response in store.claim_many(requests).await {
+            assert!(matches!(response.unwrap(), ClaimAnswer::Acquired(_)));
         }
         let is_full = async |id: &str| {
             assert_eq!(store.claim(request(id)).await.unwrap_err().kind(), StoreErrorKind::Full, "{id}");
@@ -217,22 +217,22 @@ async fn who_is_refused_for_want_of_room_looks_for_what_has_expired() {
         assert!(matches!(store.claim(request("first")).await.unwrap(), ClaimAnswer::Acquired(_)));
         let mut both = vec![request("second"), request("first")];
         both.iter_mut().for_each(|request| request.group = Some(1));
-        let answers: Vec<_> = store.claim_many(both).await.into_iter().map(Result::unwrap).collect();
+        let responses: Vec<_> = store.claim_many(both).await.into_iter().map(Result::unwrap).collect();
         assert!(
-            matches!(answers[..], [ClaimAnswer::Acquired(_), ClaimAnswer::InProgress { .. }]),
-            "{answers:?}"
+            matches!(responses[..], [ClaimAnswer::Acquired(_), ClaimAnswer::InProgress { .. }]),
+            "{responses:?}"
         );
         is_full("too many").await;
         assert_eq!(store.stats().await.unwrap().keys, LIVE + 2);
-        let there = schema.sql("SELECT count(*) FROM @.records");
-        let there: i64 = schema.client().await.query_one(&there, &[]).await.unwrap().get(0);
-        assert_eq!(there, i64::try_from(LIVE + 2).unwrap());
+        let present = schema.sql("SELECT count(*) FROM @.records");
+        let present: i64 = schema.client().await.query_one(&present, &[]).await.unwrap().get(0);
+        assert_eq!(present, i64::try_from(LIVE + 2).unwrap());
     }
 }
 
 #[tokio::test]
 async fn stats_report_the_capacity_left_in_the_store_or_its_fullest_scope() {
-    let Some(schema) = Schema::make().await else { return };
+    let Some(schema) = Schema::create().await else { return };
     let per_scope = schema.config().max_keys(1000).max_keys_per_scope(100).build().unwrap();
     migrate(&per_scope).await.unwrap();
     let per_scope = PostgresStore::connect(per_scope).await.unwrap();

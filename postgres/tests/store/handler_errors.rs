@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::common::{Schema, request};
 
 /// Runs the statement that is its message's payload.
-struct Run {
+struct RunPayload {
     schema: Schema,
     errors: Errors,
 }
@@ -27,7 +27,7 @@ struct Run {
 type Errors = Arc<Mutex<BTreeMap<String, String>>>;
 
 #[async_trait]
-impl TxHandler<PostgresStore> for Run {
+impl TxHandler<PostgresStore> for RunPayload {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         let id = context.key().id().as_str();
         let sql = self.schema.sql(std::str::from_utf8(context.payload()).unwrap());
@@ -74,16 +74,16 @@ fn delivery(partition: i32, id: &str, sql: &str) -> Delivery {
         .with_headers(headers)
 }
 
-async fn settled(handle: Handle, what: &str) {
-    let settled = tokio::time::timeout(Duration::from_secs(60), handle.wait()).await;
-    assert_eq!(settled.unwrap_or_else(|_| panic!("it runs for ever: {what}")), Fate::Settled, "{what}");
+async fn assert_settled(handle: Handle, description: &str) {
+    let result = tokio::time::timeout(Duration::from_secs(60), handle.wait()).await;
+    assert_eq!(result.unwrap_or_else(|_| panic!("it runs for ever: {description}")), Fate::Settled, "{description}");
 }
 
 /// Rule 6: what a statement does wrong it does at each attempt, whatever class of errors the server has it in. So it
 /// ends with the dead letters, and holds nobody else up.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_handlers_own_wrong_statement_is_charged_to_its_message() {
-    let Some(schema) = Schema::make().await else { return };
+async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
+    let Some(schema) = Schema::create().await else { return };
     schema
         .run(
             "CREATE TABLE @.t (x integer);
@@ -98,15 +98,15 @@ async fn a_handlers_own_wrong_statement_is_charged_to_its_message() {
         )
         .await;
     let (errors, letters) = (Errors::default(), Letters::default());
-    let handler = Run { schema: schema.clone(), errors: Arc::clone(&errors) };
+    let handler = RunPayload { schema: schema.clone(), errors: Arc::clone(&errors) };
     let backoff =
         Backoff { initial: Duration::from_millis(1), max: Duration::from_millis(5), ..Backoff::default() };
     let settings = Settings::new(Scope::new("scope").unwrap())
         .policy(Policy::builder().backoff(backoff).build().unwrap())
         .dead_letters(letters.clone());
     let store = schema.store().await;
-    let once = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
-    let worker = Worker::new(&once, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
+    let idempotent = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
+    let worker = Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
     let (mut hand, source) = hand_source();
     let shutdown = CancellationToken::new();
     let running = tokio::spawn({
@@ -115,7 +115,7 @@ async fn a_handlers_own_wrong_statement_is_charged_to_its_message() {
     });
 
     // What comes, and a part of what is said of it.
-    let mut wrong = vec![
+    let mut cases = vec![
         ("not supported", "SELECT sum(x) FROM @.t FOR UPDATE", "FOR UPDATE"),
         ("raised as too long", "SELECT @.fail('25P04')", "transaction_timeout"),
         ("internal", "SELECT @.fail('XX000')", "it can't be done"),
@@ -134,20 +134,20 @@ async fn a_handlers_own_wrong_statement_is_charged_to_its_message() {
     // From PostgreSQL 17 on.
     let known = "SELECT FROM pg_settings WHERE name = 'transaction_timeout'";
     if schema.client().await.query_opt(known, &[]).await.unwrap().is_some() {
-        wrong.push(("too long", "SET LOCAL transaction_timeout = 500", "25P04"));
+        cases.push(("too long", "SET LOCAL transaction_timeout = 500", "25P04"));
     }
-    for (number, (id, sql, said)) in wrong.iter().copied().enumerate() {
+    for (number, (id, sql, expected)) in cases.iter().copied().enumerate() {
         let number = i32::try_from(number).unwrap();
         let (bad, good) = (hand.push(delivery(number, id, sql)), format!("beside {id}"));
         let good = hand.push(delivery(number, &good, "SELECT"));
-        settled(good, "beside a wrong one").await;
-        settled(bad, id).await;
+        assert_settled(good, "beside a wrong one").await;
+        assert_settled(bad, id).await;
         let record = store.get(&request(id).key).await.unwrap().unwrap();
         assert_eq!((record.phase_name(), record.counters.failures), ("failed", 5), "{id}");
         let error = errors.lock().unwrap().get(id).cloned().unwrap_or_default();
-        assert!(error.contains(said), "{id}: {error}");
+        assert!(error.contains(expected), "{id}: {error}");
     }
-    assert_eq!(letters.0.lock().unwrap().len(), wrong.len());
+    assert_eq!(letters.0.lock().unwrap().len(), cases.len());
     shutdown.cancel();
     running.await.unwrap().unwrap();
 }

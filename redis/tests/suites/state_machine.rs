@@ -15,7 +15,7 @@ use sequences::{MAX_RESULT, START};
 
 use crate::common::{Node, key, request};
 
-struct Frozen(Node, RedisStore);
+struct FrozenServer(Node, RedisStore);
 
 /// `START` is 2096-10-02 07:06:40, and no sequence passes midnight.
 fn date(now: Timestamp) -> String {
@@ -23,7 +23,7 @@ fn date(now: Timestamp) -> String {
     format!("2096-10-02 {:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
-impl sequences::Server for Frozen {
+impl sequences::Server for FrozenServer {
     type Store = RedisStore;
 
     fn store(&self) -> &RedisStore {
@@ -48,7 +48,7 @@ impl sequences::Server for Frozen {
     }
 
     /// As what has sent something does.
-    async fn complete_otherwise(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
+    async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
         let request = SettleRequest { claim: claim.clone(), verb: Verb::Complete { result }, group: None };
         self.1.settle_with(vec![(request, Attached::default())]).await.remove(0).unwrap()
     }
@@ -56,18 +56,18 @@ impl sequences::Server for Frozen {
 
 /// Not on Valkey, whose clock can't be held still.
 #[test]
-fn every_sequence_of_calls_is_answered_as_core_answers_by_the_scripts() {
+fn lua_scripts_match_the_core_state_machine() {
     let frozen = Flavour::Redis
         .program_or_skip()
-        .and_then(|program| Node::at(&program, &date(Timestamp::from_micros(START))));
+        .and_then(|program| Node::with_fake_clock(&program, &date(Timestamp::from_micros(START))));
     let (Some(node), runtime) = (frozen, tokio::runtime::Runtime::new().unwrap()) else { return };
     let store =
         runtime.block_on(RedisStore::connect(node.config().max_value(MAX_RESULT).build().unwrap())).unwrap();
-    sequences::check(&runtime, &Frozen(node, store));
+    sequences::check(&runtime, &FrozenServer(node, store));
 }
 
 #[tokio::test]
-async fn fences_are_exact_beyond_what_a_double_holds_and_grow_after_forgetting() {
+async fn fencing_tokens_are_exact_beyond_double_precision_and_increase_after_forget() {
     let Some(program) = Flavour::Redis.program_or_skip() else { return };
     let node = Node::start(&program, &[]);
     let store = node.store().await;

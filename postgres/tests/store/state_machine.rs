@@ -44,9 +44,9 @@ impl sequences::Server for Server {
     }
 
     /// As an inbox does.
-    async fn complete_otherwise(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
+    async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
         match self.store.commit(self.store.begin(claim).await.unwrap(), claim, result).await.unwrap() {
-            TxAnswer::Settled(answer) => answer,
+            TxAnswer::Settled(response) => response,
             TxAnswer::Conflict => panic!("nothing was read"),
         }
     }
@@ -54,7 +54,7 @@ impl sequences::Server for Server {
 
 /// On the server's side a clock that stands still.
 async fn server() -> Option<(crate::common::Schema, Server)> {
-    let schema = crate::common::Schema::make().await?;
+    let schema = crate::common::Schema::create().await?;
     let frozen = "CREATE OR REPLACE FUNCTION @.now() RETURNS bigint LANGUAGE sql VOLATILE AS
         'SELECT micros FROM @.ahead'";
     schema.run(frozen).await;
@@ -66,7 +66,7 @@ async fn server() -> Option<(crate::common::Schema, Server)> {
 }
 
 #[test]
-fn every_sequence_of_calls_is_answered_as_core_answers() {
+fn sql_functions_match_the_core_state_machine() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let Some((_schema, server)) = runtime.block_on(server()) else { return };
     sequences::check(&runtime, &server);
@@ -74,7 +74,7 @@ fn every_sequence_of_calls_is_answered_as_core_answers() {
 
 /// A batch that is all new, or all completed, is one statement: it must leave what single calls do.
 #[tokio::test]
-async fn whole_batches_are_answered_as_core_answers() {
+async fn bulk_statements_match_the_core_state_machine() {
     let Some((_schema, server)) = server().await else { return };
     let now = Timestamp::from_micros(START);
     let results = [None, Some(""), Some("ok"), Some("too long")];
@@ -89,11 +89,11 @@ async fn whole_batches_are_answered_as_core_answers() {
         let requests: Vec<ClaimRequest> = (0..results.len()).map(claim).collect();
         let mut slots = vec![None; results.len()];
         let mut settles = Vec::new();
-        let answers = server.store.claim_many(requests.clone()).await;
-        for (n, (answer, request)) in answers.into_iter().zip(&requests).enumerate() {
+        let responses = server.store.claim_many(requests.clone()).await;
+        for (n, (response, request)) in responses.into_iter().zip(&requests).enumerate() {
             let (change, expected) = state::claim(None, request, now, Fence::new(now.as_micros()));
             change.apply_to(&mut slots[n]);
-            assert_eq!(answer.unwrap(), expected);
+            assert_eq!(response.unwrap(), expected);
             assert_eq!(server.store.get(&request.key).await.unwrap(), slots[n]);
             let ClaimAnswer::Acquired(mut claim) = expected else { panic!() };
             if stranger && n == 2 {
@@ -102,12 +102,12 @@ async fn whole_batches_are_answered_as_core_answers() {
             let result = results[n].map(|text| Bytes::from_static(text.as_bytes()));
             settles.push(SettleRequest { claim, verb: Verb::Complete { result }, group: None });
         }
-        let answers = server.store.settle_many(settles.clone()).await;
-        for (n, (answer, settle)) in answers.into_iter().zip(&settles).enumerate() {
+        let responses = server.store.settle_many(settles.clone()).await;
+        for (n, (response, settle)) in responses.into_iter().zip(&settles).enumerate() {
             let (change, expected) =
                 state::settle(slots[n].as_ref(), &settle.claim, &settle.verb, now, MAX_RESULT);
             change.apply_to(&mut slots[n]);
-            assert_eq!(answer.unwrap(), expected);
+            assert_eq!(response.unwrap(), expected);
             assert_eq!(server.store.get(&settle.claim.key).await.unwrap(), slots[n]);
         }
         let stats = server.store.stats().await.unwrap();
@@ -117,7 +117,7 @@ async fn whole_batches_are_answered_as_core_answers() {
 
 /// The same call sent again after its claim has ended makes another claim with the same token: the fence tells them apart.
 #[tokio::test]
-async fn a_claim_that_was_released_completes_nothing_under_its_old_token() {
+async fn released_claim_cannot_complete_a_new_claim_with_the_same_token() {
     let Some((_schema, server)) = server().await else { return };
     let (store, request) = (&server.store, crate::common::request("m"));
     let claim = async || match store.claim(request.clone()).await.unwrap() {

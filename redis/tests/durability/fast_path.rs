@@ -9,14 +9,14 @@ use einmal::claim::{
 use einmal::{DedupStore, DedupStoreExt, Fingerprint};
 
 use crate::common::{Node, key, request};
-use crate::tools::{COMPLETED, acquired, claim, is_done, name};
+use crate::helpers::{COMPLETED, acquired, claim, is_done, name};
 
 on_both!(
-    the_record_is_short_whichever_way_it_was_completed,
-    only_the_owner_completes,
-    what_follows_in_the_same_run_sees_the_completion,
-    nothing_is_completed_behind_a_refusal_of_its_group,
-    no_new_key_is_claimed_behind_one_of_its_group_that_is_held,
+    first_completion_stores_the_short_format_on_either_path,
+    only_the_claim_owner_can_complete,
+    later_write_in_the_same_script_run_sees_the_completion,
+    refused_write_skips_the_rest_of_its_group,
+    key_in_progress_skips_new_keys_later_in_its_group,
 );
 
 fn completion(claim: &Claim, result: &'static str) -> SettleRequest {
@@ -24,23 +24,23 @@ fn completion(claim: &Claim, result: &'static str) -> SettleRequest {
     SettleRequest { claim: claim.clone(), verb, group: None }
 }
 
-async fn the_record_is_short_whichever_way_it_was_completed(program: &Path) {
+async fn first_completion_stores_the_short_format_on_either_path(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
     // A result as long as a fingerprint must not be taken for one.
     let result = "0123456789012345678901234567890";
     for (id, fingerprint, len) in [("plain", None, 76), ("printed", Some(Fingerprint::raw(Some(b"a"))), 109)]
     {
-        for is_in_full in [false, true] {
-            let id = format!("{id} {is_in_full}");
+        for uses_slow_path in [false, true] {
+            let id = format!("{id} {uses_slow_path}");
             let claim = acquired(store.claim(ClaimRequest { fingerprint, ..request(&id) }).await);
             store.renew(&claim).await.unwrap();
             let completion = completion(&claim, result);
-            let answer = match store.queue().filter(|_| is_in_full) {
+            let response = match store.queue().filter(|_| uses_slow_path) {
                 Some(queue) => queue.settle_with(vec![(completion.clone(), Default::default())]).await,
                 None => store.settle_many(vec![completion.clone()]).await,
             };
-            assert_eq!(answer[0].as_ref().unwrap(), &COMPLETED);
+            assert_eq!(response[0].as_ref().unwrap(), &COMPLETED);
             assert_eq!(store.settle_many(vec![completion]).await[0].as_ref().unwrap(), &COMPLETED);
 
             assert_eq!(node.run::<usize>(redis::cmd("STRLEN").arg(name(&id))).await, len);
@@ -51,7 +51,7 @@ async fn the_record_is_short_whichever_way_it_was_completed(program: &Path) {
     }
 }
 
-async fn only_the_owner_completes(program: &Path) {
+async fn only_the_claim_owner_can_complete(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
     let owner = claim(&store, "a").await;
@@ -66,29 +66,29 @@ async fn only_the_owner_completes(program: &Path) {
     assert_eq!(store.complete(&owner, None).await.unwrap(), COMPLETED);
 }
 
-async fn what_follows_in_the_same_run_sees_the_completion(program: &Path) {
+async fn later_write_in_the_same_script_run_sees_the_completion(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
     let claim = claim(&store, "a").await;
-    let answers = store.settle_many(vec![completion(&claim, "one"), completion(&claim, "two")]).await;
+    let responses = store.settle_many(vec![completion(&claim, "one"), completion(&claim, "two")]).await;
     assert!(
-        matches!(answers[..], [Ok(SettleAnswer::Applied(_)), Ok(SettleAnswer::Refused(_))]),
-        "{answers:?}"
+        matches!(responses[..], [Ok(SettleAnswer::Applied(_)), Ok(SettleAnswer::Refused(_))]),
+        "{responses:?}"
     );
 }
 
-async fn nothing_is_completed_behind_a_refusal_of_its_group(program: &Path) {
+async fn refused_write_skips_the_rest_of_its_group(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
     let (lost, held) =
         (Claim { token: Token::random(), ..claim(&store, "a").await }, claim(&store, "b").await);
     let in_order = [&lost, &held].map(|claim| SettleRequest { group: Some(0), ..completion(claim, "") });
-    let answers = store.settle_many(in_order.into()).await;
-    assert_eq!(answers[1].as_ref().unwrap(), &SettleAnswer::Refused(Refusal::Behind));
+    let responses = store.settle_many(in_order.into()).await;
+    assert_eq!(responses[1].as_ref().unwrap(), &SettleAnswer::Refused(Refusal::Behind));
     assert!(!is_done(&store, "b").await);
 }
 
-async fn no_new_key_is_claimed_behind_one_of_its_group_that_is_held(program: &Path) {
+async fn key_in_progress_skips_new_keys_later_in_its_group(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
     claim(&store, "held").await;

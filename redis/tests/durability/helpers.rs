@@ -17,7 +17,7 @@ use crate::common::{Node, key, request};
 pub(crate) const COMPLETED: SettleAnswer = SettleAnswer::Applied(Standing::Completed);
 
 /// A server whose syncs a test can stop. The store can't read that, as with a hosted one.
-pub(crate) const STALLS: &str = "rename-command CONFIG hidden";
+pub(crate) const HIDDEN_CONFIG: &str = "rename-command CONFIG hidden";
 
 /// On one thread, so the store does nothing while a test starts a server.
 pub(crate) fn run(flavour: Flavour, test: impl AsyncFnOnce(&Path)) {
@@ -35,7 +35,7 @@ pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
 }
 
 /// Asks again as long as the store says that it is away.
-pub(crate) async fn patiently<T, F: Future<Output = Result<T, StoreError>>>(
+pub(crate) async fn retry_while_unavailable<T, F: Future<Output = Result<T, StoreError>>>(
     call: impl Fn() -> F,
 ) -> Result<T, StoreError> {
     loop {
@@ -43,7 +43,7 @@ pub(crate) async fn patiently<T, F: Future<Output = Result<T, StoreError>>>(
             Err(error) if error.kind() == StoreErrorKind::Unavailable => {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            answer => return answer,
+            response => return response,
         }
     }
 }
@@ -53,17 +53,17 @@ pub(crate) async fn connect(config: RedisConfigBuilder) -> Result<RedisStore, St
 }
 
 #[track_caller]
-pub(crate) fn refused<T: Debug>(answer: Result<T, StoreError>, kind: StoreErrorKind, words: &str) {
-    let error = answer.unwrap_err();
+pub(crate) fn assert_refused<T: Debug>(response: Result<T, StoreError>, kind: StoreErrorKind, expected: &str) {
+    let error = response.unwrap_err();
     assert!(
-        error.kind() == kind && error.to_string().contains(words),
-        "not {kind:?} with {words:?}: {error:?}"
+        error.kind() == kind && error.to_string().contains(expected),
+        "not {kind:?} with {expected:?}: {error:?}"
     );
 }
 
 #[track_caller]
-pub(crate) fn acquired(answer: Result<ClaimAnswer, StoreError>) -> Claim {
-    match answer {
+pub(crate) fn acquired(response: Result<ClaimAnswer, StoreError>) -> Claim {
+    match response {
         Ok(ClaimAnswer::Acquired(claim)) => claim,
         other => panic!("not acquired: {other:?}"),
     }
@@ -81,23 +81,23 @@ pub(crate) async fn finish(store: &RedisStore, id: &str) -> Claim {
 }
 
 /// Claims and releases.
-pub(crate) async fn give_back(store: &RedisStore, id: &str) {
+pub(crate) async fn claim_and_release(store: &RedisStore, id: &str) {
     store.release(&claim(store, id).await, Duration::ZERO).await.unwrap();
 }
 
 /// Completes in a task of its own, with the same call until there is an answer.
 pub(crate) fn completing(store: &RedisStore, claim: &Claim) -> JoinHandle<SettleAnswer> {
     let (store, claim) = (store.clone(), claim.clone());
-    tokio::spawn(async move { patiently(|| store.complete(&claim, None)).await.unwrap() })
+    tokio::spawn(async move { retry_while_unavailable(|| store.complete(&claim, None)).await.unwrap() })
 }
 
 /// Whether a repeat is known as one.
 pub(crate) async fn is_done(store: &RedisStore, id: &str) -> bool {
     let request = request(id);
-    matches!(patiently(|| store.claim(request.clone())).await.unwrap(), ClaimAnswer::Completed(_))
+    matches!(retry_while_unavailable(|| store.claim(request.clone())).await.unwrap(), ClaimAnswer::Completed(_))
 }
 
-pub(crate) fn to_accept(id: &str) -> AcceptRequest {
+pub(crate) fn accept_request(id: &str) -> AcceptRequest {
     let entry = Entry {
         queue: QueueName::new("q").unwrap(),
         id: EntryId::named(&key(id), Fence::new(0), "entry"),
@@ -116,29 +116,29 @@ pub(crate) fn name(id: &str) -> String {
 impl Node {
     /// A line of `INFO`.
     pub(crate) async fn info(&self, field: &str) -> String {
-        let info: String = self.ask("INFO").await;
+        let info: String = self.query("INFO").await;
         let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         value.unwrap_or_default().to_owned()
     }
 
-    /// It needs [`STALLS`].
+    /// It needs [`HIDDEN_CONFIG`].
     pub(crate) async fn stall(&self) {
-        self.ask::<()>("hidden SET appendfsync no").await;
+        self.query::<()>("hidden SET appendfsync no").await;
     }
 
     pub(crate) async fn sync_again(&self) {
-        self.ask::<()>("hidden SET appendfsync always").await;
+        self.query::<()>("hidden SET appendfsync always").await;
     }
 
     /// Whether `call` comes to wait in the server, as the last of so many. Else it has ended.
-    pub(crate) async fn holds_up<T>(&self, call: &JoinHandle<T>, waiting: u32) -> bool {
+    pub(crate) async fn blocks<T>(&self, call: &JoinHandle<T>, waiting: u32) -> bool {
         until(async || call.is_finished() || self.info("blocked_clients").await == waiting.to_string()).await;
         !call.is_finished()
     }
 
     /// Whether the server has an outcome, synced or not.
     pub(crate) async fn has_outcome(&self, id: &str) -> bool {
-        self.ask::<Vec<u8>>(&format!("GETRANGE {} 1 1", name(id))).await == [4]
+        self.query::<Vec<u8>>(&format!("GETRANGE {} 1 1", name(id))).await == [4]
     }
 
     /// By more than 5 s. Valkey reads the wall clock only now and then.
@@ -149,7 +149,7 @@ impl Node {
     }
 
     pub(crate) async fn follow(&self, primary: &Self) {
-        self.ask::<()>(&format!("REPLICAOF 127.0.0.1 {}", primary.server.port)).await;
+        self.query::<()>(&format!("REPLICAOF 127.0.0.1 {}", primary.server.port)).await;
         until(async || self.info("master_link_status").await == "up").await;
     }
 }

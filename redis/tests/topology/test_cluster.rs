@@ -6,7 +6,7 @@ use std::path::Path;
 use einmal_services::free_port;
 
 use crate::common::Node;
-use crate::steps::{until, until_said};
+use crate::helpers::{until, until_reply_contains};
 
 const SLOTS: usize = 16384;
 
@@ -19,61 +19,61 @@ pub(crate) struct Cluster {
 impl Index<usize> for Cluster {
     type Output = Node;
 
-    fn index(&self, at: usize) -> &Node {
-        &self.nodes[at]
+    fn index(&self, index: usize) -> &Node {
+        &self.nodes[index]
     }
 }
 
 impl Cluster {
     pub(crate) async fn start(program: &Path, primaries: usize, has_replicas: bool, more: &[&str]) -> Self {
         let (mut nodes, mut meetings) = (Vec::new(), Vec::<String>::new());
-        for at in 0..primaries * (1 + usize::from(has_replicas)) {
+        for index in 0..primaries * (1 + usize::from(has_replicas)) {
             let bus = free_port().unwrap();
             let own = format!(
                 "cluster-enabled yes\ncluster-port {bus}\ncluster-node-timeout 600000\ncluster-ping-interval 100"
             );
             let node = Node::start(program, &[&[&*own], more].concat());
-            node.ask::<()>(&format!("CLUSTER SET-CONFIG-EPOCH {}", at + 1)).await;
-            if at < primaries {
-                let (first, next) = (at * SLOTS / primaries, (at + 1) * SLOTS / primaries);
-                node.ask::<()>(&format!("CLUSTER ADDSLOTSRANGE {first} {}", next - 1)).await;
+            node.query::<()>(&format!("CLUSTER SET-CONFIG-EPOCH {}", index + 1)).await;
+            if index < primaries {
+                let (first, next) = (index * SLOTS / primaries, (index + 1) * SLOTS / primaries);
+                node.query::<()>(&format!("CLUSTER ADDSLOTSRANGE {first} {}", next - 1)).await;
             }
             for meeting in &meetings {
-                node.ask::<()>(meeting).await;
+                node.query::<()>(meeting).await;
             }
             meetings.push(format!("CLUSTER MEET 127.0.0.1 {} {bus}", node.server.port));
             nodes.push(node);
         }
         let cluster = Self { nodes, primaries };
-        for at in 0..cluster.nodes.len() {
-            let id = cluster.id(at).await;
+        for index in 0..cluster.nodes.len() {
+            let id = cluster.id(index).await;
             for node in &cluster.nodes {
-                until_said(node, "CLUSTER NODES", &id).await;
+                until_reply_contains(node, "CLUSTER NODES", &id).await;
             }
         }
-        for (at, replica) in cluster.nodes[primaries..].iter().enumerate() {
-            let primary = cluster.id(at).await;
-            replica.ask::<()>(&format!("CLUSTER REPLICATE {primary}")).await;
+        for (index, replica) in cluster.nodes[primaries..].iter().enumerate() {
+            let primary = cluster.id(index).await;
+            replica.query::<()>(&format!("CLUSTER REPLICATE {primary}")).await;
             for node in &cluster.nodes {
-                until_said(node, "CLUSTER NODES", &format!("slave {primary}")).await;
+                until_reply_contains(node, "CLUSTER NODES", &format!("slave {primary}")).await;
             }
         }
         for replica in &cluster.nodes[primaries..] {
-            until_said(replica, "INFO replication", "master_link_status:up").await;
+            until_reply_contains(replica, "INFO replication", "master_link_status:up").await;
         }
         for node in &cluster.nodes {
-            until_said(node, "CLUSTER INFO", "cluster_state:ok").await;
+            until_reply_contains(node, "CLUSTER INFO", "cluster_state:ok").await;
         }
         cluster
     }
 
-    pub(crate) async fn id(&self, at: usize) -> String {
-        self[at].ask("CLUSTER MYID").await
+    pub(crate) async fn id(&self, index: usize) -> String {
+        self[index].query("CLUSTER MYID").await
     }
 
     /// Of the record of `id`, where records are spread.
     pub(crate) async fn slot(&self, id: &str) -> usize {
-        self[0].ask(&format!("CLUSTER KEYSLOT einmal:1:s:{id}")).await
+        self[0].query(&format!("CLUSTER KEYSLOT einmal:1:s:{id}")).await
     }
 
     /// Who had it at the start.
@@ -82,11 +82,11 @@ impl Cluster {
     }
 
     /// Ids whose records go to this node, each with a slot of its own.
-    pub(crate) async fn ids_on(&self, at: usize, start: &str, count: usize) -> Vec<String> {
+    pub(crate) async fn ids_on(&self, index: usize, start: &str, count: usize) -> Vec<String> {
         let mut found = std::collections::BTreeMap::new();
         for id in (0..u32::MAX).map(|number| format!("{start}{number}")) {
             let slot = self.slot(&id).await;
-            if self.owner(slot) == at {
+            if self.owner(slot) == index {
                 found.insert(slot, id);
             }
             if found.len() == count {
@@ -97,12 +97,12 @@ impl Cluster {
     }
 
     pub(crate) async fn begin_move(&self, slot: usize, from: usize, to: usize) {
-        self[to].ask::<()>(&format!("CLUSTER SETSLOT {slot} IMPORTING {}", self.id(from).await)).await;
-        self[from].ask::<()>(&format!("CLUSTER SETSLOT {slot} MIGRATING {}", self.id(to).await)).await;
+        self[to].query::<()>(&format!("CLUSTER SETSLOT {slot} IMPORTING {}", self.id(from).await)).await;
+        self[from].query::<()>(&format!("CLUSTER SETSLOT {slot} MIGRATING {}", self.id(to).await)).await;
     }
 
-    pub(crate) async fn move_keys(&self, slot: usize, from: usize, to: usize, most: usize) {
-        let keys: Vec<Vec<u8>> = self[from].ask(&format!("CLUSTER GETKEYSINSLOT {slot} {most}")).await;
+    pub(crate) async fn move_keys(&self, slot: usize, from: usize, to: usize, max: usize) {
+        let keys: Vec<Vec<u8>> = self[from].query(&format!("CLUSTER GETKEYSINSLOT {slot} {max}")).await;
         if !keys.is_empty() {
             let mut migrate = redis::cmd("MIGRATE");
             migrate.arg("127.0.0.1").arg(self[to].server.port).arg(&["", "0", "60000", "KEYS"]).arg(keys);
@@ -112,25 +112,25 @@ impl Cluster {
 
     pub(crate) async fn end_move(&self, slot: usize, from: usize, to: usize) {
         self.move_keys(slot, from, to, 10_000).await;
-        for at in [to, from] {
-            self[at].ask::<()>(&format!("CLUSTER SETSLOT {slot} NODE {}", self.id(to).await)).await;
+        for index in [to, from] {
+            self[index].query::<()>(&format!("CLUSTER SETSLOT {slot} NODE {}", self.id(to).await)).await;
         }
     }
 
     /// Until all nodes that run say that this one has slots.
-    pub(crate) async fn until_primary(&self, at: usize) {
-        let id = self.id(at).await;
+    pub(crate) async fn until_primary(&self, index: usize) {
+        let id = self.id(index).await;
         let has_slots = |line: &str| line.starts_with(&id) && line.split(' ').count() > 8;
         for node in self.nodes.iter().filter(|node| node.server.pid().is_some()) {
-            until("a new primary", async || node.ask::<String>("CLUSTER NODES").await.lines().any(has_slots))
+            until("a new primary", async || node.query::<String>("CLUSTER NODES").await.lines().any(has_slots))
                 .await;
         }
     }
 
     /// How often this node has answered with an error of this name.
-    pub(crate) async fn said(&self, at: usize, code: &str) -> u64 {
+    pub(crate) async fn error_count(&self, index: usize, code: &str) -> u64 {
         let (info, start) =
-            (self[at].ask::<String>("INFO errorstats").await, format!("errorstat_{code}:count="));
+            (self[index].query::<String>("INFO errorstats").await, format!("errorstat_{code}:count="));
         info.lines().find_map(|line| line.strip_prefix(&start)).map_or(0, |count| count.parse().unwrap())
     }
 }

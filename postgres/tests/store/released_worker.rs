@@ -5,7 +5,7 @@ use einmal::worker::Lanes;
 use tokio::task::yield_now;
 
 use crate::common::request;
-use crate::common::work::{Ledger, settings, work};
+use crate::common::ledger::{Ledger, settings, work};
 
 const CLAIM: &str = "SELECT answer, o_fence, o_generation FROM @.claim(ARRAY[$1::bytea], '{sixteen byte tok}', '{NULL}', '{t}', '{NULL}',
     '{30000000}', '{86400000000}', '{5}', '{5}', '{300000000}', '{scope}', '{1}', 100000000, 100000000)";
@@ -28,7 +28,7 @@ async fn old_worker(ledger: &Ledger, ids: &[String]) -> usize {
         };
         if claim.get::<_, i16>(0) != 2 {
             let (tx, [fence, generation]) =
-                (client.transaction().await.unwrap(), [1, 2].map(|at| claim.get::<_, i64>(at)));
+                (client.transaction().await.unwrap(), [1, 2].map(|index| claim.get::<_, i64>(index)));
             tx.execute(&schema.sql("INSERT INTO @.ledger VALUES ($1)"), &[id]).await.unwrap();
             assert!(
                 tx.query_one(&schema.sql(SETTLE), &[&key, &fence, &generation])
@@ -44,13 +44,13 @@ async fn old_worker(ledger: &Ledger, ids: &[String]) -> usize {
 }
 
 #[tokio::test]
-async fn old_and_new_workers_book_each_message_once_between_them() {
-    let Some(ledger) = Ledger::make().await else { return };
-    let once = Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), settings(4)).unwrap();
+async fn old_and_new_workers_together_book_each_message_once() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let idempotent = Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), settings(4)).unwrap();
     let ids: Vec<_> = (100..200).map(|id| id.to_string()).collect();
-    work(&once, Lanes::Partition, &ids[..5].join(" ")).await;
+    work(&idempotent, Lanes::Partition, &ids[..5].join(" ")).await;
     assert_eq!(old_worker(&ledger, &ids[..10]).await, 5);
     let all = ids.join(" ");
-    tokio::join!(work(&once, Lanes::Partition, &all), old_worker(&ledger, &ids));
+    tokio::join!(work(&idempotent, Lanes::Partition, &all), old_worker(&ledger, &ids));
     assert_eq!(ledger.commits().await.join(" "), all);
 }

@@ -43,8 +43,8 @@ pub(crate) async fn attempt<T: FromRedisValue>(address: &str, line: &str) -> Red
     redis::Cmd::new().arg(line.split(' ').collect::<Vec<_>>()).query_async(&mut connection).await
 }
 
-pub(crate) async fn until_said(node: &Node, line: &str, words: &str) {
-    until(words, async || node.ask::<String>(line).await.contains(words)).await;
+pub(crate) async fn until_reply_contains(node: &Node, line: &str, expected: &str) {
+    until(expected, async || node.query::<String>(line).await.contains(expected)).await;
 }
 
 pub(crate) fn config(address: impl AsRef<str>) -> RedisConfigBuilder {
@@ -55,9 +55,9 @@ pub(crate) async fn open(config: RedisConfigBuilder) -> RedisStore {
     RedisStore::connect(config.build().unwrap()).await.unwrap()
 }
 
-pub(crate) async fn refusal(config: RedisConfigBuilder, words: &str) -> StoreError {
+pub(crate) async fn refusal(config: RedisConfigBuilder, expected: &str) -> StoreError {
     let error = RedisStore::connect(config.build().unwrap()).await.unwrap_err();
-    assert!(error.to_string().contains(words), "{words:?} is not in: {error}");
+    assert!(error.to_string().contains(expected), "{expected:?} is not in: {error}");
     assert!(!format!("{error:?}").contains("hush"), "a secret is in: {error:?}");
     error
 }
@@ -67,12 +67,12 @@ pub(crate) fn ids(start: &str, count: usize) -> Vec<String> {
 }
 
 pub(crate) async fn claim(store: &RedisStore, ids: &[impl AsRef<str>]) -> Vec<Claim> {
-    let answers = store.claim_many(ids.iter().map(|id| request(id.as_ref())).collect()).await;
-    let acquired = |answer| match answer {
+    let responses = store.claim_many(ids.iter().map(|id| request(id.as_ref())).collect()).await;
+    let acquired = |response| match response {
         Ok(ClaimAnswer::Acquired(claim)) => claim,
         other => panic!("not acquired: {other:?}"),
     };
-    answers.into_iter().map(acquired).collect()
+    responses.into_iter().map(acquired).collect()
 }
 
 /// The result of each is its id.
@@ -84,27 +84,27 @@ pub(crate) fn completions(claims: &[Claim], group: Option<u32>) -> Vec<SettleReq
     claims.iter().map(complete).collect()
 }
 
-pub(crate) fn all_completed(answers: Vec<Result<SettleAnswer, StoreError>>) {
-    for (at, answer) in answers.into_iter().enumerate() {
-        assert_eq!(answer.unwrap(), SettleAnswer::Applied(Standing::Completed), "number {at}");
+pub(crate) fn assert_all_completed(responses: Vec<Result<SettleAnswer, StoreError>>) {
+    for (index, response) in responses.into_iter().enumerate() {
+        assert_eq!(response.unwrap(), SettleAnswer::Applied(Standing::Completed), "number {index}");
     }
 }
 
 /// Claims and completes.
 pub(crate) async fn work(store: &RedisStore, ids: &[impl AsRef<str>]) {
-    all_completed(store.settle_many(completions(&claim(store, ids).await, None)).await);
+    assert_all_completed(store.settle_many(completions(&claim(store, ids).await, None)).await);
 }
 
 /// Each is a repeat, and has its own result.
-pub(crate) async fn are_done(store: &RedisStore, ids: &[impl AsRef<str>]) {
+pub(crate) async fn assert_done(store: &RedisStore, ids: &[impl AsRef<str>]) {
     let ids: Vec<_> = ids.iter().map(AsRef::as_ref).collect();
-    for (id, answer) in ids.iter().zip(store.claim_many(ids.iter().map(|id| request(id)).collect()).await) {
-        let Ok(ClaimAnswer::Completed(outcome)) = answer else { panic!("{id} is not done: {answer:?}") };
+    for (id, response) in ids.iter().zip(store.claim_many(ids.iter().map(|id| request(id)).collect()).await) {
+        let Ok(ClaimAnswer::Completed(outcome)) = response else { panic!("{id} is not done: {response:?}") };
         assert_eq!(outcome.result, einmal::StoredResult::Kept((*id).to_owned().into()));
     }
 }
 
 /// How many records a server has.
 pub(crate) async fn records(node: &Node) -> usize {
-    node.ask::<Vec<String>>("KEYS *:1:s:*").await.len()
+    node.query::<Vec<String>>("KEYS *:1:s:*").await.len()
 }
