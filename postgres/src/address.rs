@@ -28,7 +28,9 @@ fn invalid_address(problem: impl Into<String>) -> InvalidSetting {
 }
 
 fn not_an_address() -> InvalidSetting {
-    invalid_address("is not a PostgreSQL address: use `postgres://user@host/database` or `host=… user=… dbname=…`")
+    invalid_address(
+        "is not a PostgreSQL address: use `postgres://user@host/database` or `host=… user=… dbname=…`",
+    )
 }
 
 impl Address {
@@ -43,8 +45,10 @@ impl Address {
         let (extra, parameters) = ExtraOptions::extract(parameters)?;
         let mut server = join(url, &parameters).parse::<Config>().map_err(|error| {
             // The client's other messages can quote the text that it could not parse, which may be a password.
-            let message =
-                error.source().map(ToString::to_string).filter(|message| message.starts_with("invalid value"));
+            let message = error
+                .source()
+                .map(ToString::to_string)
+                .filter(|message| message.starts_with("invalid value"));
             message.map_or_else(not_an_address, |message| invalid_address(format!("has an {message}")))
         })?;
         if server.get_hosts().is_empty() {
@@ -64,9 +68,11 @@ impl Address {
         if let Some(certificate) =
             extra.certificate.filter(|_| encrypted && tls.certificate_and_key().is_none())
         {
-            let key = extra
-                .key
-                .ok_or_else(|| invalid_address("has `sslcert` without `sslkey`; to set the server's root certificate, use `sslrootcert`"))?;
+            let key = extra.key.ok_or_else(|| {
+                invalid_address(
+                    "has `sslcert` without `sslkey`; to set the server's root certificate, use `sslrootcert`",
+                )
+            })?;
             tls = tls.identity(file("sslcert", &certificate)?, file("sslkey", &key)?);
         }
         let pooler = pooler || extra.pooler;
@@ -111,8 +117,10 @@ fn split_url(url: &str) -> Result<(&str, Parameters), InvalidSetting> {
     // string.
     let is_query =
         |text: &str| ["?user=", "&user=", "?password=", "&password="].iter().any(|name| text.contains(name));
-    let credentials =
-        url.split_once('@').filter(|(credentials, _)| !is_query(credentials)).map_or(0, |(credentials, _)| credentials.len() + 1);
+    let credentials = url
+        .split_once('@')
+        .filter(|(credentials, _)| !is_query(credentials))
+        .map_or(0, |(credentials, _)| credentials.len() + 1);
     let (_, rest) = url.split_at(credentials);
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (hosts, path) = location.split_once('/').unwrap_or((location, ""));

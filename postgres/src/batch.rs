@@ -11,7 +11,7 @@ use std::collections::{HashMap, VecDeque};
 use einmal::store::Groups;
 use einmal::{DedupKey, StoreError};
 
-use crate::error::{Cause, CallError};
+use crate::error::{CallError, Cause};
 use crate::store::StoreInner;
 
 /// The maximum number of items in one call.
@@ -54,7 +54,10 @@ pub(crate) trait BatchItem: Sized + Send + Sync + 'static {
 }
 
 /// Sends `items` in as many calls as needed, and returns one response per item, in the same order.
-pub(crate) async fn run<T: BatchItem>(store: &StoreInner, items: Vec<T>) -> Vec<Result<T::Response, StoreError>> {
+pub(crate) async fn run<T: BatchItem>(
+    store: &StoreInner,
+    items: Vec<T>,
+) -> Vec<Result<T::Response, StoreError>> {
     let mut responses: Vec<Option<Result<T::Response, StoreError>>> = items.iter().map(|_| None).collect();
     let mut groups = Groups::default();
     let mut calls = calls(&items);
@@ -100,7 +103,8 @@ pub(crate) async fn run<T: BatchItem>(store: &StoreInner, items: Vec<T>) -> Vec<
         }
         calls.retain(|call| !call.is_empty());
     }
-    let missing = || Err(CallError::unavailable("PostgreSQL returned fewer results than the call had requests").error);
+    let missing =
+        || Err(CallError::unavailable("PostgreSQL returned fewer results than the call had requests").error);
     responses.into_iter().map(|response| response.unwrap_or_else(missing)).collect()
 }
 
@@ -137,7 +141,8 @@ fn calls<T: BatchItem>(items: &[T]) -> VecDeque<Vec<usize>> {
             indexes.push(index);
         }
     }
-    let mut calls: VecDeque<_> = calls.into_iter().flat_map(|indexes| split_by_size(items, indexes)).collect();
+    let mut calls: VecDeque<_> =
+        calls.into_iter().flat_map(|indexes| split_by_size(items, indexes)).collect();
     for indexes in &mut calls {
         indexes.sort_by_cached_key(|index| {
             items

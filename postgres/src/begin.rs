@@ -115,7 +115,8 @@ impl EarlyBegin {
     pub(crate) fn after(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
         let last = requests.last().filter(|_| store.keeps_sessions())?;
         let next = (last.verb == Verb::Started).then_some(last.claim.token);
-        (next.is_some() || store.connections.has_waiting_handlers()).then(|| Self { sent_at: Instant::now(), next })
+        (next.is_some() || store.connections.has_waiting_handlers())
+            .then(|| Self { sent_at: Instant::now(), next })
     }
 
     /// Returns whether `claim` may use this transaction. The transaction's `now()` must not be earlier than the
@@ -137,7 +138,9 @@ pub(crate) async fn begin(
     let limits = limits.within(&client.server);
     let has_limits = client.time_limits.replace(limits) == Some(limits);
     let end = match client.early_begin.take() {
-        Some(early_begin) if has_limits && early_begin.is_usable_for(claim, requested_at) => return Ok(client),
+        Some(early_begin) if has_limits && early_begin.is_usable_for(claim, requested_at) => {
+            return Ok(client);
+        }
         Some(_) => "ROLLBACK; ",
         None => "",
     };

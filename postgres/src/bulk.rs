@@ -8,12 +8,12 @@ use einmal::StoreErrorKind;
 use einmal::claim::{ClaimAnswer, ClaimRequest};
 use tokio_postgres::types::Type;
 
-use crate::single_key::{Headroom, acquired};
 use crate::config::Names;
 use crate::error::CallError;
 use crate::pool::Param;
-use crate::record::{COLUMNS, Columns, micros, encode_fingerprint};
-use crate::store::{StoreInner, ASYNC_COMMIT};
+use crate::record::{COLUMNS, Columns, encode_fingerprint, micros};
+use crate::single_key::{Headroom, acquired};
+use crate::store::{ASYNC_COMMIT, StoreInner};
 
 /// Reads the existing records, and whether each is unexpired and free of conflict. `OFFSET` forces one index lookup
 /// per key.
@@ -59,7 +59,10 @@ pub(crate) enum Lookup {
 }
 
 fn keys_and_fingerprints(items: &[&ClaimRequest]) -> (Vec<Vec<u8>>, Vec<Option<Vec<u8>>>) {
-    items.iter().map(|item| (item.key.encode(), item.fingerprint.as_ref().and_then(encode_fingerprint))).unzip()
+    items
+        .iter()
+        .map(|item| (item.key.encode(), item.fingerprint.as_ref().and_then(encode_fingerprint)))
+        .unzip()
 }
 
 impl BulkClaims {
@@ -69,11 +72,16 @@ impl BulkClaims {
     }
 
     /// Looks up the records of `items`. A single item is left to the single-key path.
-    pub(crate) async fn read(&self, store: &StoreInner, items: &[&ClaimRequest]) -> Result<Vec<Lookup>, CallError> {
+    pub(crate) async fn read(
+        &self,
+        store: &StoreInner,
+        items: &[&ClaimRequest],
+    ) -> Result<Vec<Lookup>, CallError> {
         if items.len() == 1 {
             return Ok(vec![Lookup::Other]);
         }
-        let (mut all, (keys, fingerprints)) = (vec![Lookup::Absent; items.len()], keys_and_fingerprints(items));
+        let (mut all, (keys, fingerprints)) =
+            (vec![Lookup::Absent; items.len()], keys_and_fingerprints(items));
         for row in store
             .connections
             .query(&self.read, &[(&keys, Type::BYTEA_ARRAY), (&fingerprints, Type::BYTEA_ARRAY)])
@@ -98,7 +106,9 @@ impl BulkClaims {
         let (Some(single_key), [ClaimRequest { rules, .. }, _, ..]) = (&store.single_key, items) else {
             return Ok(None);
         };
-        let Some(Headroom { until, by_scope: false }) = single_key.headroom(store).await? else { return Ok(None) };
+        let Some(Headroom { until, by_scope: false }) = single_key.headroom(store).await? else {
+            return Ok(None);
+        };
         if items.iter().any(|item| item.rules != *rules) {
             return Ok(None);
         }

@@ -11,7 +11,7 @@ use einmal::{DedupKey, StoreError, StoreErrorKind};
 use tokio_postgres::types::Type;
 
 use crate::config::Names;
-use crate::error::{Cause, CallError};
+use crate::error::{CallError, Cause};
 use crate::store::StoreInner;
 
 /// The number of records that one call scans.
@@ -141,7 +141,12 @@ impl Reclaimer {
                 .connections
                 .query(
                     &self.scan_scope,
-                    &[(&last, Type::BYTEA), (&upper_bound, Type::BYTEA), (&now, Type::INT8), (&name, Type::BYTEA)],
+                    &[
+                        (&last, Type::BYTEA),
+                        (&upper_bound, Type::BYTEA),
+                        (&now, Type::INT8),
+                        (&name, Type::BYTEA),
+                    ],
                 )
                 .await?;
             let Some(row) = rows.first() else { break };

@@ -10,10 +10,10 @@ use tokio_postgres::types::Type;
 
 use crate::batch::BatchItem;
 use crate::bulk::Lookup;
+use crate::capacity::full_error;
 use crate::error::CallError;
 use crate::pool::Param;
-use crate::record::{Columns, count_to_sql, micros, encode_fingerprint, time};
-use crate::capacity::full_error;
+use crate::record::{Columns, count_to_sql, encode_fingerprint, micros, time};
 use crate::store::{StoreInner, undecodable};
 
 /// The retry delay for a claim that found its key's row locked.
@@ -42,7 +42,10 @@ impl BatchItem for ClaimRequest {
         groups.saw_claim(self.group, response);
     }
 
-    async fn send(store: &StoreInner, items: &[&Self]) -> Result<Vec<Result<ClaimAnswer, StoreError>>, CallError> {
+    async fn send(
+        store: &StoreInner,
+        items: &[&Self],
+    ) -> Result<Vec<Result<ClaimAnswer, StoreError>>, CallError> {
         let found = store.bulk.read(store, items).await?;
         let undecided = items.iter().zip(&found).filter(|(_, found)| !matches!(found, Lookup::Outcome(_)));
         let undecided: Vec<_> = undecided.map(|(item, _)| *item).collect();

@@ -16,13 +16,14 @@ use tokio_postgres::types::Type;
 use crate::config::Names;
 use crate::durability::{COMMIT_LEVEL, preserve_commit_level};
 use crate::pool::Param;
-use crate::record::{STARTED, TOO_LONG, count_to_sql, micros, fence_to_sql};
+use crate::record::{STARTED, TOO_LONG, count_to_sql, fence_to_sql, micros};
 use crate::settle::{SettleArguments, encode_result};
-use crate::store::{StoreInner, PostgresStore};
+use crate::store::{PostgresStore, StoreInner};
 
 /// The SQLSTATE of the invalid cast.
 pub(crate) const NOT_HELD: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
-const NOT_HELD_MESSAGE: &str = "'einmal: the claim is not held any more, and its transaction is rolled back: '";
+const NOT_HELD_MESSAGE: &str =
+    "'einmal: the claim is not held any more, and its transaction is rolled back: '";
 
 const IS_PRIMARY: &str = "(current_setting('default_transaction_read_only') = 'off')";
 
@@ -59,8 +60,10 @@ pub(crate) struct CommitStatements {
 impl CommitStatements {
     pub(crate) fn new(names: &Names) -> Self {
         let sql = |sql: &str, rows: &[&str]| {
-            let sql =
-                sql.replace("@WORDS", NOT_HELD_MESSAGE).replace("@IS_PRIMARY", IS_PRIMARY).replace("@LEVEL", COMMIT_LEVEL);
+            let sql = sql
+                .replace("@WORDS", NOT_HELD_MESSAGE)
+                .replace("@IS_PRIMARY", IS_PRIMARY)
+                .replace("@LEVEL", COMMIT_LEVEL);
             names.render(&sql.replace("@ROWS", &rows.join(", ")))
         };
         Self {
@@ -135,7 +138,15 @@ impl Statement {
         let (data, too_long) = encode_result(result, store.limits.value.min(claim.rules.max_result));
         let (retention, lease) = (micros(claim.rules.retention), micros(claim.rules.lease));
         let (attempts, flags) = (count_to_sql(claim.attempt()), if too_long { TOO_LONG } else { 0 });
-        Some(Self::Single { completed: ClaimProof::new(claim), retention, attempts, flags, data, next, lease })
+        Some(Self::Single {
+            completed: ClaimProof::new(claim),
+            retention,
+            attempts,
+            flags,
+            data,
+            next,
+            lease,
+        })
     }
 
     pub(crate) fn parts<'a>(&'a self, sql: &'a CommitStatements) -> (&'a str, Vec<Param<'a>>) {

@@ -319,7 +319,8 @@ fn check_name(field: &'static str, name: &str) -> Result<(), InvalidSetting> {
     let first = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_');
     let rest = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
     if !first || !rest || name.len() > MAX_NAME {
-        let problem = format!("must have 1 to {MAX_NAME} lowercase letters, digits or `_`, and not start with a digit");
+        let problem =
+            format!("must have 1 to {MAX_NAME} lowercase letters, digits or `_`, and not start with a digit");
         return Err(InvalidSetting::new(field, problem));
     }
     Ok(())

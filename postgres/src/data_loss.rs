@@ -16,7 +16,7 @@ use tokio_postgres::types::Type;
 use crate::config::Names;
 use crate::error::CallError;
 use crate::pool::{Connections, Param};
-use crate::record::{micros, fence_to_sql};
+use crate::record::{fence_to_sql, micros};
 
 const HEALTH_ISSUE: &str = "postgres_data_loss";
 

@@ -96,7 +96,9 @@ pub(crate) fn classify(error: tokio_postgres::Error) -> CallError {
         Some(SqlStateClass::Timeout) => (StoreErrorKind::Unavailable, Cause::Refused),
         Some(SqlStateClass::Invalid) => (StoreErrorKind::Misuse, Cause::Refused),
         Some(SqlStateClass::Corrupt) => (StoreErrorKind::Corrupt, Cause::Connection),
-        Some(SqlStateClass::Ambiguous | SqlStateClass::Server) | None => (StoreErrorKind::Unavailable, Cause::Connection),
+        Some(SqlStateClass::Ambiguous | SqlStateClass::Server) | None => {
+            (StoreErrorKind::Unavailable, Cause::Connection)
+        }
     };
     CallError { error: StoreError::new(kind, describe(&error)), cause, source: Some(error) }
 }
@@ -222,7 +224,7 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::SqlStateClass::{Contended, Corrupt, Server, Timeout, Ambiguous, Invalid};
+    use super::SqlStateClass::{Ambiguous, Contended, Corrupt, Invalid, Server, Timeout};
     use super::*;
 
     #[test]

@@ -63,7 +63,11 @@ impl<T: BatchItem> GroupCommit<T> {
     /// Sends `items` through the batcher that `select` picks from the store, and returns one response per item.
     ///
     /// A call continues if its caller is dropped, because it may include other callers' items.
-    pub(crate) async fn submit(store: &Arc<StoreInner>, select: fn(&StoreInner) -> &Self, items: Vec<T>) -> Responses<T> {
+    pub(crate) async fn submit(
+        store: &Arc<StoreInner>,
+        select: fn(&StoreInner) -> &Self,
+        items: Vec<T>,
+    ) -> Responses<T> {
         if select(store).try_begin_inline() {
             let inner = Arc::clone(store);
             let call = Box::pin(async move { batch::run(&inner, items).await });
@@ -159,7 +163,8 @@ impl<T: BatchItem> Drop for CallSlot<T> {
             state.in_flight -= 1;
             // Without a call in flight, nothing would send the waiting items. Dropping them gives their callers an
             // error.
-            let interrupted = if state.in_flight == 0 { mem::take(&mut state.waiting) } else { VecDeque::new() };
+            let interrupted =
+                if state.in_flight == 0 { mem::take(&mut state.waiting) } else { VecDeque::new() };
             drop(state);
             drop(interrupted);
         }

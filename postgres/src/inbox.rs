@@ -99,7 +99,8 @@ impl<P: TxPool> Inbox<P> {
         }
         let server = store.inner.connections.identify_server().await.map_err(|failure| failure.error)?;
         let mut inbox = Self {
-            settle: preserve_commit_level(&store.inner.names.render(&format!("{SETTLE} AND {IS_OPEN}"))).into(),
+            settle: preserve_commit_level(&store.inner.names.render(&format!("{SETTLE} AND {IS_OPEN}")))
+                .into(),
             store,
             pool: Arc::new(pool),
             stale: Arc::default(),
@@ -137,13 +138,17 @@ impl<P: TxPool> Inbox<P> {
     /// Checks that the pool's role can use the queue.
     async fn check_queue(self) -> Result<(), StoreError> {
         let (mut tx, _) = self.begin_with("SELECT".to_owned(), Vec::new()).await?;
-        let check =
-            self.store.inner.names.render(&format!("SELECT 1 FROM @@queue_check({QUEUE_VERSION})"));
+        let check = self.store.inner.names.render(&format!("SELECT 1 FROM @@queue_check({QUEUE_VERSION})"));
         self.execute_queue_statement(&mut tx, &check, &[]).await.map(drop)
     }
 
     /// Runs a statement on the queue's tables, and adds the fix to errors about missing tables or privileges.
-    async fn execute_queue_statement(&self, tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<u64, StoreError> {
+    async fn execute_queue_statement(
+        &self,
+        tx: &mut P::Tx,
+        sql: &str,
+        params: &[String],
+    ) -> Result<u64, StoreError> {
         P::execute(tx, sql, params).await.map_err(|error| {
             let error = explain::<P>(&error);
             match if let ClientError::Server { state, .. } = &error { remedy(state) } else { None } {
@@ -212,8 +217,12 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         if self.execute_queue_statement(tx, &store.queue.attach.text_params_if_open, &params).await? == 0 {
             // The transaction is either the user's own, or has ended without its handler noticing. In the second case
             // the `LOCK` fails, which keeps the entries from being autocommitted.
-            self.execute_queue_statement(tx, &store.names.render("LOCK @@queue_counts IN ACCESS SHARE MODE"), &[])
-                .await?;
+            self.execute_queue_statement(
+                tx,
+                &store.names.render("LOCK @@queue_counts IN ACCESS SHARE MODE"),
+                &[],
+            )
+            .await?;
             self.execute_queue_statement(tx, &store.queue.attach.text_params, &params).await?;
         }
         Ok(())

@@ -73,17 +73,16 @@
 //! | `sqlx-0_8`, `sqlx-0_9` | an [`Inbox`] on a `sqlx::PgPool` of that version |
 //! | `diesel-async` | an [`Inbox`] on a diesel-async 0.10 pool |
 
-mod cancel;
 mod address;
-mod single_key;
 mod batch;
 mod begin;
 mod bulk;
+mod cancel;
+mod capacity;
 mod claim;
 mod commit;
 mod config;
 mod data_loss;
-mod suspects;
 mod durability;
 mod error;
 mod group_commit;
@@ -93,13 +92,14 @@ mod monitor;
 mod pool;
 mod queue;
 mod record;
-mod capacity;
 mod schema;
 mod sequences;
 mod server;
 mod session;
 mod settle;
+mod single_key;
 mod store;
+mod suspects;
 mod tls;
 mod tx;
 

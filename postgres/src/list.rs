@@ -133,7 +133,8 @@ impl PostgresStore {
         let mut next = None;
         if let Some(last) = rows.last() {
             let key: &[u8] = last.try_get(KEY).map_err(|_| unexpected_response())?;
-            let is_truncated = last.try_get(IS_LAST).map_err(|_| unexpected_response())? || i64::try_from(rows.len()) == Ok(limit);
+            let is_truncated = last.try_get(IS_LAST).map_err(|_| unexpected_response())?
+                || i64::try_from(rows.len()) == Ok(limit);
             next = (is_truncated && key.starts_with(&start)).then(|| key.to_vec().into());
         }
         Ok(RecordPage { records: matching_records(query, &rows), next })
@@ -147,7 +148,11 @@ impl PostgresStore {
             let limit = i64::try_from(max).unwrap_or(1);
             let rows =
                 self.rows(&self.inner.lists.scopes, &[(&after, Type::BYTEA), (&limit, Type::INT8)]).await?;
-            starts = rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>().map_err(|_| unexpected_response())?;
+            starts = rows
+                .iter()
+                .map(|row| row.try_get(0))
+                .collect::<Result<_, _>>()
+                .map_err(|_| unexpected_response())?;
             let last = starts.last().filter(|_| starts.len() == max);
             next = last.map(|start| [start.as_slice(), &[u8::MAX]].concat().into());
         }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::config::Names;
 use crate::data_loss::LossDetector;
-use crate::error::{Cause, CallError};
+use crate::error::{CallError, Cause};
 use crate::pool::Connections;
 
 const DURABILITY: &str = "postgres_durability";

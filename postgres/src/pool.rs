@@ -18,7 +18,7 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, SimpleQueryMessage, Statement};
 
 use crate::config::PostgresConfig;
-use crate::error::{Cause, CallError, error_chain, classify};
+use crate::error::{CallError, Cause, classify, error_chain};
 use crate::sequences::{self, Sequences};
 use crate::server::{CurrentServer, IDENTITY};
 use crate::session::{ConnectContext, Manager, PooledSession};
@@ -69,7 +69,10 @@ impl Connections {
         if !config.pooler {
             // Later options override earlier ones.
             let own = config.server.get_options().unwrap_or_default();
-            store_server.options(format!("-c statement_timeout={} {own} {STORE_OPTIONS}", config.timeout.as_millis()));
+            store_server.options(format!(
+                "-c statement_timeout={} {own} {STORE_OPTIONS}",
+                config.timeout.as_millis()
+            ));
         }
         let pool = |size, server| {
             let manager = crate::tls::manager(server, config, context.clone())
@@ -82,7 +85,9 @@ impl Connections {
                 .wait_timeout(Some(config.timeout))
                 .create_timeout(Some(config.timeout))
                 .build()
-                .map_err(|error| CallError::unavailable(format!("could not create the connection pool: {error}")))
+                .map_err(|error| {
+                    CallError::unavailable(format!("could not create the connection pool: {error}"))
+                })
         };
         Ok(Self {
             store: pool(config.store_connections, store_server)?,
@@ -182,7 +187,12 @@ impl Connections {
     }
 
     /// Runs one statement on `client`. Once the statement is prepared, this takes one round trip.
-    async fn query_on(&self, client: &PooledSession, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, CallError> {
+    async fn query_on(
+        &self,
+        client: &PooledSession,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>, CallError> {
         let call = pin!(async {
             if self.pooler {
                 return client.query_typed(sql, params).await;
@@ -206,7 +216,8 @@ impl Connections {
             return self.query(sql, params).await;
         }
         let client = self.for_store().await?;
-        let response = self.after(&client, first, first_params, self.query_on(&client, sql, params)).await.flatten();
+        let response =
+            self.after(&client, first, first_params, self.query_on(&client, sql, params)).await.flatten();
         return_to_pool(client, &response);
         response
     }
@@ -220,8 +231,11 @@ impl Connections {
         params: &[Param<'_>],
         then: impl Future<Output = T>,
     ) -> Result<T, CallError> {
-        let prepared =
-            if self.pooler { None } else { Some(self.with_timeout(pin!(prepared(client, sql, params))).await?) };
+        let prepared = if self.pooler {
+            None
+        } else {
+            Some(self.with_timeout(pin!(prepared(client, sql, params))).await?)
+        };
         let statement = pin!(async {
             match &prepared {
                 Some((statement, values)) => client.execute(statement, values).await.map(drop),

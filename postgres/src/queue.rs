@@ -2,9 +2,9 @@
 
 mod accept;
 pub(crate) mod attach;
+mod finish;
 mod rows;
 pub(crate) mod settle;
-mod finish;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,14 +23,14 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
 
 use self::attach::AttachArguments;
-use self::settle::AttachedWrite;
 use self::finish::FinishArguments;
+use self::settle::AttachedWrite;
 use crate::config::Names;
 use crate::durability::preserve_commit_level;
 use crate::error::{CallError, classify};
 use crate::group_commit::GroupCommit;
 use crate::pool::Param;
-use crate::record::{micros, fence_to_sql};
+use crate::record::{fence_to_sql, micros};
 use crate::schema::QUEUE_VERSION;
 use crate::store::{PostgresStore, unexpected_response};
 
@@ -217,7 +217,10 @@ impl QueueStore for PostgresStore {
         ];
         let rows = self.query_queue(&self.inner.queue.hold, &params).await?;
         let holdings = queues.iter().zip(&rows).map(|((queue, _), row)| rows::holding(queue.clone(), row));
-        holdings.collect::<Option<Vec<_>>>().filter(|all| all.len() == queues.len()).ok_or_else(unexpected_response)
+        holdings
+            .collect::<Option<Vec<_>>>()
+            .filter(|all| all.len() == queues.len())
+            .ok_or_else(unexpected_response)
     }
 
     async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
@@ -251,8 +254,11 @@ impl QueueStore for PostgresStore {
         if verdicts.is_empty() {
             return Ok(Vec::new());
         }
-        let rows = self.query_queue(&self.inner.queue.finish, &FinishArguments::new(queue, &verdicts).params()).await?;
-        let valid: Vec<Option<i64>> = rows.first().and_then(|row| row.try_get(0).ok()).ok_or_else(unexpected_response)?;
+        let rows = self
+            .query_queue(&self.inner.queue.finish, &FinishArguments::new(queue, &verdicts).params())
+            .await?;
+        let valid: Vec<Option<i64>> =
+            rows.first().and_then(|row| row.try_get(0).ok()).ok_or_else(unexpected_response)?;
         let is_held = |(Place { shard, .. }, _): &(Place, Verdict)| {
             valid.get(shard.number as usize) == Some(&Some(fence_to_sql(shard.fence)))
         };
@@ -262,7 +268,8 @@ impl QueueStore for PostgresStore {
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
         let text = match &noting {
             Noting::Write(note) if note.len() > MAX_NOTE => {
-                let problem = format!("a note may have at most {MAX_NOTE} bytes, but this one has {}", note.len());
+                let problem =
+                    format!("a note may have at most {MAX_NOTE} bytes, but this one has {}", note.len());
                 return Err(StoreError::new(StoreErrorKind::Misuse, problem));
             }
             Noting::Write(note) => Some(note.as_ref()),
@@ -294,15 +301,20 @@ impl QueueStore for PostgresStore {
     async fn look(&self) -> Result<Vec<Counts>> {
         let Statements { stats, stats_read_only, .. } = &self.inner.queue;
         let is_denied = |failure: &CallError| {
-            failure.source.as_ref().and_then(|source| source.code()).is_some_and(|state| state.code() == "42501")
+            failure
+                .source
+                .as_ref()
+                .and_then(|source| source.code())
+                .is_some_and(|state| state.code() == "42501")
         };
-        let rows =
-            match (self.inner.connections.query(stats, &[(&QUEUE_VERSION, Type::INT4)]).await, stats_read_only)
-            {
-                // The function has already checked the schema version, because it does that before the privileges.
-                (Err(failure), Some(stats)) if is_denied(&failure) => self.query_queue(stats, &[]).await?,
-                (rows, _) => rows.map_err(|failure| with_remedy(failure).error)?,
-            };
+        let rows = match (
+            self.inner.connections.query(stats, &[(&QUEUE_VERSION, Type::INT4)]).await,
+            stats_read_only,
+        ) {
+            // The function has already checked the schema version, because it does that before the privileges.
+            (Err(failure), Some(stats)) if is_denied(&failure) => self.query_queue(stats, &[]).await?,
+            (rows, _) => rows.map_err(|failure| with_remedy(failure).error)?,
+        };
         let sequences = self.inner.connections.sequences.as_ref().filter(|_| stats_read_only.is_none());
         if let Some(problem) = sequences.and_then(|sequences| sequences.queue_problem()) {
             return Err(StoreError::new(StoreErrorKind::Misuse, problem));

@@ -8,7 +8,7 @@ use tokio_postgres::IsolationLevel;
 use tokio_postgres::types::Type;
 
 use crate::config::PostgresConfig;
-use crate::error::{Cause, CallError, classify};
+use crate::error::{CallError, Cause, classify};
 use crate::pool::Connections;
 
 /// The oldest supported server version, in the format of `server_version_num`.
@@ -164,7 +164,10 @@ pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) ->
     let found = rows.first().and_then(|row| Some((row.try_get::<_, i32>(0).ok()?, row.try_get(1).ok()?)));
     let (server, exists) = found.unwrap_or((0, false));
     if server < OLDEST_SERVER {
-        return misuse(format!("PostgreSQL has version {}, but version 14 or later is required", server / 10_000));
+        return misuse(format!(
+            "PostgreSQL has version {}, but version 14 or later is required",
+            server / 10_000
+        ));
     }
     if !exists {
         return misuse(format!("{subject} has no Einmal tables: {remedy}"));
@@ -173,7 +176,9 @@ pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) ->
     let version: i32 = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0);
     let supported = i32::try_from(MIGRATIONS.len()).unwrap_or(i32::MAX);
     if version < supported {
-        return misuse(format!("{subject} has version {version}, but this release needs {supported}: {remedy}"));
+        return misuse(format!(
+            "{subject} has version {version}, but this release needs {supported}: {remedy}"
+        ));
     }
     if version > supported {
         return misuse(format!(

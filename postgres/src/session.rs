@@ -18,7 +18,7 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
 use crate::begin::{EarlyBegin, TimeLimits};
-use crate::error::{CallError, error_chain, connect_error};
+use crate::error::{CallError, connect_error, error_chain};
 use crate::server::{CurrentServer, ServerInfo};
 
 /// A connection that is checked out of a pool.
@@ -116,7 +116,9 @@ impl managed::Manager for Manager {
     async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<CallError> {
         let invalidated_at = *self.invalidated_at.lock().unwrap_or_else(PoisonError::into_inner);
         let is_elsewhere = session.server.identity != self.current_server.get();
-        if session.is_closed() || is_elsewhere || invalidated_at.is_some_and(|invalidated_at| metrics.created <= invalidated_at)
+        if session.is_closed()
+            || is_elsewhere
+            || invalidated_at.is_some_and(|invalidated_at| metrics.created <= invalidated_at)
         {
             return Err(RecycleError::message("the connection is closed or outdated"));
         }

@@ -12,7 +12,7 @@ use tokio_postgres::types::Type;
 use crate::batch::BatchItem;
 use crate::error::CallError;
 use crate::pool::Param;
-use crate::record::{count_to_sql, micros, fence_to_sql, reason, encode_reason, time};
+use crate::record::{count_to_sql, encode_reason, fence_to_sql, micros, reason, time};
 use crate::store::{StoreInner, undecodable};
 
 impl BatchItem for SettleRequest {
@@ -38,7 +38,10 @@ impl BatchItem for SettleRequest {
         groups.saw_settle(self.group, response);
     }
 
-    async fn send(store: &StoreInner, items: &[&Self]) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
+    async fn send(
+        store: &StoreInner,
+        items: &[&Self],
+    ) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
         if let (Some(single_key), [item]) = (&store.single_key, items)
             && let Some(response) = single_key.complete(store, item).await?
         {

@@ -25,12 +25,12 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::config::{StoreLimits, Names};
-use crate::error::{Cause, CallError};
+use crate::config::{Names, StoreLimits};
+use crate::error::{CallError, Cause};
 use crate::pool::Param;
-use crate::record::{COLUMNS, Columns, fence, micros, fence_to_sql, encode_fingerprint, time};
+use crate::record::{COLUMNS, Columns, encode_fingerprint, fence, fence_to_sql, micros, time};
 use crate::settle::encode_result;
-use crate::store::{StoreInner, ASYNC_COMMIT};
+use crate::store::{ASYNC_COMMIT, StoreInner};
 
 /// How long a capacity check stays valid. No server inserts [`MIN_HEADROOM`] keys in this time.
 const HEADROOM_VALIDITY: Duration = Duration::from_secs(1);
@@ -184,8 +184,10 @@ impl SingleKey {
         let key = item.key.encode();
         let fingerprint = item.fingerprint.as_ref().and_then(encode_fingerprint);
         if self.expects_duplicate.load(Ordering::Relaxed) {
-            let rows =
-                store.connections.query(&self.read_outcome, &[(&key, Type::BYTEA), (&fingerprint, Type::BYTEA)]).await?;
+            let rows = store
+                .connections
+                .query(&self.read_outcome, &[(&key, Type::BYTEA), (&fingerprint, Type::BYTEA)])
+                .await?;
             if let Some(row) = rows.first() {
                 return Ok(Columns::read(row, 0).and_then(|columns| columns.ended()));
             }

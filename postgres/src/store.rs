@@ -16,11 +16,10 @@ use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, Stor
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::single_key::SingleKey;
 use crate::bulk::BulkClaims;
+use crate::capacity::Reclaimer;
 use crate::commit::CommitStatements;
-use crate::config::{StoreLimits, Names, PostgresConfig};
-use crate::suspects::SuspectKeys;
+use crate::config::{Names, PostgresConfig, StoreLimits};
 use crate::durability::preserve_commit_level;
 use crate::group_commit::GroupCommit;
 use crate::monitor::Monitor;
@@ -28,7 +27,8 @@ use crate::pool::{Connections, Param};
 use crate::queue::settle::AttachedWrite;
 use crate::queue::{self, PoolCheck};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
-use crate::capacity::Reclaimer;
+use crate::single_key::SingleKey;
+use crate::suspects::SuspectKeys;
 use crate::{begin, list, schema};
 
 /// A PostgreSQL store that any number of processes can share.
@@ -98,8 +98,10 @@ impl Statements {
         };
         // Also select an outcome's stored fingerprint, for the versions that the function does not compare.
         let fingerprint = ", (SELECT t.print FROM @@records t WHERE c.answer IN (2, 3) AND t.key = $1[c.ordinality]) AS print FROM";
-        let claim =
-            format!("{} WITH ORDINALITY c", call("claim", 14).replacen(" FROM", &names.render(fingerprint), 1));
+        let claim = format!(
+            "{} WITH ORDINALITY c",
+            call("claim", 14).replacen(" FROM", &names.render(fingerprint), 1)
+        );
         Self {
             claim: if durable_claims {
                 preserve_commit_level(&claim)
@@ -160,7 +162,8 @@ impl PostgresStore {
             begin::warn_of_lower_isolation(&connections).await;
             monitor.check(&connections).await?;
         }
-        let single_key = !config.pooler && connections.has_store_settings().await.map_err(|failure| failure.error)?;
+        let single_key =
+            !config.pooler && connections.has_store_settings().await.map_err(|failure| failure.error)?;
         // With at least two connections, neither claims nor writes can take them all.
         let calls = config.store_connections.div_ceil(2);
         let inner = StoreInner {
@@ -168,7 +171,8 @@ impl PostgresStore {
             limits: config.limits,
             names: config.names.clone(),
             sql: Statements::new(&config.names, config.durable_claims),
-            single_key: single_key.then(|| SingleKey::new(&config.names, &config.limits, config.durable_claims)),
+            single_key: single_key
+                .then(|| SingleKey::new(&config.names, &config.limits, config.durable_claims)),
             bulk: BulkClaims::new(&config.names, config.durable_claims),
             claims: GroupCommit::new(calls),
             settles: GroupCommit::new(calls),
@@ -196,7 +200,10 @@ impl PostgresStore {
     pub(crate) async fn read(&self, key: &DedupKey) -> Result<Option<(Record, Timestamp)>, StoreError> {
         let rows = self.rows(&self.inner.sql.get, &[(&key.encode(), Type::BYTEA)]).await?;
         let Some(row) = rows.first() else { return Ok(None) };
-        Ok(Some((record(row).ok_or_else(|| undecodable(key))?, time(row.try_get(17).map_err(|_| unexpected_response())?))))
+        Ok(Some((
+            record(row).ok_or_else(|| undecodable(key))?,
+            time(row.try_get(17).map_err(|_| unexpected_response())?),
+        )))
     }
 
     pub(crate) async fn rows(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, StoreError> {
@@ -301,8 +308,11 @@ impl DedupStore for PostgresStore {
         stats.keys = u64::try_from(column(0)?).unwrap_or(0);
         stats.bytes_on_disk = u64::try_from(column(1)?).ok();
         let (limits, fullest_scope) = (&self.inner.limits, u64::try_from(column(2)?).unwrap_or(0));
-        let in_scope =
-            if limits.counts_scopes() { limits.keys_per_scope.saturating_sub(fullest_scope) } else { u64::MAX };
+        let in_scope = if limits.counts_scopes() {
+            limits.keys_per_scope.saturating_sub(fullest_scope)
+        } else {
+            u64::MAX
+        };
         stats.keys_left = Some(limits.keys.saturating_sub(stats.keys).min(in_scope));
         Ok(stats)
     }

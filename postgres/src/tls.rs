@@ -30,7 +30,9 @@ pub(crate) fn manager(
     context: ConnectContext,
 ) -> Result<Manager, InvalidSetting> {
     Ok(match server.get_ssl_mode() {
-        SslMode::Require => Manager::new(server, connector(&config.tls, config.skip_hostname_check)?, context),
+        SslMode::Require => {
+            Manager::new(server, connector(&config.tls, config.skip_hostname_check)?, context)
+        }
         _ => Manager::new(server, NoTls, context),
     })
 }

@@ -24,13 +24,13 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
+use crate::begin::{COMMIT_AND_BEGIN, EarlyBegin, TimeLimits, begin};
 use crate::cancel::{HandlerConnection, cancel_on_drop};
-use crate::begin::{EarlyBegin, COMMIT_AND_BEGIN, TimeLimits, begin};
 use crate::commit::{self, NOT_HELD, Statement};
-use crate::error::{ErrorClass, Cause, CallError, error_class, handler_store_error};
+use crate::error::{CallError, Cause, ErrorClass, error_class, handler_store_error};
 use crate::queue::attach::AttachArguments;
 use crate::queue::with_remedy;
-use crate::store::{StoreInner, PostgresStore};
+use crate::store::{PostgresStore, StoreInner};
 
 /// The transaction that an inbox handler writes through.
 ///
@@ -140,7 +140,8 @@ impl PostgresTx {
         if class == ErrorClass::Ambiguous && !self.is_suspect {
             self.store.suspects.add(&self.key);
         }
-        let counts_as_attempt = class == ErrorClass::Message || class == ErrorClass::Ambiguous && self.is_suspect;
+        let counts_as_attempt =
+            class == ErrorClass::Message || class == ErrorClass::Ambiguous && self.is_suspect;
         failed.insert(handler_store_error(error, counts_as_attempt)).clone()
     }
 
@@ -183,7 +184,10 @@ impl PostgresTx {
 
     /// Sends the queue changes and `then` in one round trip. If the changes fail, the server refuses `then`, or
     /// treats a `COMMIT` as a rollback.
-    async fn after_attached<T>(&self, then: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
+    async fn after_attached<T>(
+        &self,
+        then: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
         if self.attached.is_empty() {
             return then.await;
         }
@@ -194,7 +198,11 @@ impl PostgresTx {
 
     /// Finishes the transaction. Returns `false` if it was rolled back because of a conflict with another
     /// transaction.
-    fn end(mut self, committed: Result<(), CallError>, early_begin: Option<EarlyBegin>) -> Result<bool, StoreError> {
+    fn end(
+        mut self,
+        committed: Result<(), CallError>,
+        early_begin: Option<EarlyBegin>,
+    ) -> Result<bool, StoreError> {
         self.ended = committed.is_ok();
         self.client.early_begin = early_begin.filter(|_| self.ended);
         if self.ended && self.is_suspect {

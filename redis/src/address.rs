@@ -98,8 +98,10 @@ impl Address {
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
         let port = if kind == "sentinel" { 26379 } else { 6379 };
-        address.endpoints =
-            hosts.split([',', ';']).map(|host| parse_endpoint(host.trim(), port)).collect::<Result<_, _>>()?;
+        address.endpoints = hosts
+            .split([',', ';'])
+            .map(|host| parse_endpoint(host.trim(), port))
+            .collect::<Result<_, _>>()?;
 
         for part in path.split('/').filter(|part| !part.is_empty()) {
             match part.parse() {
@@ -155,9 +157,7 @@ fn parse_endpoint(text: &str, default: u16) -> Result<Endpoint, InvalidSetting> 
         Some((host, port)) => (host, port.strip_prefix(':').or((!port.is_empty()).then_some(port))),
         None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
     };
-    if host.is_empty()
-        || !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:%".contains(c))
-    {
+    if host.is_empty() || !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:%".contains(c)) {
         return invalid("must name a host, as in `redis://localhost:6379`; put an IPv6 address in brackets");
     }
     match port.map_or(Ok(default), str::parse) {

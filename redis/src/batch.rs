@@ -16,7 +16,7 @@ use redis::Value;
 use crate::client::error::CallError;
 use crate::client::{Call, Client, MAX_KEYS, Reply};
 use crate::record::{self, Caller};
-use crate::scripts::{SETTLE, Script, ENSURE_DURABLE};
+use crate::scripts::{ENSURE_DURABLE, SETTLE, Script};
 
 pub(crate) type StoreResult<T> = Result<T, StoreError>;
 
@@ -51,9 +51,9 @@ impl Observed {
     /// outcome, and its generation.
     fn unconfirmed(&self) -> Option<(bool, Fence)> {
         let record = self.record.as_ref()?;
-        let (index, has_ended) = match &record.phase {
-            Phase::Completed(outcome) => (outcome.index, true),
-            Phase::Failed(failed) => (failed.index, true),
+        let (written_at, has_ended) = match &record.phase {
+            Phase::Completed(outcome) => (outcome.at, true),
+            Phase::Failed(failed) => (failed.at, true),
             // The first claim can be much older than the acceptance, so derive the time of the last write from the
             // expiry.
             _ if record.is_accepted() => {
@@ -62,7 +62,7 @@ impl Observed {
             }
             _ => return None,
         };
-        (index.as_micros() >= self.durable_before).then_some((has_ended, record.generation))
+        (written_at.as_micros() >= self.durable_before).then_some((has_ended, record.generation))
     }
 
     pub(crate) fn is_unconfirmed(&self) -> bool {
@@ -104,7 +104,8 @@ pub(crate) fn key_results<'a>(
     reply: Result<Reply, CallError>,
     keys: impl Iterator<Item = &'a DedupKey>,
 ) -> impl Iterator<Item = StoreResult<KeyResult>> {
-    let mut reply = reply.map(|Reply { now, durable_before, values }| (now, durable_before, values.into_iter()));
+    let mut reply =
+        reply.map(|Reply { now, durable_before, values }| (now, durable_before, values.into_iter()));
     keys.map(move |key| {
         let (now, durable_before, values) = reply.as_mut().map_err(|failure| failure.error.clone())?;
         let read = |value: &Value| match value {
@@ -123,7 +124,12 @@ pub(crate) fn key_results<'a>(
             Value::Array(replaced) => (read(replaced.first().unwrap_or(&Value::Nil))?, true),
             unchanged => (read(unchanged)?, false),
         };
-        Ok(KeyResult::Observed(Observed { record, is_written, now: Timestamp::from_micros(*now), durable_before: *durable_before }))
+        Ok(KeyResult::Observed(Observed {
+            record,
+            is_written,
+            now: Timestamp::from_micros(*now),
+            durable_before: *durable_before,
+        }))
     })
 }
 
@@ -142,7 +148,10 @@ pub(crate) async fn call_one(
     let mut call = Call::new(script, is_durable);
     call.put_key(|name| client.keys.put_record(key, name));
     call.argument(argument);
-    key_results(client.call(call).await, [key].into_iter()).next().ok_or_else(|| CallError::unexpected_reply().error)??.found()
+    key_results(client.call(call).await, [key].into_iter())
+        .next()
+        .ok_or_else(|| CallError::unexpected_reply().error)??
+        .found()
 }
 
 /// A request for one key that is sent in batches: a claim or a write.
@@ -154,7 +163,10 @@ pub(crate) trait BatchItem: Send + Sync {
     fn group(&self) -> Option<u32>;
     fn observe(groups: &mut Groups, group: Option<u32>, response: &StoreResult<Self::Response>);
     /// Sends `items`, which must all be in the same slot, in one call.
-    fn send(client: &Client, items: &[&Self]) -> impl Future<Output = Vec<StoreResult<Self::Response>>> + Send;
+    fn send(
+        client: &Client,
+        items: &[&Self],
+    ) -> impl Future<Output = Vec<StoreResult<Self::Response>>> + Send;
 }
 
 /// Sends `items` with as much concurrency as possible. An item that follows another item of its group or key, and
@@ -169,8 +181,10 @@ pub(crate) async fn send_all<T: BatchItem>(client: &Client, items: &[T]) -> Vec<
 
 async fn send_in_rounds<T: BatchItem>(client: &Client, items: &[T]) -> Vec<StoreResult<T::Response>> {
     let slot = |item: &T| if client.is_cluster { client.slot(&client.keys.record(item.key())) } else { 0 };
-    let (mut remaining, mut groups): (Vec<_>, _) =
-        (items.iter().enumerate().map(|(index, item)| (index, slot(item), item)).collect(), Groups::default());
+    let (mut remaining, mut groups): (Vec<_>, _) = (
+        items.iter().enumerate().map(|(index, item)| (index, slot(item), item)).collect(),
+        Groups::default(),
+    );
     let mut responses: Vec<_> = items.iter().map(|_| Ok(T::BEHIND)).collect();
     while !remaining.is_empty() {
         let mut calls = BTreeMap::<u16, (Vec<usize>, Vec<&T>)>::new();
@@ -197,7 +211,11 @@ async fn send_in_rounds<T: BatchItem>(client: &Client, items: &[T]) -> Vec<Store
         for ((indexes, call), replies) in calls.values().zip(replies) {
             for ((index, item), response) in indexes.iter().zip(call).zip(replies) {
                 T::observe(&mut groups, item.group(), &response);
-                responses.get_mut(*index).into_iter().zip([response]).for_each(|(target, response)| *target = response);
+                responses
+                    .get_mut(*index)
+                    .into_iter()
+                    .zip([response])
+                    .for_each(|(target, response)| *target = response);
             }
         }
     }
@@ -238,14 +256,16 @@ pub(crate) fn settle_responses<'a>(
     reply: Result<Reply, CallError>,
     requests: impl Iterator<Item = &'a SettleRequest> + Clone,
 ) -> Vec<StoreResult<SettleAnswer>> {
-    let response = |(SettleRequest { claim, verb, .. }, result): (&SettleRequest, StoreResult<KeyResult>)| match result? {
-        KeyResult::Observed(found) => found.verify_change(
-            &claim.key,
-            state::settle(found.record.as_ref(), claim, verb, found.now, client.config.max_value),
-        ),
-        KeyResult::Behind => Ok(Settle::BEHIND),
-        KeyResult::CompletedOnFastPath => Ok(SettleAnswer::Applied(Standing::Completed)),
-    };
+    let response =
+        |(SettleRequest { claim, verb, .. }, result): (&SettleRequest, StoreResult<KeyResult>)| match result?
+        {
+            KeyResult::Observed(found) => found.verify_change(
+                &claim.key,
+                state::settle(found.record.as_ref(), claim, verb, found.now, client.config.max_value),
+            ),
+            KeyResult::Behind => Ok(Settle::BEHIND),
+            KeyResult::CompletedOnFastPath => Ok(SettleAnswer::Applied(Standing::Completed)),
+        };
     let keys = requests.clone().map(|request| &request.claim.key);
     let responses: Vec<_> = requests.clone().zip(key_results(reply, keys)).map(response).collect();
     let is_outcome = |response: &StoreResult<SettleAnswer>| {

@@ -8,11 +8,11 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, state};
 use einmal::store::Groups;
 use futures_util::future::join_all;
 
-use crate::client::error::{Cause, CallError};
+use crate::batch::{BatchItem, KeyResult, StoreResult, key_results};
+use crate::client::error::{CallError, Cause};
 use crate::client::{Call, Client};
 use crate::record::{self, Caller};
 use crate::scripts::{CLAIM, CLAIM_WHEN_FULL, READ};
-use crate::batch::{StoreResult, BatchItem, KeyResult, key_results};
 
 /// After this many consecutive calls with only duplicates, the next call reads first. A wrong guess costs one round
 /// trip.
@@ -97,8 +97,8 @@ async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<StoreResult<Cla
             KeyResult::Behind => return Ok(ClaimAnswer::Behind),
             result => result.found()?,
         };
-        let response =
-            found.verify_change(&item.key, state::claim(found.record.as_ref(), item, found.now, found.fence()))?;
+        let response = found
+            .verify_change(&item.key, state::claim(found.record.as_ref(), item, found.now, found.fence()))?;
         if is_outcome(&response) && found.is_unconfirmed() {
             unconfirmed.push((index, item.key.clone(), found));
         }
@@ -106,7 +106,9 @@ async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<StoreResult<Cla
     };
     let result = key_results(reply, items.iter().map(|item| &item.key));
     let mut responses: Vec<_> = items.iter().zip(result).enumerate().map(response).collect();
-    let checks = unconfirmed.into_iter().map(async |(index, key, found)| (index, found.ensure_durable(client, &key).await));
+    let checks = unconfirmed
+        .into_iter()
+        .map(async |(index, key, found)| (index, found.ensure_durable(client, &key).await));
     for (index, result) in join_all(checks).await {
         if let (Some(response), Err(error)) = (responses.get_mut(index), result) {
             *response = Err(error);

@@ -10,16 +10,16 @@ mod cached;
 mod call;
 pub(crate) mod check;
 mod connection;
-mod pipeline;
+pub(crate) mod error;
 mod link;
-mod topology;
 mod memory;
 pub(crate) mod monitor;
+mod pipeline;
 mod rollback;
 mod script_run;
 mod settings;
 pub(crate) mod stream;
-pub(crate) mod error;
+mod topology;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
@@ -32,13 +32,13 @@ use redis::{Cmd, FromRedisValue};
 
 use self::cached::Cached;
 pub(crate) use self::call::{Call, Reply};
-use self::check::{Markers, Guarantees};
+use self::check::{Guarantees, Markers};
+use self::error::{CallError, Cause};
 use self::link::Link;
-use self::topology::Topology;
 use self::monitor::Monitor;
 use self::rollback::LastWrites;
 pub(crate) use self::script_run::MAX_KEYS;
-use self::error::{Cause, CallError};
+use self::topology::Topology;
 use crate::address::Endpoint;
 use crate::config::{Placement, RedisConfig};
 use crate::keys::{Keys, slot};
@@ -75,8 +75,11 @@ impl Client {
         health: HealthCell,
     ) -> Result<(Self, Guarantees), StoreError> {
         let topology = Topology::discover(&config, &[]).await.map_err(CallError::into_error)?;
-        let placement =
-            config.placement.unwrap_or(if topology.is_cluster() { Placement::ById } else { Placement::OneNode });
+        let placement = config.placement.unwrap_or(if topology.is_cluster() {
+            Placement::ById
+        } else {
+            Placement::OneNode
+        });
         let (keys, is_cluster) = (Keys::new(&config.prefix, placement), topology.is_cluster());
         let mut client = Self {
             monitor: Monitor::new(health, &config.prefix),
@@ -115,10 +118,9 @@ impl Client {
 
     /// Sends a command to the primary that owns `key`. The command must be safe to send twice.
     pub(crate) async fn command<T: FromRedisValue>(&self, key: &str, command: &Cmd) -> Result<T, CallError> {
-        self.send(
-            self.slot(key.as_bytes()),
-            |link, is_ask_redirect| async move { link.command(command, is_ask_redirect).await },
-        )
+        self.send(self.slot(key.as_bytes()), |link, is_ask_redirect| async move {
+            link.command(command, is_ask_redirect).await
+        })
         .await
     }
 
@@ -126,7 +128,8 @@ impl Client {
     pub(crate) async fn all(&self) -> Result<Vec<Arc<Link>>, CallError> {
         let (topology, mut links) = (self.topology().await?, Vec::new());
         for endpoint in &self.primaries(&topology)? {
-            links.push(self.link(endpoint, &topology).await.inspect_err(|_| self.topology.forget(&topology))?);
+            links
+                .push(self.link(endpoint, &topology).await.inspect_err(|_| self.topology.forget(&topology))?);
         }
         Ok(links)
     }
@@ -181,7 +184,9 @@ impl Client {
                     let topology = self.topology().await?;
                     let (is_ask_redirect, endpoint) = match &redirect {
                         Some((endpoint, is_ask_redirect)) => (*is_ask_redirect, endpoint),
-                        None => (false, topology.primary(slot).inspect_err(|_| self.topology.forget(&topology))?),
+                        None => {
+                            (false, topology.primary(slot).inspect_err(|_| self.topology.forget(&topology))?)
+                        }
                     };
                     match self.link(endpoint, &topology).await {
                         Ok(link) => match send(Arc::clone(&link), is_ask_redirect).await {
@@ -216,7 +221,7 @@ impl Client {
         }
     }
 
-    async fn map(&self) -> Result<Arc<Topology>, CallError> {
+    async fn topology(&self) -> Result<Arc<Topology>, CallError> {
         let topology = self.cached_topology().await?;
         let Some(mut guard) = topology.poll_guard().await else { return Ok(Arc::clone(&topology)) };
         // The previous holder of the guard may have found a newer topology.
@@ -224,7 +229,9 @@ impl Client {
         if !Arc::ptr_eq(&last, &topology) {
             return Ok(last);
         }
-        Ok(Box::pin(topology.refreshed(&self.config, &mut guard)).await.map_or(last, |refreshed| self.topology.set(refreshed)))
+        Ok(Box::pin(topology.refreshed(&self.config, &mut guard))
+            .await
+            .map_or(last, |refreshed| self.topology.set(refreshed)))
     }
 
     async fn cached_topology(&self) -> Result<Arc<Topology>, CallError> {
@@ -238,7 +245,9 @@ impl Client {
     /// rotation.
     fn retryable_login(&self, failure: CallError) -> CallError {
         match failure.cause {
-            Cause::Login if self.has_started => CallError::unavailable(Cause::Login, failure.error.to_string()),
+            Cause::Login if self.has_started => {
+                CallError::unavailable(Cause::Login, failure.error.to_string())
+            }
             _ => failure,
         }
     }

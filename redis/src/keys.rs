@@ -118,7 +118,11 @@ mod tests {
         {
             let keys = Keys::new("p", placement);
             assert_eq!(keys.record(&key), name.as_bytes());
-            assert!([&key, &long].iter().all(|key| keys.parse_record_name(&keys.record(key)).as_ref() == Some(key)));
+            assert!(
+                [&key, &long]
+                    .iter()
+                    .all(|key| keys.parse_record_name(&keys.record(key)).as_ref() == Some(key))
+            );
         }
     }
 }

@@ -24,6 +24,7 @@
 // Start reading at `store`. Each operation is one of the Lua `scripts`. `record` and `queue` encode their arguments
 // and decode their replies, and `client` routes each call to its server.
 mod address;
+mod batch;
 mod claim;
 mod client;
 mod config;
@@ -34,7 +35,6 @@ mod queue;
 mod record;
 mod scripts;
 mod store;
-mod batch;
 
 pub use config::{Placement, RedisConfig, RedisConfigBuilder};
 pub use store::RedisStore;

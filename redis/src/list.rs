@@ -8,10 +8,10 @@ use einmal::{DedupKey, Outcome, StoreError, StoreErrorKind, StoredResult, Timest
 use futures_util::future::{join_all, try_join_all};
 use redis::cmd;
 
+use crate::batch::{self, Observed, StoreResult};
 use crate::client::Client;
 use crate::client::error::CallError;
 use crate::scripts::GET;
-use crate::batch::{self, StoreResult, Observed};
 
 /// The `COUNT` of one `SCAN`.
 const COUNT: usize = 500;
@@ -47,14 +47,17 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
         let found = matching_records(client, query, vec![DedupKey::new(scope.clone(), id.clone())]).await?;
         return Ok(RecordPage { records: durable_records(client, found).await?, next: None });
     }
-    let invalid_cursor = || StoreError::new(StoreErrorKind::Misuse, "`after` is not from a page of this store");
-    let position = query.after.as_deref().map(|after| PageCursor::read(after).ok_or_else(invalid_cursor)).transpose()?;
+    let invalid_cursor =
+        || StoreError::new(StoreErrorKind::Misuse, "`after` is not from a page of this store");
+    let position =
+        query.after.as_deref().map(|after| PageCursor::read(after).ok_or_else(invalid_cursor)).transpose()?;
     let links = client.all().await.map_err(CallError::into_error)?;
     let addresses: Vec<_> = links.iter().map(|link| link.endpoint.to_string()).collect();
     let servers = crc16::State::<crc16::XMODEM>::calculate(addresses.join(" ").as_bytes());
     // A `SCAN` cursor is only valid on the server that issued it, so the listing restarts after a failover.
-    let mut position =
-        position.filter(|position| position.servers == servers).unwrap_or(PageCursor { servers, ..PageCursor::default() });
+    let mut position = position
+        .filter(|position| position.servers == servers)
+        .unwrap_or(PageCursor { servers, ..PageCursor::default() });
 
     let (pattern, limit) = (client.keys.scan_pattern(query), query.limit.max(1));
     let is_unfiltered = query.scope.is_none() && query.id.is_none() && query.state.is_none();
@@ -63,7 +66,8 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
         let Some(link) = links.get(usize::from(position.server)).filter(|_| records.len() < limit) else {
             break;
         };
-        let scan = cmd("SCAN").arg(position.cursor).arg("MATCH").arg(&pattern).arg("COUNT").arg(count).clone();
+        let scan =
+            cmd("SCAN").arg(position.cursor).arg("MATCH").arg(&pattern).arg("COUNT").arg(count).clone();
         let (cursor, names): (u64, Vec<Vec<u8>>) =
             link.command(&scan, false).await.map_err(CallError::into_error)?;
         let keys = names.iter().filter_map(|name| client.keys.parse_record_name(name)).collect();
@@ -100,7 +104,10 @@ async fn matching_records(
 }
 
 /// Waits until the records are durable. Like `get`, a listing never shows an outcome before that.
-async fn durable_records(client: &Client, found: Vec<(DedupKey, Observed)>) -> StoreResult<Vec<(DedupKey, Record)>> {
+async fn durable_records(
+    client: &Client,
+    found: Vec<(DedupKey, Observed)>,
+) -> StoreResult<Vec<(DedupKey, Record)>> {
     try_join_all(found.iter().map(|(key, found)| found.ensure_durable(client, key))).await?;
     Ok(found.into_iter().filter_map(|(key, found)| Some((key, truncate_result(found.record?)))).collect())
 }

@@ -29,15 +29,15 @@ use einmal::store::queue::{
 use einmal::{DedupKey, StoreError, StoreErrorKind};
 
 use self::reply::ReplyReader;
-use crate::client::error::{Cause, CallError};
+use crate::batch::{self, BatchItem, KeyResult, Settle, StoreResult};
+use crate::client::error::{CallError, Cause};
 use crate::client::{Call, Client, MAX_KEYS};
 use crate::record::{self, Caller, micros};
 use crate::scripts::{
-    ACCEPT, ACCEPT_WHEN_FULL, DEAD_LETTER, FINISH, HOLD, LIST, STATS, NOTE, PUSH, RELEASE, SETTLE_WITH, Script, TAKE,
-    REMOVE_DEAD_LETTERS,
+    ACCEPT, ACCEPT_WHEN_FULL, DEAD_LETTER, FINISH, HOLD, LIST, NOTE, PUSH, RELEASE, REMOVE_DEAD_LETTERS,
+    SETTLE_WITH, STATS, Script, TAKE,
 };
 use crate::store::RedisStore;
-use crate::batch::{self, StoreResult, BatchItem, KeyResult, Settle};
 
 const SHARDS: u32 = 16;
 
@@ -115,7 +115,7 @@ impl BatchItem for (SettleRequest, Attached) {
         let reply = client
             .call(call(client, &SETTLE_WITH, items.iter().map(|item| item.key()), arguments, true))
             .await;
-        batch::settled(client, reply, items.iter().map(|(request, _)| request))
+        batch::settle_responses(client, reply, items.iter().map(|(request, _)| request))
     }
 }
 
@@ -135,7 +135,12 @@ impl RedisStore {
         read(ReplyReader::new(reply)).ok_or_else(|| CallError::unexpected_reply().error)
     }
 
-    async fn remove_dead_letters(&self, queue: &QueueName, numbers: Vec<u64>, is_resent: bool) -> StoreResult<u64> {
+    async fn remove_dead_letters(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+        is_resent: bool,
+    ) -> StoreResult<u64> {
         let arguments = [text(queue), text(u8::from(is_resent))]
             .into_iter()
             .chain(numbers.into_iter().map(number).map(bytes));
@@ -161,8 +166,9 @@ impl QueueStore for RedisStore {
             [head.into()].into_iter().chain(entry_arguments(&request.entry))
         };
         let keys = || requests.iter().map(|request| &request.key);
-        let call =
-            |script| call(&self.client, script, keys(), requests.iter().flat_map(request_arguments).collect(), true);
+        let call = |script| {
+            call(&self.client, script, keys(), requests.iter().flat_map(request_arguments).collect(), true)
+        };
         let reply = match self.client.call(call(&ACCEPT)).await {
             Err(CallError { cause: Cause::NoMemory, .. }) => {
                 Box::pin(self.client.call(call(&ACCEPT_WHEN_FULL))).await
@@ -170,12 +176,16 @@ impl QueueStore for RedisStore {
             reply => reply,
         };
         if let Err(CallError { cause: Cause::Undecodable(index), .. }) = &reply {
-            return Err(keys().nth(*index).map_or_else(|| CallError::unexpected_reply().error, batch::undecodable));
+            return Err(keys()
+                .nth(*index)
+                .map_or_else(|| CallError::unexpected_reply().error, batch::undecodable));
         }
         let response = |(request, found): (&AcceptRequest, StoreResult<KeyResult>)| {
             let found = found?.found()?;
-            let response = found
-                .verify_change(&request.key, accept(found.record.as_ref(), request, found.now, found.fence()))?;
+            let response = found.verify_change(
+                &request.key,
+                accept(found.record.as_ref(), request, found.now, found.fence()),
+            )?;
             if let AcceptAnswer::Accepted(generation) = response {
                 self.client.confirmed_acceptance(&request.key, generation);
             }
@@ -189,7 +199,8 @@ impl QueueStore for RedisStore {
         let read = |mut reader: ReplyReader| {
             queues.iter().map(|(queue, lease)| reader.holding(queue.clone(), *lease)).collect()
         };
-        self.run_script(&HOLD, [bytes(holder.as_bytes())].into_iter().chain(leases).collect(), false, read).await
+        self.run_script(&HOLD, [bytes(holder.as_bytes())].into_iter().chain(leases).collect(), false, read)
+            .await
     }
 
     async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> StoreResult<()> {
@@ -215,7 +226,9 @@ impl QueueStore for RedisStore {
             let (kind, delay, reason, history) = match verdict {
                 Verdict::Done => (0, Duration::ZERO, Bytes::new(), Bytes::new()),
                 Verdict::Wait { delay, history } => (1, *delay, Bytes::new(), encode_history(history)),
-                Verdict::Bury { reason, history } => (2, Duration::ZERO, text(reason), encode_history(history)),
+                Verdict::Bury { reason, history } => {
+                    (2, Duration::ZERO, text(reason), encode_history(history))
+                }
             };
             let (fence, delay) = (number(place.shard.fence.get()), micros(delay).to_be_bytes());
             [
@@ -227,8 +240,10 @@ impl QueueStore for RedisStore {
             ]
         };
         let arguments = [text(queue)].into_iter().chain(verdicts.iter().flat_map(finish_arguments)).collect();
-        self.run_script(&FINISH, arguments, true, |mut reader| verdicts.iter().map(|_| reader.flag()).collect())
-            .await
+        self.run_script(&FINISH, arguments, true, |mut reader| {
+            verdicts.iter().map(|_| reader.flag()).collect()
+        })
+        .await
     }
 
     async fn note(&self, id: EntryId, noting: Noting) -> StoreResult<Option<Progress>> {
@@ -243,9 +258,12 @@ impl QueueStore for RedisStore {
                 ));
             }
         };
-        self.run_script(&NOTE, vec![bytes(id.as_bytes()), text(action), payload], action != "read", |reader| {
-            Some(reader.progress())
-        })
+        self.run_script(
+            &NOTE,
+            vec![bytes(id.as_bytes()), text(action), payload],
+            action != "read",
+            |reader| Some(reader.progress()),
+        )
         .await
     }
 

@@ -69,7 +69,8 @@ pub(crate) fn read(bytes: &[u8]) -> Option<Record> {
 
 fn read_short(bytes: &mut &[u8]) -> Option<Record> {
     let [phase, flags] = array(bytes)?;
-    let (at, expires_at) = (Timestamp::from_micros(read_f64_as_u64(bytes)?), Timestamp::from_micros(read_f64_as_u64(bytes)?));
+    let (at, expires_at) =
+        (Timestamp::from_micros(read_f64_as_u64(bytes)?), Timestamp::from_micros(read_f64_as_u64(bytes)?));
     let (fence, token) = (Fence::new(bytes.try_get_u64().ok()?), Token::from_bytes(array(bytes)?));
     let fingerprint = match flags & HAS_FINGERPRINT {
         0 => None,
@@ -139,7 +140,7 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
         }
         None => None,
     };
-    let fingerprint = if let [0, ..] = encoded { None } else { Some(postcard::from_bytes(&print).ok()?) };
+    let fingerprint = if let [0, ..] = encoded { None } else { Some(postcard::from_bytes(&encoded).ok()?) };
     Some(Record { phase, fingerprint, counters, generation, fence, first_at, expires_at, ended })
 }
 
@@ -182,7 +183,9 @@ pub(crate) const SETTLE_PREFIX_LEN: usize = 47;
 pub(crate) fn put_claim(request: &ClaimRequest, caller: Caller, bytes: &mut Vec<u8>) {
     let rules = &request.rules;
     caller.put(request.group, bytes);
-    bytes.put_u8(u8::from(request.started) * STARTED + u8::from(request.fingerprint.is_some()) * HAS_FINGERPRINT);
+    bytes.put_u8(
+        u8::from(request.started) * STARTED + u8::from(request.fingerprint.is_some()) * HAS_FINGERPRINT,
+    );
     [rules.lease, rules.retention, rules.max_delay].into_iter().for_each(|time| bytes.put_f64(micros(time)));
     [rules.max_failures, rules.max_crashes].into_iter().for_each(|limit| bytes.put_u32(limit));
     bytes.put_slice(request.token.as_bytes());

@@ -71,9 +71,12 @@ macro_rules! script {
     ($($rest:tt)+) => { Script::new(concat!(script!(@), script!(@ $($rest)+))) };
 }
 
-pub(crate) static CLAIM: Script = script!(new_work "claim_new" or "claim").merging().with_prefix_len(CLAIM_PREFIX_LEN);
-pub(crate) static CLAIM_WHEN_FULL: Script = script!("claim_new" or "claim").merging().with_prefix_len(CLAIM_PREFIX_LEN);
-pub(crate) static SETTLE: Script = script!("complete_first" or "settle").merging().with_prefix_len(SETTLE_PREFIX_LEN);
+pub(crate) static CLAIM: Script =
+    script!(new_work "claim_new" or "claim").merging().with_prefix_len(CLAIM_PREFIX_LEN);
+pub(crate) static CLAIM_WHEN_FULL: Script =
+    script!("claim_new" or "claim").merging().with_prefix_len(CLAIM_PREFIX_LEN);
+pub(crate) static SETTLE: Script =
+    script!("complete_first" or "settle").merging().with_prefix_len(SETTLE_PREFIX_LEN);
 pub(crate) static GET: Script = script!("formats" "record" "get").merging();
 /// Returns the time for a plain `MGET` of its keys. Unlike the `MGET`, it is refused by a replica.
 pub(crate) static READ: Script = script!("read").merging();
@@ -81,7 +84,8 @@ pub(crate) static ENSURE_DURABLE: Script = script!("formats" "record" "ensure_du
 pub(crate) static FORGET: Script = script!(once "formats" "record", "forget");
 pub(crate) static FORCE: Script = script!(once "formats" "record", "force");
 
-pub(crate) static SETTLE_WITH: Script = script!("formats" "record" "settle" "queue/common" "queue/settle_with");
+pub(crate) static SETTLE_WITH: Script =
+    script!("formats" "record" "settle" "queue/common" "queue/settle_with");
 pub(crate) static ACCEPT: Script = script!(new_work "formats" "record" "queue/common" "queue/accept");
 pub(crate) static ACCEPT_WHEN_FULL: Script = script!("formats" "record" "queue/common" "queue/accept");
 pub(crate) static PUSH: Script = script!(once "queue/common", "queue/push");

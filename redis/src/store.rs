@@ -14,13 +14,13 @@ use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, Stor
 use futures_util::future::join_all;
 use redis::cmd;
 
+use crate::batch::{self, Settle, StoreResult};
 use crate::client::Client;
 use crate::client::check::Guarantees;
-use crate::client::monitor;
 use crate::client::error::CallError;
+use crate::client::monitor;
 use crate::config::{Placement, RedisConfig};
 use crate::scripts::{FORCE, FORGET, GET};
-use crate::batch::{self, StoreResult, Settle};
 use crate::{list, record};
 
 /// A Redis or Valkey store that any number of processes can share.
@@ -124,8 +124,8 @@ impl DedupStore for RedisStore {
     async fn force(&self, key: &DedupKey, retention: Duration) -> StoreResult<ForceAnswer> {
         let argument = [&record::NO_GROUP[..], &record::micros(retention).to_be_bytes()].concat();
         let found = batch::call_one(&self.client, &FORCE, key, argument, true).await?;
-        let response =
-            found.verify_change(key, state::force(found.record.as_ref(), found.now, found.fence(), retention))?;
+        let response = found
+            .verify_change(key, state::force(found.record.as_ref(), found.now, found.fence(), retention))?;
         if let ForceAnswer::Forced(generation) = response {
             tracing::warn!(%key, %generation, "forced to run again");
         }
@@ -148,9 +148,11 @@ impl DedupStore for RedisStore {
                 let (next, names): (u64, Vec<Vec<u8>>) =
                     link.command(&scan, false).await.map_err(CallError::into_error)?;
                 cursor = (next != 0).then_some(next);
-                let keys: Vec<_> = names.iter().filter_map(|name| client.keys.parse_record_name(name)).collect();
+                let keys: Vec<_> =
+                    names.iter().filter_map(|name| client.keys.parse_record_name(name)).collect();
                 let all =
-                    join_all(keys.iter().map(|key| batch::call_one(client, &GET, key, Vec::new(), false))).await;
+                    join_all(keys.iter().map(|key| batch::call_one(client, &GET, key, Vec::new(), false)))
+                        .await;
                 for (key, found) in keys.into_iter().zip(all) {
                     let found = match found {
                         // An undecodable record is reported when its key is claimed.

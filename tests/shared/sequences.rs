@@ -1,5 +1,8 @@
-//! A server's rules against those of core, over any sequence of calls: the same answers, the same fences, the same record after
-//! each step. It holds PostgreSQL's SQL and Redis's Lua to them.
+//! A property test that compares a store with the state machine in `einmal::claim::state`, over random sequences of
+//! calls.
+//!
+//! After each step, both must have the same response, fencing token and record. The PostgreSQL and Redis tests
+//! include this file to check their SQL and Lua.
 
 use std::time::Duration;
 
@@ -35,7 +38,8 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// As three versions of a program would bring them. In the last one the retention is shorter than the lease.
+/// Returns one of three rule sets, as three versions of a program might use. In the last one, the retention is
+/// shorter than the lease.
 pub(crate) fn rules(which: u8) -> Rules {
     let (lease, retention, max_failures, max_crashes, max_delay) = match which {
         0 => (30, 100, 3, 2, 20),
@@ -96,7 +100,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 40)
 }
 
-/// One key on both sides, and everything that its owners remember.
+/// One key in both the store and the model, with the requests and claims that later steps can reuse.
 struct Comparison<'a, S> {
     server: &'a S,
     key: DedupKey,
@@ -107,18 +111,18 @@ struct Comparison<'a, S> {
     settles: Vec<(Claim, Verb)>,
 }
 
-/// A store whose clock stands still.
+/// A store under test, whose clock only moves when the test sets it.
 pub(crate) trait Server: Sized {
     type Store: DedupStore;
 
     fn store(&self) -> &Self::Store;
     async fn set_clock(&self, now: Timestamp);
-    /// The lowest fence that it would give at `now`.
+    /// Returns the lowest fencing token that the store would assign at `now`.
     fn next_fence(&self, now: Timestamp) -> Fence;
-    /// What it keeps of a record that is taken away.
+    /// Returns what the store retains of a deleted record.
     fn removed(&self, record: Record, now: Timestamp) -> Option<Record>;
 
-    /// For a store that has another way to do that.
+    /// Completes a claim through the store's second code path for completions, if it has one.
     async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
         self.store().complete(claim, result).await.unwrap()
     }
@@ -153,7 +157,7 @@ impl<S: Server> Comparison<'_, S> {
         let (change, expected) = state::settle(self.slot.as_ref(), &claim, &verb, self.now, MAX_RESULT);
         let store = self.server.store();
         match verb {
-            // Half of the completions.
+            // Send about half of the completions through the alternate path.
             Verb::Complete { result } if self.requests.len().is_multiple_of(2) => {
                 prop_assert_eq!(self.server.complete_by_alternate_path(&claim, result).await, expected);
             }
@@ -251,15 +255,16 @@ async fn run(server: &impl Server, steps: Vec<Step>) -> Result<(), TestCaseError
             break;
         }
     }
-    // Nothing is left for the next.
+    // Expire and purge the record, so that the next case starts with an empty store.
     server.set_clock(run.now.after(seconds(10_000))).await;
     server.store().purge_expired(10).await.unwrap();
     run.apply(state::Change::Remove);
     response
 }
 
+/// Runs the property test against `server`.
 pub(crate) fn check(runtime: &Runtime, server: &impl Server) {
-    // For hours: PROPTEST_CASES.
+    // Set PROPTEST_CASES for a longer run.
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(64);
     let config =
         ProptestConfig { cases, max_shrink_iters: 500, failure_persistence: None, ..Default::default() };

@@ -118,10 +118,15 @@ impl<P: TxPool> Inbox<P> {
             Ok(Ok(Err(reason))) => reason,
             Ok(Err(ended)) => error_chain(&ended),
             Err(_) => {
-                format!("no connection within {timeout:?}; the server is unavailable, or the pool is too small")
+                format!(
+                    "no connection within {timeout:?}; the server is unavailable, or the pool is too small"
+                )
             }
         };
-        Err(StoreError::new(StoreErrorKind::Unavailable, format!("the pool could not begin a transaction: {reason}")))
+        Err(StoreError::new(
+            StoreErrorKind::Unavailable,
+            format!("the pool could not begin a transaction: {reason}"),
+        ))
     }
 
     async fn find_usable_connection(&self, limits: TimeLimits, is_retry: bool) -> Result<P::Tx, String> {

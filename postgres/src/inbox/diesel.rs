@@ -145,10 +145,14 @@ impl TxPool for DieselPool {
 
     fn explain(error: &Error) -> ClientError {
         match error {
-            Error::DatabaseError(_, server_error) => match (server_error.sqlstate(), server_error.message().to_owned()) {
-                (Some(state), message) => ClientError::Server { state: state.as_str().to_owned(), message },
-                (None, message) => ClientError::Connection(message),
-            },
+            Error::DatabaseError(_, server_error) => {
+                match (server_error.sqlstate(), server_error.message().to_owned()) {
+                    (Some(state), message) => {
+                        ClientError::Server { state: state.as_str().to_owned(), message }
+                    }
+                    (None, message) => ClientError::Connection(message),
+                }
+            }
             Error::RollbackErrorOnCommit { commit_error, .. } => Self::explain(commit_error),
             _ => ClientError::Other(error.to_string()),
         }

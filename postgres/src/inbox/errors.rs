@@ -5,7 +5,7 @@ use std::error::Error;
 use einmal::{DedupKey, ErrorChain, StoreError, StoreErrorKind};
 
 use super::{ClientError, Inbox, TxPool};
-use crate::error::{ErrorClass, IDLE_REMEDY, error_class_of_sqlstate, error_chain};
+use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate};
 
 /// The SQLSTATEs of a prepared statement that is older than a table or type, or that the session has lost.
 const MAY_BE_STALE: [&str; 5] = ["0A000", "26000", "42804", "42P05", "XX000"];

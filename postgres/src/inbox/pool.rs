@@ -63,7 +63,9 @@ impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Server { state, message } => f.write_str(&describe_server_error(state, message)),
-            Self::Connection(message) | Self::Other(message) => write!(f, "PostgreSQL client error: {message}"),
+            Self::Connection(message) | Self::Other(message) => {
+                write!(f, "PostgreSQL client error: {message}")
+            }
         }
     }
 }

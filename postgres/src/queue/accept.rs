@@ -6,13 +6,13 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::attach::AttachArguments;
-use super::{with_remedy, placeholders};
+use super::{placeholders, with_remedy};
+use crate::capacity::full_error;
 use crate::config::Names;
 use crate::durability::preserve_commit_level;
 use crate::pool::Param;
-use crate::record::{COLUMNS, RECORD, fence, micros, fence_to_sql, encode_fingerprint, record};
-use crate::capacity::full_error;
-use crate::store::{StoreInner, unexpected_response, undecodable};
+use crate::record::{COLUMNS, RECORD, encode_fingerprint, fence, fence_to_sql, micros, record};
+use crate::store::{StoreInner, undecodable, unexpected_response};
 
 /// The indexes of the columns that follow the record's own.
 const RESPONSE: usize = 17;
@@ -57,9 +57,18 @@ pub(super) async fn accept(
         let rows = rows.map_err(|failure| with_remedy(failure).error)?;
         let Some(refused @ (key, code, _)) = rows.iter().find_map(|row| refusal(requests, row)) else {
             let responses = requests.iter().zip(&rows).map(|(request, row)| response(request, row));
-            return if rows.len() == requests.len() { responses.collect() } else { Err(unexpected_response()) };
+            return if rows.len() == requests.len() {
+                responses.collect()
+            } else {
+                Err(unexpected_response())
+            };
         };
-        if !store.reclaimer.reclaim(store, [refused], requests.len()).await.map_err(|failure| failure.error)? {
+        if !store
+            .reclaimer
+            .reclaim(store, [refused], requests.len())
+            .await
+            .map_err(|failure| failure.error)?
+        {
             return Err(full_error(store, key, code).unwrap_or_else(|| undecodable(key)));
         }
     }
@@ -77,7 +86,9 @@ fn response(
     row: &Row,
 ) -> Result<AcceptAnswer, StoreError> {
     match row.try_get::<_, i16>(RESPONSE) {
-        Ok(0) => Ok(AcceptAnswer::Accepted(fence(row.try_get("generation").map_err(|_| unexpected_response())?))),
+        Ok(0) => {
+            Ok(AcceptAnswer::Accepted(fence(row.try_get("generation").map_err(|_| unexpected_response())?)))
+        }
         Ok(1) if crate::claim::conflicts(*fingerprint, row) => Ok(AcceptAnswer::Conflict),
         Ok(1) => Ok(AcceptAnswer::Known(Box::new(record(row).ok_or_else(|| undecodable(key))?))),
         Ok(4) => Ok(AcceptAnswer::Conflict),

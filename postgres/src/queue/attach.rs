@@ -9,7 +9,7 @@ use crate::config::Names;
 use crate::durability::{COMMIT_LEVEL, preserve_commit_level};
 use crate::pool::Param;
 use crate::record::micros;
-use crate::settle::{text_array, bytea_literal};
+use crate::settle::{bytea_literal, text_array};
 use crate::store::StoreInner;
 
 /// Inserts one entry without a delay, which is what most handlers send, for each row of `@FROM`. This is cheaper than
@@ -39,16 +39,23 @@ pub(crate) struct Statements {
 impl Statements {
     pub(super) fn new(names: &Names) -> Self {
         let text_params = |before, behind| {
-            preserve_commit_level(&names.render(&WITH_TEXT_PARAMS.replace("@IF", before).replace("@END", behind)))
+            preserve_commit_level(
+                &names.render(&WITH_TEXT_PARAMS.replace("@IF", before).replace("@END", behind)),
+            )
         };
         Self {
-            any: preserve_commit_level(&names.render(&format!("SELECT @@queue_attach({}, '{{t}}')", placeholders(1, 10)))),
+            any: preserve_commit_level(
+                &names.render(&format!("SELECT @@queue_attach({}, '{{t}}')", placeholders(1, 10))),
+            ),
             one: names.render(&format!(
                 "WITH {} RETURNING set_config('synchronous_commit', {COMMIT_LEVEL}, true)",
                 one(1, "")
             )),
             text_params: text_params("", ""),
-            text_params_if_open: text_params("CASE WHEN current_setting('einmal.tx', true) = 'open' THEN", "END"),
+            text_params_if_open: text_params(
+                "CASE WHEN current_setting('einmal.tx', true) = 'open' THEN",
+                "END",
+            ),
         }
     }
 }

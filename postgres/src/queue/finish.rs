@@ -7,7 +7,7 @@ use tokio_postgres::types::Type;
 
 use super::shard_number;
 use crate::pool::Param;
-use crate::record::{micros, fence_to_sql};
+use crate::record::{fence_to_sql, micros};
 
 /// The arguments of `queue_finish`.
 #[derive(Default)]

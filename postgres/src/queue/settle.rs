@@ -9,13 +9,13 @@ use einmal::store::queue::Attached;
 use einmal::{DedupKey, StoreError};
 
 use super::attach::{self, AttachArguments};
-use super::{with_remedy, placeholders};
-use crate::single_key::{self, COMPLETE};
+use super::{placeholders, with_remedy};
 use crate::batch::BatchItem;
 use crate::config::Names;
 use crate::durability::preserve_commit_level;
 use crate::error::CallError;
-use crate::settle::{SettleArguments, responses, applied};
+use crate::settle::{SettleArguments, applied, responses};
+use crate::single_key::{self, COMPLETE};
 use crate::store::StoreInner;
 
 /// The general statement. Its subquery runs once, after all requests have been decided.
@@ -31,14 +31,11 @@ pub(super) struct Statements {
 impl Statements {
     pub(super) fn new(names: &Names) -> Self {
         Self {
-            many: preserve_commit_level(
-                &names
-                    .render(&MANY.replace("@SETTLE", &placeholders(1, 12)).replace("@ATTACH", &placeholders(13, 22))),
-            ),
-            one: names.render(&format!(
-                "WITH done AS ({COMPLETE} RETURNING 1), {}",
-                attach::one(8, "FROM done")
+            many: preserve_commit_level(&names.render(
+                &MANY.replace("@SETTLE", &placeholders(1, 12)).replace("@ATTACH", &placeholders(13, 22)),
             )),
+            one: names
+                .render(&format!("WITH done AS ({COMPLETE} RETURNING 1), {}", attach::one(8, "FROM done"))),
         }
     }
 }
@@ -80,7 +77,10 @@ impl BatchItem for AttachedWrite {
         (!entries.is_empty()).then(|| entries.iter().map(|entry| entry.body.len() + size_of_val(entry)).sum())
     }
 
-    async fn send(store: &StoreInner, items: &[&Self]) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
+    async fn send(
+        store: &StoreInner,
+        items: &[&Self],
+    ) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
         let requests: Vec<_> = items.iter().map(|item| &item.request).collect();
         if items.iter().all(|item| item.attached.is_empty()) {
             return SettleRequest::send(store, &requests).await;

@@ -13,7 +13,7 @@ use tokio_postgres::{Client, IsolationLevel, Row};
 
 use super::MIGRATION_LOCK;
 use crate::config::{Names, PostgresConfig};
-use crate::error::{CallError, is_contended, classify};
+use crate::error::{CallError, classify, is_contended};
 use crate::pool::Connections;
 
 /// An optional schema change that workers of earlier releases tolerate. See [`additive_migrations`].
@@ -87,8 +87,7 @@ pub fn additive_migrations(config: &PostgresConfig) -> Vec<AdditiveMigration> {
 /// Returns the steps that apply to this schema and have not been applied.
 async fn pending(connections: &Connections, names: &Names) -> Result<Vec<&'static Step>, CallError> {
     let conditions: Vec<_> = STEPS.iter().map(Step::is_pending).collect();
-    let rows =
-        connections.query(&names.render(&format!("SELECT {}", conditions.join(", "))), &[]).await?;
+    let rows = connections.query(&names.render(&format!("SELECT {}", conditions.join(", "))), &[]).await?;
     let is_pending = |index: usize| rows.first().is_some_and(|row: &Row| row.try_get(index).unwrap_or(false));
     Ok(STEPS.iter().enumerate().filter(|(index, _)| is_pending(*index)).map(|(_, step)| step).collect())
 }

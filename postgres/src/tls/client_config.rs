@@ -38,13 +38,15 @@ pub(super) fn connector(tls: &Tls, skip_hostname_check: bool) -> Result<MakeRust
         .with_safe_default_protocol_versions()
         .map_err(|_| invalid_tls("has no supported TLS version"))?;
     let client = match skip_hostname_check {
-        true => client.dangerous().with_custom_certificate_verifier(Arc::new(CaOnlyVerifier { roots, algorithms })),
+        true => client
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(CaOnlyVerifier { roots, algorithms })),
         false => client.with_root_certificates(roots),
     };
     let mut client = match tls.certificate_and_key() {
         Some((certificate, key)) => {
-            let key =
-                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid_tls("has an invalid private key"))?;
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+                .map_err(|_| invalid_tls("has an invalid private key"))?;
             let client = client.with_client_auth_cert(certificates(certificate)?, key);
             client.map_err(|_| invalid_tls("has a key and a certificate that don't belong together"))?
         }

@@ -1,4 +1,4 @@
-//! Additive schema steps, and the publications that the first steps are for.
+//! Tests for additive schema steps, and for the logical replication publications that the first steps support.
 
 use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt};
@@ -10,7 +10,7 @@ use crate::common::database::Database;
 
 const ALL_STEPS: [&str; 2] = ["step_queue_replica_identity", "step_replica_identity"];
 
-/// The schema of release 0.1.1, or without the queue that of 0.1.0.
+/// Creates the schema of version 0.1.1, or that of version 0.1.0 if `with_queue` is false.
 async fn released(with_queue: bool) -> Option<Database> {
     let database = Database::create().await?;
     let (config, client) = (database.config().build().unwrap(), database.client().await);

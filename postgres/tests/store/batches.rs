@@ -1,4 +1,4 @@
-//! Many messages in one transaction, and what a lane's commit does for the next message.
+//! Tests for several messages in one transaction, and for a lane's commit that also starts the next message.
 
 use async_trait::async_trait;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Phase};
@@ -12,7 +12,8 @@ use crate::common::{Schema, request};
 #[tokio::test]
 async fn batch_handler_commits_its_batch_once() {
     let Some(ledger) = Ledger::create().await else { return };
-    let idempotent = Idempotent::batch_in_tx(ledger.schema.store().await, ledger.clone(), settings(1)).unwrap();
+    let idempotent =
+        Idempotent::batch_in_tx(ledger.schema.store().await, ledger.clone(), settings(1)).unwrap();
     work(&idempotent, Lanes::Partition, "a b a c").await;
     work(&idempotent, Lanes::None, "d a e d").await;
     assert_eq!(ledger.commits().await, ["a b c", "d e"]);
@@ -22,12 +23,14 @@ async fn batch_handler_commits_its_batch_once() {
 async fn shared_transaction_is_limited_in_count_and_time() {
     let Some(ledger) = Ledger::create().await else { return };
     let idempotent =
-        Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), ledger.with_manual_clock(settings(4))).unwrap();
+        Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), ledger.with_manual_clock(settings(4)))
+            .unwrap();
     work(&idempotent, Lanes::Partition, "a b c d e slow f g").await;
     assert_eq!(ledger.commits().await, ["a b c d", "e slow", "f g"]);
 }
 
-/// Leaves what it sees of itself and of the last message.
+/// A handler whose reply says whether its own claim has started, whether a commit started it, whether the last
+/// message has started, and what its statement timeout is.
 struct StateProbe(PostgresStore, Schema);
 
 #[async_trait]
@@ -70,7 +73,7 @@ async fn lane_commit_marks_only_the_next_handler_as_started() {
     }
 }
 
-/// Another worker claims `b` between the read of the batch and its insert.
+/// A trigger simulates another worker that claims `b` between the batch's read and its insert.
 #[tokio::test]
 async fn ordered_batch_holds_no_claim_after_a_key_that_another_worker_claimed_first() {
     for (group, keys) in [(Some(0), 2), (None, 3)] {

@@ -1,4 +1,5 @@
-//! A transaction that is dropped in the middle of a statement, as by `max_run`.
+//! Tests for a handler's transaction that is dropped in the middle of a statement, for example when `max_run`
+//! expires.
 
 use std::time::Duration;
 
@@ -7,11 +8,11 @@ use einmal::{DedupStoreExt, TransactionalStore};
 use einmal_postgres::tokio_postgres::Client;
 use einmal_postgres::{PostgresStore, PostgresTx};
 
-use crate::common::pooler::Pooler;
 use crate::common::ledger::Sql;
+use crate::common::pooler::Pooler;
 use crate::common::{Schema, request};
 
-/// One whose statements no time limit ends.
+/// Begins a transaction with a lease so long that no timeout ends its statements.
 async fn begin(store: &PostgresStore, id: &str) -> (PostgresTx, einmal::claim::Claim) {
     let mut request = request(id);
     request.rules.lease = Duration::from_secs(3600);
@@ -19,7 +20,7 @@ async fn begin(store: &PostgresStore, id: &str) -> (PostgresTx, einmal::claim::C
     (store.begin(&claim).await.unwrap(), claim)
 }
 
-/// Has written 1, and not committed it.
+/// Returns a client that has inserted the number 1 and has not committed it.
 async fn blocker(schema: &Schema) -> Client {
     schema.run("CREATE TABLE @.numbers (n integer UNIQUE DEFERRABLE)").await;
     let blocker = schema.client().await;
@@ -34,12 +35,12 @@ async fn is_blocking_a_session(blocker: &Client) -> bool {
 
 async fn drop_when_blocked<T>(blocker: &Client, call: impl Future<Output = T>) {
     tokio::select! {
-        _ = call => panic!("it was not blocked"),
+        _ = call => panic!("the call was not blocked"),
         () = async { while !is_blocking_a_session(blocker).await {} } => {}
     }
 }
 
-/// Drops a transaction that has written 2 and waits for 1. Returns when another has written 2.
+/// Drops a transaction that has inserted 2 and is blocked on 1. Returns once another transaction has inserted 2.
 async fn abandon(store: &PostgresStore, schema: &Schema, blocker: &Client, by_client: bool) {
     let insert = |rows: &str| schema.sql(&format!("INSERT INTO @.numbers VALUES {rows}"));
     let ((tx, _), both) = (begin(store, &format!("stuck {by_client}")).await, insert("(2), (1)"));
@@ -60,7 +61,7 @@ pub(crate) async fn assert_dropped_statement_blocks_nobody(store: &PostgresStore
     }
 }
 
-/// Nobody cancels the statement here, as nobody can with another client or behind a pooler.
+/// Nothing cancels the statement here, which is also the case with other clients and behind a pooler.
 pub(crate) async fn assert_statement_times_out_at_max_run<S: TransactionalStore<Tx: Sql>>(store: &S) {
     let mut request = request("abandoned");
     request.rules.lease = Duration::from_secs(3600);
@@ -70,8 +71,12 @@ pub(crate) async fn assert_statement_times_out_at_max_run<S: TransactionalStore<
     assert!(format!("{failure:?}").contains("statement timeout"), "{failure:?}");
 }
 
-/// Whoever waits for its locks meanwhile gives up before its own time is over, which is not charged.
-pub(crate) async fn assert_lock_wait_ends_with_lock_timeout<S: TransactionalStore<Tx: Sql>>(store: &S, schema: &Schema) {
+/// A lock wait must end with a lock timeout before the statement timeout, because only the latter counts as an
+/// attempt.
+pub(crate) async fn assert_lock_wait_ends_with_lock_timeout<S: TransactionalStore<Tx: Sql>>(
+    store: &S,
+    schema: &Schema,
+) {
     let (_blocker, claim) = (blocker(schema).await, crate::common::claim(store, "waits").await);
     let mut tx = store.begin_for(&claim, Duration::from_secs(4)).await.unwrap();
     let failure = tx.run(schema.sql("INSERT INTO @.numbers VALUES (1)")).await.unwrap_err();
@@ -93,7 +98,7 @@ async fn dropped_transaction_cancels_its_statement_and_releases_its_locks() {
     assert_dropped_statement_blocks_nobody(&schema.store().await, &schema).await;
 }
 
-/// Several times, for a request to cancel would not harm the pooler each time.
+/// The test repeats, because a cancel request would not disrupt the pooler every time.
 #[tokio::test]
 async fn dropped_transaction_behind_a_pooler_only_closes_its_connection() {
     let test = "dropped_transaction_behind_a_pooler_only_closes_its_connection";
@@ -120,7 +125,8 @@ async fn dropped_commit_is_not_cancelled() {
     tx.client().batch_execute(&late).await.unwrap();
     drop_when_blocked(&blocker, store.commit(tx, &claim, None)).await;
 
-    // By the time that a later one is stopped, this one would have been. It is on another store, and so connection.
+    // By the time that a later statement is cancelled, the commit would have been cancelled too. The later one uses
+    // another store, and therefore another connection.
     let other = Schema::create().await.unwrap();
     abandon(&other.store().await, &other, &self::blocker(&other).await, false).await;
     assert!(is_blocking_a_session(&blocker).await);

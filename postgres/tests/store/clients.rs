@@ -1,4 +1,4 @@
-//! The inbox holds the same with every client.
+//! Tests that the inbox gives the same guarantees with tokio-postgres, sqlx and diesel-async.
 
 use std::time::Duration;
 
@@ -9,10 +9,14 @@ use einmal::{DedupStoreExt, Idempotent, TransactionalStore, TxAnswer};
 use crate::common::claim;
 use crate::common::ledger::{Ledger, Sql, settings, work};
 
-pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: S) {
+pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clone>(
+    ledger: &Ledger,
+    store: S,
+) {
     assert_commits_are_atomic(ledger, &store).await;
-    // In a shared transaction one that fails is rolled back alone.
-    let idempotent = Idempotent::in_tx(store.clone(), ledger.clone(), ledger.with_manual_clock(settings(32))).unwrap();
+    // In a shared transaction, only the writes of the failing message are rolled back.
+    let idempotent =
+        Idempotent::in_tx(store.clone(), ledger.clone(), ledger.with_manual_clock(settings(32))).unwrap();
     work(&idempotent, Lanes::None, "a ignores b").await;
     assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
     crate::queue::writes::assert_entries_are_stored_only_on_commit(&ledger.schema, &store).await;
@@ -49,7 +53,7 @@ async fn assert_commits_are_atomic<S: TransactionalStore<Tx: Sql>>(ledger: &Ledg
         }
     }
     assert!(ledger.commits().await.is_empty() && store.get(&gone.key).await.unwrap().is_none());
-    // The second time it was applied before, and writes nothing.
+    // The second commit finds the outcome already stored, and writes nothing.
     let result = bytes::Bytes::from_iter(0..=255);
     for _ in 0..2 {
         store.commit(book(&held).await, &held, Some(result.clone())).await.unwrap();
@@ -83,7 +87,11 @@ macro_rules! with_sqlx {
             async fn inbox_guarantees_hold() {
                 let Some(ledger) = Ledger::create().await else { return };
                 let pool = $sqlx::PgPool::connect(ledger.schema.address()).await.unwrap();
-                assert_inbox_guarantees(&ledger, Inbox::new(ledger.schema.store().await, pool.clone()).await.unwrap()).await;
+                assert_inbox_guarantees(
+                    &ledger,
+                    Inbox::new(ledger.schema.store().await, pool.clone()).await.unwrap(),
+                )
+                .await;
                 pool.close().await;
             }
 

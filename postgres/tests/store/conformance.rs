@@ -1,4 +1,4 @@
-//! The store against the suite, on a real server.
+//! Runs the store conformance suite against a real PostgreSQL server.
 
 use einmal_services::{Service, address_or_skip};
 

@@ -1,4 +1,4 @@
-//! What is between a store and its server: schemas, rights, pools, connections that end.
+//! Tests for connecting to the server: schema checks, privileges, connection pools and lost connections.
 
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ async fn missing_or_mismatched_schema_is_refused_with_a_fix() {
     let config = || schema.config().build().unwrap();
     let other = schema.config().prefix("other_").build().unwrap();
     let missing = refused(other.clone()).await;
-    assert!(missing.contains("has no tables of Einmal") && missing.contains("migrate"), "{missing}");
+    assert!(missing.contains("has no Einmal tables") && missing.contains("migrate"), "{missing}");
     schema.run("UPDATE @.meta SET version = 0").await;
     let old = refused(config()).await;
-    assert!(old.contains("is of version 0, and this release needs 1"), "{old}");
+    assert!(old.contains("has version 0, but this release needs 1"), "{old}");
     schema.run("UPDATE @.meta SET version = 99").await;
     let new = refused(config()).await;
     assert!(new.contains("upgrade this program"), "{new}");
 
-    // Two may share a schema under different names, and many may make them at once.
+    // Two stores can share a schema under different prefixes, and several processes can migrate concurrently.
     for made in join_all((0..4).map(|_| migrate(&other))).await {
         made.unwrap();
     }
@@ -33,7 +33,7 @@ async fn missing_or_mismatched_schema_is_refused_with_a_fix() {
     assert!(matches!(store.claim(request("m")).await.unwrap(), ClaimAnswer::Acquired(_)));
 }
 
-/// The tables are an administrator's, and the store's user has the rights that the documentation names.
+/// An administrator owns the tables, and the store's role has only the privileges that the documentation lists.
 #[tokio::test]
 async fn role_with_only_the_documented_privileges_can_use_the_store() {
     let Some(schema) = Schema::create().await else { return };
@@ -63,7 +63,7 @@ async fn role_with_only_the_documented_privileges_can_use_the_store() {
     schema.run("DROP OWNED BY @_user; DROP ROLE @_user").await;
 }
 
-/// Rule 4: a healthy owner keeps its lease, whatever handlers do to the database.
+/// A healthy owner must keep its lease, whatever the handlers do to the database.
 #[tokio::test]
 async fn exhausted_handler_pool_does_not_block_renewals() {
     let Some(schema) = Schema::create().await else { return };
@@ -82,7 +82,7 @@ async fn exhausted_handler_pool_does_not_block_renewals() {
     store.begin(&held).await.unwrap();
 }
 
-/// Across pools as across processes.
+/// Separate pools stand in for separate processes.
 #[tokio::test(flavor = "multi_thread")]
 async fn exactly_one_of_many_concurrent_claims_acquires_the_key() {
     let Some(schema) = Schema::create().await else { return };
@@ -93,14 +93,15 @@ async fn exactly_one_of_many_concurrent_claims_acquires_the_key() {
             tokio::spawn(async move { store.claim(request(&round.to_string())).await.unwrap() })
         });
         let responses: Vec<ClaimAnswer> = join_all(claims).await.into_iter().map(Result::unwrap).collect();
-        let acquired = responses.iter().filter(|response| matches!(response, ClaimAnswer::Acquired(_))).count();
+        let acquired =
+            responses.iter().filter(|response| matches!(response, ClaimAnswer::Acquired(_))).count();
         let waiting =
             responses.iter().filter(|response| matches!(response, ClaimAnswer::InProgress { .. })).count();
         assert_eq!((acquired, waiting), (1, 31));
     }
 }
 
-/// As after a failover: what was under way is an error, and then all goes on by itself.
+/// As after a failover, calls in flight fail, and the store then recovers by itself.
 #[tokio::test]
 async fn connections_terminated_by_the_server_are_replaced() {
     let Some(schema) = Schema::create().await else { return };
@@ -117,13 +118,13 @@ async fn connections_terminated_by_the_server_are_replaced() {
             Err(error) => assert!(error.is_retryable(), "{error}"),
         }
         errors += 1;
-        assert!(errors < 10, "it never comes back");
+        assert!(errors < 10, "the store never recovered");
     };
     assert_eq!(response, SettleAnswer::Applied(Standing::Completed));
 }
 
-/// The connection is cut between a commit and its answer. It is an error, never a success; and the record
-/// tells that the effect is there.
+/// The connection is cut between a commit and its response. The commit must fail, and the record must show that the
+/// effect was applied.
 #[tokio::test]
 async fn commit_with_a_lost_response_is_an_error_and_shows_in_the_record() {
     let Some(address) =
@@ -133,8 +134,8 @@ async fn commit_with_a_lost_response_is_an_error_and_shows_in_the_record() {
     };
     let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text)").await;
-    let between = proxy::cut_after(&address, b"COMMIT\0").await;
-    let through = PostgresConfig::builder(between).schema(schema.sql("@")).build().unwrap();
+    let proxy = proxy::cut_after(&address, b"COMMIT\0").await;
+    let through = PostgresConfig::builder(&proxy.address).schema(schema.sql("@")).build().unwrap();
     let through = PostgresStore::connect(through).await.unwrap();
     let ClaimAnswer::Acquired(held) = through.claim(request("m")).await.unwrap() else { panic!() };
     let tx = through.begin(&held).await.unwrap();
@@ -144,7 +145,7 @@ async fn commit_with_a_lost_response_is_an_error_and_shows_in_the_record() {
 
     let store = schema.store().await;
     let ended = loop {
-        // The server may still be at it.
+        // The server may still be committing.
         match store.get(&held.key).await.unwrap().unwrap().ended {
             Some(ended) => break ended,
             None => tokio::time::sleep(Duration::from_millis(5)).await,
@@ -158,12 +159,12 @@ async fn commit_with_a_lost_response_is_an_error_and_shows_in_the_record() {
     assert_eq!(again, TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
 }
 
-/// A runtime that ends takes with it what was under way there, and nobody else's turn.
+/// A runtime that shuts down cancels its own calls in flight, and must not keep other callers from making theirs.
 #[tokio::test(flavor = "multi_thread")]
 async fn store_keeps_working_after_a_calling_runtime_shuts_down() {
     let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
-    // A thread that has to wait for its core can find the answer there at its first look.
+    // A thread that was descheduled can find the response ready at its first poll, so try several times.
     let mut left_in_flight = 0;
     for n in 0.. {
         let store = store.clone();
@@ -175,7 +176,7 @@ async fn store_keeps_working_after_a_calling_runtime_shuts_down() {
         if left_in_flight == 4 {
             break;
         }
-        assert!(n < 100, "they are answered at once");
+        assert!(n < 100, "no call was left in flight");
     }
     let claim = tokio::time::timeout(Duration::from_secs(30), store.claim(request("other")));
     assert!(matches!(claim.await.unwrap().unwrap(), ClaimAnswer::Acquired(_)));

@@ -1,4 +1,4 @@
-//! An error of a handler keeps its context and its causes when the inbox classifies it.
+//! Tests that a handler's error keeps its context and its causes when the inbox classifies it.
 #![cfg(feature = "sqlx-0_8")]
 
 use std::error::Error;
@@ -25,7 +25,7 @@ async fn handler_error_keeps_its_context_and_causes_but_no_values() {
     let text = classify(anyhow::Error::new(refused).context(context).context("charging the card"))
         .unwrap()
         .to_string();
-    assert!(text.starts_with("charging the card: booking failed: PostgreSQL says 22P02"), "{text}");
+    assert!(text.starts_with("charging the card: booking failed: PostgreSQL error 22P02"), "{text}");
     assert!(!text.contains("secret") && text.matches("22P02").count() == 1, "{text}");
 
     let cause = anyhow::anyhow!("connection refused").context("opening the tunnel");

@@ -1,4 +1,4 @@
-//! A server that dies, and its standby that takes over.
+//! Tests for an unplanned failover, in which the primary dies and its standby is promoted.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -11,14 +11,14 @@ use einmal::{
     Settings, TxHandler,
 };
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx, migrate};
+use einmal_services::wait::until;
 use futures_util::future::join_all;
-use tokio_postgres::{Client, NoTls};
 use tokio_util::sync::CancellationToken;
 
-use crate::common::{dedicated, request};
+use crate::common::{connect, dedicated, request};
 
 const TASKS: usize = 4;
-/// As many are done before the failover, and again after it.
+/// The number of messages that are processed before the failover, and again after it.
 const EACH: usize = 100;
 
 struct Book;
@@ -31,23 +31,12 @@ impl TxHandler<PostgresStore> for Book {
     }
 }
 
-async fn connect(address: &str) -> Client {
-    let (client, connection) = tokio_postgres::connect(address, NoTls).await.unwrap();
-    tokio::spawn(connection);
-    client
+async fn until_done(done: &Mutex<HashSet<String>>, count: usize) {
+    until("more completed messages", Duration::from_secs(60), || done.lock().unwrap().len() >= count).await;
 }
 
-async fn until_many(done: &Mutex<HashSet<String>>, count: usize) {
-    let many = async {
-        while done.lock().unwrap().len() < count {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    assert!(tokio::time::timeout(Duration::from_secs(60), many).await.is_ok(), "the work does not go on");
-}
-
-/// The standby is a synchronous one: then it has what was answered. The same store finds it, by an address that names
-/// both.
+/// The standby is synchronous, so it has every confirmed outcome. The store finds it through an address that lists
+/// both servers.
 #[tokio::test(flavor = "multi_thread")]
 async fn failover_to_a_synchronous_standby_loses_no_confirmed_outcome() {
     let test = "failover_to_a_synchronous_standby_loses_no_confirmed_outcome";
@@ -81,7 +70,7 @@ async fn failover_to_a_synchronous_standby_loses_no_confirmed_outcome() {
         let (idempotent, done, stop) = (idempotent.clone(), Arc::clone(&done), stop.clone());
         tokio::spawn(async move {
             let mut number = 0;
-            // What was begun is done.
+            // Stop only after a message is settled, so that every started message finishes.
             loop {
                 let id = format!("{task} {number}");
                 let headers = vec![("message-id".into(), Some(Bytes::from(id.clone())))];
@@ -104,17 +93,17 @@ async fn failover_to_a_synchronous_standby_loses_no_confirmed_outcome() {
         })
     });
     let tasks: Vec<_> = tasks.collect();
-    until_many(&done, EACH).await;
+    until_done(&done, EACH).await;
     primary.kill().unwrap();
     standby.promote().unwrap();
     let before = done.lock().unwrap().len();
-    until_many(&done, before + EACH).await;
+    until_done(&done, before + EACH).await;
     stop.cancel();
     join_all(tasks).await.into_iter().for_each(Result::unwrap);
 
     let rows = connect(&standby.address()).await.query("SELECT id FROM ledger", &[]).await.unwrap();
     let booked: HashSet<String> = rows.iter().map(|row| row.get(0)).collect();
-    assert_eq!(rows.len(), booked.len(), "an effect is there twice");
+    assert_eq!(rows.len(), booked.len(), "an effect was applied twice");
     assert_eq!(booked, *done.lock().unwrap());
     for id in &booked {
         let record = store.get(&request(id).key).await.unwrap().unwrap();

@@ -1,5 +1,4 @@
-//! What users of comparable systems met, on a real server and in processes of their own.
-#![allow(dead_code, reason = "other tests use the rest")]
+//! Tests for failures that users of similar systems have reported: races between processes, kills, and lost connections.
 
 use std::env;
 use std::io::{BufRead, BufReader};
@@ -24,10 +23,10 @@ use tokio_util::sync::CancellationToken;
 use crate::common::{Schema, proxy, request};
 
 const IDS: usize = 1000;
-/// As many are claimed together.
+/// The number of keys in one claim call.
 const BATCH: usize = 20;
 const DONE: TxAnswer = TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed));
-/// Tells a child what it is, and where its work is.
+/// The environment variable that passes the schema and address to a child process.
 const WORK: &str = "EINMAL_TEST_CHILD";
 
 async fn acquire(store: &PostgresStore, id: &str) -> Claim {
@@ -42,7 +41,7 @@ fn delivery(id: &str) -> Delivery {
     Delivery::new(Position::in_log("t", 0, 7), None).with_headers(headers)
 }
 
-/// This test program once more, as a process that does only this.
+/// Starts this test binary as a child process that runs only the test `task`.
 fn child(schema: &Schema, task: &str) -> Child {
     let mut command = Command::new(env::current_exe().unwrap());
     command
@@ -51,7 +50,7 @@ fn child(schema: &Schema, task: &str) -> Child {
     command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
 }
 
-/// In a child: its store, and its schema's name.
+/// In a child process, returns its store and the name of its schema.
 async fn work() -> Option<(PostgresStore, String)> {
     let work = env::var(WORK).ok()?;
     let (schema, address) = work.split_once(' ').unwrap();
@@ -59,7 +58,8 @@ async fn work() -> Option<(PostgresStore, String)> {
     Some((PostgresStore::connect(config).await.unwrap(), schema.to_owned()))
 }
 
-/// In a child: runs whatever it gets, and notes each run outside of the store's transactions.
+/// The body of a child process. It completes every key that it acquires, and records each run outside the store's
+/// transactions.
 #[tokio::test(flavor = "multi_thread")]
 async fn claimer() {
     let Some((store, schema)) = work().await else { return };
@@ -107,7 +107,7 @@ async fn sixteen_tasks_in_two_processes_run_each_id_once() {
     assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (IDS as i64, IDS as i64));
 }
 
-/// A claim is never part of the handler's transaction: whatever it is answered, that one goes on.
+/// A claim is never part of the handler's transaction, so no claim response can abort that transaction.
 #[tokio::test]
 async fn duplicate_claim_leaves_the_handler_transaction_usable() {
     let Some(schema) = Schema::create().await else { return };
@@ -126,7 +126,7 @@ async fn duplicate_claim_leaves_the_handler_transaction_usable() {
     assert_eq!(rows.len(), 2);
 }
 
-/// In a child: writes, says so, and never comes to the outcome.
+/// The body of a child process. It writes a row, prints that it did, and never commits.
 #[tokio::test]
 async fn writer() {
     let Some((store, schema)) = work().await else { return };
@@ -158,7 +158,7 @@ async fn kill_between_write_and_outcome_leaves_the_effect_once() {
     assert_eq!(rows.len(), 1);
 }
 
-/// Books its message; `fails` fails after it.
+/// A handler that books its message, and then fails if the ID is `fails`.
 struct Book(Schema);
 
 #[async_trait]
@@ -170,7 +170,8 @@ impl TxHandler<PostgresStore> for Book {
     }
 }
 
-/// Neither who waits for its next attempt nor who waits for a copy has a transaction open meanwhile.
+/// Neither a message that waits for its next attempt nor one that waits for a duplicate in progress holds a
+/// transaction.
 #[tokio::test]
 async fn waiting_messages_hold_no_open_transaction() {
     let Some(schema) = Schema::create().await else { return };
@@ -179,7 +180,8 @@ async fn waiting_messages_hold_no_open_transaction() {
     let held = acquire(&store, "elsewhere").await;
     let settings = Settings::new(Scope::new("scope").unwrap());
     let idempotent = Idempotent::in_tx(store.clone(), Book(schema.clone()), settings).unwrap();
-    let worker = Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
+    let worker =
+        Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
     let (mut hand, source) = hand_source();
     let shutdown = CancellationToken::new();
     let running = tokio::spawn({
@@ -195,7 +197,7 @@ async fn waiting_messages_hold_no_open_transaction() {
     let open = async || !client.query(&schema.sql(open), &[]).await.unwrap().is_empty();
     let failed = request("fails").key;
     let waits = async {
-        // Its roll-back is on the way then.
+        // The rollback may still be in flight when the claim is released.
         while store.get(&failed).await.unwrap().is_none_or(|record| record.phase_name() != "released")
             || open().await
         {
@@ -212,17 +214,17 @@ async fn waiting_messages_hold_no_open_transaction() {
     running.await.unwrap().unwrap();
 }
 
-/// Messages of each of eight tasks.
+/// The number of messages for each of the eight tasks.
 const EACH: i64 = 12;
 
-/// Connections are cut before, while and after the server does what it was asked for. What is settled is done once.
+/// Connections are cut before, during and after the server's work on a call.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_connection_cuts_apply_each_message_exactly_once() {
     let Some(schema) = Schema::create().await else { return };
     schema.run("CREATE TABLE @.ledger (id text)").await;
     let healed = Arc::new(AtomicBool::new(true));
-    let between = proxy::cut_at_random(schema.address(), 30, Arc::clone(&healed)).await;
-    let store = PostgresStore::connect(schema.config_at(&between).build().unwrap()).await.unwrap();
+    let proxy = proxy::cut_at_random(schema.address(), 30, Arc::clone(&healed)).await;
+    let store = PostgresStore::connect(schema.config_at(&proxy.address).build().unwrap()).await.unwrap();
     healed.store(false, Ordering::Relaxed);
     let policy = Policy::builder().lease(Duration::from_secs(1)).build().unwrap();
     let settings = Settings::new(Scope::new("scope").unwrap()).policy(policy);
@@ -246,7 +248,7 @@ async fn random_connection_cuts_apply_each_message_exactly_once() {
         })
     });
     let unsettled: usize = join_all(tasks).await.into_iter().map(Result::unwrap).sum();
-    assert!(unsettled > 0, "nothing was cut off");
+    assert!(unsettled > 0, "no call was interrupted");
     let sql = schema.sql("SELECT count(*), count(DISTINCT id) FROM @.ledger");
     let row = schema.client().await.query_one(&sql, &[]).await.unwrap();
     assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (8 * EACH, 8 * EACH));

@@ -1,4 +1,4 @@
-//! The fences of one key grow, also over records that were taken away, and whoever waited for whom.
+//! Tests that a key's fencing tokens always increase, even across deleted records and lock waits.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 
 use crate::common::{Schema, request};
 
-/// Few keys come and go at random, in each way that a claim can go. Some insertions stand still for a while.
+/// A few keys are claimed and deleted at random, through every claim path. A trigger delays some of the inserts.
 #[tokio::test(flavor = "multi_thread")]
 async fn fencing_tokens_of_a_key_increase_under_concurrent_claims_and_deletes() {
     let Some(schema) = Schema::create().await else { return };
@@ -51,8 +51,8 @@ async fn fencing_tokens_of_a_key_increase_under_concurrent_claims_and_deletes() 
     join_all(tasks).await.into_iter().for_each(Result::unwrap);
 }
 
-/// After a clock that ran ahead, only the store knows the last fence of a record that was taken away. Whoever claims its
-/// key at that moment gets a higher one too, whichever way the claim goes.
+/// If the clock once ran ahead, only the store knows the last fencing token of a deleted record. A claim that races
+/// with the delete must get a higher token, on every claim path.
 #[tokio::test(flavor = "multi_thread")]
 async fn claim_that_waits_for_a_delete_gets_a_higher_fencing_token() {
     let Some(schema) = Schema::create().await else { return };
@@ -62,7 +62,7 @@ async fn claim_that_waits_for_a_delete_gets_a_higher_fencing_token() {
         .run("CREATE TABLE @.copy AS SELECT * FROM @.records; UPDATE @.copy SET expires_at = 0, until = 0")
         .await;
     let other = schema.client().await;
-    // With much room, with less, with next to none, and in a batch. Each may have been there before, or not.
+    // Cover ample, reduced and almost no capacity, and a batch. In each case the record is already committed, or not.
     for (max_keys, others) in [(100_000_000, 0), (400_000, 0), (5000, 0), (100_000_000, 1)] {
         for present in [false, true] {
             let store =
@@ -79,7 +79,7 @@ async fn claim_that_waits_for_a_delete_gets_a_higher_fencing_token() {
                     let requests = std::iter::once(request("m")).chain(others).collect();
                     match store.claim_many(requests).await.swap_remove(0).unwrap() {
                         ClaimAnswer::Acquired(claim) => break claim,
-                        // It waited for too long.
+                        // The claim timed out on the lock.
                         ClaimAnswer::InProgress { .. } => {}
                         response => panic!("{response:?}"),
                     }

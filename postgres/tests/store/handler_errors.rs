@@ -1,4 +1,4 @@
-//! Whose fault it is when a handler's statement fails: the message's, which is charged, or the server's.
+//! Tests that errors caused by a handler's own statements count as attempts of its message.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -8,16 +8,16 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::worker::{Lanes, Worker, WorkerConfig};
 use einmal::{
-    Backoff, Context, DeadLetter, DeadLetterError, DeadLetters, DedupStore, Delivery, Failure, Idempotent,
-    Policy, Position, Reply, Scope, Settings, TxHandler,
+    Backoff, Context, DedupStore, Delivery, Failure, Idempotent, Policy, Position, Reply, Scope, Settings,
+    TxHandler,
 };
 use einmal_postgres::{PostgresStore, PostgresTx};
-use einmal_testkit::{Fate, Handle, hand_source};
+use einmal_testkit::{Fate, Handle, MemoryDeadLetters, hand_source};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::{Schema, request};
 
-/// Runs the statement that is its message's payload.
+/// A handler that runs its message's payload as a statement.
 struct RunPayload {
     schema: Schema,
     errors: Errors,
@@ -36,7 +36,7 @@ impl TxHandler<PostgresStore> for RunPayload {
             "through the client" => {
                 tx.client().query(&sql, &[]).await.map_err(|error| einmal_postgres::store_error(&error))
             }
-            "passed over" => {
+            "swallowed" => {
                 let _ = tx.query(&sql, &[]).await;
                 Ok(Vec::new())
             }
@@ -57,17 +57,6 @@ impl TxHandler<PostgresStore> for RunPayload {
     }
 }
 
-#[derive(Clone, Debug, Default)]
-struct Letters(Arc<Mutex<Vec<String>>>);
-
-#[async_trait]
-impl DeadLetters for Letters {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        self.0.lock().unwrap().push(letter.id);
-        Ok(())
-    }
-}
-
 fn delivery(partition: i32, id: &str, sql: &str) -> Delivery {
     let headers = vec![("message-id".into(), Some(Bytes::from(id.to_owned())))];
     Delivery::new(Position::in_log("t", partition, 7), Some(Bytes::from(sql.to_owned())))
@@ -76,11 +65,15 @@ fn delivery(partition: i32, id: &str, sql: &str) -> Delivery {
 
 async fn assert_settled(handle: Handle, description: &str) {
     let result = tokio::time::timeout(Duration::from_secs(60), handle.wait()).await;
-    assert_eq!(result.unwrap_or_else(|_| panic!("it runs for ever: {description}")), Fate::Settled, "{description}");
+    assert_eq!(
+        result.unwrap_or_else(|_| panic!("the message was never settled: {description}")),
+        Fate::Settled,
+        "{description}"
+    );
 }
 
-/// Rule 6: what a statement does wrong it does at each attempt, whatever class of errors the server has it in. So it
-/// ends with the dead letters, and holds nobody else up.
+/// An invalid statement fails on every attempt, whichever SQLSTATE class the server reports. Its message must
+/// therefore be dead-lettered, and must not block other messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
     let Some(schema) = Schema::create().await else { return };
@@ -97,16 +90,17 @@ async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
                  FOR EACH ROW EXECUTE FUNCTION @.refuse()",
         )
         .await;
-    let (errors, letters) = (Errors::default(), Letters::default());
+    let (errors, dead_letters) = (Errors::default(), MemoryDeadLetters::new());
     let handler = RunPayload { schema: schema.clone(), errors: Arc::clone(&errors) };
     let backoff =
         Backoff { initial: Duration::from_millis(1), max: Duration::from_millis(5), ..Backoff::default() };
     let settings = Settings::new(Scope::new("scope").unwrap())
         .policy(Policy::builder().backoff(backoff).build().unwrap())
-        .dead_letters(letters.clone());
+        .dead_letters(dead_letters.clone());
     let store = schema.store().await;
     let idempotent = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
-    let worker = Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
+    let worker =
+        Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
     let (mut hand, source) = hand_source();
     let shutdown = CancellationToken::new();
     let running = tokio::spawn({
@@ -114,7 +108,7 @@ async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
         async move { worker.run(source, shutdown).await }
     });
 
-    // What comes, and a part of what is said of it.
+    // Each case is a message ID, its statement, and a part of the expected error.
     let mut cases = vec![
         ("not supported", "SELECT sum(x) FROM @.t FOR UPDATE", "FOR UPDATE"),
         ("raised as too long", "SELECT @.fail('25P04')", "transaction_timeout"),
@@ -128,10 +122,10 @@ async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
         ("a value of another type", "SELECT $1::integer", "parameter 0"),
         ("through the client", "SELECT sum(x) FROM @.t FOR UPDATE", "FOR UPDATE"),
         ("idle", "SET LOCAL idle_in_transaction_session_timeout = 10", "25P03"),
-        ("passed over", "SELECT sum(x) FROM @.t FOR UPDATE", ""),
+        ("swallowed", "SELECT sum(x) FROM @.t FOR UPDATE", ""),
         ("at the commit", "INSERT INTO @.late VALUES (1)", ""),
     ];
-    // From PostgreSQL 17 on.
+    // This setting exists since PostgreSQL 17.
     let known = "SELECT FROM pg_settings WHERE name = 'transaction_timeout'";
     if schema.client().await.query_opt(known, &[]).await.unwrap().is_some() {
         cases.push(("too long", "SET LOCAL transaction_timeout = 500", "25P04"));
@@ -140,14 +134,14 @@ async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
         let number = i32::try_from(number).unwrap();
         let (bad, good) = (hand.push(delivery(number, id, sql)), format!("beside {id}"));
         let good = hand.push(delivery(number, &good, "SELECT"));
-        assert_settled(good, "beside a wrong one").await;
+        assert_settled(good, "the valid message next to an invalid one").await;
         assert_settled(bad, id).await;
         let record = store.get(&request(id).key).await.unwrap().unwrap();
         assert_eq!((record.phase_name(), record.counters.failures), ("failed", 5), "{id}");
         let error = errors.lock().unwrap().get(id).cloned().unwrap_or_default();
         assert!(error.contains(expected), "{id}: {error}");
     }
-    assert_eq!(letters.0.lock().unwrap().len(), cases.len());
+    assert_eq!(dead_letters.published().len(), cases.len());
     shutdown.cancel();
     running.await.unwrap().unwrap();
 }

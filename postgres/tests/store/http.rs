@@ -1,4 +1,4 @@
-//! The inbox of a request: what its handler writes, and its response.
+//! Tests for the HTTP layer's inbox, which commits a handler's writes together with its response.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Full};
 use tokio_util::sync::CancellationToken;
 use tower::{Layer, Service, ServiceExt, service_fn};
 
-/// Runs the statement that is its body. The path says what becomes of one that fails.
+/// Runs the request's body as a statement. The path selects whether a failed statement is rolled back.
 async fn run(request: Request<Body<Full<Bytes>>>) -> Result<Response<Full<Bytes>>, Infallible> {
     let inbox = request.extensions().get::<Inbox<PostgresStore>>().unwrap().clone();
     let path = request.uri().path().to_owned();
@@ -46,7 +46,7 @@ async fn http_response_and_handler_rows_commit_together() {
     };
     assert_eq!(post("/", "k1", "a").await, (200, false));
     assert_eq!(post("/", "k1", "a").await, (200, true));
-    // The row is there already: in a transaction that has failed no response can be kept.
+    // The row already exists. No response can be stored in the aborted transaction.
     assert_eq!(post("/", "k2", "a").await, (503, false));
     assert_eq!(post("/", "k2", "a").await, (503, false));
     assert_eq!(post("/rolls-back", "k3", "a").await, (422, false));
@@ -55,7 +55,7 @@ async fn http_response_and_handler_rows_commit_together() {
     assert_eq!(rows.len(), 1);
 }
 
-/// Nobody would send it again: its client has had a 202, or is told by the worker's response.
+/// The client would never resend the request, because it has received a 202 or is waiting for the worker's response.
 #[tokio::test]
 async fn accepted_request_runs_again_after_losing_its_connection() {
     let Some(schema) = Schema::create().await else { return };
@@ -77,7 +77,7 @@ async fn accepted_request_runs_again_after_losing_its_connection() {
         layer.build_accepting(Accept::new("q", "/operations"), |layer| layer.layer(handler)).unwrap();
     tokio::spawn(async move { worker.run(CancellationToken::new()).await });
     let request = Request::post("/").header("idempotency-key", "k1").body(Full::default()).unwrap();
-    // The second failure is its own, and final.
+    // The second failure is the request's own fault, and is final.
     assert_eq!(
         (routes.oneshot(request).await.unwrap().status().as_u16(), runs.load(Ordering::SeqCst)),
         (503, 2)

@@ -1,4 +1,4 @@
-//! A handler's own writes and its outcome: both, or neither.
+//! Tests that a handler's writes and its outcome are committed together or not at all.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -55,10 +55,10 @@ async fn effect_and_outcome_are_one_transaction() {
     assert_eq!(
         (ended.token, ended.by),
         (held.token, EndedBy::Complete),
-        "what tells of a commit without an answer"
+        "the record must identify a commit whose response was lost"
     );
 
-    // The same once more is applied, as it was; what was written this time is not.
+    // Repeating the commit reports success again, but does not commit the new writes.
     let tx = store.begin(&held).await.unwrap();
     book(&schema, &tx, "again").await;
     let response = store.commit(tx, &held, Some(Bytes::from_static(b"r"))).await.unwrap();
@@ -87,7 +87,7 @@ async fn stale_owner_writes_are_rolled_back() {
     assert_eq!(wrong.kind(), StoreErrorKind::Misuse);
 }
 
-/// Who must give way to another transaction is told so, and has written nothing.
+/// A transaction that loses to another one reports a conflict, and has written nothing.
 #[tokio::test]
 async fn serialization_failure_is_a_conflict() {
     let Some(schema) = schema().await else { return };
@@ -96,14 +96,14 @@ async fn serialization_failure_is_a_conflict() {
     let tx = store.begin(&held).await.unwrap();
     tx.client().batch_execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ").await.unwrap();
     book(&schema, &tx, "m").await;
-    // The renewal changes the row that the outcome goes into.
+    // The renewal updates the row that the outcome is stored in.
     store.renew(&held).await.unwrap();
     assert_eq!(store.commit(tx, &held, None).await.unwrap(), TxAnswer::Conflict);
     assert_eq!(booked(&schema).await, 0);
     assert_eq!(store.get(&held.key).await.unwrap().unwrap().phase_name(), "in_progress");
 }
 
-/// The server answers a COMMIT after a statement that failed with a roll-back, and calls it a success.
+/// After a failed statement, the server responds to a COMMIT by rolling back and reporting success.
 #[tokio::test]
 async fn commit_of_an_aborted_transaction_is_an_error() {
     let Some(schema) = schema().await else { return };
@@ -137,7 +137,7 @@ async fn commit_without_a_claim_stores_no_outcome() {
     assert_eq!(store.get(&held.key).await.unwrap().unwrap().phase_name(), "in_progress");
 }
 
-/// Books, and fails the first time.
+/// A handler that books its message, and fails on its first run.
 struct Book {
     schema: Schema,
     runs: AtomicUsize,
@@ -155,7 +155,7 @@ impl TxHandler<PostgresStore> for Book {
     }
 }
 
-/// Rule 2, and what a failed attempt leaves: its counters, and no write.
+/// A failed attempt leaves no writes, and its redelivery is not treated as a duplicate.
 #[tokio::test]
 async fn failed_handler_leaves_only_its_counters() {
     let Some(schema) = schema().await else { return };
@@ -178,12 +178,15 @@ async fn failed_handler_leaves_only_its_counters() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(matches!(idempotent.process(&delivery, &stop).await, Disposition::Settle(_)), "a repeat");
+    assert!(
+        matches!(idempotent.process(&delivery, &stop).await, Disposition::Settle(_)),
+        "a duplicate is settled"
+    );
     assert_eq!(booked(&schema).await, 1);
 }
 
-/// What the user's own rules refuse is the message's failure, whenever the server says so: else it would be the store's
-/// trouble, and come again for ever.
+/// An error from the user's own constraints is the message's failure, even if it is deferred to the commit. As a
+/// store error it would be retried forever.
 #[tokio::test]
 async fn constraint_or_trigger_error_counts_as_an_attempt() {
     struct Insert(String);
@@ -219,7 +222,7 @@ async fn constraint_or_trigger_error_counts_as_an_attempt() {
     }
 }
 
-/// Two lock each other out: the server ends one of them, which runs again and is not charged.
+/// Two handlers deadlock, and the server aborts one of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn deadlock_victim_runs_again_without_counting_an_attempt() {
     struct Transfer(Schema, Arc<Barrier>, AtomicUsize);
@@ -263,8 +266,8 @@ async fn deadlock_victim_runs_again_without_counting_an_attempt() {
     }
 }
 
-/// Rule 6: a handler that does something long in the middle of its transaction will do so each time. Uncharged it would
-/// have its effect outside for ever.
+/// A handler that does slow work in the middle of its transaction does so on every run. If that did not count as an
+/// attempt, its external effects would repeat forever.
 #[tokio::test]
 async fn transaction_idle_for_longer_than_the_lease_counts_as_an_attempt() {
     struct Idle(Schema);
@@ -273,7 +276,7 @@ async fn transaction_idle_for_longer_than_the_lease_counts_as_an_attempt() {
     impl TxHandler<PostgresStore> for Idle {
         async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
             book(&self.0, tx, "m").await;
-            // Until the server has ended it.
+            // Wait until the server has ended the transaction.
             let idle = self
                 .0
                 .sql("SELECT FROM pg_stat_activity WHERE application_name = '@' AND state LIKE 'idle in%'");
@@ -294,14 +297,14 @@ async fn transaction_idle_for_longer_than_the_lease_counts_as_an_attempt() {
     let settings = Settings::new(Scope::new("scope").unwrap()).policy(policy);
     let idempotent = Idempotent::in_tx(store.clone(), Idle(schema.clone()), settings).unwrap();
     for id in ["at a statement", "at the commit"] {
-        // On a busy machine a lease as short as this one can be lost, which charges nobody.
+        // On a busy machine, a lease this short can be lost, which counts no attempt.
         let mut tries = 0;
         while !matches!(
             idempotent.process(&delivery(id), &CancellationToken::new()).await,
             Disposition::Later { .. }
         ) {
             tries += 1;
-            assert!(tries < 5, "{id}: it is never charged");
+            assert!(tries < 5, "{id}: no attempt was ever counted");
         }
         let record = store.get(&request(id).key).await.unwrap().unwrap();
         assert_eq!((record.phase_name(), record.counters.failures), ("released", 1), "{id}");
@@ -309,7 +312,6 @@ async fn transaction_idle_for_longer_than_the_lease_counts_as_an_attempt() {
     assert_eq!(booked(&schema).await, 0);
 }
 
-/// A table is changed under handlers whose statements are prepared.
 #[tokio::test]
 async fn altered_table_fails_a_prepared_statement_only_once() {
     let Some(schema) = schema().await else { return };
@@ -331,6 +333,6 @@ async fn altered_table_fails_a_prepared_statement_only_once() {
         }
     }
     assert_eq!(refused, 1);
-    // The last roll-back is on its way.
+    // The last rollback may still be in flight.
     assert_eq!(booked(&schema).await, 0);
 }

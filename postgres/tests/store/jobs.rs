@@ -1,4 +1,4 @@
-//! Jobs: those that a transaction stores, and what is left of one after its outcome, with every client.
+//! Tests for jobs that are enqueued in a transaction, and for their retention after the outcome, with every client.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ async fn assert_only_committed_jobs_run<S: TransactionalStore<Tx: Sql> + Clone>(
     let mut failed = begin("failed").await;
     failed.run("SELECT 1 / 0".to_owned()).await.unwrap_err();
     store.commit_alone(failed).await.unwrap_err();
-    // Its id comes twice before its run, and once more after it.
+    // The job is enqueued twice before it runs, and once more afterwards.
     for times in [2, 1] {
         for _ in 0..times {
             assert!(store.commit_alone(begin("committed").await).await.unwrap());
@@ -48,7 +48,8 @@ async fn assert_only_committed_jobs_run<S: TransactionalStore<Tx: Sql> + Clone>(
     assert_eq!(jobs.status("dropped").await.unwrap(), None);
 }
 
-/// A key that waits does not expire. Each way to commit an outcome must end that. Says whether jobs shared a commit.
+/// A waiting job's key never expires, so every way of committing an outcome must start its retention. Returns whether
+/// any jobs shared a commit.
 async fn assert_retention_starts_at_the_outcome<S: TransactionalStore<Tx: Sql> + Clone>(
     ledger: &Ledger,
     store: &S,
@@ -76,13 +77,16 @@ async fn assert_retention_starts_at_the_outcome<S: TransactionalStore<Tx: Sql> +
         let record = store.get(&key).await.unwrap().unwrap();
         let Phase::Completed(outcome) = &record.phase else { panic!("{record:?}") };
         let retained = record.expires_at.since(outcome.at);
-        assert!(retained.abs_diff(RETENTION) < Duration::from_secs(60), "{id} is kept for {retained:?}");
+        assert!(retained.abs_diff(RETENTION) < Duration::from_secs(60), "{id} is retained for {retained:?}");
     }
     assert!(
-        enqueue().await.iter().all(|response| matches!(response, Enqueued::Known(status) if !status.is_open()))
+        enqueue()
+            .await
+            .iter()
+            .all(|response| matches!(response, Enqueued::Known(status) if !status.is_open()))
     );
 
-    // A purge finds records by a time of their own.
+    // The purge finds records by a separate column, `look_at`, which must have been updated too.
     ledger.schema.advance(RETENTION).await;
     store.purge_expired(1000).await.unwrap();
     let left = ledger.schema.sql("SELECT FROM @.records");
@@ -92,12 +96,12 @@ async fn assert_retention_starts_at_the_outcome<S: TransactionalStore<Tx: Sql> +
 
 async fn assert_job_guarantees<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: S) {
     assert_only_committed_jobs_run(ledger, &store).await;
-    assert!(!assert_retention_starts_at_the_outcome(ledger, &store, "alone").await);
+    assert!(!assert_retention_starts_at_the_outcome(ledger, &store, "single").await);
     for kind in ["shared", "batch"] {
-        // On a busy machine the time for sharing can be over after one job.
+        // On a busy machine, the time limit of a shared transaction can expire after one job.
         let mut tries = 0..20;
         while !assert_retention_starts_at_the_outcome(ledger, &store, kind).await {
-            assert!(tries.next().is_some(), "{kind}: each job has a commit of its own");
+            assert!(tries.next().is_some(), "{kind}: no jobs ever shared a commit");
         }
     }
 }
@@ -118,7 +122,7 @@ async fn job_in_a_user_transaction_runs_only_if_that_commits() {
         store.push_in(&own, vec![jobs.entry(Job::new(id, "")).unwrap()]).await.unwrap();
         if id == "undone" { own.rollback().await } else { own.commit().await }.unwrap();
     }
-    // Through another handle, as in another process.
+    // Use another store, as another process would.
     let other = ledger.schema.store().await;
     let worker = Jobs::builder(other.clone(), "own").build().unwrap().worker();
     drain(&store, worker.build_in_tx(other, ledger.clone()).unwrap()).await;

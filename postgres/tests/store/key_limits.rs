@@ -1,4 +1,4 @@
-//! How many keys there may be, and how they are counted.
+//! Tests for `max_keys` and `max_keys_per_scope`, and for how keys are counted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,6 @@ use tokio_postgres::error::SqlState;
 
 use crate::common::{Schema, refused, request};
 
-/// A bound is exact, however many ask for its last room at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_claims_never_exceed_max_keys() {
     let Some(schema) = Schema::create().await else { return };
@@ -23,7 +22,7 @@ async fn concurrent_claims_never_exceed_max_keys() {
         let store = store.clone();
         async move {
             loop {
-                // Whoever waited for too long asks again.
+                // The claim timed out on a lock, so retry it.
                 match store.claim(request(&n.to_string())).await {
                     Ok(ClaimAnswer::InProgress { retry_after }) => tokio::time::sleep(retry_after).await,
                     Ok(response) => break matches!(response, ClaimAnswer::Acquired(_)),
@@ -40,7 +39,7 @@ async fn concurrent_claims_never_exceed_max_keys() {
     assert_eq!(store.stats().await.unwrap().keys, 10);
 }
 
-/// Many batches at once are not more than what is left: near a bound one waits for the other to be counted.
+/// Near the limit, each batch waits until the previous one is counted, so that together they cannot exceed it.
 #[tokio::test]
 async fn batches_near_the_key_limit_are_serialized() {
     let Some(schema) = Schema::create().await else { return };
@@ -52,7 +51,7 @@ async fn batches_near_the_key_limit_are_serialized() {
     assert_eq!(response.unwrap_err().code(), Some(&SqlState::QUERY_CANCELED));
 }
 
-/// In another isolation it would have looked before it waited for those who write.
+/// At a higher isolation level, the count would use a snapshot from before it waited for concurrent writers.
 #[tokio::test]
 async fn recount_requires_read_committed() {
     let Some(schema) = Schema::create().await else { return };
@@ -61,7 +60,7 @@ async fn recount_requires_read_committed() {
     assert!(error.as_db_error().unwrap().message().contains("READ COMMITTED"), "{error:?}");
 }
 
-/// Far from its bounds a store does not count its keys at each claim, but notices when they are reached.
+/// Far from its limits, a store does not count its keys at each claim. It must still notice when a limit is reached.
 #[tokio::test]
 async fn key_limit_reached_by_other_processes_is_enforced() {
     let Some(schema) = Schema::create().await else { return };
@@ -85,13 +84,13 @@ async fn key_limit_reached_by_other_processes_is_enforced() {
     while new(n).await.is_ok() {
         n += 1;
     }
-    // And from then on.
+    // Later claims are refused too.
     for n in n + 1..n + 4 {
         assert_eq!(new(n).await.unwrap_err().kind(), StoreErrorKind::Full);
     }
 }
 
-/// Scopes are counted from when the first of them has a bound. What others claim meanwhile is counted once.
+/// Counting per scope starts when a per-scope limit is first configured.
 #[tokio::test(flavor = "multi_thread")]
 async fn enabling_scope_counts_during_claims_counts_each_key_once() {
     let Some(schema) = Schema::create().await else { return };
@@ -102,12 +101,12 @@ async fn enabling_scope_counts_during_claims_counts_each_key_once() {
         tokio::spawn(async move {
             let mut made = 0_u64;
             for n in 0.. {
-                // Some come alone, and some together.
+                // Alternate between single claims and batches.
                 let requests = (0..1 + n % 2).map(|part| request(&format!("{caller} {n} {part}"))).collect();
                 for response in store.claim_many(requests).await {
                     match response {
                         Ok(ClaimAnswer::Acquired(_)) => made += 1,
-                        // It waited for too long for the count.
+                        // The claim timed out while it waited for the recount.
                         Ok(ClaimAnswer::InProgress { .. }) => {}
                         other => panic!("{other:?}"),
                     }
@@ -134,7 +133,8 @@ async fn enabling_scope_counts_during_claims_counts_each_key_once() {
     assert_eq!((store.stats().await.unwrap().keys, in_scope), (made, i64::try_from(made).unwrap()));
 }
 
-/// Connections share their rows of the counts in 64 groups; one whose commit takes long must hold up no other.
+/// Connections are spread over 64 count rows. A slow commit must not block another connection that maps to the same
+/// row.
 #[tokio::test]
 async fn open_transaction_does_not_block_the_counts_of_other_connections() {
     let Some(schema) = Schema::create().await else { return };
@@ -154,7 +154,7 @@ async fn open_transaction_does_not_block_the_counts_of_other_connections() {
     assert_eq!(other.query_one(&sum, &[]).await.unwrap().get::<_, i64>(0), 2);
 }
 
-/// A claim that fails at its last step is not counted, though the sequence takes nothing back.
+/// A claim that fails in its last step must not be counted, although a sequence is never rolled back.
 #[tokio::test]
 async fn rolled_back_claim_is_not_counted() {
     let Some(schema) = Schema::create().await else { return };
@@ -169,7 +169,7 @@ async fn rolled_back_claim_is_not_counted() {
     assert_eq!(store.stats().await.unwrap().keys, 1);
 }
 
-/// A VACUUM can take hours. Whoever writes would wait for it too, behind the count.
+/// A VACUUM can take hours, and all writers would queue up behind a recount that waits for it.
 #[tokio::test]
 async fn recount_fails_instead_of_waiting_for_a_vacuum() {
     let Some(schema) = Schema::create().await else { return };
@@ -185,7 +185,7 @@ async fn recount_fails_instead_of_waiting_for_a_vacuum() {
     migrate(&per_scope).await.unwrap();
 }
 
-/// What has expired makes way though no purge has come, wherever it is; and nothing that lives does.
+/// Expired records are deleted without a purge, wherever they are in the index. Live records are never deleted.
 #[tokio::test]
 async fn claim_at_the_key_limit_reclaims_expired_records() {
     const LIVE: u64 = 2500;
@@ -213,7 +213,7 @@ async fn claim_at_the_key_limit_reclaims_expired_records() {
         };
         is_full("too early").await;
         schema.advance(Duration::from_secs(2)).await;
-        // One alone, and one with others: who comes behind it in its group, and who was there.
+        // Claim one key on its own, and one in a group that continues with an existing key.
         assert!(matches!(store.claim(request("first")).await.unwrap(), ClaimAnswer::Acquired(_)));
         let mut both = vec![request("second"), request("first")];
         both.iter_mut().for_each(|request| request.group = Some(1));

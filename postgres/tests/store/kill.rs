@@ -1,5 +1,4 @@
-//! Worker processes that are killed at random, on one store.
-#![allow(dead_code, reason = "other tests use the rest")]
+//! Tests worker processes that share one store and are killed at random.
 
 use std::env;
 use std::error::Error;
@@ -14,10 +13,10 @@ use crate::common::{Schema, request};
 
 const IDS: usize = 400;
 const KILLS: usize = 20;
-/// Tells a child what it is, and where its work is.
+/// The environment variable that passes the schema and address to a child process.
 const WORK: &str = "EINMAL_KILLED_WORKER";
 
-/// In a child: books each id in the handler's transaction, until all are booked. Does nothing otherwise.
+/// The body of a child process, which books every ID through the inbox. As an ordinary test it does nothing.
 #[tokio::test]
 async fn worker() {
     let Ok(work) = env::var(WORK) else { return };
@@ -31,7 +30,7 @@ async fn worker() {
         for n in 0..IDS {
             let id = n.to_string();
             let mut request = request(&id);
-            // Whoever is killed holds its key for as long.
+            // A killed worker holds its key until this lease expires.
             request.rules.lease = Duration::from_millis(300);
             request.rules.max_crashes = u32::MAX;
             let claim = match store.claim(ClaimRequest { started: true, ..request }).await.unwrap() {
@@ -50,9 +49,9 @@ async fn worker() {
             };
             match booked.await {
                 Ok(TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed))) => {}
-                // It was too slow, and another has the key: then that one books it.
+                // This worker was too slow, and the worker that took over the key books it.
                 Ok(_) => left += 1,
-                // Far too slow: the server has ended its transaction.
+                // This worker was so slow that the server ended its transaction.
                 Err(error) => {
                     (left, errors) = (left + 1, errors + 1);
                     assert!(errors < IDS, "{error}");
@@ -73,8 +72,7 @@ fn start(schema: &Schema) -> Child {
     command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
-/// Three processes share the store and are killed again and again with work in flight. In the inbox nothing is lost and
-/// nothing doubled.
+/// Three processes share the store, and are killed repeatedly with work in flight.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_worker_kills_neither_lose_nor_duplicate_inbox_writes() {
     let Some(schema) = Schema::create().await else { return };
@@ -97,5 +95,5 @@ async fn random_worker_kills_neither_lose_nor_duplicate_inbox_writes() {
     assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (IDS as i64, IDS as i64));
     let interrupted = schema.sql("SELECT count(*) FROM @.records WHERE interruptions > 0");
     let interrupted: i64 = client.query_one(&interrupted, &[]).await.unwrap().get(0);
-    eprintln!("{interrupted} ids were in flight at a kill");
+    eprintln!("{interrupted} IDs were in flight at a kill");
 }

@@ -1,4 +1,4 @@
-//! A server whose messages are in another language.
+//! Tests against a server whose error messages are in German.
 
 use einmal::claim::{ClaimAnswer, SettleAnswer, Standing};
 use einmal::{DedupStoreExt, StoreErrorKind, TransactionalStore, TxAnswer};
@@ -6,7 +6,7 @@ use einmal_services::skip;
 
 use crate::common::{Schema, dedicated, request};
 
-/// What an error means is told by its SQLSTATE alone.
+/// Errors must be classified by their SQLSTATE, and never by their text.
 #[tokio::test]
 async fn errors_are_classified_in_any_server_language() {
     let test = "errors_are_classified_in_any_server_language";
@@ -27,20 +27,20 @@ async fn errors_are_classified_in_any_server_language() {
     let store = schema.store().await;
     let ClaimAnswer::Acquired(held) = store.claim(request("m")).await.unwrap() else { panic!() };
     let book = schema.sql("INSERT INTO @.ledger VALUES ('m')");
-    // There already: the message's own fault.
+    // A unique violation is the message's own fault.
     schema.run("INSERT INTO @.ledger VALUES ('m')").await;
     let tx = store.begin(&held).await.unwrap();
     let error = tx.execute(&book, &[]).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Misuse, "{error}");
     assert!(error.to_string().contains("23505"), "{error}");
     drop(tx);
-    // Another's doing: it may try again, and is not charged.
+    // A serialization failure is another transaction's fault, so it is a conflict and counts no attempt.
     let tx = store.begin(&held).await.unwrap();
     tx.client().batch_execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT").await.unwrap();
     tx.query(&schema.sql("SELECT FROM @.ledger"), &[]).await.unwrap();
     store.renew(&held).await.unwrap();
     assert_eq!(store.commit(tx, &held, None).await.unwrap(), TxAnswer::Conflict);
-    // A key that another has locked is in progress.
+    // A key that another session has locked is reported as in progress.
     let released = store.release(&held, std::time::Duration::ZERO).await.unwrap();
     assert!(matches!(released, SettleAnswer::Applied(Standing::Released { .. })), "{released:?}");
     client.batch_execute(&schema.sql("BEGIN; SELECT FROM @.records FOR UPDATE")).await.unwrap();

@@ -1,11 +1,11 @@
-//! Lists of a table that is longer than what one call looks at.
+//! Tests for listing a table that has more rows than one call scans.
 
 use einmal::store::{RecordQuery, State};
 use einmal::{DedupStore, DedupStoreExt, MessageId, Scope};
 
 use crate::common::{Schema, claim};
 
-/// The ids, and how many calls it took.
+/// Returns the listed IDs, and the number of calls that the listing took.
 async fn list(store: &impl DedupStore, mut query: RecordQuery) -> (Vec<String>, usize) {
     let (mut ids, mut calls) = (Vec::new(), 0);
     query.limit = 100;
@@ -22,7 +22,8 @@ async fn listing_scans_a_bounded_range_and_finds_an_id_or_scope_in_one_call() {
     let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
     store.complete(&claim(&store, "done").await, None).await.unwrap();
-    // In a scope behind that one. Those released are at both sides of a stretch's end, and the very last.
+    // Fill a scope that sorts after the first. The released records are on both sides of a scan boundary, and at the
+    // very end.
     schema
         .run(
             r"INSERT INTO @.records (generation, fence, first_at, expires_at, look_at, until, failures, interruptions,

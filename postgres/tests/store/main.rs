@@ -1,29 +1,30 @@
-//! The store on a real server: what it answers, and what it makes of a server that fails.
+//! Integration tests of the store against a real PostgreSQL server, including server failures.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
-#[allow(dead_code, reason = "other tests use the rest")]
+#[allow(dead_code, reason = "some helpers are only used with optional features")]
 mod common;
 
-mod cancellation;
 mod additive;
 mod batches;
-mod handler_errors;
-mod key_limits;
+mod cancellation;
 mod clients;
 mod conformance;
 mod connections;
 mod error_text;
 mod failover;
+mod faults;
 mod fencing_tokens;
+mod handler_errors;
 mod http;
 mod inbox;
 mod jobs;
+mod key_limits;
 mod kill;
 mod language;
 mod lists;
@@ -32,7 +33,6 @@ mod pooler;
 mod purge;
 mod queue;
 mod released_worker;
-mod faults;
 mod schema_change;
 mod sequences;
 mod server_failures;

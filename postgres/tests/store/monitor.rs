@@ -1,4 +1,4 @@
-//! The health issues that upkeep reports: lost outcomes, `fsync = off`, and a missing synchronous standby.
+//! Tests for the health issues that upkeep reports: lost outcomes, `fsync = off`, and a missing synchronous standby.
 
 use std::time::Duration;
 
@@ -6,10 +6,11 @@ use einmal::claim::{Claim, SettleRequest, Verb};
 use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt, Policy, TransactionalStore};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+use einmal_services::wait::until_async;
 
 use crate::common::database::Database;
 use crate::common::drivers::{Driver, test_every_driver};
-use crate::common::{Schema, claim, connect, dedicated, request, until};
+use crate::common::{Schema, WAIT_TIMEOUT, claim, connect, dedicated, request};
 use crate::queue::entry;
 
 test_every_driver!(truncate_after_an_inbox_commit_is_reported);
@@ -84,7 +85,9 @@ async fn expiry_and_forget_or_force_by_another_process_are_not_reported() {
 
 #[tokio::test]
 async fn failover_that_loses_only_the_last_outcome_is_reported_despite_newer_outcomes() {
-    let Some((_dir, primary)) = dedicated::cluster("failover_that_loses_only_the_last_outcome") else { return };
+    let Some((_dir, primary)) = dedicated::cluster("failover_that_loses_only_the_last_outcome") else {
+        return;
+    };
     primary.start(&[]).unwrap();
     migrate(&PostgresConfig::new(primary.address()).unwrap()).await.unwrap();
     let dir = einmal_services::server_folder().unwrap();
@@ -99,7 +102,10 @@ async fn failover_that_loses_only_the_last_outcome_is_reported_despite_newer_out
     standby.promote().unwrap();
     complete(&store, "lost").await;
     primary.kill().unwrap();
-    until(async || store.get(&request("lost").key).await.is_ok_and(|record| record.is_none())).await;
+    until_async("the store to reach the new primary", WAIT_TIMEOUT, async || {
+        store.get(&request("lost").key).await.is_ok_and(|record| record.is_none())
+    })
+    .await;
     complete(&store, "newer").await;
     complete(&store, "newest").await;
     let reasons = issues(&store).await;
@@ -122,11 +128,15 @@ async fn fsync_off_and_a_missing_standby_are_reported_while_they_last() {
     assert_eq!(issues(&store).await, "");
 
     set("fsync = off").await;
-    until(async || issues(&store).await.contains("fsync = off")).await;
+    until_async("the fsync health issue", WAIT_TIMEOUT, async || {
+        issues(&store).await.contains("fsync = off")
+    })
+    .await;
     let new = PostgresStore::connect(config).await.unwrap();
     assert!(new.local_state().unwrap().health().has_issue("postgres_durability"));
     set("fsync = on").await;
-    until(async || issues(&store).await.is_empty()).await;
+    until_async("the fsync health issue to clear", WAIT_TIMEOUT, async || issues(&store).await.is_empty())
+        .await;
 
     set("synchronous_standby_names = 'gone'").await;
     // Commits succeed until the server has applied the setting.
@@ -137,8 +147,9 @@ async fn fsync_off_and_a_missing_standby_are_reported_while_they_last() {
     };
     tokio::select! {
         () = write => panic!("no commit has waited"),
-        () = until(async || issues(&store).await.contains("`synchronous_standby_names` is 'gone'")) => {}
+        () = until_async("the standby health issue", WAIT_TIMEOUT, async || issues(&store).await.contains("`synchronous_standby_names` is 'gone'")) => {}
     }
     set("synchronous_standby_names = ''").await;
-    until(async || issues(&store).await.is_empty()).await;
+    until_async("the standby health issue to clear", WAIT_TIMEOUT, async || issues(&store).await.is_empty())
+        .await;
 }

@@ -1,12 +1,12 @@
-//! Through a pooler.
+//! Tests the store behind PgBouncer.
 
 use einmal::claim::{ClaimAnswer, SettleAnswer, Standing};
 use einmal::{DedupStoreExt, TransactionalStore, TxAnswer};
 use einmal_postgres::PostgresStore;
 use futures_util::future::join_all;
 
-use crate::common::pooler::Pooler;
 use crate::common::ledger::Ledger;
+use crate::common::pooler::Pooler;
 use crate::common::{Schema, request};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Expiry while others work.
+//! Tests for purging expired records while other calls are running.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ async fn complete(store: &PostgresStore, ids: impl Iterator<Item = String>) {
     }
 }
 
-/// Several processes purge at once, and each record is taken away by one of them. Who claims and completes goes on, and
-/// the counts are right after it.
+/// Each expired record is deleted by exactly one of the processes. Claims and completions continue meanwhile, and the
+/// key count is correct afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_purges_share_the_work_without_blocking_claims() {
     let Some(schema) = Schema::create().await else { return };
@@ -55,14 +55,14 @@ async fn concurrent_purges_share_the_work_without_blocking_claims() {
     let (purges, work): (Vec<_>, Vec<_>) = (purges.collect(), work.collect());
     join_all(work).await.into_iter().for_each(Result::unwrap);
     let mut removed: u64 = join_all(purges).await.into_iter().map(Result::unwrap).sum();
-    // What one held, the others passed over.
+    // A purge skips the rows that another one has locked, so some may be left.
     removed += stores[0].purge_expired(OLD).await.unwrap().removed;
     assert_eq!(removed, OLD as u64);
     assert_eq!(stores[0].stats().await.unwrap().keys, 4 * 10 * 20);
 }
 
-/// However much has expired: a batch that looked through all of it would take seconds where there are millions. In a
-/// server of its own: what was taken away is met again for as long as a transaction of another's can still see it.
+/// A batch that scanned all expired records would take seconds if there were millions. The test has a dedicated
+/// server, because deleted rows are read again while another test's transaction can still see them.
 #[tokio::test]
 async fn purge_reads_little_more_than_it_deletes() {
     let Some((_dir, server)) = dedicated::cluster("purge_reads_little_more_than_it_deletes") else { return };
@@ -75,7 +75,7 @@ async fn purge_reads_little_more_than_it_deletes() {
     while removed < OLD as u64 {
         removed += store.purge_expired(20).await.unwrap().removed;
     }
-    // What a connection has read is told when it ends.
+    // A connection reports its read statistics when it closes.
     drop(store);
     let client = schema.client().await;
     let present = schema.sql("SELECT FROM pg_stat_activity WHERE application_name = '@'");

@@ -1,4 +1,4 @@
-//! What only the queue on PostgreSQL has: transactions of others, rights, plans, and many relays.
+//! Queue tests that are specific to PostgreSQL: user transactions, privileges, query plans and concurrent relays.
 
 mod conformance;
 mod plans;
@@ -12,12 +12,10 @@ use einmal::claim::Token;
 use einmal::store::queue::{Entry, EntryId, Holding, QueueName, QueueStore, Shard, Take, Taken, Verdict};
 use einmal_postgres::PostgresStore;
 
-use crate::common::until;
-
 const LEASE: Duration = Duration::from_secs(3600);
 pub(crate) const HOLDER: Token = Token::from_bytes([1; 16]);
 
-/// With all that an array's text must escape.
+/// Returns a queue name with every character that an array literal must escape.
 pub(crate) fn name() -> QueueName {
     QueueName::new(r#"q "1", {\ä}"#).unwrap()
 }
@@ -44,7 +42,7 @@ pub(crate) async fn take(store: &PostgresStore) -> Vec<Taken> {
         .entries
 }
 
-/// Takes and removes all that is ready. Returns the bodies.
+/// Takes and removes all ready entries, and returns their bodies.
 pub(crate) async fn drain(store: &PostgresStore) -> Vec<String> {
     let taken = take(store).await;
     store.finish(&name(), taken.iter().map(|taken| (taken.place, Verdict::Done)).collect()).await.unwrap();

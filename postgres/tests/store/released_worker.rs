@@ -1,22 +1,23 @@
-//! A worker of the first release beside a new one. It is played by the statements that it sends.
+//! Tests a worker of version 0.1.0 next to a current one. The old worker is simulated by the statements that it
+//! sends.
 
 use einmal::Idempotent;
 use einmal::worker::Lanes;
 use tokio::task::yield_now;
 
-use crate::common::request;
 use crate::common::ledger::{Ledger, settings, work};
+use crate::common::request;
 
 const CLAIM: &str = "SELECT answer, o_fence, o_generation FROM @.claim(ARRAY[$1::bytea], '{sixteen byte tok}', '{NULL}', '{t}', '{NULL}',
     '{30000000}', '{86400000000}', '{5}', '{5}', '{300000000}', '{scope}', '{1}', 100000000, 100000000)";
 const SETTLE: &str = "SELECT changed AND answer = 1 FROM @.settle(ARRAY[$1::bytea], '{sixteen byte tok}', ARRAY[$2::int8], ARRAY[$3::int8], '{2}',
     '{0}', '{NULL}', '{f}', '{NULL}', '{30000000}', '{86400000000}', '{5}')";
 
-/// Returns how many it has booked.
+/// Processes `ids` as the old worker does, and returns how many it booked.
 async fn old_worker(ledger: &Ledger, ids: &[String]) -> usize {
     let (schema, mut client, mut booked) = (&ledger.schema, ledger.schema.client().await, 0);
     let version: i32 = client.query_one(&schema.sql("SELECT version FROM @.meta"), &[]).await.unwrap().get(0);
-    assert_eq!(version, 1, "it starts with no other");
+    assert_eq!(version, 1, "a worker of version 0.1.0 refuses any other schema version");
     for id in ids {
         let key = request(id).key.encode();
         let claim = loop {

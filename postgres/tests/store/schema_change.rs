@@ -1,4 +1,4 @@
-//! The user's tables change under statements that the client has cached.
+//! Tests for changes to the user's tables while the client has cached statements for them.
 
 use async_trait::async_trait;
 use einmal::worker::Lanes;
@@ -15,7 +15,7 @@ test_every_driver!(
     altered_table_dead_letters_nothing_if_the_error_is_passed_on_as_text
 );
 
-/// Fails with what its function makes of the client's error.
+/// A handler that reads `items`, and converts any error with its function.
 struct Read(fn(Failure) -> Failure);
 
 #[async_trait]

@@ -1,12 +1,13 @@
-//! Logical replication copies rows but not sequences.
+//! Tests for the repair of sequences after logical replication, which copies rows but not sequences.
 
 use einmal::store::queue::{History, QueueStore};
 use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+use einmal_services::wait::until_async;
 
 use crate::common::database::Database;
 use crate::common::proxy::MovableAddress;
-use crate::common::{claim, connect, dedicated, until, until_row};
+use crate::common::{WAIT_TIMEOUT, claim, connect, dedicated, until_row};
 use crate::queue::{drain, entry};
 
 /// The state of the sequences after `pg_dump --schema-only`.
@@ -82,7 +83,7 @@ async fn role_that_may_not_repair_a_sequence_reports_it_until_it_is_repaired() {
     let error = store.look().await.unwrap_err();
     assert!(error.kind() == StoreErrorKind::Misuse && error.to_string().contains("queue_numbers"), "{error}");
     database.run("GRANT UPDATE ON einmal.queue_numbers TO @").await;
-    until(async || store.look().await.is_ok()).await;
+    until_async("the sequence to be repaired", WAIT_TIMEOUT, async || store.look().await.is_ok()).await;
     assert!(health.read().reasons.is_empty());
     assert_repaired(&store, &database.address).await;
 }
@@ -115,6 +116,7 @@ async fn running_store_repairs_sequences_after_a_switch_by_logical_replication()
 
     address.move_to(&new);
     old.kill().unwrap();
-    until(async || store.store_time().await.is_ok()).await;
+    until_async("the store to reach the new server", WAIT_TIMEOUT, async || store.store_time().await.is_ok())
+        .await;
     assert_repaired(&store, &new.address()).await;
 }

@@ -1,4 +1,4 @@
-//! A server that is killed and comes back, or hangs and goes on.
+//! Tests against a server that crashes and restarts, or freezes and resumes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use tokio_postgres::{NoTls, connect};
 
 use crate::common::{dedicated, request};
 
-/// It answers a commit before its log is on the disk, unless it is told otherwise.
+/// Makes the server confirm commits before they are on disk, unless a session overrides that.
 const SETTINGS: [&str; 2] = ["synchronous_commit=off", "wal_writer_delay=10s"];
 
 const TASKS: usize = 4;
@@ -27,8 +27,8 @@ fn acquired(response: Result<ClaimAnswer, StoreError>) -> Claim {
     }
 }
 
-/// Rule 1: what was answered is on the disk, also where the server's default is to answer before. The same store goes on
-/// when the server is back.
+/// A confirmed outcome must be on disk, even if the server defaults to asynchronous commit. The same store continues
+/// after the restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn server_crash_loses_no_confirmed_outcome() {
     let test = "server_crash_loses_no_confirmed_outcome";
@@ -38,7 +38,7 @@ async fn server_crash_loses_no_confirmed_outcome() {
     migrate(&config).await.unwrap();
     let store = PostgresStore::connect(config).await.unwrap();
     for round in 0..3 {
-        // Claimed before, for each claim would bring to the disk what was answered before it.
+        // Claim all keys first, because each claim would also flush the outcomes before it to disk.
         let requests = (0..TASKS * EACH).map(|n| request(&format!("{round} {n}"))).collect();
         let held: Vec<Claim> = store.claim_many(requests).await.into_iter().map(acquired).collect();
         let confirmed = Arc::new(AtomicU64::new(0));
@@ -68,7 +68,7 @@ async fn server_crash_loses_no_confirmed_outcome() {
         server.kill().unwrap();
         let done: Vec<DedupKey> = join_all(work).await.into_iter().flat_map(Result::unwrap).collect();
         server.start(&SETTINGS).unwrap();
-        assert!(done.len() < TASKS * EACH, "all was done before the kill");
+        assert!(done.len() < TASKS * EACH, "all completions finished before the kill");
         for key in done {
             let record = loop {
                 match store.get(&key).await {
@@ -81,7 +81,7 @@ async fn server_crash_loses_no_confirmed_outcome() {
     }
 }
 
-/// Else a store could grow past its bound. Each crash may count some that were not made.
+/// An undercount would let the store exceed its key limit. A crash may overcount by a few keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn server_crash_leaves_no_key_uncounted() {
     let Some((_dir, server)) = dedicated::cluster("server_crash_leaves_no_key_uncounted") else { return };
@@ -118,15 +118,15 @@ async fn server_crash_leaves_no_key_uncounted() {
         let store = PostgresStore::connect(PostgresConfig::new(server.address()).unwrap()).await.unwrap();
         let counted = store.stats().await.unwrap().keys;
         let max = present.max(before + made) + 32 + TASKS as u64;
-        assert!((present..=max).contains(&counted), "{present} there, {made} made, {counted} counted");
+        assert!((present..=max).contains(&counted), "{present} present, {made} made, {counted} counted");
         before = present;
         client.execute("SELECT einmal.recount(false)", &[]).await.unwrap();
         assert_eq!(store.stats().await.unwrap().keys, present);
     }
 }
 
-/// With `durable_claims` off a crash takes claims, and then what their holders say changes nothing, nor do they write
-/// anything in the inbox. Outcomes stay.
+/// With `durable_claims` off, a crash loses recent claims. Their holders can then neither complete them nor commit
+/// inbox writes. Outcomes always survive.
 #[tokio::test(flavor = "multi_thread")]
 async fn server_crash_loses_claims_only_without_durable_claims() {
     let test = "server_crash_loses_claims_only_without_durable_claims";
@@ -141,13 +141,13 @@ async fn server_crash_loses_claims_only_without_durable_claims() {
         client.batch_execute("CREATE TABLE IF NOT EXISTS public.effects (id text)").await.unwrap();
         let id = |name: &str| {
             let mut request = request(&format!("{name} {durable}"));
-            // However long the server takes to come back.
+            // The lease must outlast the restart.
             request.rules.lease = Duration::from_secs(3600);
             request
         };
         let done = acquired(store.claim(id("done")).await);
         store.complete(&done, None).await.unwrap();
-        // Its next turn could come before the crash, and write the claims.
+        // Stop the WAL writer, because it could otherwise flush the claims before the crash.
         let writer =
             client.query_one("SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'", &[]);
         let writer: i32 = writer.await.unwrap().get(0);
@@ -155,18 +155,18 @@ async fn server_crash_loses_claims_only_without_durable_claims() {
         let sleeps = "SELECT FROM pg_stat_activity WHERE wait_event = 'WalWriterMain'";
         loop {
             signal(Signal::STOP);
-            // Elsewhere it may hold a lock.
+            // It must be stopped while it sleeps, because at other times it may hold a lock.
             if client.query_opt(sleeps, &[]).await.unwrap().is_some() {
                 break;
             }
             signal(Signal::CONT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        // Alone, and with others.
-        let single = acquired(store.claim(id("alone")).await);
+        // Cover both a single claim and a batch.
+        let single = acquired(store.claim(id("single")).await);
         let both = store.claim_many(vec![id("one"), id("two")]).await.into_iter().map(acquired);
         let held: Vec<Claim> = std::iter::once(single).chain(both).collect();
-        // As the others get it. It ends by this before it does anything else.
+        // Queue the signal that the other server processes get, so that the WAL writer exits as soon as it resumes.
         signal(Signal::QUIT);
         signal(Signal::CONT);
         server.kill().unwrap();
@@ -183,7 +183,7 @@ async fn server_crash_loses_claims_only_without_durable_claims() {
             }
         };
         assert!(matches!(again("done").await, ClaimAnswer::Completed(_)), "an outcome was lost");
-        for (held, name) in held.iter().zip(["alone", "one", "two"]) {
+        for (held, name) in held.iter().zip(["single", "one", "two"]) {
             let response = again(name).await;
             let is_held = matches!(response, ClaimAnswer::InProgress { .. });
             assert_eq!(is_held, durable, "{name}: {response:?}");
@@ -197,11 +197,11 @@ async fn server_crash_loses_claims_only_without_durable_claims() {
         let (client, connection) = connect(&server.address(), NoTls).await.unwrap();
         tokio::spawn(connection);
         let effects = client.query("SELECT id FROM public.effects", &[]).await.unwrap().len();
-        assert_eq!(effects, held.len(), "those of durable claims, and no others");
+        assert_eq!(effects, held.len(), "only the durable claims may have effects");
     }
 }
 
-/// Whoever calls it gets an error in its time, and not an answer that is none. Then all goes on by itself.
+/// Calls must fail within their timeout and never return a made-up response. The store then recovers by itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_server_causes_retryable_errors_until_it_resumes() {
     let test = "frozen_server_causes_retryable_errors_until_it_resumes";
@@ -215,7 +215,7 @@ async fn frozen_server_causes_retryable_errors_until_it_resumes() {
     let store = loop {
         match PostgresStore::connect(config.clone()).await {
             Ok(store) => break store,
-            // A busy machine takes longer.
+            // Connecting can exceed the short timeout on a busy machine.
             Err(error) => assert!(error.is_retryable(), "{error}"),
         }
     };

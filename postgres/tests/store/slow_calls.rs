@@ -1,4 +1,4 @@
-//! A slow call before the handler's first statement, and one after it.
+//! Tests for the timeouts of a handler that makes a slow external call before or after its first statement.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ async fn idle_timeout_starts_when_the_handler_takes_the_raw_client() {
     until_ended(&client).await;
 }
 
-/// From PostgreSQL 17 on.
+/// `transaction_timeout` exists since PostgreSQL 17.
 async fn transaction_timeout_starts_at_the_first_statement<D: Driver>() {
     let Some(database) = Database::create().await else { return };
     let client = database.client().await;

@@ -1,4 +1,4 @@
-//! The functions in the server against those of core.
+//! Tests that the SQL functions behave exactly like the state machine in `einmal::claim::state`.
 
 #[path = "../../../tests/shared/sequences.rs"]
 mod sequences;
@@ -19,7 +19,7 @@ struct Server {
     store: PostgresStore,
     client: tokio_postgres::Client,
     set_clock: String,
-    /// The highest fence of a record that was taken away.
+    /// The highest fencing token of a deleted record.
     floor: AtomicU64,
 }
 
@@ -43,16 +43,16 @@ impl sequences::Server for Server {
         None
     }
 
-    /// As an inbox does.
+    /// Completes the claim through an inbox transaction.
     async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
         match self.store.commit(self.store.begin(claim).await.unwrap(), claim, result).await.unwrap() {
             TxAnswer::Settled(response) => response,
-            TxAnswer::Conflict => panic!("nothing was read"),
+            TxAnswer::Conflict => panic!("unexpected conflict in a transaction that read nothing"),
         }
     }
 }
 
-/// On the server's side a clock that stands still.
+/// Creates a store whose server-side clock is frozen.
 async fn server() -> Option<(crate::common::Schema, Server)> {
     let schema = crate::common::Schema::create().await?;
     let frozen = "CREATE OR REPLACE FUNCTION @.now() RETURNS bigint LANGUAGE sql VOLATILE AS
@@ -72,13 +72,13 @@ fn sql_functions_match_the_core_state_machine() {
     sequences::check(&runtime, &server);
 }
 
-/// A batch that is all new, or all completed, is one statement: it must leave what single calls do.
+/// A batch of only new keys, or only completions, is one statement. It must store the same records as single calls.
 #[tokio::test]
 async fn bulk_statements_match_the_core_state_machine() {
     let Some((_schema, server)) = server().await else { return };
     let now = Timestamp::from_micros(START);
     let results = [None, Some(""), Some("ok"), Some("too long")];
-    // In one batch all are their owners', in the next one is a stranger's, and the others end all the same.
+    // In the second batch, one completion has the wrong token. The other completions must still be applied.
     for stranger in [false, true] {
         let claim = |n: usize| ClaimRequest {
             fingerprint: (n > 0).then(|| Fingerprint::raw(Some(b"x"))),
@@ -115,7 +115,8 @@ async fn bulk_statements_match_the_core_state_machine() {
     }
 }
 
-/// The same call sent again after its claim has ended makes another claim with the same token: the fence tells them apart.
+/// Resending a claim request after its claim has ended creates a new claim with the same token. Only the fencing
+/// token distinguishes them.
 #[tokio::test]
 async fn released_claim_cannot_complete_a_new_claim_with_the_same_token() {
     let Some((_schema, server)) = server().await else { return };

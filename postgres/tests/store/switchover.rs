@@ -1,4 +1,4 @@
-//! A planned switchover: the old primary keeps its sessions, and the standby is promoted.
+//! Tests for a planned switchover, in which the standby is promoted while the old primary keeps its sessions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,8 +16,8 @@ use tokio_postgres::Client;
 
 use crate::common::database::Database;
 use crate::common::drivers::{Driver, POOL_SIZE, test_every_driver};
-use crate::common::proxy::MovableAddress;
 use crate::common::ledger::{Sql, settings, work};
+use crate::common::proxy::MovableAddress;
 use crate::common::{claim, connect, dedicated, request, until_row};
 
 test_every_driver!(

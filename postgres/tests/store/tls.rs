@@ -1,4 +1,4 @@
-//! Encrypted connections.
+//! Tests for TLS connections.
 
 use std::fs;
 use std::process::Command;
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::common::pooler::Pooler;
 use crate::common::{Schema, dedicated, request};
 
-/// A certificate for 127.0.0.1 that vouches for itself, and its key.
+/// Creates a self-signed certificate for 127.0.0.1, and returns the paths of the certificate and its key.
 fn certificate(dir: &TempDir, name: &str) -> (String, String) {
     let file = |end: &str| dir.path().join(format!("{name}.{end}")).display().to_string();
     let settings = "[req]\ndistinguished_name = d\nx509_extensions = x\nprompt = no\n[d]\nCN = einmal\n\
@@ -61,7 +61,8 @@ async fn server_is_trusted_only_with_a_trusted_certificate() {
     connect("disable", Tls::default()).await.unwrap_err();
 }
 
-/// As a hosted one: a private root, a password by SCRAM, and a name that its certificate does not have.
+/// Simulates a hosted database: a private root certificate, SCRAM authentication, and a host name that is not in the
+/// certificate.
 #[tokio::test]
 async fn hosted_database_address_works_and_its_password_can_rotate() {
     let test = "hosted_database_address_works_and_its_password_can_rotate";
@@ -101,14 +102,17 @@ async fn hosted_database_address_works_and_its_password_can_rotate() {
     let between = write().await.unwrap_err();
     assert!(
         between.is_retryable() && between.to_string().contains("28P01"),
-        "no message is charged: {between}"
+        "a password rotation must not count as an attempt: {between}"
     );
-    assert!(!connect("localhost", &query).await.unwrap_err().is_retryable(), "at the start it is wrong");
+    assert!(
+        !connect("localhost", &query).await.unwrap_err().is_retryable(),
+        "a wrong password is fatal at startup"
+    );
     fs::write(&secret, "new\n").unwrap();
     assert_eq!(write().await.unwrap(), 1);
 }
 
-/// The request to cancel has a connection of its own.
+/// A cancel request uses a separate connection, which needs TLS too.
 #[tokio::test]
 async fn dropped_statement_is_cancelled_over_tls() {
     let Some((dir, server)) = dedicated::cluster("dropped_statement_is_cancelled_over_tls") else { return };

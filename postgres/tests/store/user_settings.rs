@@ -1,4 +1,4 @@
-//! The user's own PostgreSQL settings are never weakened silently.
+//! Tests that the store never silently weakens the user's own PostgreSQL settings.
 
 use std::io::{Read, Seek};
 use std::sync::Arc;

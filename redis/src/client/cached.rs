@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::error::{Cause, CallError};
+use super::error::{CallError, Cause};
 
 /// How long a failure is cached.
 const FAILURE_TTL: Duration = Duration::from_millis(100);

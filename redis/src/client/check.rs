@@ -13,15 +13,15 @@ use rand::seq::IndexedRandom;
 use redis::cmd;
 
 use super::connection::{Connection, Hello};
+use super::error::{CallError, Cause};
 use super::pipeline::DurabilityWait;
-use super::topology::{Topology, replica};
 use super::settings::{Readable, Settings};
-use super::error::{Cause, CallError};
+use super::topology::{Topology, replica};
 use super::{Call, Client, rollback};
 use crate::address::Endpoint;
 use crate::config::Placement;
 use crate::keys::Keys;
-use crate::scripts::{MARKER, QUEUE_COMMANDS, RECORD_COMMANDS, PERMISSIONS};
+use crate::scripts::{MARKER, PERMISSIONS, QUEUE_COMMANDS, RECORD_COMMANDS};
 
 /// The kinds of failure that a confirmed write survives.
 #[derive(Clone, Copy, Debug)]
@@ -81,8 +81,11 @@ pub(super) async fn server(
 
     let mut settings =
         Settings::read(connection, Readable { info: true, config: config.wait_for_disk }).await?;
-    let mut wait =
-        DurabilityWait { disk: config.wait_for_disk, replicas: config.wait_for_replicas, timeout: config.timeout };
+    let mut wait = DurabilityWait {
+        disk: config.wait_for_disk,
+        replicas: config.wait_for_replicas,
+        timeout: config.timeout,
+    };
     if wait.disk {
         match connection.query::<(u32, u32)>(cmd("WAITAOF").arg(&[1, 0, 1])).await {
             Ok(_) => {}
@@ -134,7 +137,8 @@ async fn check_permissions(client: &Client, connection: &Connection) -> Result<(
     commands.extend(["evalsha 0 0", "script|load 0"]);
     commands.extend(client.is_cluster.then_some("asking"));
     commands.extend((client.config.wait_for_replicas > 0).then_some("wait 0 0"));
-    let missing: Vec<String> = connection.query(cmd("EVAL").arg(PERMISSIONS).arg(0).arg(&key).arg(commands)).await?;
+    let missing: Vec<String> =
+        connection.query(cmd("EVAL").arg(PERMISSIONS).arg(0).arg(&key).arg(commands)).await?;
     if missing.is_empty() {
         return Ok(());
     }
@@ -146,7 +150,12 @@ async fn check_permissions(client: &Client, connection: &Connection) -> Result<(
 }
 
 /// Handles a missing marker. A server that has lost its data would treat every ID as new.
-fn marker_is_gone(client: &Client, marker: &str, endpoint: &Endpoint, topology: &Topology) -> Result<(), CallError> {
+fn marker_is_gone(
+    client: &Client,
+    marker: &str,
+    endpoint: &Endpoint,
+    topology: &Topology,
+) -> Result<(), CallError> {
     let problem = "Redis has lost this store's data, so completed IDs would run again";
     if !client.config.wait_for_disk && client.config.wait_for_replicas == 0 {
         client.last_writes.forget(endpoint, topology);
@@ -154,8 +163,9 @@ fn marker_is_gone(client: &Client, marker: &str, endpoint: &Endpoint, topology: 
         // A new connection and the periodic check can find the same loss.
         if seen.contains_key(marker) {
             seen.retain(|other, _| !is_on(client, other, endpoint, topology));
-            let problem =
-                format!("{problem} (the key {marker} is gone); the store continues, because `wait_for_disk` is off");
+            let problem = format!(
+                "{problem} (the key {marker} is gone); the store continues, because `wait_for_disk` is off"
+            );
             client.monitor.data_lost("all", problem);
         }
         return Ok(());
@@ -171,7 +181,11 @@ fn marker_is_gone(client: &Client, marker: &str, endpoint: &Endpoint, topology: 
 }
 
 /// Detects a server that was flushed while its connections stayed open. Each call reads one of the server's markers.
-pub(super) async fn verify_markers(client: &Client, endpoint: &Endpoint, topology: &Topology) -> Result<(), CallError> {
+pub(super) async fn verify_markers(
+    client: &Client,
+    endpoint: &Endpoint,
+    topology: &Topology,
+) -> Result<(), CallError> {
     let mut markers = client.keys.markers();
     markers.retain(|marker| is_on(client, marker, endpoint, topology));
     let Some(marker) = markers.choose(&mut rand::rng()) else { return Ok(()) };
@@ -199,7 +213,8 @@ async fn create_marker(client: &Client, marker: &str) -> Result<(), CallError> {
 /// Reads or creates the markers at startup, and returns the guarantees that all primaries provide.
 pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
     let (links, prefix, markers) = (client.all().await?, &client.config.prefix, client.keys.markers());
-    let read = async |marker: &String| client.command::<Option<Vec<u8>>>(marker, cmd("GET").arg(marker)).await;
+    let read =
+        async |marker: &String| client.command::<Option<Vec<u8>>>(marker, cmd("GET").arg(marker)).await;
     let mut found = try_join_all(markers.iter().map(read)).await?;
     // A script that touches a missing marker leaves an empty one behind.
     found.iter_mut().for_each(|value| _ = value.take_if(|value| value.is_empty()));
@@ -227,8 +242,10 @@ pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
             "part of the store is missing; unless another process is creating it right now, a node has lost its data"
         );
     }
-    let (present, missing): (Vec<_>, Vec<_>) = markers.iter().zip(found).partition(|(_, value)| value.is_some());
-    lock(&client.markers.seen).extend(present.into_iter().filter_map(|(marker, value)| Some((marker.clone(), value?))));
+    let (present, missing): (Vec<_>, Vec<_>) =
+        markers.iter().zip(found).partition(|(_, value)| value.is_some());
+    lock(&client.markers.seen)
+        .extend(present.into_iter().filter_map(|(marker, value)| Some((marker.clone(), value?))));
     try_join_all(missing.into_iter().map(|(marker, _)| create_marker(client, marker))).await?;
     Ok(Guarantees {
         crash: links.iter().all(|link| link.guarantees.crash),

@@ -14,7 +14,7 @@ use redis::{
 };
 use tokio::task::JoinHandle;
 
-use super::error::{Cause, CallError};
+use super::error::{CallError, Cause};
 use crate::address::Endpoint;
 use crate::config::RedisConfig;
 
@@ -84,8 +84,10 @@ impl Connection {
                 format!("Redis at {endpoint} can't be reached within {:?}{hint}", config.timeout),
             )
         };
-        let (inner, driver) = tokio::time::timeout(config.timeout, connect).await.map_err(|_| timed_out())??;
-        let this = Self { endpoint: endpoint.clone(), inner, driver: Arc::new(driver), timeout: config.timeout };
+        let (inner, driver) =
+            tokio::time::timeout(config.timeout, connect).await.map_err(|_| timed_out())??;
+        let this =
+            Self { endpoint: endpoint.clone(), inner, driver: Arc::new(driver), timeout: config.timeout };
         match this.log_in(config).await {
             Ok(hello) => {
                 config.connector.has_connected.store(true, Ordering::Relaxed);
@@ -128,7 +130,8 @@ impl Connection {
         let hello = match self.query::<HashMap<String, Value>>(cmd("HELLO").arg(2)).await {
             Ok(mut fields) => {
                 let mut text = |name| {
-                    fields.remove(name)
+                    fields
+                        .remove(name)
                         .and_then(|value| String::from_redis_value(value).ok())
                         .unwrap_or_default()
                 };
@@ -146,7 +149,9 @@ impl Connection {
         };
         match (hello, refused) {
             (Ok(hello), _) if hello.mode == "sentinel" => Ok(hello),
-            (_, Some(failure @ CallError { cause: Cause::Disconnected | Cause::Timeout, .. })) => Err(failure),
+            (_, Some(failure @ CallError { cause: Cause::Disconnected | Cause::Timeout, .. })) => {
+                Err(failure)
+            }
             // The server sends this error in place of any reply, so the password is not at fault.
             (_, Some(failure)) if failure.error.to_string().contains("max number of clients") => Err(failure),
             (_, Some(failure)) => {
@@ -175,7 +180,11 @@ impl Connection {
 
     /// Sends a pipeline, and returns one value per command, which may be an error. `blocks` is how long the server
     /// may block before it replies.
-    pub(super) async fn query_pipeline(&self, commands: &Pipeline, blocks: Duration) -> Result<Vec<Value>, CallError> {
+    pub(super) async fn query_pipeline(
+        &self,
+        commands: &Pipeline,
+        blocks: Duration,
+    ) -> Result<Vec<Value>, CallError> {
         self.with_timeout(
             self.timeout + blocks,
             self.inner.clone().send_packed_commands(commands, 0, commands.len()),
@@ -189,9 +198,11 @@ impl Connection {
 
     pub(super) fn unless_error(&self, value: Value) -> Result<Value, CallError> {
         match value {
-            Value::ServerError(error) => {
-                Err(CallError::from_server_error(&self.endpoint, error.code(), error.details().unwrap_or_default()))
-            }
+            Value::ServerError(error) => Err(CallError::from_server_error(
+                &self.endpoint,
+                error.code(),
+                error.details().unwrap_or_default(),
+            )),
             value => Ok(value),
         }
     }

@@ -89,7 +89,10 @@ impl CallError {
         let message = message.split(", with args").next().unwrap_or_default();
         let (kind, cause) = match code {
             "MOVED" => (StoreErrorKind::Unavailable, Cause::Moved),
-            "ASK" => (StoreErrorKind::Unavailable, redirect_target(endpoint, message).map_or(Cause::Moved, Cause::Ask)),
+            "ASK" => (
+                StoreErrorKind::Unavailable,
+                redirect_target(endpoint, message).map_or(Cause::Moved, Cause::Ask),
+            ),
             "READONLY" | "MASTERDOWN" => (StoreErrorKind::Unavailable, Cause::Replica),
             // The primary became a replica while the command was blocked.
             "UNBLOCKED" => (StoreErrorKind::Unavailable, Cause::Disconnected),
@@ -97,7 +100,8 @@ impl CallError {
             "TRYAGAIN" => (StoreErrorKind::Unavailable, Cause::TryAgain),
             "CLUSTERDOWN" => (StoreErrorKind::Unavailable, Cause::Moved),
             "OOM" => {
-                let message = format!("Redis at {endpoint} has reached its `maxmemory` and accepts no new keys");
+                let message =
+                    format!("Redis at {endpoint} has reached its `maxmemory` and accepts no new keys");
                 return Self::new(Cause::NoMemory, StoreErrorKind::Full, message);
             }
             "UNDECODABLE" => {
@@ -111,7 +115,10 @@ impl CallError {
             _ => (StoreErrorKind::Unavailable, Cause::Other),
         };
         let moved_to = redirect_target(endpoint, message).filter(|_| code == "MOVED").map(Box::new);
-        Self { moved_to, ..Self::new(cause, kind, format!("Redis at {endpoint} returned an error: {code} {message}")) }
+        Self {
+            moved_to,
+            ..Self::new(cause, kind, format!("Redis at {endpoint} returned an error: {code} {message}"))
+        }
     }
 }
 

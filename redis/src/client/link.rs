@@ -10,11 +10,11 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::check::{self, Guarantees};
 use super::connection::Connection;
-use super::pipeline::{PipelineTask, DurabilityWait};
-use super::topology::Topology;
+use super::error::{CallError, Cause};
+use super::pipeline::{DurabilityWait, PipelineTask};
 use super::script_run::PendingCall;
 use super::settings::Readable;
-use super::error::{Cause, CallError};
+use super::topology::Topology;
 use super::{Call, Client, Reply};
 use crate::address::Endpoint;
 use crate::scripts;
@@ -32,7 +32,11 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(super) async fn open(client: &Client, endpoint: &Endpoint, topology: &Topology) -> Result<Self, CallError> {
+    pub(super) async fn open(
+        client: &Client,
+        endpoint: &Endpoint,
+        topology: &Topology,
+    ) -> Result<Self, CallError> {
         let open = async || {
             let (connection, hello) = Connection::open(&client.config, endpoint).await?;
             if client.config.address.database > 0 {
@@ -56,12 +60,18 @@ impl Link {
         let pipelines = [(&fast, None), (&durable, Some(wait))].map(|(connection, wait)| {
             let (sender, calls) = mpsc::unbounded_channel();
             tokio::spawn(
-                PipelineTask { connection: connection.clone(), wait, durable_before: Arc::clone(&durable_before) }.run(calls),
+                PipelineTask {
+                    connection: connection.clone(),
+                    wait,
+                    durable_before: Arc::clone(&durable_before),
+                }
+                .run(calls),
             );
             sender
         });
         let (endpoint, is_closed) = (endpoint.clone(), AtomicBool::new(false));
-        let link = Self { endpoint, connections: [fast, durable], pipelines, guarantees, wait, readable, is_closed };
+        let link =
+            Self { endpoint, connections: [fast, durable], pipelines, guarantees, wait, readable, is_closed };
         link.load_scripts().await?;
         Ok(link)
     }
@@ -94,10 +104,15 @@ impl Link {
     ) -> Result<Reply, CallError> {
         let ([fast, durable], (response, replies)) = (&self.pipelines, oneshot::channel());
         // The send fails only if the runtime of the pipeline task has shut down.
-        let _ = if call.is_durable { durable } else { fast }.send(PendingCall { call, slot, is_ask_redirect, response });
-        replies
-            .await
-            .unwrap_or_else(|_| Err(CallError::unavailable(Cause::Disconnected, "the call to Redis was interrupted")))
+        let _ = if call.is_durable { durable } else { fast }.send(PendingCall {
+            call,
+            slot,
+            is_ask_redirect,
+            response,
+        });
+        replies.await.unwrap_or_else(|_| {
+            Err(CallError::unavailable(Cause::Disconnected, "the call to Redis was interrupted"))
+        })
     }
 
     pub(crate) async fn command<T: FromRedisValue>(

@@ -9,10 +9,10 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::check::{self, lock};
-use super::topology::{Topology, replica};
+use super::error::{CallError, Cause};
 use super::memory::MemoryUse;
 use super::settings::Settings;
-use super::error::{Cause, CallError};
+use super::topology::{Topology, replica};
 use super::{Client, rollback};
 use crate::address::Endpoint;
 use crate::names;

@@ -12,8 +12,8 @@ use redis::{Cmd, Pipeline, Value, cmd};
 use tokio::sync::mpsc;
 
 use super::connection::Connection;
-use super::script_run::{ScriptRun, PendingCall};
-use super::error::{Cause, CallError};
+use super::error::{CallError, Cause};
+use super::script_run::{PendingCall, ScriptRun};
 
 const MAX_CALLS: usize = 1024;
 /// The maximum number of pipelines in flight on the fast connection. Further calls are batched into the next
@@ -163,7 +163,9 @@ impl PipelineTask {
 
     /// Splits a script's reply into the server's time, whether the script wrote anything, and the remaining values.
     fn read(&self, value: Value) -> Result<(u64, bool, std::vec::IntoIter<Value>), CallError> {
-        let Value::Array(values) = self.connection.unless_error(value)? else { return Err(CallError::unexpected_reply()) };
+        let Value::Array(values) = self.connection.unless_error(value)? else {
+            return Err(CallError::unexpected_reply());
+        };
         let mut values = values.into_iter();
         match (values.next(), values.next()) {
             (Some(Value::Int(now)), Some(Value::Int(has_written))) => {

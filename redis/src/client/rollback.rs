@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use super::Client;
 use super::check::lock;
 use super::connection::Connection;
-use super::topology::Topology;
+use super::error::{CallError, Cause};
 use super::settings::Settings;
-use super::error::{Cause, CallError};
+use super::topology::Topology;
 use crate::address::Endpoint;
 use crate::record;
 
@@ -77,9 +77,9 @@ impl LastWrites {
 
     fn latest(&self, endpoint: &Endpoint, topology: &Topology) -> Option<(u16, Write)> {
         let (writes, now) = (lock(&self.0), Instant::now());
-        let valid = writes
-            .iter()
-            .filter(|(slot, write)| topology.is_primary(endpoint, **slot) && now - write.at < write.valid_for);
+        let valid = writes.iter().filter(|(slot, write)| {
+            topology.is_primary(endpoint, **slot) && now - write.at < write.valid_for
+        });
         valid.max_by_key(|(_, write)| write.at).map(|(slot, write)| (*slot, write.clone()))
     }
 }
@@ -96,21 +96,23 @@ pub(super) async fn check(
     let identity =
         settings.info("run_id").map(|run| [run, settings.info("master_replid").unwrap_or_default()].concat());
     let has_changed = match &identity {
-        Some(identity) => client.monitor.server(endpoint, |server| server.identity.as_ref() != Some(identity)),
+        Some(identity) => {
+            client.monitor.server(endpoint, |server| server.identity.as_ref() != Some(identity))
+        }
         None => is_new_connection,
     };
     if let Some((slot, write)) = client.last_writes.latest(endpoint, topology) {
-        let is_there = match connection
-            .query::<Option<Vec<u8>>>(cmd("GET").arg(client.keys.record(&write.key)))
-            .await
-        {
-            Ok(found) => {
-                found.and_then(|bytes| record::read(&bytes)).is_some_and(|record| write.is_in(&record))
-            }
-            Err(failure) if matches!(failure.cause, Cause::Disconnected | Cause::Timeout) => return Err(failure),
-            // Other errors, such as a migrating slot, do not indicate a loss.
-            Err(_) => true,
-        };
+        let is_there =
+            match connection.query::<Option<Vec<u8>>>(cmd("GET").arg(client.keys.record(&write.key))).await {
+                Ok(found) => {
+                    found.and_then(|bytes| record::read(&bytes)).is_some_and(|record| write.is_in(&record))
+                }
+                Err(failure) if matches!(failure.cause, Cause::Disconnected | Cause::Timeout) => {
+                    return Err(failure);
+                }
+                // Other errors, such as a migrating slot, do not indicate a loss.
+                Err(_) => true,
+            };
         if !is_there && has_changed {
             client.last_writes.forget(endpoint, topology);
             let problem = format!(

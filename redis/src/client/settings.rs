@@ -10,9 +10,9 @@ use redis::cmd;
 use super::Client;
 use super::check::{Guarantees, unless_denied, warn};
 use super::connection::Connection;
-use super::pipeline::DurabilityWait;
+use super::error::{CallError, Cause};
 use super::monitor::Issue;
-use super::error::{Cause, CallError};
+use super::pipeline::DurabilityWait;
 use crate::address::Endpoint;
 
 const OR_NO_DISK: &str = "or accept the risk with `wait_for_disk(false)`";
@@ -40,7 +40,8 @@ impl Settings {
             settings.info = unless_denied(connection.query(cmd("INFO").arg(&sections)).await)?;
         }
         if readable.config {
-            settings.config = unless_denied(connection.query(cmd("CONFIG").arg("GET").arg("*append*")).await)?;
+            settings.config =
+                unless_denied(connection.query(cmd("CONFIG").arg("GET").arg("*append*")).await)?;
         }
         Ok(settings)
     }
@@ -62,7 +63,12 @@ impl Settings {
     }
 
     /// Evaluates the settings, reports the result in the store's health, and returns what the server guarantees.
-    pub(super) fn evaluate(&self, client: &Client, endpoint: &Endpoint, wait: DurabilityWait) -> Result<Guarantees, CallError> {
+    pub(super) fn evaluate(
+        &self,
+        client: &Client,
+        endpoint: &Endpoint,
+        wait: DurabilityWait,
+    ) -> Result<Guarantees, CallError> {
         let monitor = &client.monitor;
         monitor.observe(endpoint, self);
         let refusal = self.refusal(client, wait).map(|problem| format!("Redis at {endpoint} {problem}"));
@@ -125,7 +131,9 @@ impl Settings {
         let warn = |problem: &str| warn(client, format!("Redis at {endpoint} {problem}"));
         let shows_eviction = self.info("maxmemory_policy").is_some();
         if !shows_eviction {
-            warn("does not report through `INFO` whether it evicts keys; it needs `maxmemory-policy noeviction`");
+            warn(
+                "does not report through `INFO` whether it evicts keys; it needs `maxmemory-policy noeviction`",
+            );
         }
         if !client.config.wait_for_disk {
             return false;
@@ -139,7 +147,9 @@ impl Settings {
                 "syncs once a second: each outcome waits up to two seconds, and some versions reply before the sync, so the \
                  store does not report itself as durable; set `appendfsync always`",
             ),
-            None => warn("does not report its `appendfsync` setting through `CONFIG`, so the store does not report itself as durable"),
+            None => warn(
+                "does not report its `appendfsync` setting through `CONFIG`, so the store does not report itself as durable",
+            ),
             Some(_) => return shows_eviction,
         }
         false

@@ -72,8 +72,8 @@ impl Connector {
             .with_root_certificates(roots);
         let client = match tls.certificate_and_key() {
             Some((certificate, key)) => {
-                let key =
-                    PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has an invalid private key"))?;
+                let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+                    .map_err(|_| invalid("has an invalid private key"))?;
                 let client = client.with_client_auth_cert(certificates(certificate)?, key);
                 client.map_err(|_| invalid("has a key and a certificate that don't belong together"))?
             }

@@ -12,7 +12,7 @@ use redis::{FromRedisValue, Value, cmd};
 use tokio::time::{Instant, timeout};
 
 use super::connection::Connection;
-use super::error::{Cause, CallError};
+use super::error::{CallError, Cause};
 use crate::address::Endpoint;
 use crate::config::RedisConfig;
 
@@ -65,7 +65,10 @@ impl Topology {
     pub(super) async fn discover(config: &RedisConfig, known: &[Endpoint]) -> Result<Self, CallError> {
         let endpoints: BTreeSet<_> = config.address.endpoints.iter().chain(known).collect();
         let (mut responses, mut worst) = (
-            endpoints.into_iter().map(|endpoint| Self::discover_from(config, endpoint)).collect::<FuturesUnordered<_>>(),
+            endpoints
+                .into_iter()
+                .map(|endpoint| Self::discover_from(config, endpoint))
+                .collect::<FuturesUnordered<_>>(),
             None,
         );
         while let Some(response) = responses.next().await {
@@ -102,9 +105,9 @@ impl Topology {
                 let primary = primary_of(&connection, &name).await?;
                 Ok(Self::Sentinel { primary, name, sentinel: connection, last_poll: SentinelPoll::now() })
             }
-            _ if config.address.primary.is_some() => {
-                Err(CallError::misuse(format!("the address has a `master` name, but {endpoint} is not a Sentinel")))
-            }
+            _ if config.address.primary.is_some() => Err(CallError::misuse(format!(
+                "the address has a `master` name, but {endpoint} is not a Sentinel"
+            ))),
             (_, "replica") => Err(replica(endpoint)),
             _ => Ok(Self::Standalone(endpoint.clone())),
         }
@@ -122,7 +125,10 @@ impl Topology {
                     .get(ranges.partition_point(|(range, _)| *range.end() < slot))
                     .filter(|(range, _)| range.contains(&slot));
                 found.map(|(_, endpoint)| endpoint).ok_or_else(|| {
-                    CallError::unavailable(Cause::Other, format!("no node of the Cluster has the slot {slot}"))
+                    CallError::unavailable(
+                        Cause::Other,
+                        format!("no node of the Cluster has the slot {slot}"),
+                    )
                 })
             }
         }
@@ -135,9 +141,12 @@ impl Topology {
     pub(super) fn primaries(&self) -> Vec<Endpoint> {
         match self {
             Self::Standalone(primary) | Self::Sentinel { primary, .. } => vec![primary.clone()],
-            Self::Cluster { ranges, .. } => {
-                ranges.iter().map(|(_, endpoint)| endpoint.clone()).collect::<BTreeSet<_>>().into_iter().collect()
-            }
+            Self::Cluster { ranges, .. } => ranges
+                .iter()
+                .map(|(_, endpoint)| endpoint.clone())
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect(),
         }
     }
 
@@ -170,7 +179,8 @@ impl Topology {
         if last_poll.age() < POLL_INTERVAL {
             return None;
         }
-        let poll_timeout = if *timed_out { MIN_POLL_TIMEOUT } else { MIN_POLL_TIMEOUT.max(config.timeout / 5) };
+        let poll_timeout =
+            if *timed_out { MIN_POLL_TIMEOUT } else { MIN_POLL_TIMEOUT.max(config.timeout / 5) };
         // Set this first, so that it stays set if this caller is cancelled.
         *timed_out = true;
         let refreshed = match timeout(poll_timeout, primary_of(sentinel, name)).await {

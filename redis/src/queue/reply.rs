@@ -60,7 +60,8 @@ impl ReplyReader {
     fn row(&mut self) -> Option<Row> {
         let row = self.bytes()?;
         let row = &mut &*row;
-        let (id, order, at) = (EntryId::from_bytes(array(row)?), row.try_get_u64().ok()?, read_f64_as_u64(row)?);
+        let (id, order, at) =
+            (EntryId::from_bytes(array(row)?), row.try_get_u64().ok()?, read_f64_as_u64(row)?);
         // Skip the body's length, the note flag, and the body's number.
         array::<17>(row)?;
         let history = if row.is_empty() { History::default() } else { postcard::from_bytes(row).ok()? };
@@ -75,7 +76,9 @@ impl ReplyReader {
             queue,
             waiting: sum("waiting"),
             bytes: sum("bytes"),
-            oldest: read_f64_as_u64(&mut &*first).and_then(|at| self.now.checked_sub(at)).map(Duration::from_micros),
+            oldest: read_f64_as_u64(&mut &*first)
+                .and_then(|at| self.now.checked_sub(at))
+                .map(Duration::from_micros),
             dead: sums
                 .iter()
                 .filter_map(|(name, count)| Some((name.strip_prefix("dead:")?.to_owned(), *count)))

@@ -1,6 +1,6 @@
-//! Servers, and one whose clock a test sets.
+//! Shared test helpers: a dedicated Redis or Valkey server, optionally with a fake clock.
 
-#![allow(dead_code, unreachable_pub, reason = "each test takes what it needs")]
+#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of the helpers")]
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use einmal_services::redis::Server;
 use redis::FromRedisValue;
 use tempfile::TempDir;
 
-/// A server in a folder of its own.
+/// A server with its own data folder.
 pub struct Node {
     pub server: Server,
     pub folder: TempDir,
@@ -30,7 +30,8 @@ impl Node {
         Self { server: Server::new(program, folder.path(), settings).unwrap(), folder }
     }
 
-    /// One whose wall clock is as `time` says, in the words of libfaketime.
+    /// Starts a server whose wall clock is set to `time`, in libfaketime's format. Returns `None` after the test was
+    /// recorded as skipped.
     pub fn with_fake_clock(program: &Path, time: &str) -> Option<Self> {
         let Some(library) = libfaketime() else {
             einmal_services::skip(std::thread::current().name().unwrap(), "faketime", ": install it");
@@ -54,7 +55,7 @@ impl Node {
         std::fs::rename(next, self.folder.path().join("time")).unwrap();
     }
 
-    /// Tests of rules must not end at a time limit on a busy machine.
+    /// Returns a configuration with a long timeout, so that tests do not time out on a busy machine.
     pub fn config(&self) -> RedisConfigBuilder {
         RedisConfig::builder(self.server.address()).timeout(Duration::from_secs(60))
     }
@@ -73,12 +74,12 @@ impl Node {
             .unwrap()
     }
 
-    /// A command whose words have no spaces.
+    /// Runs a command whose arguments are separated by spaces.
     pub async fn query<T: FromRedisValue>(&self, line: &str) -> T {
         self.run(redis::Cmd::new().arg(line.split(' ').collect::<Vec<_>>())).await
     }
 
-    /// Microseconds.
+    /// Returns the server's time in microseconds.
     pub async fn now(&self) -> u64 {
         let (seconds, micros): (u64, u64) = self.query("TIME").await;
         seconds * 1_000_000 + micros

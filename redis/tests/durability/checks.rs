@@ -1,4 +1,4 @@
-//! Servers that are refused, at the start and at a new connection.
+//! Tests for the server checks that run at startup and for every new connection.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,8 +8,10 @@ use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt};
 
 use crate::common::{Node, request};
+use crate::helpers::{
+    HIDDEN_CONFIG, accept_request, assert_refused, connect, finish, is_done, retry_while_unavailable,
+};
 use crate::log;
-use crate::helpers::{HIDDEN_CONFIG, connect, finish, is_done, retry_while_unavailable, assert_refused, accept_request};
 
 on_both!(
     eviction_policy_is_refused_at_startup,
@@ -38,7 +40,7 @@ async fn eviction_policy_is_refused_at_startup(program: &Path) {
             );
         }
     }
-    // Without a bound it never does.
+    // Without a memory limit, the server never evicts.
     node.query::<()>("CONFIG SET maxmemory 0").await;
     assert!(node.store().await.capabilities().durable);
 }
@@ -65,10 +67,10 @@ async fn unresponsive_server_is_not_reported_as_a_tls_mismatch(program: &Path) {
     let config = node.config().timeout(Duration::from_millis(200));
     let store = retry_while_unavailable(|| connect(config.clone())).await.unwrap();
     node.query::<()>("CLIENT PAUSE 600000 ALL").await;
-    // The first fails on the connection that it had.
+    // The first call fails on the existing connection, with a different error.
     let message = loop {
         let message = store.claim(request("a")).await.unwrap_err().to_string();
-        if message.contains("does not answer on it") {
+        if message.contains("accepts the connection but does not respond") {
             break message;
         }
     };
@@ -81,7 +83,7 @@ async fn replica_is_refused(program: &Path) {
     let store = node.store().await;
     node.follow(&primary).await;
     assert_refused(connect(node.config()).await, Unavailable, "is a replica");
-    // Nor does it answer a repeat, on a connection that it had as a primary.
+    // A duplicate is refused too, even on a connection that was opened while the server was a primary.
     assert_refused(store.claim(request("a")).await, Unavailable, "replica");
 }
 
@@ -101,7 +103,7 @@ async fn slow_or_unreadable_settings_cause_a_warning(program: &Path) {
     for (setting, warning, is_durable) in [
         ("appendfsync everysec", "syncs once a second", false),
         ("no-appendfsync-on-rewrite yes", "while it saves", true),
-        (HIDDEN_CONFIG, "does not say by `CONFIG`", false),
+        (HIDDEN_CONFIG, "does not report its `appendfsync` setting through `CONFIG`", false),
         ("rename-command WAITAOF \"\"", "has no `WAITAOF`", false),
     ] {
         let node = Node::start(program, &[setting]);
@@ -117,12 +119,12 @@ async fn must_exist_refuses_a_missing_store(program: &Path) {
     assert_refused(connect(strict.clone()).await, Misuse, "must exist");
     assert_eq!(node.query::<u32>("DBSIZE").await, 0);
     let store = node.store().await;
-    assert!(log::take_lines().contains("a new one is made"));
+    assert!(log::take_lines().contains("a new one is created"));
     connect(strict.clone()).await.unwrap();
     assert_eq!(log::take_lines(), "");
     assert_refused(connect(strict.clone().prefix("other")).await, Misuse, "must exist");
 
-    // A process that has not noticed the loss yet does not hide it.
+    // A process that has not noticed the loss yet must not hide it by recreating the marker.
     node.query::<()>("FLUSHALL").await;
     store.finish(&accept_request("a").entry.queue, Vec::new()).await.unwrap();
     assert_refused(connect(strict).await, Misuse, "must exist");
@@ -137,7 +139,7 @@ async fn server_that_restarts_empty_is_refused(program: &Path) {
     node.server.start().unwrap();
     assert_refused(retry_while_unavailable(|| store.claim(request("a"))).await, Poisoned, LOST);
 
-    // Also once another process has made the store anew.
+    // The loss is also detected after another process has recreated the store.
     let mut node = Node::start(program, &[]);
     let store = node.store().await;
     node.query::<()>("FLUSHALL").await;
@@ -158,7 +160,7 @@ async fn flushed_server_is_detected(program: &Path) {
 async fn empty_server_is_only_logged_without_durability_waits(program: &Path) {
     let mut node = Node::start(program, &["appendonly no"]);
     let store = connect(node.config().wait_for_disk(false)).await.unwrap();
-    // The second loss too, once the store has looked after itself.
+    // A second loss is logged too, once the periodic check has recreated the marker.
     for _ in 0..2 {
         node.server.start().unwrap();
         finish(&store, "a").await;

@@ -1,12 +1,13 @@
-//! What each setting loses of the outcomes that were answered: when the process is killed, and when the power is cut.
+//! Tests which confirmed outcomes each persistence setting loses when the server is killed or the power is cut.
 
 use std::path::Path;
 
 use einmal::DedupStore;
+use einmal_services::wait::until_async;
 
 use crate::common::Node;
 use crate::disk::{has_loop_devices, signal};
-use crate::helpers::{COMPLETED, claim, completing, connect, finish, is_done, until};
+use crate::helpers::{COMPLETED, WAIT_TIMEOUT, claim, completing, connect, finish, is_done};
 
 on_both!(
     crash_without_persistence_loses_everything,
@@ -28,7 +29,7 @@ enum Crash {
 }
 
 impl Crash {
-    /// Those that can be dealt here.
+    /// Returns the kinds of crash that this machine can simulate.
     fn all() -> impl Iterator<Item = Self> {
         [Self::Kill].into_iter().chain(has_loop_devices().then_some(Self::PowerCut))
     }
@@ -50,7 +51,8 @@ impl Crash {
     }
 }
 
-/// A snapshot that does not end. Its process would outlive a server that is killed, and keep its connections open.
+/// A background save that never finishes. Drop kills its process, which would otherwise outlive the server and keep
+/// its connections open.
 struct Saving(u32);
 
 impl Saving {
@@ -69,7 +71,7 @@ impl Drop for Saving {
     }
 }
 
-/// What happens between the two outcomes.
+/// The event between the two outcomes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Between {
     Nothing,
@@ -77,6 +79,7 @@ enum Between {
     SavingBegins,
 }
 
+/// The server settings and store configuration under test.
 #[derive(Clone, Copy)]
 struct Setup<'a> {
     program: &'a Path,
@@ -90,7 +93,7 @@ impl<'a> Setup<'a> {
         Self { program, settings, waits: false, between: Between::Nothing }
     }
 
-    /// Whether the earlier and the later of two outcomes are there after the blow.
+    /// Stores two outcomes, crashes the server, and returns whether each outcome survived.
     async fn survivors(self, crash: Crash) -> [bool; 2] {
         let mut node = crash.node(self.program, self.settings);
         let store = connect(node.config().wait_for_disk(self.waits)).await.unwrap();
@@ -104,20 +107,23 @@ impl<'a> Setup<'a> {
         finish(&store, "late").await;
         // With `everysec`, the server postpones writing its log while a sync is running, and responds all the same.
         if crash == Crash::Kill && !self.waits && self.settings.contains(&"appendfsync everysec") {
-            until(async || node.info("aof_buffer_length").await == "0").await;
+            until_async("the AOF buffer to be written", WAIT_TIMEOUT, async || {
+                node.info("aof_buffer_length").await == "0"
+            })
+            .await;
         }
         crash.inflict(&mut node, saving);
-        // A new process, which knows nothing of a loss.
+        // Use a new store, which would not refuse a server that has lost data.
         let store = connect(node.config().wait_for_disk(false)).await.unwrap();
         let survivors = [is_done(&store, "early").await, is_done(&store, "late").await];
         assert!(
             !is_durable || survivors == [true; 2],
-            "it has called itself durable, and kept {kept:?}: {blow:?}"
+            "the store reported itself as durable, but the survivors are {kept:?}: {blow:?}"
         );
         survivors
     }
 
-    /// A sync can come just in time, so the power is cut until the later outcome is lost.
+    /// A sync can happen just in time, so the power cut is repeated until the later outcome is lost.
     async fn assert_survives_a_kill_but_not_a_power_cut(self) {
         assert_eq!(self.survivors(Crash::Kill).await, [true; 2]);
         if !has_loop_devices() {
@@ -148,14 +154,18 @@ async fn crash_with_snapshots_loses_outcomes_after_the_last_snapshot(program: &P
 }
 
 async fn aof_without_fsync_survives_a_kill_but_not_a_power_cut(program: &Path) {
-    Setup::without_wait_for_disk(program, &["appendfsync no"]).assert_survives_a_kill_but_not_a_power_cut().await;
+    Setup::without_wait_for_disk(program, &["appendfsync no"])
+        .assert_survives_a_kill_but_not_a_power_cut()
+        .await;
 }
 
 async fn everysec_without_wait_for_disk_survives_a_kill_but_not_a_power_cut(program: &Path) {
-    Setup::without_wait_for_disk(program, &["appendfsync everysec"]).assert_survives_a_kill_but_not_a_power_cut().await;
+    Setup::without_wait_for_disk(program, &["appendfsync everysec"])
+        .assert_survives_a_kill_but_not_a_power_cut()
+        .await;
 }
 
-/// Valkey answers `WAITAOF` before the sync.
+/// With `everysec`, Valkey replies to `WAITAOF` before the sync.
 async fn everysec_with_wait_for_disk_survives_a_power_cut_only_on_some_servers(program: &Path) {
     let setup = Setup { waits: true, ..Setup::without_wait_for_disk(program, &["appendfsync everysec"]) };
     let node = Node::start(program, &[]);

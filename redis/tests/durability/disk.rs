@@ -1,4 +1,5 @@
-//! A server on ext4 on a loop device. A power cut keeps what the device has received, and nothing of the page cache.
+//! Simulates power cuts by running a server on ext4 on a loop device. A power cut keeps the data that reached the
+//! device, and loses the page cache.
 
 use std::fs;
 use std::path::Path;
@@ -29,7 +30,7 @@ fn folder_with_image() -> Option<TempDir> {
         .then_some(folder)
 }
 
-/// Without them the test that runs is written down as skipped.
+/// Returns whether loop devices are available. If not, it records the current test as skipped.
 pub(crate) fn has_loop_devices() -> bool {
     static HAS: OnceLock<bool> = OnceLock::new();
     let mounts =
@@ -53,9 +54,9 @@ impl Node {
         Self { server, folder }
     }
 
-    /// It is not started again.
+    /// Kills the server and discards its page cache. The server is not restarted.
     pub(crate) fn cut_power(&mut self) {
-        // No sync must be under way while the image is copied.
+        // Stop the server first, so that no sync runs while the image is copied.
         let pid = self.server.pid().unwrap();
         assert!(signal("STOP", pid));
         let runs = |thread: fs::DirEntry| {
@@ -65,7 +66,7 @@ impl Node {
         while fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten().any(runs) {
             std::thread::yield_now();
         }
-        // The page cache goes to the old file when the mount ends.
+        // Replace the image with a copy. When the mount ends, the page cache is flushed to the old file.
         let (image, copy) = (self.folder.path().join("image"), self.folder.path().join("copy"));
         fs::copy(&image, &copy).unwrap();
         fs::rename(copy, image).unwrap();

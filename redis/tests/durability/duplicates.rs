@@ -1,4 +1,5 @@
-//! Where only repeats come, keys are read without a script. That answers as the script would.
+//! Tests for the read-first path, which reads keys without a script during a streak of duplicates. It must give the
+//! same responses as the script.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use einmal::{DedupStore, DedupStoreExt, Fingerprint};
 use einmal_redis::RedisStore;
 
 use crate::common::{Node, request};
-use crate::helpers::{HIDDEN_CONFIG, acquired, claim, completing, finish, is_done, name, assert_refused};
+use crate::helpers::{HIDDEN_CONFIG, acquired, assert_refused, claim, completing, finish, is_done, name};
 
 on_both!(
     read_first_path_still_handles_keys_that_are_not_duplicates,
@@ -16,7 +17,7 @@ on_both!(
     read_first_path_is_refused_by_a_replica,
 );
 
-/// Until the store reads first. It has seen a sync by then.
+/// Claims duplicates until the store switches to reading first. By then the store has also seen a sync.
 async fn claim_many_duplicates(store: &RedisStore) {
     if let ClaimAnswer::Acquired(claim) = store.claim(request("done")).await.unwrap() {
         store.complete(&claim, None).await.unwrap();
@@ -27,12 +28,12 @@ async fn claim_many_duplicates(store: &RedisStore) {
     }
 }
 
-/// How many scripts have read keys, by the server's count.
+/// Claims a duplicate, and returns a count from the server's slow log that is zero unless a script read the key.
 async fn reads_by_scripts(node: &Node, store: &RedisStore) -> usize {
     node.query::<()>("CONFIG SET slowlog-log-slower-than 0").await;
     assert!(is_done(store, "done").await);
     let log: redis::Value = node.query("SLOWLOG GET -1").await;
-    // Twice by a script: as its key, and in its `MGET`.
+    // A plain read logs the key once. A script logs it twice: as its key, and in its `MGET`.
     format!("{log:?}").matches(&name("done")).count() - 1
 }
 
@@ -82,7 +83,7 @@ async fn read_first_path_is_refused_by_a_replica(program: &Path) {
     assert_refused(store.claim(request("a")).await, Unavailable, "replica");
 }
 
-/// On one thread both calls wait together, and go as one run of the script.
+/// On a single thread, both calls are queued together and merged into one script run.
 #[test]
 fn groups_of_two_callers_in_one_script_run_are_independent() {
     crate::helpers::run(einmal_services::redis::Flavour::Redis, async |program| {

@@ -1,4 +1,4 @@
-//! A primary is killed, and its replica is promoted by hand.
+//! Tests for a manual failover, in which the primary is killed and its replica is promoted.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,9 +6,12 @@ use std::time::Duration;
 use einmal::claim::{ClaimAnswer, ForceAnswer, Refusal, SettleAnswer};
 use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
 use einmal_redis::{RedisConfig, RedisConfigBuilder};
+use einmal_services::wait::until_async;
 
 use crate::common::{Node, key, request};
-use crate::helpers::{claim, completing, connect, finish, is_done, name, retry_while_unavailable, assert_refused, until};
+use crate::helpers::{
+    WAIT_TIMEOUT, assert_refused, claim, completing, connect, finish, is_done, name, retry_while_unavailable,
+};
 
 on_both!(
     outcome_that_the_replica_missed_runs_again_after_failover,
@@ -39,7 +42,7 @@ impl Pair {
         RedisConfig::builder(address).timeout(Duration::from_secs(60))
     }
 
-    /// From now on the replica receives nothing.
+    /// Stops replication, so that the replica receives no further writes.
     async fn disconnect_replica(&self) {
         self.replica
             .query::<()>(&format!("REPLICAOF 127.0.0.1 {}", einmal_services::free_port().unwrap()))
@@ -56,7 +59,10 @@ async fn outcome_that_the_replica_missed_runs_again_after_failover(program: &Pat
     let mut pair = Pair::start(program, &[]).await;
     let store = connect(pair.config()).await.unwrap();
     finish(&store, "received").await;
-    until(async || pair.replica.has_outcome("received").await).await;
+    until_async("the outcome to reach the replica", WAIT_TIMEOUT, async || {
+        pair.replica.has_outcome("received").await
+    })
+    .await;
     pair.disconnect_replica().await;
     finish(&store, "behind").await;
     pair.fail_over().await;
@@ -68,7 +74,7 @@ async fn failover_with_wait_for_replicas_loses_no_confirmed_outcome(program: &Pa
     for disk in [true, false] {
         let mut pair = Pair::start(program, &[]).await;
         let store = connect(pair.config().wait_for_disk(disk).wait_for_replicas(1)).await.unwrap();
-        finish(&store, "answered").await;
+        finish(&store, "confirmed").await;
         pair.disconnect_replica().await;
         let outcome = completing(&store, &claim(&store, "behind").await);
         assert!(pair.primary.blocks(&outcome, 1).await);
@@ -77,7 +83,7 @@ async fn failover_with_wait_for_replicas_loses_no_confirmed_outcome(program: &Pa
         let next = Node::start(program, &[]);
         next.follow(&pair.replica).await;
         assert_eq!(outcome.await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
-        assert!(is_done(&store, "answered").await);
+        assert!(is_done(&store, "confirmed").await);
     }
 }
 
@@ -86,7 +92,7 @@ async fn primary_that_restarts_empty_empties_its_replica(program: &Path) {
     let store = connect(pair.config().wait_for_disk(false).wait_for_replicas(1)).await.unwrap();
     finish(&store, "a").await;
     assert!(pair.replica.has_outcome("a").await);
-    // It would connect again by itself, but only after a second.
+    // The replica would reconnect by itself, but only after a second.
     pair.disconnect_replica().await;
     pair.primary.server.start().unwrap();
     pair.replica.follow(&pair.primary).await;
@@ -99,19 +105,22 @@ async fn slow_replica_clock_lowers_only_the_fencing_tokens_of_lost_records(progr
     let Some(replica) = Node::with_fake_clock(program, "-3600") else { return };
     let mut pair = Pair::new(Node::start(program, &[]), replica).await;
     let store = connect(pair.config()).await.unwrap();
-    let (held, replicated) = (claim(&store, "held").await, finish(&store, "kept").await);
-    until(async || pair.replica.has_outcome("kept").await).await;
+    let (held, replicated) = (claim(&store, "held").await, finish(&store, "replicated").await);
+    until_async("the outcome to reach the replica", WAIT_TIMEOUT, async || {
+        pair.replica.has_outcome("replicated").await
+    })
+    .await;
     pair.disconnect_replica().await;
     let lost = claim(&store, "lost").await;
     pair.fail_over().await;
 
-    assert!(is_done(&store, "kept").await);
-    let forced = store.force(&key("kept"), Duration::from_secs(60)).await.unwrap();
+    assert!(is_done(&store, "replicated").await);
+    let forced = store.force(&key("replicated"), Duration::from_secs(60)).await.unwrap();
     assert!(matches!(forced, ForceAnswer::Forced(fence) if fence > replicated.fence), "{forced:?}");
     assert!(claim(&store, "lost").await.fence < lost.fence);
     assert_eq!(store.complete(&lost, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
 
-    // A lease lasts longer by as much as the clock is behind.
+    // A lease is extended by the amount that the clock is behind.
     pair.replica.move_clock(&format!("{:+}", held.rules.lease.as_secs().cast_signed() + 1 - 3600)).await;
     assert!(matches!(store.claim(request("held")).await, Ok(ClaimAnswer::InProgress { .. })));
 }
@@ -135,7 +144,7 @@ async fn durable_in_failover_needs_all_replicas(program: &Path) {
     assert_eq!(guarantees(true, 2).await, (true, true));
 }
 
-/// Asked for both at once, it tells of its sync only a second later.
+/// With only `WAITAOF`, a replica would report its sync a second late.
 async fn replica_wait_sends_both_wait_and_waitaof(program: &Path) {
     let pair = Pair::start(program, &[]).await;
     let store = connect(pair.config().wait_for_replicas(1)).await.unwrap();

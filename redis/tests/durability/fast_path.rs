@@ -1,4 +1,5 @@
-//! A key's first claim, and its completion by that claim, go a short way through the scripts and leave a short record.
+//! Tests for the scripts' fast path, which handles a key's first claim and its completion, and stores the short
+//! record format.
 
 use std::path::Path;
 
@@ -27,7 +28,7 @@ fn completion(claim: &Claim, result: &'static str) -> SettleRequest {
 async fn first_completion_stores_the_short_format_on_either_path(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    // A result as long as a fingerprint must not be taken for one.
+    // A result with the length of a fingerprint must not be mistaken for one.
     let result = "0123456789012345678901234567890";
     for (id, fingerprint, len) in [("plain", None, 76), ("printed", Some(Fingerprint::raw(Some(b"a"))), 109)]
     {

@@ -1,4 +1,4 @@
-//! When keys expire, keys of others, and a server that is full.
+//! Tests for key expiry, foreign keys in the store's namespace, and a server that has reached `maxmemory`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,9 @@ use einmal::store::queue::{AcceptAnswer, QueueStore, UNTIL_OUTCOME};
 use einmal::{DedupStore, DedupStoreExt};
 
 use crate::common::{Node, key, request};
-use crate::helpers::{COMPLETED, acquired, claim, finish, claim_and_release, is_done, name, assert_refused, accept_request};
+use crate::helpers::{
+    COMPLETED, accept_request, acquired, assert_refused, claim, claim_and_release, finish, is_done, name,
+};
 
 on_both!(
     key_expires_after_its_retention_and_never_within_its_lease,
@@ -24,10 +26,11 @@ on_both!(
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// By the server's clock, which stands still; in whole seconds, for Valkey's moves a little even so.
+/// Returns a record's TTL on the frozen server clock. It is rounded to seconds, because Valkey's clock still drifts
+/// slightly.
 async fn ttl(node: &Node, id: &str) -> Option<Duration> {
     let millis: i64 = node.query(&format!("PTTL {}", name(id))).await;
-    assert_ne!(millis, -2, "there is no such key");
+    assert_ne!(millis, -2, "the key does not exist");
     u64::try_from(millis).ok().map(|millis| Duration::from_secs((millis + 500) / 1000))
 }
 
@@ -48,7 +51,7 @@ async fn key_expires_after_its_retention_and_never_within_its_lease(program: &Pa
     store.complete(&long, None).await.unwrap();
     assert_eq!((ttl(&node, "long").await, ttl(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
 
-    // Neither a repeat nor the same call again lets it live longer, or for ever.
+    // Neither a duplicate nor a retried completion extends or removes the expiry.
     node.move_clock("2030-01-01 01:10:00").await;
     assert!(is_done(&node.store().await, "long").await);
     assert_eq!(store.complete(&long, None).await.unwrap(), COMPLETED);
@@ -60,7 +63,9 @@ async fn keys_of_one_call_keep_their_own_rules(program: &Path) {
     let Some(node) = Node::with_fake_clock(program, "2030-01-01 00:00:00") else { return };
     let store = node.store().await;
     let both = async || (ttl(&node, "long").await, ttl(&node, "short").await);
-    let claims = store.claim_many(vec![request_with("long", HOUR, 5 * HOUR), request_with("short", 3 * HOUR, HOUR)]).await;
+    let claims = store
+        .claim_many(vec![request_with("long", HOUR, 5 * HOUR), request_with("short", 3 * HOUR, HOUR)])
+        .await;
     assert_eq!(both().await, (Some(5 * HOUR), Some(3 * HOUR)));
 
     let complete = |claim| SettleRequest { claim, verb: Verb::Complete { result: None }, group: None };
@@ -70,12 +75,12 @@ async fn keys_of_one_call_keep_their_own_rules(program: &Path) {
     assert!(short.expires_at.since(short.first_at) < 2 * HOUR);
 }
 
-/// A key outlives its record by up to a millisecond.
+/// A Redis key outlives its record by up to a millisecond.
 async fn expired_record_cannot_be_completed_while_its_key_still_exists(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
     let claim = claim(&store, "a").await;
-    // The ends of its lease and of its retention, in the short form.
+    // Zero the lease expiry and the retention expiry in the short record format.
     node.run::<()>(redis::cmd("SETRANGE").arg(name("a")).arg(3).arg(&[0_u8; 16][..])).await;
     assert_eq!(store.complete(&claim, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
 }
@@ -87,7 +92,7 @@ async fn accepted_key_does_not_expire_while_its_entry_waits(program: &Path) {
     store.accept(vec![accept_request("new"), accept_request("old")]).await.unwrap();
     assert_eq!((ttl(&node, "new").await, ttl(&node, "old").await), (None, None));
 
-    // As its worker claims and settles it.
+    // Claim and complete the key as a job worker does.
     let attempt = async || acquired(store.claim(request_with("new", HOUR, UNTIL_OUTCOME)).await);
     node.move_clock("2030-01-01 00:01:00").await;
     store.fail(&attempt().await, Failing::Retry { delay: Duration::ZERO }).await.unwrap();
@@ -105,7 +110,8 @@ async fn key_of_another_type_fails_only_its_own_request_and_is_preserved(program
     let store = node.store().await;
     node.query::<()>(&format!("HSET {} a b", name("hash"))).await;
     for (retention, other) in [(HOUR, "a"), (UNTIL_OUTCOME, "b")] {
-        let mut responses = store.claim_many(["hash", other].map(|id| request_with(id, HOUR, retention)).into()).await;
+        let mut responses =
+            store.claim_many(["hash", other].map(|id| request_with(id, HOUR, retention)).into()).await;
         assert_refused(responses.remove(0), Undecodable, "s/hash");
         acquired(responses.remove(0));
     }
@@ -113,7 +119,7 @@ async fn key_of_another_type_fails_only_its_own_request_and_is_preserved(program
     assert_eq!(node.query::<String>(&format!("HGET {} a", name("hash"))).await, "b");
 }
 
-/// A script's other errors are not taken for an unreadable record.
+/// Other script errors must not be reported as an undecodable record.
 async fn revoked_permission_is_named_in_the_error(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
@@ -135,7 +141,7 @@ async fn full_server_refuses_new_keys_and_lets_running_work_finish(program: &Pat
     assert_eq!(store.complete(&acquired(responses.remove(0)), None).await.unwrap(), COMPLETED);
     assert_eq!(store.renew(&running).await.unwrap(), SettleAnswer::Applied(Standing::Held));
     assert_eq!(store.complete(&running, Some(vec![7; 10_000].into())).await.unwrap(), COMPLETED);
-    // Also for a process that starts now.
+    // Duplicates are also recognized by a process that starts now.
     assert!(is_done(&node.store().await, "done").await);
 
     node.query::<()>("CONFIG SET maxmemory 0").await;
@@ -147,7 +153,11 @@ async fn full_server_refuses_new_work_and_recognizes_accepted_work(program: &Pat
     let store = node.store().await;
     store.accept(vec![accept_request("known")]).await.unwrap();
     node.query::<()>("CONFIG SET maxmemory 1").await;
-    assert_refused(store.accept(vec![accept_request("known"), accept_request("new")]).await, Full, "`maxmemory`");
+    assert_refused(
+        store.accept(vec![accept_request("known"), accept_request("new")]).await,
+        Full,
+        "`maxmemory`",
+    );
     assert!(!node.query::<bool>(&format!("EXISTS {}", name("new"))).await);
     let again = store.accept(vec![accept_request("known")]).await.unwrap();
     assert!(matches!(again[..], [AcceptAnswer::Known(_)]), "{again:?}");

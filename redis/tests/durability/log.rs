@@ -1,4 +1,4 @@
-//! The warnings and errors that a test's thread has logged.
+//! Captures the warnings and errors that a test's thread logs.
 
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -12,12 +12,12 @@ thread_local! {
 }
 
 pub(crate) fn listen() {
-    // Only the first test sets it.
+    // This succeeds only for the first test in the process.
     let _ = tracing::subscriber::set_global_default(Listener);
     take_lines();
 }
 
-/// Those since the last call.
+/// Returns the lines that were logged since the last call.
 pub(crate) fn take_lines() -> String {
     LINES.take()
 }

@@ -1,13 +1,13 @@
-//! What the store keeps through crashes, power cuts and failovers, and which servers it refuses.
+//! Tests of what the store preserves through crashes, power cuts and failovers, and of which servers it refuses.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
-/// Makes two tests of each function, one for each server.
+/// Turns each function into two tests, one on Redis and one on Valkey.
 macro_rules! on_both {
     ($($name:ident),+ $(,)?) => {$(
         mod $name {
@@ -29,17 +29,17 @@ macro_rules! on_both {
 #[path = "../common/mod.rs"]
 mod common;
 
-mod retries;
 mod checks;
+mod data_loss;
 mod disk;
+mod duplicates;
 mod failover;
 mod fast_path;
+mod helpers;
 mod keys;
 mod log;
-mod data_loss;
 mod monitor;
-mod proxy;
-mod duplicates;
 mod permissions;
-mod helpers;
+mod proxy;
+mod retries;
 mod sync_waits;

@@ -1,4 +1,4 @@
-//! The periodic check of the servers, which a store's upkeep runs through `purge_expired`.
+//! Tests for the periodic check of the servers, which a store's upkeep runs through `purge_expired`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,12 +9,15 @@ use einmal::store::queue::QueueStore;
 use einmal::worker::Health;
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{RedisConfig, RedisStore};
+use einmal_services::wait::until_async;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::{Node, key, request};
+use crate::helpers::{
+    WAIT_TIMEOUT, accept_request, assert_refused, connect, finish, is_done, retry_while_unavailable,
+};
 use crate::log;
-use crate::helpers::{connect, finish, is_done, retry_while_unavailable, assert_refused, accept_request, until};
 
 on_both!(
     setting_that_is_changed_while_connected_is_refused_until_it_is_fixed,
@@ -32,7 +35,7 @@ fn health(store: &RedisStore) -> Health {
     store.local_state().unwrap().health().read()
 }
 
-/// The health after a check that succeeded.
+/// Runs the periodic check until it succeeds, and returns the store's health.
 async fn check(store: &RedisStore) -> Health {
     retry_while_unavailable(|| store.purge_expired(1)).await.unwrap();
     health(store)
@@ -48,7 +51,7 @@ fn assert_healthy(health: &Health) {
     assert!(health.reasons.is_empty(), "{health:?}");
 }
 
-/// How many errors that contain `text` were logged since the log was last read.
+/// Returns how many errors that contain `text` were logged since the log was last read.
 fn errors_with(text: &str) -> usize {
     log::take_lines().lines().filter(|line| line.starts_with("ERROR") && line.contains(text)).count()
 }
@@ -59,7 +62,7 @@ async fn skip_time(seconds: u64) {
     tokio::time::resume();
 }
 
-/// The sum of the counters of this name. Reading resets all counters.
+/// Returns the sum of the counters with this name. Reading resets all counters.
 fn counted(recorder: &DebuggingRecorder, name: &str) -> u64 {
     let all = recorder.snapshotter().snapshot().into_vec().into_iter();
     all.map(|(key, _, _, value)| match value {
@@ -107,9 +110,15 @@ async fn process_with_only_a_relay_checks_the_server_too(program: &Path) {
     let shutdown = CancellationToken::new();
     let change_setting = async {
         node.query::<()>("CONFIG SET appendfsync everysec").await;
-        until(async || relay.health().has_issue("redis_durability")).await;
+        until_async("the durability health issue", WAIT_TIMEOUT, async || {
+            relay.health().has_issue("redis_durability")
+        })
+        .await;
         node.query::<()>("CONFIG SET appendfsync always").await;
-        until(async || relay.health().read().reasons.is_empty()).await;
+        until_async("the health issue to clear", WAIT_TIMEOUT, async || {
+            relay.health().read().reasons.is_empty()
+        })
+        .await;
         shutdown.cancel();
     };
     tokio::join!(relay.run(shutdown.clone()), change_setting).0.unwrap();
@@ -131,7 +140,7 @@ async fn evictions_between_two_checks_are_logged_counted_and_reported(program: &
     let store = node.store().await;
     finish(&store, "a").await;
     node.query::<()>("CONFIG SET maxmemory-policy volatile-lru maxmemory 1").await;
-    until(async || node.info("evicted_keys").await == "1").await;
+    until_async("an eviction", WAIT_TIMEOUT, async || node.info("evicted_keys").await == "1").await;
     node.query::<()>("CONFIG SET maxmemory-policy noeviction maxmemory 0").await;
     assert_degraded(&check(&store).await, "has evicted");
     check(&store).await;
@@ -173,7 +182,10 @@ async fn failover_is_reported_only_if_it_lost_an_outcome(program: &Path) {
         let address = format!("{},127.0.0.1:{}", replica.server.address(), primary.server.port);
         let store = connect(RedisConfig::builder(address).timeout(Duration::from_secs(60))).await.unwrap();
         finish(&store, "received").await;
-        until(async || replica.has_outcome("received").await).await;
+        until_async("the outcome to reach the replica", WAIT_TIMEOUT, async || {
+            replica.has_outcome("received").await
+        })
+        .await;
         replica.query::<()>("REPLICAOF NO ONE").await;
         if is_behind {
             finish(&store, "behind").await;
@@ -224,7 +236,7 @@ async fn memory_that_will_be_full_within_hours_is_reported_ahead(program: &Path)
     assert_healthy(&check(&store).await);
 }
 
-/// Outside `on_both`, whose time limit would expire when the clock is advanced.
+/// This test does not use `on_both`, whose timeout would expire when the clock is advanced.
 #[tokio::test]
 async fn loss_report_and_memory_forecast_clear_by_themselves() {
     let Some(program) = einmal_services::redis::Flavour::Redis.program_or_skip() else { return };

@@ -1,4 +1,4 @@
-//! Users with few rights.
+//! Tests for ACL users with restricted permissions.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use einmal::{DedupStore, StoreError};
 use einmal_redis::{Placement, RedisConfig, RedisConfigBuilder, RedisStore};
 
 use crate::common::{Node, key};
+use crate::helpers::{accept_request, assert_refused, claim_and_release, connect, finish, is_done};
 use crate::log;
-use crate::helpers::{connect, finish, claim_and_release, is_done, assert_refused, accept_request};
 
 on_both!(
     documented_permissions_are_sufficient,
@@ -29,7 +29,7 @@ async fn user(node: &Node, rules: &str) -> RedisConfigBuilder {
         .timeout(Duration::from_secs(60))
 }
 
-/// With all rights that the store needs, changed by `rules`.
+/// Connects as a user with the permissions that the store needs, modified by the ACL `rules`.
 async fn store(node: &Node, rules: &str) -> Result<RedisStore, StoreError> {
     connect(user(node, &format!("~{{einmal}}:* {RECORD_COMMANDS} {QUEUE_COMMANDS} {rules}")).await).await
 }
@@ -61,7 +61,7 @@ async fn documented_permissions_are_sufficient(program: &Path) {
 
     store.store_time().await.unwrap();
 
-    // Only these need more.
+    // Only these operations need further permissions.
     assert_refused(store.list_records(einmal::store::RecordQuery::default()).await, Misuse, "scan");
     assert_refused(store.stats().await, Misuse, "dbsize");
     assert_refused(store.expired_claims(1).await, Misuse, "scan");
@@ -90,11 +90,11 @@ async fn store_without_info_or_config_warns_and_is_not_durable(program: &Path) {
         let store = store(&node, has).await.unwrap();
         assert!(!store.capabilities().durable);
         finish(&store, lacks).await;
-        // Once, not at each connection.
+        // The warning is logged once, and not for each connection.
         node.query::<()>("CLIENT KILL USER app").await;
         assert!(is_done(&store, lacks).await);
         let log = log::take_lines();
-        assert_eq!(log.matches("does not say").count(), 1, "{log}");
-        assert!(log.contains(&format!("does not say by `{lacks}`")), "{log}");
+        assert_eq!(log.matches("does not report").count(), 1, "{log}");
+        assert!(log.contains(&format!("through `{lacks}`")), "{log}");
     }
 }

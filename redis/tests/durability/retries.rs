@@ -1,4 +1,4 @@
-//! Calls that are sent twice.
+//! Tests that a call takes effect only once when the client retries it, for example after a lost reply.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use einmal::store::queue::{Attached, History, QueueStore, Which};
 use einmal::{DedupStore, DedupStoreExt};
 
 use crate::common::{Node, key, request};
+use crate::helpers::{COMPLETED, accept_request, acquired, claim, finish, is_done};
 use crate::proxy::{Fate, Proxy};
-use crate::helpers::{COMPLETED, acquired, claim, finish, is_done, accept_request};
 
 on_both!(
     claim_retried_after_a_lost_reply_is_acquired,
@@ -77,7 +77,7 @@ async fn queue_operations_retried_after_a_lost_reply_apply_once(program: &Path) 
         let bury = store.bury(accept_request(id).entry, "attempts".to_owned(), History::default());
         proxy.with_lost_reply(bury).await.unwrap();
     }
-    let [b, c] = numbers(Which::Dead).await[..] else { panic!("not two dead letters") };
+    let [b, c] = numbers(Which::Dead).await[..] else { panic!("expected two dead letters") };
     assert_eq!(proxy.with_lost_reply(store.resend(&queue, vec![b])).await.unwrap(), 1);
     assert_eq!(proxy.with_lost_reply(store.discard(&queue, vec![c])).await.unwrap(), 1);
     assert_eq!((numbers(Which::Waiting).await.len(), numbers(Which::Dead).await.len()), (2, 0));
@@ -85,7 +85,7 @@ async fn queue_operations_retried_after_a_lost_reply_apply_once(program: &Path) 
     let receipts: Vec<String> = node.query("KEYS *receipt*").await;
     assert_eq!(receipts.len(), 5);
     for receipt in receipts {
-        assert!(node.query::<i64>(&format!("PTTL {receipt}")).await > 0, "{receipt} stays for ever");
+        assert!(node.query::<i64>(&format!("PTTL {receipt}")).await > 0, "{receipt} never expires");
     }
 }
 
@@ -118,7 +118,7 @@ async fn retried_forget_keeps_a_newer_outcome(program: &Path) {
 }
 
 async fn scripts_flushed_in_the_middle_of_a_batch_apply_each_item_once(program: &Path) {
-    // More than one run of a script takes.
+    // This is more than one script run can take.
     const ITEMS: usize = 1100;
     let node = Node::start(program, &[]);
     let (proxy, store) = Proxy::start(&node).await;

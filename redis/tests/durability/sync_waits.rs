@@ -1,4 +1,4 @@
-//! Who waits for the disk, and who does not.
+//! Tests for which calls wait for the disk sync, and which do not.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,14 +8,16 @@ use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::RedisStore;
 use einmal_services::redis::Flavour;
+use einmal_services::wait::until_async;
 use tokio::task::JoinHandle;
 
 use crate::common::{Node, key};
 use crate::disk::has_loop_devices;
-use crate::proxy::{Fate, Proxy};
 use crate::helpers::{
-    COMPLETED, HIDDEN_CONFIG, claim, completing, connect, finish, claim_and_release, is_done, retry_while_unavailable, accept_request, until,
+    COMPLETED, HIDDEN_CONFIG, WAIT_TIMEOUT, accept_request, claim, claim_and_release, completing, connect,
+    finish, is_done, retry_while_unavailable,
 };
+use crate::proxy::{Fate, Proxy};
 
 on_both!(
     disconnect_before_waitaof_is_not_treated_as_a_sync,
@@ -38,14 +40,14 @@ fn spawn_get(store: &RedisStore, id: &'static str) -> JoinHandle<bool> {
     tokio::spawn(async move { store.get(&key(id)).await.unwrap().is_some() })
 }
 
-/// The outcome of `a` is written and not synced, and its connection has ended before `WAITAOF`.
+/// Writes the outcome of `a` without a sync, and cuts its connection before `WAITAOF`.
 async fn cut_before_the_wait(node: &Node) -> JoinHandle<SettleAnswer> {
     let (proxy, store) = Proxy::start(node).await;
     let claim = claim(&store, "a").await;
     node.stall().await;
     let (stopped, outcome) = (proxy.stop_at("WAITAOF", 0), completing(&store, &claim));
     let stopped = stopped.await.unwrap();
-    until(async || node.has_outcome("a").await).await;
+    until_async("the outcome to be written", WAIT_TIMEOUT, async || node.has_outcome("a").await).await;
     stopped.send(Fate::Cut).unwrap();
     outcome
 }
@@ -74,7 +76,7 @@ async fn retried_outcome_is_not_confirmed_and_then_lost_in_a_power_cut(program: 
 async fn duplicate_waits_for_the_sync_of_the_outcome_that_it_reads(program: &Path) {
     let node = Node::start(program, &[HIDDEN_CONFIG]);
     let (writer, reader, tool) = (node.store().await, node.store().await, node.store().await);
-    // One reader has seen a sync, the other none.
+    // One reader has already seen a sync, and the other has not.
     finish(&reader, "before").await;
     node.stall().await;
     let outcome = completing(&writer, &claim(&writer, "a").await);
@@ -112,7 +114,7 @@ async fn duplicate_waits_for_the_sync_after_the_clock_was_set_back(program: &Pat
     assert!(node.blocks(&spawn_duplicate(&reader, "a"), 2).await);
 }
 
-/// Also where its record is older than the last sync.
+/// This also holds for a key whose record was created before the last sync.
 async fn accepted_work_is_not_visible_before_its_sync(program: &Path) {
     let node = Node::start(program, &[HIDDEN_CONFIG]);
     let (writer, new_reader, old_reader) = (node.store().await, node.store().await, node.store().await);
@@ -120,7 +122,8 @@ async fn accepted_work_is_not_visible_before_its_sync(program: &Path) {
     finish(&new_reader, "one").await;
     finish(&old_reader, "two").await;
     node.stall().await;
-    let accepted = tokio::spawn(async move { writer.accept(vec![accept_request("new"), accept_request("old")]).await });
+    let accepted =
+        tokio::spawn(async move { writer.accept(vec![accept_request("new"), accept_request("old")]).await });
     assert!(node.blocks(&accepted, 1).await);
     let new = spawn_get(&new_reader, "new");
     assert!(node.blocks(&new, 2).await);
@@ -137,8 +140,11 @@ async fn durability_wait_that_times_out_is_an_error(program: &Path) {
     for (replicas, expected) in [(0, "has not synced a write"), (1, "0 replicas")] {
         let config = node.config().timeout(Duration::from_millis(200)).wait_for_replicas(replicas);
         let impatient = retry_while_unavailable(|| connect(config.clone())).await.unwrap();
-        // On a busy machine another limit can come first.
-        until(async || impatient.complete(&claim, None).await.unwrap_err().to_string().contains(expected)).await;
+        // On a busy machine, a different timeout can fire first.
+        until_async("the durability wait to time out", WAIT_TIMEOUT, async || {
+            impatient.complete(&claim, None).await.unwrap_err().to_string().contains(expected)
+        })
+        .await;
         node.sync_again().await;
     }
 }
@@ -154,7 +160,7 @@ async fn slow_sync_delays_neither_claims_nor_renewals(program: &Path) {
     assert!(node.blocks(&outcome, 1).await);
 }
 
-/// Else Redis 7.2 lets it sleep until its next tick.
+/// In the same pipeline as its writes, `WAITAOF` would sleep until Redis 7.2's next tick.
 #[tokio::test]
 async fn waitaof_is_not_sent_before_its_writes_are_acknowledged() {
     let Some(program) = Flavour::Redis.program_or_skip() else { return };
@@ -163,7 +169,8 @@ async fn waitaof_is_not_sent_before_its_writes_are_acknowledged() {
     let claim = claim(&store, "a").await;
     node.query::<()>("CLIENT PAUSE 600000 WRITE").await;
     let outcome = completing(&store, &claim);
-    until(async || node.info("blocked_clients").await == "1").await;
+    until_async("the write to be paused", WAIT_TIMEOUT, async || node.info("blocked_clients").await == "1")
+        .await;
     let clients: String = node.query("CLIENT LIST").await;
     let paused = clients.lines().find(|client| client.contains(" flags=b ")).unwrap();
     assert!(paused.contains(" qbuf=0 "), "{paused}");

@@ -1,4 +1,4 @@
-//! The store and its queue against the suites, on servers whose clocks are set ahead.
+//! Runs the store and queue conformance suites on Redis and Valkey, using libfaketime to advance the server's clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,7 +17,10 @@ struct RedisHarness {
 
 impl RedisHarness {
     fn new(flavour: Flavour) -> Option<Self> {
-        Some(Self { node: Node::with_fake_clock(&flavour.program_or_skip()?, "+0")?, millis: AtomicU64::new(0) })
+        Some(Self {
+            node: Node::with_fake_clock(&flavour.program_or_skip()?, "+0")?,
+            millis: AtomicU64::new(0),
+        })
     }
 }
 
@@ -34,7 +37,7 @@ impl Harness for RedisHarness {
         let (before, by) = (self.node.now().await, u64::try_from(by.as_micros().div_ceil(1000)).unwrap());
         let millis = self.millis.fetch_add(by, Ordering::SeqCst) + by;
         self.node.set_clock(&format!("+{}.{:03}", millis / 1000, millis % 1000));
-        // Valkey looks at the wall clock only now and then.
+        // Valkey only reads the wall clock periodically.
         while self.node.now().await < before + by * 1000 {}
     }
 
@@ -65,7 +68,7 @@ impl Harness for RedisHarness {
 macro_rules! suites {
     ($name:ident, $flavour:expr) => {
         mod $name {
-            use super::{RedisHarness, Flavour};
+            use super::{Flavour, RedisHarness};
 
             einmal_testkit::conformance!(if let Some(harness) = RedisHarness::new($flavour) {
                 harness

@@ -1,10 +1,10 @@
-//! The store on real servers, each of a test's own.
+//! Conformance and state machine tests. Each test starts its own server.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 #[path = "../common/mod.rs"]

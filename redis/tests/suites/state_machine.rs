@@ -1,4 +1,4 @@
-//! The scripts against the rules of core.
+//! Tests that the Lua scripts behave exactly like the state machine in `einmal::claim::state`.
 
 #[path = "../../../tests/shared/sequences.rs"]
 mod sequences;
@@ -17,7 +17,7 @@ use crate::common::{Node, key, request};
 
 struct FrozenServer(Node, RedisStore);
 
-/// `START` is 2096-10-02 07:06:40, and no sequence passes midnight.
+/// Formats `now` for libfaketime. `START` is 2096-10-02 07:06:40, and no sequence runs past midnight.
 fn date(now: Timestamp) -> String {
     let seconds = (now.as_micros() - START) / 1_000_000 + 7 * 3600 + 6 * 60 + 40;
     format!("2096-10-02 {:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
@@ -47,14 +47,14 @@ impl sequences::Server for FrozenServer {
         (gone.fence >= self.next_fence(now)).then_some(gone)
     }
 
-    /// As what has sent something does.
+    /// Completes the claim through the script for handlers that send messages.
     async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
         let request = SettleRequest { claim: claim.clone(), verb: Verb::Complete { result }, group: None };
         self.1.settle_with(vec![(request, Attached::default())]).await.remove(0).unwrap()
     }
 }
 
-/// Not on Valkey, whose clock can't be held still.
+/// This does not run on Valkey, whose clock cannot be frozen.
 #[test]
 fn lua_scripts_match_the_core_state_machine() {
     let frozen = Flavour::Redis

@@ -1,4 +1,4 @@
-//! Where keys lie in a Cluster, and what happens while that changes.
+//! Tests for key placement in a Cluster, and for slot migrations and failovers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,13 +8,14 @@ use einmal::store::RecordQuery;
 use einmal::store::queue::{Attached, Entry, EntryId, QueueName};
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{Placement, RedisStore};
+use einmal_services::wait::until_async;
 
 use crate::common::{key, request};
-use crate::test_cluster::Cluster;
 use crate::helpers::{
-    assert_all_completed, assert_done, claim, completions, config, ids, on_both, open, records, refusal, until,
-    until_reply_contains, work,
+    WAIT_TIMEOUT, assert_all_completed, assert_done, claim, completions, config, ids, on_both, open, records,
+    refusal, until_reply_contains, work,
 };
+use crate::test_cluster::Cluster;
 
 fn entry() -> Entry {
     let (queue, id) = (QueueName::new("q").unwrap(), EntryId::from_bytes(*Token::random().as_bytes()));
@@ -25,7 +26,8 @@ async fn waiting(store: &RedisStore) -> u64 {
     store.queue().unwrap().look().await.unwrap().iter().map(|counts| counts.waiting).sum()
 }
 
-/// Completes `claims` as one group, which goes slot by slot. `change` happens while it is held up at the node `gate`.
+/// Completes `claims` as one group, which is sent slot by slot. `change` runs while the group is blocked at the node
+/// `gate`.
 async fn complete_across(
     (cluster, gate): (&Cluster, usize),
     store: &RedisStore,
@@ -56,7 +58,7 @@ fn default_placement_spreads_records_and_has_no_queue() {
         }
         assert_eq!(store.stats().await.unwrap().keys, keys);
 
-        // A list goes through all primaries, by whichever handle it is continued.
+        // A listing covers all primaries, whichever store handle continues it.
         let (other, mut listed) = (cluster[1].store().await, BTreeSet::new());
         let mut query = RecordQuery { limit: 40, ..RecordQuery::default() };
         for store in [&store, &other].into_iter().cycle() {
@@ -68,21 +70,25 @@ fn default_placement_spreads_records_and_has_no_queue() {
         assert_eq!(listed, all.iter().map(|id| key(id)).collect());
         store.store_time().await.unwrap();
 
-        // Braces in an id choose its slot.
+        // Braces in an ID act as a hash tag, and so select its slot.
         let odd = ["{a}1", "{a}2", "{}", "}{", "{b"];
         work(&store, &odd).await;
         assert_done(&store, &odd).await;
         for id in odd {
-            assert_eq!(store.forget(&key(id)).await.unwrap(), ForgetAnswer::Forgotten, "a receipt fits {id}");
+            assert_eq!(
+                store.forget(&key(id)).await.unwrap(),
+                ForgetAnswer::Forgotten,
+                "no receipt key fits the slot of {id}"
+            );
         }
 
         let message = einmal::relay::Relay::builder(store).build().unwrap_err().to_string();
         assert!(message.contains("queue") && message.contains("`Placement::OneNode`"), "{message}");
         let other = cluster[0].config().placement(Placement::OneNode);
-        assert!(!refusal(other, "was made with `Placement::ById`").await.is_retryable());
+        assert!(!refusal(other, "was created with `Placement::ById`").await.is_retryable());
         open(cluster[0].config().prefix("one").placement(Placement::OneNode)).await;
-        refusal(cluster[0].config().prefix("one"), "was made with `Placement::OneNode`").await;
-        refusal(config(format!("{}/1", cluster[0].server.address())), "in a Cluster only 0").await;
+        refusal(cluster[0].config().prefix("one"), "was created with `Placement::OneNode`").await;
+        refusal(config(format!("{}/1", cluster[0].server.address())), "a Cluster has only 0").await;
     });
 }
 
@@ -99,7 +105,7 @@ fn one_node_placement_keeps_its_queue_when_its_slot_migrates() {
         assert_eq!((waiting(&store).await, records(&cluster[from]).await), (20, 20));
         assert_eq!(cluster[to].query::<u64>("DBSIZE").await, 0);
 
-        // Wherever its keys are by then, single ones are served and the queue is not.
+        // At every stage of the migration, single records are served and the queue is unavailable.
         cluster.begin_move(slot, from, to).await;
         for (max, id) in [(0, "none moved"), (10, "some moved"), (10_000, "all moved")] {
             cluster.move_keys(slot, from, to, max).await;
@@ -142,7 +148,7 @@ fn batch_completes_while_its_slots_migrate() {
         cluster.end_move(left, 0, 1).await;
         cluster.end_move(redirected, 0, 1).await;
         assert_eq!((records(&cluster[0]).await, records(&cluster[1]).await), (0, 4));
-        until("calls go straight to the new node", async || {
+        until_async("calls to go straight to the new node", WAIT_TIMEOUT, async || {
             let before = cluster.error_count(0, "MOVED").await;
             assert_done(&store, &all).await;
             cluster.error_count(0, "MOVED").await == before
@@ -156,7 +162,7 @@ fn moved_redirect_is_followed_when_the_reported_topology_is_stale() {
     on_both(async |program| {
         let cluster = Cluster::start(program, 2, false, &["user default on nopass ~* +@all -cluster|slots"]);
         let cluster = cluster.await;
-        // It alone tells of slots, and for ever says that the first node has all of them.
+        // Only this node reports the topology, and it always claims that the first node has all slots.
         let announce = format!("cluster-announce-port {}", cluster[0].server.port);
         let behind = Cluster::start(program, 1, false, &[&announce]).await;
         let (store, all) = (behind[0].store().await, cluster.ids_on(1, "m", 3).await);
@@ -172,7 +178,7 @@ fn batch_completes_during_a_planned_failover() {
         let (store, mut all) = (cluster[0].store().await, cluster.ids_on(0, "m", 6).await);
         all.insert(3, cluster.ids_on(1, "gate", 1).await.remove(0));
         let change = async {
-            // It is given up after five seconds.
+            // Repeat the command, because the server abandons a manual failover after five seconds.
             let fail_over = async {
                 while !cluster[2].query::<String>("INFO replication").await.contains("role:master") {
                     let _ =
@@ -201,23 +207,26 @@ fn primary_crash_during_a_batch_loses_no_confirmed_outcome() {
         let claims = claim(&store, &all).await;
         assert_all_completed(store.settle_many(completions(&claims[..5], None)).await);
 
-        // From now on the replica hears nothing.
+        // Stop replication to the replica.
         cluster[2].query::<()>("CONFIG SET masterauth wrong").await;
         cluster[2].query::<()>("CLIENT KILL TYPE master").await;
         let kill = async {
             let name = format!("GET einmal:1:s:{}", all[5]);
             let has_result = async || cluster[0].query::<Vec<u8>>(&name).await.ends_with(all[5].as_bytes());
-            until("the primary has an outcome", has_result).await;
+            until_async("an outcome on the primary", WAIT_TIMEOUT, has_result).await;
             cluster.nodes[0].server.kill();
         };
         let (mut responses, ()) = tokio::join!(store.settle_many(completions(&claims[5..], None)), kill);
         assert_all_completed(responses.split_off(5));
         assert!(responses.iter().all(|response| response.as_ref().is_err_and(|error| error.is_retryable())));
 
-        // The only node of the address is gone.
+        // The only node in the store's address is now gone.
         cluster[2].query::<()>("CLUSTER FAILOVER TAKEOVER").await;
         cluster.until_primary(2).await;
-        until("the new primary is found", async || store.get(&key(&dying[0])).await.is_ok()).await;
+        until_async("the store to find the new primary", WAIT_TIMEOUT, async || {
+            store.get(&key(&dying[0])).await.is_ok()
+        })
+        .await;
         store.claim(request(&dying[0])).await.unwrap();
         assert_eq!(records(&cluster[2]).await, 11);
 
@@ -242,10 +251,11 @@ fn periodic_check_covers_every_primary() {
             let expected = format!("{} evicts keys", node.server.port);
             assert!(health.read().reasons.concat().contains(&expected), "{:?}", health.read());
             node.query::<()>("CONFIG SET maxmemory-policy noeviction").await;
-            until("the fixed setting", async || store.purge_expired(1).await.is_ok()).await;
+            until_async("the fixed setting", WAIT_TIMEOUT, async || store.purge_expired(1).await.is_ok())
+                .await;
             assert_eq!(health.read().reasons, [""; 0]);
         }
-        // One check finds a flushed node, whichever it is.
+        // A single check finds a flushed node, whichever node it is.
         cluster[1].query::<()>("FLUSHALL").await;
         assert!(store.purge_expired(1).await.unwrap_err().is_fatal());
     });

@@ -1,4 +1,4 @@
-//! What these tests do to stores and servers.
+//! Helpers for the topology tests.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,11 +7,15 @@ use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Standing, V
 use einmal::{DedupStore, StoreError};
 use einmal_redis::{RedisConfig, RedisConfigBuilder, RedisStore};
 use einmal_services::redis::Flavour;
+use einmal_services::wait::until_async;
 use redis::{FromRedisValue, RedisResult};
 
 use crate::common::{Node, request};
 
-/// Runs a test on Redis and on Valkey, side by side.
+/// The deadline for conditions that tests wait for.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Runs a test on Redis and on Valkey concurrently.
 pub(crate) fn on_both(test: impl AsyncFn(&Path) + Sync) {
     let run = |program: &Path| {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test(program));
@@ -25,16 +29,7 @@ pub(crate) fn on_both(test: impl AsyncFn(&Path) + Sync) {
     });
 }
 
-pub(crate) async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let wait = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(90), wait).await.unwrap_or_else(|_| panic!("never: {what}"));
-}
-
-/// A command that the server may refuse.
+/// Runs a command that the server may refuse.
 pub(crate) async fn attempt<T: FromRedisValue>(address: &str, line: &str) -> RedisResult<T> {
     let settings =
         redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
@@ -44,7 +39,7 @@ pub(crate) async fn attempt<T: FromRedisValue>(address: &str, line: &str) -> Red
 }
 
 pub(crate) async fn until_reply_contains(node: &Node, line: &str, expected: &str) {
-    until(expected, async || node.query::<String>(line).await.contains(expected)).await;
+    until_async(expected, WAIT_TIMEOUT, async || node.query::<String>(line).await.contains(expected)).await;
 }
 
 pub(crate) fn config(address: impl AsRef<str>) -> RedisConfigBuilder {
@@ -75,7 +70,7 @@ pub(crate) async fn claim(store: &RedisStore, ids: &[impl AsRef<str>]) -> Vec<Cl
     responses.into_iter().map(acquired).collect()
 }
 
-/// The result of each is its id.
+/// Returns a completion for each claim, with the claim's ID as its result.
 pub(crate) fn completions(claims: &[Claim], group: Option<u32>) -> Vec<SettleRequest> {
     let complete = |claim: &Claim| {
         let result = Some(claim.key.id().as_str().to_owned().into());
@@ -90,21 +85,23 @@ pub(crate) fn assert_all_completed(responses: Vec<Result<SettleAnswer, StoreErro
     }
 }
 
-/// Claims and completes.
+/// Claims and completes the keys.
 pub(crate) async fn work(store: &RedisStore, ids: &[impl AsRef<str>]) {
     assert_all_completed(store.settle_many(completions(&claim(store, ids).await, None)).await);
 }
 
-/// Each is a repeat, and has its own result.
+/// Asserts that each ID is a duplicate with its own result.
 pub(crate) async fn assert_done(store: &RedisStore, ids: &[impl AsRef<str>]) {
     let ids: Vec<_> = ids.iter().map(AsRef::as_ref).collect();
     for (id, response) in ids.iter().zip(store.claim_many(ids.iter().map(|id| request(id)).collect()).await) {
-        let Ok(ClaimAnswer::Completed(outcome)) = response else { panic!("{id} is not done: {response:?}") };
+        let Ok(ClaimAnswer::Completed(outcome)) = response else {
+            panic!("{id} is not completed: {response:?}")
+        };
         assert_eq!(outcome.result, einmal::StoredResult::Kept((*id).to_owned().into()));
     }
 }
 
-/// How many records a server has.
+/// Returns the number of records on a server.
 pub(crate) async fn records(node: &Node) -> usize {
     node.query::<Vec<String>>("KEYS *:1:s:*").await.len()
 }

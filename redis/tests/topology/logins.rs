@@ -1,19 +1,22 @@
-//! Addresses and logins as people write them. Every secret here has `hush` in it.
+//! Tests for addresses and authentication. Every secret here contains `hush`, so that leaks can be detected.
 
 use std::fmt::{self, Write};
 use std::sync::Mutex;
 
 use einmal::{DedupStore, DedupStoreExt, Password};
 use einmal_services::free_port;
+use einmal_services::wait::until_async;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata};
 
 use crate::common::{Node, key, request};
-use crate::helpers::{assert_done, attempt, config, on_both, open, records, refusal, until, until_reply_contains, work};
+use crate::helpers::{
+    WAIT_TIMEOUT, assert_done, attempt, config, on_both, open, records, refusal, until_reply_contains, work,
+};
 
-/// All that this program logs, at any level.
+/// Everything that this process logs, at any level.
 static LOG: Mutex<String> = Mutex::new(String::new());
 
 struct Log;
@@ -49,7 +52,7 @@ impl tracing::Subscriber for Log {
 fn password_may_contain_any_character_and_is_never_shown() {
     const PASSWORD: &str = "hush@:/?#&=+, ;[ä]%";
     tracing::subscriber::set_global_default(Log).unwrap();
-    // Other tests have begun.
+    // Other tests may already have cached that no subscriber is interested.
     tracing::callsite::rebuild_interest_cache();
     on_both(async |program| {
         let node = Node::start(program, &[&format!("requirepass \"{PASSWORD}\"")]);
@@ -78,7 +81,7 @@ fn password_may_contain_any_character_and_is_never_shown() {
     });
     let log = LOG.lock().unwrap().clone();
     let has_run = einmal_services::redis::Flavour::ALL.iter().any(|flavour| flavour.program().is_some());
-    assert!(log.contains("a new one is made") == has_run && !log.contains("hush"), "{log}");
+    assert!(log.contains("a new one is created") == has_run && !log.contains("hush"), "{log}");
 }
 
 #[test]
@@ -119,9 +122,13 @@ fn password_can_rotate_while_the_store_runs() {
         node.query::<()>("CLIENT KILL USER app").await;
         let between = store.claim(request("n")).await.unwrap_err();
         assert!(between.is_retryable() && between.to_string().contains("login is refused"), "{between}");
-        assert!(!refusal(config, "login is refused").await.is_retryable(), "at the start it is wrong");
+        assert!(
+            !refusal(config, "login is refused").await.is_retryable(),
+            "a wrong password is fatal at startup"
+        );
         std::fs::write(&file, "hush-2\n").unwrap();
-        until("the new one is used", async || store.get(&key("n")).await.is_ok()).await;
+        until_async("the new password to be used", WAIT_TIMEOUT, async || store.get(&key("n")).await.is_ok())
+            .await;
         assert_done(&store, &["m"]).await;
     });
 }
@@ -133,8 +140,10 @@ fn max_clients_error_is_not_reported_as_a_refused_login() {
         let address = format!("redis://:hush@127.0.0.1:{}", node.server.port);
         let client = redis::Client::open(&*address).unwrap();
         let only = std::cell::OnceCell::new();
-        until("the only connection", async || client.get_connection().is_ok_and(|it| only.set(it).is_ok()))
-            .await;
+        until_async("the only connection", WAIT_TIMEOUT, async || {
+            client.get_connection().is_ok_and(|it| only.set(it).is_ok())
+        })
+        .await;
         let error = refusal(config(&address), "Redis at").await;
         assert!(error.is_retryable() && !error.to_string().contains("login"), "{error}");
     });

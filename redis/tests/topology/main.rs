@@ -1,18 +1,18 @@
-//! The ways to a server: Cluster, Sentinel, TLS and logins. Each test has real servers of its own.
+//! Tests for the ways to reach a server: Cluster, Sentinel, TLS and authentication. Each test starts its own servers.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 #[path = "../common/mod.rs"]
 mod common;
 
 mod cluster;
-mod logins;
-mod test_cluster;
-mod sentinel;
 mod helpers;
+mod logins;
+mod sentinel;
+mod test_cluster;
 mod tls;

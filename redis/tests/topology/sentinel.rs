@@ -1,4 +1,4 @@
-//! Sentinels that fail over only when they are told to.
+//! Tests for Sentinel setups. The Sentinels fail over only on command.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,11 +6,13 @@ use std::time::Duration;
 use einmal_redis::RedisStore;
 use einmal_services::free_port;
 use einmal_services::redis::Server;
+use einmal_services::wait::until_async;
 use futures_util::future::join_all;
 
 use crate::common::Node;
 use crate::helpers::{
-    assert_done, attempt, config, ids, on_both, open, records, refusal, until, until_reply_contains, work,
+    WAIT_TIMEOUT, assert_done, attempt, config, ids, on_both, open, records, refusal, until_reply_contains,
+    work,
 };
 
 fn watching(name: &str, primary: &Node) -> String {
@@ -27,23 +29,34 @@ async fn pair(program: &Path) -> (Node, Node) {
 
 async fn until_known(sentinel: &Server) {
     let replicas = async || attempt::<Vec<redis::Value>>(&sentinel.address(), "SENTINEL REPLICAS mine").await;
-    until("the replica is known", async || !replicas().await.unwrap().is_empty()).await;
+    until_async("the Sentinel to discover the replica", WAIT_TIMEOUT, async || {
+        !replicas().await.unwrap().is_empty()
+    })
+    .await;
 }
 
 async fn work_before(store: &RedisStore, replica: &Node) {
     work(store, &["before"]).await;
     let record = async || replica.query::<Vec<u8>>("GET {einmal}:1:s:before").await;
-    until("the replica has it", async || record().await.ends_with(b"before")).await;
+    until_async("the outcome to reach the replica", WAIT_TIMEOUT, async || {
+        record().await.ends_with(b"before")
+    })
+    .await;
 }
 
-/// Then many calls come at once, and each of them is the next.
+/// Fails over while the store is idle, and then makes concurrent calls, each of which must reach the new primary.
 async fn fail_over_while_idle(sentinel: &Server, store: &RedisStore, replica: &Node) {
-    // What a store calls idle: no call for a second.
+    // After one second without a call, the store must poll the Sentinels before its next call.
     let (idle, address) = (tokio::time::sleep(Duration::from_secs(1)), sentinel.address());
-    until("a failover begins", async || attempt::<()>(&address, "SENTINEL FAILOVER mine").await.is_ok())
-        .await;
+    until_async("a failover to begin", WAIT_TIMEOUT, async || {
+        attempt::<()>(&address, "SENTINEL FAILOVER mine").await.is_ok()
+    })
+    .await;
     let primary = async || attempt::<(String, u16)>(&address, "SENTINEL GET-MASTER-ADDR-BY-NAME mine").await;
-    until("the replica is named", async || primary().await.unwrap().1 == replica.server.port).await;
+    until_async("the Sentinel to report the replica as the primary", WAIT_TIMEOUT, async || {
+        primary().await.unwrap().1 == replica.server.port
+    })
+    .await;
     idle.await;
 
     let all = ids("after", 8);
@@ -65,7 +78,7 @@ fn next_call_reaches_the_new_primary_when_the_old_one_is_dead() {
     });
 }
 
-/// The old one would take writes for some seconds more, and lose them.
+/// The old primary would accept writes for several more seconds, and then lose them.
 #[test]
 fn next_call_reaches_the_new_primary_while_the_old_one_still_responds() {
     on_both(async |program| {
@@ -88,7 +101,7 @@ fn store_works_without_sentinels_and_learns_of_a_failover_from_another_one() {
             format!("redis+sentinel://127.0.0.1:{},127.0.0.1:{}/mine", first.port, second.server.port);
         let store = open(config(address)).await;
         second.server.kill();
-        // Long enough for the store to ask again.
+        // Wait long enough for the store to poll the Sentinels again.
         tokio::time::sleep(Duration::from_secs(1)).await;
         work_before(&store, &replica).await;
         first.start().unwrap();
@@ -105,8 +118,8 @@ fn master_name_is_required_if_a_sentinel_monitors_two_primaries() {
         refusal(config(&address), "`?master=`").await;
         let dead = free_port().unwrap();
         let unknown = config(format!("{address},127.0.0.1:{dead}?master=hush"));
-        assert!(!refusal(unknown, "watches no primary of the name").await.is_retryable());
-        refusal(config(format!("{}?master=one", one.server.address())), "is no Sentinel").await;
+        assert!(!refusal(unknown, "monitors no primary with the name").await.is_retryable());
+        refusal(config(format!("{}?master=one", one.server.address())), "is not a Sentinel").await;
 
         work(&open(config(format!("{address}/3?master=Two"))).await, &["m"]).await;
         assert!(two.query::<String>("INFO keyspace").await.contains("db3:keys=2"));

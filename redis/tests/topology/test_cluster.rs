@@ -1,16 +1,17 @@
-//! A Cluster that fails over only when it is told to.
+//! A Redis Cluster for tests, which fails over only on command.
 
 use std::ops::Index;
 use std::path::Path;
 
 use einmal_services::free_port;
+use einmal_services::wait::until_async;
 
 use crate::common::Node;
-use crate::helpers::{until, until_reply_contains};
+use crate::helpers::{WAIT_TIMEOUT, until_reply_contains};
 
 const SLOTS: usize = 16384;
 
-/// The primaries have equal ranges of slots, in their order. Their replicas follow them.
+/// The primaries come first in `nodes`, and own equal slot ranges in that order. Their replicas follow.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     primaries: usize,
@@ -71,17 +72,17 @@ impl Cluster {
         self[index].query("CLUSTER MYID").await
     }
 
-    /// Of the record of `id`, where records are spread.
+    /// Returns the slot of the record for `id` under `Placement::ById`.
     pub(crate) async fn slot(&self, id: &str) -> usize {
         self[0].query(&format!("CLUSTER KEYSLOT einmal:1:s:{id}")).await
     }
 
-    /// Who had it at the start.
+    /// Returns the index of the node that initially owned `slot`.
     pub(crate) const fn owner(&self, slot: usize) -> usize {
         slot * self.primaries / SLOTS
     }
 
-    /// Ids whose records go to this node, each with a slot of its own.
+    /// Returns IDs whose records belong to the given node, each in a different slot.
     pub(crate) async fn ids_on(&self, index: usize, start: &str, count: usize) -> Vec<String> {
         let mut found = std::collections::BTreeMap::new();
         for id in (0..u32::MAX).map(|number| format!("{start}{number}")) {
@@ -117,17 +118,19 @@ impl Cluster {
         }
     }
 
-    /// Until all nodes that run say that this one has slots.
+    /// Waits until all running nodes report that the given node owns slots.
     pub(crate) async fn until_primary(&self, index: usize) {
         let id = self.id(index).await;
         let has_slots = |line: &str| line.starts_with(&id) && line.split(' ').count() > 8;
         for node in self.nodes.iter().filter(|node| node.server.pid().is_some()) {
-            until("a new primary", async || node.query::<String>("CLUSTER NODES").await.lines().any(has_slots))
-                .await;
+            until_async("a new primary", WAIT_TIMEOUT, async || {
+                node.query::<String>("CLUSTER NODES").await.lines().any(has_slots)
+            })
+            .await;
         }
     }
 
-    /// How often this node has answered with an error of this name.
+    /// Returns how often the given node has replied with the error `code`.
     pub(crate) async fn error_count(&self, index: usize, code: &str) -> u64 {
         let (info, start) =
             (self[index].query::<String>("INFO errorstats").await, format!("errorstat_{code}:count="));

@@ -1,4 +1,4 @@
-//! Encrypted connections.
+//! Tests for TLS connections.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::common::Node;
 use crate::helpers::{assert_done, config, ids, on_both, open, records, refusal, work};
 
-/// A root, and what it has signed for 127.0.0.1.
+/// A root certificate, and a certificate for 127.0.0.1 that it has signed.
 struct Authority(TempDir);
 
 impl Authority {
@@ -42,7 +42,7 @@ impl Authority {
         Tls::default().trust(self.text("root.pem"))
     }
 
-    /// A server, and the port at which it has TLS.
+    /// Starts a server, and returns it with its TLS port.
     fn server(&self, program: &Path, more: &str) -> (Node, u16) {
         let (port, file) = (free_port().unwrap(), |name| self.0.path().join(name));
         let settings = format!(
@@ -64,7 +64,7 @@ fn server_certificate_must_match_the_trusted_root_and_the_host_name() {
         let (store, all) = (open(at("127.0.0.1").tls(ours.trusted())).await, ids("m", 2000));
         work(&store, &all).await;
         assert_done(&store, &all).await;
-        refusal(at("127.0.0.1").tls(theirs.trusted()), "name who vouches for it by `tls`").await;
+        refusal(at("127.0.0.1").tls(theirs.trusted()), "set a trusted root certificate with `tls`").await;
         refusal(at("localhost").tls(ours.trusted()), "not valid for name").await;
     });
 }
@@ -75,7 +75,7 @@ fn tls_mismatch_error_names_the_right_scheme() {
     on_both(async |program| {
         let (node, port) = ours.server(program, "tls-auth-clients no");
         refusal(config(format!("redis://:hush@127.0.0.1:{port}")), "needs `rediss://`").await;
-        // It waits for the end of a line, unless the handshake happens to have one.
+        // A plaintext server waits for a line ending, so this times out unless the handshake happens to contain one.
         let plain =
             config(format!("rediss://127.0.0.1:{}", node.server.port)).timeout(Duration::from_millis(300));
         refusal(plain.tls(ours.trusted()), "needs `redis://`").await;
@@ -113,8 +113,8 @@ fn client_certificate_is_presented_and_its_key_is_never_shown() {
         let shown = format!("{store:?} {:?}", showing(&ours, &ours));
         assert!(!shown.contains(ours.text("leaf.key").lines().nth(1).unwrap()), "{shown}");
 
-        refusal(bare.clone(), "a client's certificate").await;
-        refusal(showing(&theirs, &theirs), "a client's certificate").await;
+        refusal(bare.clone(), "a client certificate").await;
+        refusal(showing(&theirs, &theirs), "a client certificate").await;
         let message = showing(&ours, &theirs).build().unwrap_err().to_string();
         assert!(message.contains("don't belong together"), "{message}");
     });

@@ -1,4 +1,4 @@
-//! A database of a test's own on the shared server, for settings and publications that affect a whole database.
+//! A dedicated database on the shared server, for tests of settings and publications that affect a whole database.
 
 use einmal_postgres::{PostgresConfig, PostgresConfigBuilder};
 use einmal_services::{Service, address_or_skip};
@@ -32,7 +32,7 @@ impl Database {
         connect(&self.address).await
     }
 
-    /// `@` stands for the name of the database.
+    /// Runs `sql`, with `@` replaced by the name of the database.
     pub(crate) async fn run(&self, sql: &str) {
         self.client().await.batch_execute(&sql.replace('@', &self.name)).await.unwrap();
     }
@@ -52,7 +52,7 @@ impl Database {
 impl Drop for Database {
     fn drop(&mut self) {
         let (server, name) = (self.server.clone(), self.name.clone());
-        // The test's own runtime may be the one that drops it.
+        // Use a new thread, because the drop may happen inside the test's runtime.
         let dropped = std::thread::spawn(move || {
             tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
                 let client = connect(&server).await;

@@ -1,4 +1,4 @@
-//! A worker that books messages into a ledger, through any client.
+//! A test handler that books each message into a ledger table, through any client, and a helper that runs a worker.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Schema, request};
 
-/// A client's transaction.
+/// A transaction of any supported client.
 #[async_trait]
 pub(crate) trait Sql: Send {
     async fn run(&mut self, sql: String) -> Result<(), Failure>;
@@ -33,7 +33,7 @@ impl Sql for PostgresTx {
     }
 }
 
-/// Books each message, and then does what its id says.
+/// A handler that books each message, and then simulates the fault that the message's ID names.
 #[derive(Clone)]
 pub(crate) struct Ledger {
     pub(crate) schema: Schema,
@@ -62,7 +62,7 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Ledger {
     }
 }
 
-/// Goes on after a statement has failed, though the server then refuses all others.
+/// Continues after a failed statement, although the server then refuses all further statements.
 #[async_trait]
 impl<S: TransactionalStore<Tx: Sql>> BatchTxHandler<S> for Ledger {
     async fn handle(&self, batch: Vec<Context>, tx: &mut S::Tx) -> Result<Answers, Failure> {
@@ -80,7 +80,7 @@ pub(crate) fn settings(shared_tx: usize) -> Settings {
     Settings::new(Scope::new("scope").unwrap()).policy(policy.build().unwrap())
 }
 
-/// Until all are settled.
+/// Runs a worker on the space-separated `ids` until all messages are settled.
 pub(crate) async fn work(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) {
     let (mut hand, source) = hand_source();
     for (offset, id) in (0..).zip(ids.split(' ')) {
@@ -107,12 +107,12 @@ impl Ledger {
         self.runs.lock().unwrap().iter().filter(|ran| *ran == id).count()
     }
 
-    /// With a clock that only the message `slow` moves.
+    /// Adds a clock that only the message `slow` advances.
     pub(crate) fn with_manual_clock(&self, settings: Settings) -> Settings {
         settings.clock(self.clock.shared())
     }
 
-    /// The ids of each transaction.
+    /// Returns the IDs that each transaction booked.
     pub(crate) async fn commits(&self) -> Vec<String> {
         let sql = self
             .schema
@@ -120,8 +120,12 @@ impl Ledger {
         self.schema.client().await.query(&sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
     }
 
-    /// With each kind of handler and of trouble: every row once, in order, and only the guilty are charged.
-    pub(crate) async fn assert_each_message_is_booked_once<S: TransactionalStore<Tx: Sql> + Clone>(&self, store: S) {
+    /// Checks every kind of handler against every kind of fault. Each row must be booked once and in order, and only
+    /// messages that are at fault may have an attempt counted.
+    pub(crate) async fn assert_each_message_is_booked_once<S: TransactionalStore<Tx: Sql> + Clone>(
+        &self,
+        store: S,
+    ) {
         let ids = "a fails b a swallows c deferred ignores deadlock cut d b";
         for (lanes, kind) in
             [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| [1, 32, 0].map(|kind| (lanes, kind)))

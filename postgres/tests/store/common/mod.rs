@@ -1,11 +1,11 @@
-//! A store in a schema of its own, whose time is in the test's hands.
+//! Shared test helpers: a store in its own schema with a controllable clock, and the conformance harness.
 
 pub(crate) mod database;
-pub(crate) mod drivers;
 pub(crate) mod dedicated;
+pub(crate) mod drivers;
+pub(crate) mod ledger;
 pub(crate) mod pooler;
 pub(crate) mod proxy;
-pub(crate) mod ledger;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,11 +15,15 @@ use async_trait::async_trait;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Token};
 use einmal::{DedupKey, DedupStore, DedupStoreExt, MessageId, Policy, Scope, StoreErrorKind};
 use einmal_postgres::{PostgresConfig, PostgresConfigBuilder, PostgresStore, migrate};
+use einmal_services::wait::until_async;
 use einmal_services::{Service, address_or_skip};
 use einmal_testkit::conformance::{Bounds, Harness};
 use tokio_postgres::{Client, NoTls};
 
-/// A schema with Einmal's tables, whose clock a test can push on. Gone with its last handle.
+/// The deadline for conditions that tests wait for.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A schema with Einmal's tables and a clock that the test can advance. It is dropped with its last handle.
 #[derive(Clone)]
 pub(crate) struct Schema(Arc<SchemaGuard>);
 
@@ -29,17 +33,18 @@ struct SchemaGuard {
 }
 
 impl Schema {
-    /// In the server that tests have; `None` after the test was written down as skipped.
+    /// Creates a schema on the shared test server. Returns `None` after the test was recorded as skipped.
     pub(crate) async fn create() -> Option<Self> {
         let test = std::thread::current().name().unwrap_or("postgres").to_owned();
         Some(Self::at(address_or_skip(Service::Postgres, &test)?).await)
     }
 
-    /// In another server.
+    /// Creates a schema on the server at `address`.
     pub(crate) async fn at(address: String) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let next = NEXT.fetch_add(1, Ordering::Relaxed);
-        let schema = Self(Arc::new(SchemaGuard { address, schema: format!("t{}_{next}", std::process::id()) }));
+        let schema =
+            Self(Arc::new(SchemaGuard { address, schema: format!("t{}_{next}", std::process::id()) }));
         migrate(&schema.config().build().unwrap()).await.unwrap();
         schema
             .run(
@@ -62,14 +67,16 @@ impl Schema {
         &self.0.address
     }
 
-    /// The same at another address.
+    /// Returns the configuration for this schema at another address.
     pub(crate) fn config_at(&self, address: &str) -> PostgresConfigBuilder {
         PostgresConfig::builder(address).schema(&self.0.schema)
     }
 
-    /// The same as another user.
+    /// Returns the configuration for this schema as another user.
     pub(crate) fn config_as(&self, user: &str) -> PostgresConfigBuilder {
-        let Some((scheme, rest)) = self.0.address.split_once("://") else { panic!("no address") };
+        let Some((scheme, rest)) = self.0.address.split_once("://") else {
+            panic!("the address is not a URL")
+        };
         let location = rest.split_once('@').map_or(rest, |(_, location)| location);
         self.config_at(&format!("{scheme}://{user}@{location}"))
     }
@@ -82,7 +89,7 @@ impl Schema {
         connect(&self.0.address).await
     }
 
-    /// This text, in which `@` is the schema.
+    /// Returns `sql` with `@` replaced by the schema's name.
     pub(crate) fn sql(&self, sql: &str) -> String {
         sql.replace('@', &self.0.schema)
     }
@@ -95,7 +102,7 @@ impl Schema {
         self.client().await.batch_execute(sql).await.unwrap();
     }
 
-    /// Ends those that this schema's stores have.
+    /// Terminates the connections of this schema's stores.
     pub(crate) async fn end_connections(&self) {
         let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = '@'";
         self.run(sql).await;
@@ -106,7 +113,7 @@ impl Schema {
     }
 }
 
-/// A claim of this message under the default policy.
+/// Returns a claim request for `id` under the default policy.
 pub(crate) fn request(id: &str) -> ClaimRequest {
     ClaimRequest {
         key: DedupKey::new(Scope::new("scope").unwrap(), MessageId::new(id).unwrap()),
@@ -125,26 +132,16 @@ pub(crate) async fn claim(store: &impl DedupStore, id: &str) -> Claim {
     }
 }
 
-/// What is said when a store can't be used as this has it.
+/// Returns the error message of a store that refuses to connect with `config`.
 pub(crate) async fn refused(config: PostgresConfig) -> String {
     let error = PostgresStore::connect(config).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Misuse, "{error}");
     error.to_string()
 }
 
-/// Polls until `condition` holds.
-pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(120), wait).await.unwrap();
-}
-
 /// Polls until `sql` returns a row.
 pub(crate) async fn until_row(client: &Client, sql: &str) {
-    until(async || !client.query(sql, &[]).await.unwrap().is_empty()).await;
+    until_async(sql, WAIT_TIMEOUT, async || !client.query(sql, &[]).await.unwrap().is_empty()).await;
 }
 
 pub(crate) async fn connect(address: &str) -> Client {
@@ -155,13 +152,13 @@ pub(crate) async fn connect(address: &str) -> Client {
 
 impl Drop for SchemaGuard {
     fn drop(&mut self) {
-        // A test that fails with a transaction open can't roll it back while its runtime waits here.
+        // Terminate open transactions first. A failing test cannot roll them back while its runtime is blocked here.
         let sql = "SELECT pg_terminate_backend(a.pid) FROM pg_stat_activity a WHERE a.state = 'idle in transaction' AND a.pid IN (
             SELECT l.pid FROM pg_locks l JOIN pg_class c ON c.oid = l.relation WHERE c.relnamespace = to_regnamespace('@')
         ) AND a.datname = current_database();
         DROP SCHEMA IF EXISTS @ CASCADE";
         let (address, sql) = (self.address.clone(), sql.replace('@', &self.schema));
-        // A test's own runtime may be the one that drops it.
+        // Use a new thread, because the drop may happen inside the test's runtime.
         let gone = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async { connect(&address).await.batch_execute(&sql).await.unwrap() });
@@ -170,7 +167,7 @@ impl Drop for SchemaGuard {
     }
 }
 
-/// The suite's harness.
+/// The harness for the conformance suites.
 #[derive(Default)]
 pub(crate) struct PostgresHarness {
     last: Mutex<Option<(Schema, Bounds)>>,
@@ -214,7 +211,7 @@ impl Harness for PostgresHarness {
     }
 
     async fn advance(&self, by: Duration) {
-        // A call whose future was dropped must not begin after this.
+        // Wait for calls whose futures were dropped, so that none of them runs after the clock has moved.
         let opened = self.opened.lock().unwrap().clone();
         for store in opened {
             store.rest().await;
@@ -227,8 +224,8 @@ impl Harness for PostgresHarness {
     }
 
     async fn reopen(&self, store: PostgresStore) -> Option<PostgresStore> {
-        // The server ends what it has begun, also when the process is gone: the cases look at several keys, one after
-        // the other, and must not see it half done.
+        // The server finishes a call even if its process is gone. The suite reads several keys one after another, and
+        // must not see a half-finished call.
         store.rest().await;
         Some(self.open_again().await)
     }

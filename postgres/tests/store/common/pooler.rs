@@ -1,4 +1,4 @@
-//! A PgBouncer of a test's own.
+//! A dedicated PgBouncer for one test.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use einmal_services::{Service, Url, address_or_skip, free_port, skip, which};
 use tempfile::TempDir;
 
-/// A PgBouncer with two connections to the server, in its mode `transaction`.
+/// A PgBouncer that by default runs in `transaction` mode with two server connections.
 pub(crate) struct Pooler {
     process: Child,
     pub(crate) address: String,
@@ -22,7 +22,8 @@ impl Drop for Pooler {
 }
 
 impl Pooler {
-    /// With these further settings; `None` after the test was written down as skipped.
+    /// Starts PgBouncer with the additional settings in `more`. Returns `None` after the test was recorded as
+    /// skipped.
     pub(crate) async fn start(test: &str, more: &str) -> Option<Self> {
         let server = address_or_skip(Service::Postgres, test)?;
         if which("pgbouncer").is_none() {
@@ -46,7 +47,7 @@ impl Pooler {
         let dir = TempDir::new().unwrap();
         let file = dir.path().join("pgbouncer.ini");
         fs::write(&file, settings).unwrap();
-        // It refuses to be root.
+        // PgBouncer refuses to run as root.
         let root = fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0);
         let mut command = Command::new("pgbouncer");
         if root {

@@ -1,4 +1,4 @@
-//! The queue against its suite, on a real server.
+//! Runs the queue conformance suite against a real server, both directly and through PgBouncer.
 
 mod direct {
     use einmal_services::{Service, address_or_skip};

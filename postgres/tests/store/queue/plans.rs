@@ -1,4 +1,5 @@
-//! What a call reads does not depend on how much waits, whatever the tables held when it was planned.
+//! Tests that the number of rows a queue call reads does not grow with the backlog, whatever the tables held when the
+//! call was planned.
 
 use tokio_postgres::Client;
 
@@ -7,7 +8,7 @@ use crate::common::Schema;
 const ALL: &str = "'q', array(SELECT generate_series(0, 15)), @.queue_fences('q')";
 const EMPTY: &str = "'q', '{15}', (@.queue_fences('q'))[16:16]";
 
-/// Each table gets 20,000 rows, and none in the last shard. The first keys that are aside are due.
+/// Fills each table with 20,000 rows, none of them in the last shard. The first blocked ordering keys are due.
 const FILL: &str = "CREATE TEMPORARY VIEW e AS SELECT
         nextval('@.queue_numbers') AS number, n / 15 * 16 + n % 15 AS ordering, 0 AS at, n % 15 AS shard, false AS noted,
         'q' AS queue, ''::bytea AS id, ''::bytea AS body
@@ -19,7 +20,7 @@ const FILL: &str = "CREATE TEMPORARY VIEW e AS SELECT
     INSERT INTO @.queue_ready SELECT * FROM e;
     SELECT @.queue_recount()";
 
-/// With the most rows that each may read. A move looks at 1,024 entries.
+/// Returns each call with the maximum number of rows that it may read. A move scans 1,024 entries.
 fn calls() -> Vec<(String, i64)> {
     let finish = |delay: &str, reason: &str| {
         format!(
@@ -50,7 +51,7 @@ fn calls() -> Vec<(String, i64)> {
     ]
 }
 
-/// Rows of tables and indexes, as this transaction has counted them.
+/// Returns the number of table and index rows that the current transaction has read.
 async fn read(schema: &Schema, client: &Client) -> i64 {
     let sql = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::int8 FROM pg_class
         WHERE relnamespace = '@'::regnamespace AND relname LIKE 'queue%'";
@@ -70,7 +71,7 @@ async fn queue_calls_use_indexes_on_full_and_empty_shards() {
             }
         };
         analyze(before).await;
-        // Each statement is planned on tables that are next to empty.
+        // Plan each statement while the tables are almost empty.
         run("SELECT @.queue_attach('{q,q,q}', '{a,b,c}', '{1,2,3}', '{0,0,1}', '{a,b,c}', '{1,1,1}', '{}', '{}', '{}', '{}', '{t}')").await;
         for (call, _) in calls() {
             run(&call).await;

@@ -1,4 +1,4 @@
-//! Leases, and relays that share a queue.
+//! Tests for shard leases, and for relays that share a queue.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -11,21 +11,22 @@ use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
 use einmal::store::queue::{QueueStore, Verdict};
 use einmal::{Context, Failure, Idempotent, Scope, Settings};
 use einmal_postgres::PostgresStore;
+use einmal_services::wait::until_async;
 use tokio_util::sync::CancellationToken;
 
-use super::{HOLDER, LEASE, drain, entry, hold, name, shards, take, until};
-use crate::common::{Schema, proxy, request};
+use super::{HOLDER, LEASE, drain, entry, hold, name, shards, take};
+use crate::common::{Schema, WAIT_TIMEOUT, proxy, request};
 
-/// A key, and which of its messages.
+/// An ordering key, and the message's sequence number within that key.
 type Payload = (u64, u64);
 
-/// Notes each payload, with the relay that has delivered it.
+/// A destination that records each payload, with the number of the relay that delivered it.
 #[derive(Clone, Default)]
 struct Recorder(usize, Arc<Mutex<Vec<(usize, Payload)>>>);
 
 #[async_trait]
 impl Destination for Recorder {
-    /// Leases are kept three times a second.
+    /// With this time limit, the relay maintains its leases three times a second.
     fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy { time_limit: Duration::from_secs(1), ..DeliveryPolicy::default() }
     }
@@ -37,7 +38,7 @@ impl Destination for Recorder {
     }
 }
 
-/// Runs until what it returns is awaited.
+/// Starts a relay. Awaiting the returned future stops it.
 fn relay(store: PostgresStore, recorder: Recorder) -> impl Future<Output = ()> {
     let (relay, stop) =
         (Relay::builder(store).destination("out", recorder).build().unwrap(), CancellationToken::new());
@@ -53,15 +54,16 @@ fn relay(store: PostgresStore, recorder: Recorder) -> impl Future<Output = ()> {
 async fn relays_share_and_hand_over_shards_without_duplicates_or_reordering() {
     let Some(schema) = Schema::create().await else { return };
     let (store, recorder) = (schema.store().await, Recorder::default());
-    // No lease ends, however slow the machine.
+    // Freeze the clock, so that no lease expires on a slow machine.
     schema
         .run("CREATE OR REPLACE FUNCTION @.now() RETURNS bigint LANGUAGE sql AS 'SELECT 1::bigint << 50'")
         .await;
     let settings = Settings::new(Scope::new("scope").unwrap()).outbox(Outbox::new(["out"]));
-    let idempotent = Idempotent::new(store.clone(), |_: Context| async { Ok::<_, Failure>(()) }, settings).unwrap();
+    let idempotent =
+        Idempotent::new(store.clone(), |_: Context| async { Ok::<_, Failure>(()) }, settings).unwrap();
     let mut rounds = 0;
     let mut send_until_delivered_by = async |relay: usize| {
-        until(async || {
+        until_async("a delivery by the relay", WAIT_TIMEOUT, async || {
             let sender = idempotent.sender_of(request(&rounds.to_string()).key).await.unwrap();
             for key in 0..64_u64 {
                 sender
@@ -81,17 +83,20 @@ async fn relays_share_and_hand_over_shards_without_duplicates_or_reordering() {
     send_until_delivered_by(2).await;
     let (client, halves) =
         (schema.client().await, "SELECT FROM @.queue_shards GROUP BY holder HAVING count(holder) = 8");
-    until(async || client.execute(&schema.sql(halves), &[]).await.unwrap() == 2).await;
+    until_async("each relay to hold half of the shards", WAIT_TIMEOUT, async || {
+        client.execute(&schema.sql(halves), &[]).await.unwrap() == 2
+    })
+    .await;
     first.await;
     let third = start(3).await;
     send_until_delivered_by(3).await;
     second.await;
-    until(async || store.look().await.unwrap().is_empty()).await;
+    until_async("the queue to drain", WAIT_TIMEOUT, async || store.look().await.unwrap().is_empty()).await;
     third.await;
 
     let mut next = HashMap::new();
     for (_, (key, count)) in recorder.1.lock().unwrap().iter() {
-        assert_eq!(next.insert(*key, count + 1).unwrap_or(0), *count, "of {key}");
+        assert_eq!(next.insert(*key, count + 1).unwrap_or(0), *count, "ordering key {key}");
     }
     assert_eq!(next.into_values().collect::<Vec<_>>(), [rounds; 64]);
     let held = "SELECT FROM @.queue_holders UNION ALL SELECT FROM @.queue_shards WHERE holder IS NOT NULL";
@@ -101,17 +106,18 @@ async fn relays_share_and_hand_over_shards_without_duplicates_or_reordering() {
 #[tokio::test]
 async fn idle_relay_makes_one_query_per_poll_for_all_its_queues() {
     let Some(schema) = Schema::create().await else { return };
-    let (address, sent) = proxy::listening(schema.address()).await;
-    // As behind a pooler, so that each query's text is sent.
+    let (proxy, sent) = proxy::recording(schema.address()).await;
+    // Use pooler mode, so that the text of each query is sent.
     let store =
-        PostgresStore::connect(schema.config_at(&address).pooler(true).build().unwrap()).await.unwrap();
-    let relay = Relay::builder(store).destination("a", Recorder::default()).destination("b", Recorder::default());
+        PostgresStore::connect(schema.config_at(&proxy.address).pooler(true).build().unwrap()).await.unwrap();
+    let relay =
+        Relay::builder(store).destination("a", Recorder::default()).destination("b", Recorder::default());
     let relay = relay.build().unwrap();
     sent.lock().unwrap().clear();
     let count = |expected| String::from_utf8_lossy(&sent.lock().unwrap()).matches(expected).count();
     tokio::select! {
         ended = relay.run(CancellationToken::new()) => panic!("{ended:?}"),
-        () = until(async || count("queue_hold") >= 4) => {}
+        () = until_async("four polls", WAIT_TIMEOUT, async || count("queue_hold") >= 4) => {}
     }
     // Each query ends with a Sync message. Behind a pooler, the store also checks periodically which server it reaches.
     assert_eq!(count("S\0\0\0\x04"), count("queue_hold") + count("pg_postmaster_start_time"));
@@ -167,7 +173,10 @@ async fn finish_and_shard_takeover_exclude_each_other() {
     let take_over = async {
         let waits =
             "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
-        until(async || client.execute(waits, &[]).await.unwrap() > 0).await;
+        until_async("the finish to wait for the lock", WAIT_TIMEOUT, async || {
+            client.execute(waits, &[]).await.unwrap() > 0
+        })
+        .await;
         run("COMMIT").await;
     };
     assert_eq!(tokio::join!(finish, take_over).0, [false]);

@@ -1,4 +1,4 @@
-//! Tables that are missing, of another version, or somebody else's.
+//! Tests for queue tables that are missing, have another version, or belong to another role.
 
 use einmal::store::queue::{QueueStore, Take};
 use einmal::{DedupStoreExt, StoreError, StoreErrorKind, TransactionalStore};
@@ -7,7 +7,7 @@ use einmal_postgres::{PostgresConfig, PostgresStore, migrate, migrations, queue_
 use super::{HOLDER, LEASE, drain, entry, name};
 use crate::common::{Schema, claim};
 
-/// A schema as the first release makes it.
+/// Creates the schema of version 0.1.0, which has no queue.
 async fn released(schema: &Schema) -> PostgresConfig {
     let config = schema.config().prefix("old_").build().unwrap();
     for step in migrations(&config) {
@@ -30,7 +30,10 @@ async fn schema_without_a_queue_works_and_migrate_adds_the_queue() {
     let (held, remedy) = (claim(&store, "m").await, "einmal_postgres::migrate");
     assert_misuse(store.look().await, remedy);
     assert_misuse(store.hold(HOLDER, vec![(name(), LEASE)]).await, remedy);
-    assert_misuse(store.take(Take { queue: name(), shards: vec![], skip: vec![], limit: 1, bytes: 1 }).await, remedy);
+    assert_misuse(
+        store.take(Take { queue: name(), shards: vec![], skip: vec![], limit: 1, bytes: 1 }).await,
+        remedy,
+    );
     for count in [1, 2] {
         let entries = vec![entry(1, "a"); count];
         assert_misuse(store.push(entries.clone()).await, remedy);
@@ -61,7 +64,7 @@ async fn missing_queue_privileges_are_named_and_no_others_are_needed() {
     let sequences = "GRANT USAGE ON ALL SEQUENCES IN SCHEMA @ TO @_user";
     schema.run(&format!("CREATE ROLE @_user LOGIN; GRANT USAGE ON SCHEMA @ TO @_user; {tables}")).await;
     let user = schema.config_as(&schema.sql("@_user")).prefix("old_").build().unwrap();
-    // As before there was a queue.
+    // `migrate` must still succeed for this role, as it did before the queue existed.
     migrate(&user).await.unwrap();
     let store = PostgresStore::connect(user).await.unwrap();
     assert_misuse(store.look().await, "queue_migrations");

@@ -1,4 +1,4 @@
-//! Entries in transactions: a handler's, and the user's own.
+//! Tests for queue entries that are added in a handler's transaction or in the user's own.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ fn complete(claim: &Claim) -> SettleRequest {
     SettleRequest { claim: claim.clone(), verb: Verb::Complete { result: None }, group: None }
 }
 
-/// With one entry and with two, which are different statements. `clients` runs it for each client.
+/// Checks one entry and two entries, which use different statements. `clients` calls this for each client.
 pub(crate) async fn assert_entries_are_stored_only_on_commit<S: TransactionalStore<Tx: Sql>>(
     schema: &Schema,
     inbox: &S,
@@ -51,7 +51,7 @@ pub(crate) async fn assert_entries_are_stored_only_on_commit<S: TransactionalSto
         inbox.attach(&mut tx, vec![entry(7, "undone")].into()).await.unwrap();
         assert!(inbox.roll_back_to_savepoint(&mut tx, 1).await);
         inbox.commit(tx, &held, None).await.unwrap();
-        // It was applied before.
+        // The outcome is already stored, so this commit must not add the entries again.
         inbox.commit(send(&held).await, &held, None).await.unwrap();
         assert_eq!(drain(&store).await, bodies);
 
@@ -105,7 +105,7 @@ async fn entry_that_commits_late_is_taken_and_blocks_no_other_writer() {
     assert_eq!(store.look().await.unwrap(), []);
 }
 
-/// A batch is sorted by its keys, and cut where it is long or names a key twice.
+/// The store sorts a batch by key, and splits it if it is large or contains a key twice.
 #[tokio::test]
 async fn entries_are_stored_in_the_order_of_their_requests() {
     let Some(schema) = Schema::create().await else { return };
@@ -141,7 +141,7 @@ async fn queue_counts_of_closed_connections_are_merged() {
     assert_eq!(counts().await, Some((1, 3)));
 }
 
-/// The claim with which an accepted key's outcome is stored.
+/// Accepts a key, and returns the claim with which a job worker would store its outcome.
 async fn accepted(store: &PostgresStore, id: &str) -> Claim {
     let original = request(id);
     let accept =
@@ -159,7 +159,7 @@ async fn accepted(store: &PostgresStore, id: &str) -> Claim {
 async fn accepted_keys_are_purged_whichever_statement_stored_their_outcome() {
     let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
-    let (single, in_tx) = (accepted(&store, "alone").await, accepted(&store, "in tx").await);
+    let (single, in_tx) = (accepted(&store, "single").await, accepted(&store, "in tx").await);
     store.complete(&single, None).await.unwrap();
     store.commit(store.begin(&in_tx).await.unwrap(), &in_tx, None).await.unwrap();
     schema.advance(2 * single.rules.retention).await;
