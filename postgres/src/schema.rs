@@ -170,7 +170,8 @@ pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) ->
         ));
     }
     if !exists {
-        return misuse(format!("{subject} has no Einmal tables: {remedy}"));
+        // The `einmal` command recognizes this error by its text.
+        return misuse(format!("{subject} has no tables of Einmal: {remedy}"));
     }
     let rows = connections.query(&names.render("SELECT version FROM @@meta"), &[]).await?;
     let version: i32 = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0);

@@ -17,7 +17,7 @@ async fn missing_or_mismatched_schema_is_refused_with_a_fix() {
     let config = || schema.config().build().unwrap();
     let other = schema.config().prefix("other_").build().unwrap();
     let missing = refused(other.clone()).await;
-    assert!(missing.contains("has no Einmal tables") && missing.contains("migrate"), "{missing}");
+    assert!(missing.contains("has no tables of Einmal") && missing.contains("migrate"), "{missing}");
     schema.run("UPDATE @.meta SET version = 0").await;
     let old = refused(config()).await;
     assert!(old.contains("has version 0, but this release needs 1"), "{old}");

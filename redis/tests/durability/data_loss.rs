@@ -118,7 +118,7 @@ impl<'a> Setup<'a> {
         let survivors = [is_done(&store, "early").await, is_done(&store, "late").await];
         assert!(
             !is_durable || survivors == [true; 2],
-            "the store reported itself as durable, but the survivors are {kept:?}: {blow:?}"
+            "the store reported itself as durable, but the survivors are {survivors:?}: {crash:?}"
         );
         survivors
     }

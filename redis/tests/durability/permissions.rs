@@ -94,7 +94,7 @@ async fn store_without_info_or_config_warns_and_is_not_durable(program: &Path) {
         node.query::<()>("CLIENT KILL USER app").await;
         assert!(is_done(&store, lacks).await);
         let log = log::take_lines();
-        assert_eq!(log.matches("does not report").count(), 1, "{log}");
+        assert_eq!(log.matches("through `").count(), 1, "{log}");
         assert!(log.contains(&format!("through `{lacks}`")), "{log}");
     }
 }

@@ -74,8 +74,8 @@ async fn queue_operations_retried_after_a_lost_reply_apply_once(program: &Path) 
     proxy.with_lost_reply(store.push(vec![accept_request("a").entry])).await.unwrap();
     assert_eq!(numbers(Which::Waiting).await.len(), 1);
     for id in ["b", "c"] {
-        let bury = store.bury(accept_request(id).entry, "attempts".to_owned(), History::default());
-        proxy.with_lost_reply(bury).await.unwrap();
+        let dead_letter = store.bury(accept_request(id).entry, "attempts".to_owned(), History::default());
+        proxy.with_lost_reply(dead_letter).await.unwrap();
     }
     let [b, c] = numbers(Which::Dead).await[..] else { panic!("expected two dead letters") };
     assert_eq!(proxy.with_lost_reply(store.resend(&queue, vec![b])).await.unwrap(), 1);

@@ -1,5 +1,4 @@
--- Resends or discards dead letters. The arguments are the queue, whether to resend, and the numbers of the dead
--- letters.
+-- Resends or discards dead letters. The arguments are the queue, whether to resend, and the entry numbers.
 local queue, is_resent, removed = queue_of(argument()), argument() == '1', 0
 while consumed < #ARGV do
   local number = argument()
