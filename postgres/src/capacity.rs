@@ -27,22 +27,22 @@ const MAX_SCOPES: usize = 1000;
 
 /// Scans the next records between the keys `$1` and `$2`, which all belong to scope `$4`, and deletes those that have
 /// expired at time `$3`. Like the purge, it skips locked rows and records the highest fencing token last.
-const SCAN_SCOPE: &str = "WITH looked AS MATERIALIZED (
-    SELECT t.key, t.ctid AS place, CASE WHEN t.state <= 1 THEN greatest(t.expires_at, t.until) ELSE t.expires_at END AS ends
-    FROM @@records t WHERE t.key > $1 AND t.key < $2 ORDER BY t.key LIMIT @LOOK
+const SCAN_SCOPE: &str = "WITH scanned AS MATERIALIZED (
+    SELECT t.key, t.ctid AS row_id, CASE WHEN t.state <= 1 THEN greatest(t.expires_at, t.until) ELSE t.expires_at END AS ends
+    FROM @@records t WHERE t.key > $1 AND t.key < $2 ORDER BY t.key LIMIT @SCAN_ROWS
 ), due AS MATERIALIZED (
-    SELECT d.ctid AS place FROM @@records d
-    WHERE d.ctid = ANY (ARRAY(SELECT l.place FROM looked l WHERE l.ends <= $3))
+    SELECT d.ctid AS row_id FROM @@records d
+    WHERE d.ctid = ANY (ARRAY(SELECT l.row_id FROM scanned l WHERE l.ends <= $3))
         AND d.expires_at <= $3 AND NOT (d.state <= 1 AND d.until > $3)
     FOR UPDATE SKIP LOCKED
 ), old AS (
-    DELETE FROM @@records t WHERE t.ctid = ANY (ARRAY(SELECT due.place FROM due)) RETURNING t.fence
+    DELETE FROM @@records t WHERE t.ctid = ANY (ARRAY(SELECT due.row_id FROM due)) RETURNING t.fence
 ), gone AS (
     SELECT count(*) AS keys, max(old.fence) AS fence FROM old
 ), noted AS MATERIALIZED (
     SELECT @@count(ARRAY[$4], ARRAY[-g.keys]), @@took(g.fence) FROM gone g WHERE g.keys > 0
 )
-SELECT g.keys, (SELECT l.key FROM looked l ORDER BY l.key OFFSET @LOOK - 1), (SELECT min(l.ends) FROM looked l),
+SELECT g.keys, (SELECT l.key FROM scanned l ORDER BY l.key OFFSET @SCAN_ROWS - 1), (SELECT min(l.ends) FROM scanned l),
     (SELECT count(*) FROM noted)
 FROM gone g";
 
@@ -64,7 +64,7 @@ struct ScanProgress {
 
 impl Reclaimer {
     pub(crate) fn new(names: &Names) -> Self {
-        let scan_scope = names.render(&SCAN_SCOPE.replace("@LOOK", &SCAN_ROWS.to_string()));
+        let scan_scope = names.render(&SCAN_SCOPE.replace("@SCAN_ROWS", &SCAN_ROWS.to_string()));
         Self { scan_scope, progress_by_scope: Mutex::default() }
     }
 

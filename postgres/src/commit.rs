@@ -28,7 +28,7 @@ const NOT_HELD_MESSAGE: &str =
 const IS_PRIMARY: &str = "(current_setting('default_transaction_read_only') = 'off')";
 
 /// The general statement, for any set of requests.
-const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @IS_PRIMARY THEN (@WORDS || s.answer)::boolean END
+const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @IS_PRIMARY THEN (@MESSAGE || s.answer)::boolean END
     FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s";
 
 /// The statement for one completion, optionally with the start of the next handler. It costs little more than half as
@@ -44,8 +44,8 @@ const UPSERT: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) 
     ended_token = coalesce(excluded.ended_token, t.ended_token)
 WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.fence = excluded.fence
         AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now() AND @IS_PRIMARY
-    THEN true ELSE (@WORDS || t.state)::boolean END
-RETURNING set_config('synchronous_commit', @LEVEL, CASE WHEN t.first_at >= 0 THEN true ELSE (@WORDS || t.first_at)::boolean END)";
+    THEN true ELSE (@MESSAGE || t.state)::boolean END
+RETURNING set_config('synchronous_commit', @LEVEL, CASE WHEN t.first_at >= 0 THEN true ELSE (@MESSAGE || t.first_at)::boolean END)";
 const COMPLETED: &str =
     "($1, $2, -1, @@now() + $5, 0, @@now(), $2, 0, 0, 0, $6, 4, $7, 2, $3, NULL, $4, NULL, $8)";
 const NEXT: &str = "($9, $10, -1, @@now() + $5, 0, @@now() + $13, NULL, 0, 0, 0, 0, 0, $14, NULL, $11, $12, NULL, NULL, NULL)";
@@ -61,7 +61,7 @@ impl CommitStatements {
     pub(crate) fn new(names: &Names) -> Self {
         let sql = |sql: &str, rows: &[&str]| {
             let sql = sql
-                .replace("@WORDS", NOT_HELD_MESSAGE)
+                .replace("@MESSAGE", NOT_HELD_MESSAGE)
                 .replace("@IS_PRIMARY", IS_PRIMARY)
                 .replace("@LEVEL", COMMIT_LEVEL);
             names.render(&sql.replace("@ROWS", &rows.join(", ")))
