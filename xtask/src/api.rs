@@ -1,7 +1,9 @@
-//! `cargo xtask api`: today's public API has everything that each release had.
+//! `cargo xtask api`: checks that the current public API still has everything that each release had.
 //!
-//! rustdoc's JSON becomes a listing with one promise per line. The listings of the releases are in the repository, so no old
-//! commit is built, and a change is compatible when every line of them is still in today's listing.
+//! rustdoc's JSON output is turned into a listing with one promise per line. The listings of the releases are in the
+//! repository, so no old commit is built. A change is compatible if every line of those listings is still in the
+//! current listing. `#[doc(hidden)]` items are listed like all others, so hiding an item is compatible, and removing
+//! a hidden item is not.
 
 mod listing;
 mod render;
@@ -19,17 +21,20 @@ use serde::Deserialize;
 use crate::check::{DOC, DOCKER};
 use crate::command::{capture, cargo, run as run_command};
 use crate::test::SECURE;
+use listing::Listing;
 
 const LISTINGS: &str = "tests/released/api";
-/// Lines of the listings that have changed in a way that breaks no program, each below a comment that says why.
+/// Lines of the release listings that have changed without breaking any program, each below a comment that explains
+/// why.
 const COMPATIBLE: &str = "tests/released/api-compatible.txt";
+const RUSTDOC_FLAGS: [&str; 3] = ["-Zunstable-options", "--output-format=json", "--document-hidden-items"];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Write the listing of this version instead of checking.
     #[arg(long, value_name = "VERSION")]
     record: Option<String>,
-    /// A checkout of the version to record. The default is this one.
+    /// A checkout of the version to record. The default is the current checkout.
     #[arg(long, requires = "record")]
     checkout: Option<PathBuf>,
 }
@@ -58,7 +63,7 @@ struct Target {
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let Some(version) = &args.record else { return check(root, cargo(root)) };
     let checkout = args.checkout.as_deref().unwrap_or(root);
-    let lines = generate(root, checkout, cargo(checkout))?;
+    let lines = generate(root, checkout, cargo(checkout))?.lines;
     let file = root.join(LISTINGS).join(format!("{version}.txt"));
     let text: String = lines.into_iter().map(|line| line + "\n").collect();
     fs::write(&file, text).with_context(|| file.display().to_string())
@@ -66,8 +71,8 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 
 pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
     let read = |file: &Path| fs::read_to_string(file).with_context(|| file.display().to_string());
-    let mut today = generate(root, root, cargo)?;
-    today.extend(read(&root.join(COMPATIBLE))?.lines().map(str::to_owned));
+    let mut current = generate(root, root, cargo)?;
+    current.lines.extend(read(&root.join(COMPATIBLE))?.lines().map(str::to_owned));
 
     let mut files =
         fs::read_dir(root.join(LISTINGS))?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
@@ -75,11 +80,11 @@ pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
     let mut count = 0;
     for file in files {
         let (version, released) = (file.file_stem().unwrap_or_default().display(), read(&file)?);
-        let broken = missing(released.lines(), &today);
+        let broken = missing(released.lines(), &current);
         eprintln!("    {version}: {} promises, {} broken", released.lines().count(), broken.len());
         for line in &broken {
             eprintln!("        was: {line}");
-            for similar in similar(line, &today) {
+            for similar in similar(line, &current.lines) {
                 eprintln!("        now: {similar}");
             }
         }
@@ -93,19 +98,22 @@ pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
     Ok(())
 }
 
-fn missing<'a>(released: impl Iterator<Item = &'a str>, today: &BTreeSet<String>) -> Vec<&'a str> {
-    released.filter(|line| !today.contains(*line)).collect()
+/// Returns the released lines that are not in the current listing.
+fn missing<'a>(released: impl Iterator<Item = &'a str>, current: &Listing) -> Vec<&'a str> {
+    let lines: BTreeSet<_> = current.lines.iter().map(|line| current.normalize(line)).collect();
+    released.filter(|line| !lines.contains(&current.normalize(line))).collect()
 }
 
-/// Today's lines for the same item and the same kind of promise. A lost trait implementation has no successor.
-fn similar<'a>(line: &str, today: &'a BTreeSet<String>) -> impl Iterator<Item = &'a String> {
+/// Returns the current lines for the same item and the same kind of promise as `line`. There are none for a trait
+/// implementation that was lost.
+fn similar<'a>(line: &str, current: &'a BTreeSet<String>) -> impl Iterator<Item = &'a String> {
     let start = |line: &str| line.split([' ', '(', '<']).take(2).collect::<Vec<_>>().join(" ");
     let wanted = start(line);
-    today.iter().filter(move |other| !wanted.ends_with(" impl") && start(other) == wanted)
+    current.iter().filter(move |other| !wanted.ends_with(" impl") && start(other) == wanted)
 }
 
-/// The listing of all published libraries in `checkout`, with all features.
-fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<BTreeSet<String>> {
+/// Returns the listing of all published libraries in `checkout`, with all features.
+fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<Listing> {
     let metadata = capture(cargo(checkout).args(["metadata", "--no-deps", "--format-version=1"]))?;
     let Metadata { packages, target_directory } = serde_json::from_str(&metadata)?;
     let published = packages.iter().filter(|package| package.publish.is_none());
@@ -113,7 +121,8 @@ fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<BTreeSet<S
         .filter_map(|package| Some((package, package.targets.iter().find(|target| target.kind == ["lib"])?)))
         .collect();
 
-    // The features of `check`, so that the dependencies are checked once. An old release lacks some of them.
+    // Use the same features as `check`, so that the dependencies are checked only once. An old release lacks some of
+    // them.
     let exists = |feature: &&str| {
         let (name, feature) = feature.split_once('/').unwrap_or_default();
         packages.iter().any(|package| package.name == name && package.features.contains_key(feature))
@@ -122,12 +131,12 @@ fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<BTreeSet<S
     let names: Vec<_> = libraries.iter().map(|(package, _)| package.name.as_str()).collect();
     doc.args(DOC).args(["--features", &features.join(",")]).env("EINMAL_API_PACKAGES", names.join(" "));
     doc.env("RUSTDOC", root.join("xtask/rustdoc-json.sh"));
-    run_command(doc.env("RUSTDOCFLAGS", "-Zunstable-options --output-format=json"))?;
+    run_command(doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS.join(" ")))?;
 
-    let mut lines = BTreeSet::new();
+    let mut listing = Listing::default();
     for (_, library) in libraries {
         let file = target_directory.join("doc").join(format!("{}.json", library.name));
-        lines.extend(listing::from_file(&file).with_context(|| file.display().to_string())?);
+        listing.add_crate(&file).with_context(|| file.display().to_string())?;
     }
-    Ok(lines)
+    Ok(listing)
 }

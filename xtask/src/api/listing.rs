@@ -1,12 +1,14 @@
-//! Turns a crate's rustdoc JSON into lines, each of which a program may rely on.
+//! Turns a crate's rustdoc JSON into a listing. Each line is one promise that a program may rely on.
 //!
-//! Some additions break programs too: a variant of an exhaustive enum, a field of an exhaustive struct, a trait method without
-//! a default body. So each of those sets is one line, which changes when something is added.
+//! Some additions break programs too: a variant of an exhaustive enum, a field of an exhaustive struct, or a trait
+//! method without a default body, even if it is hidden. Each of those sets is therefore listed as one line, which
+//! changes when a member is added.
 //!
-//! The JSON is read without a schema, because its version changes with nearly every Rust release, and these parts rarely do.
+//! The JSON is read without a schema, because its format version changes with nearly every Rust release, while the
+//! parts that are used here rarely do.
 #![allow(clippy::indexing_slicing, reason = "indexing a JSON value returns null for a missing member")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Result, bail};
@@ -14,25 +16,52 @@ use serde_json::Value;
 
 use super::render::{Renderer, list, tagged, text};
 
-/// The other auto traits are unstable, and differ between compilers.
+/// The stable auto traits. The others differ between compiler versions.
 const AUTO_TRAITS: [&str; 5] = ["Send", "Sync", "Unpin", "UnwindSafe", "RefUnwindSafe"];
 
-pub(super) fn from_file(file: &Path) -> Result<BTreeSet<String>> {
-    let json: Value = serde_json::from_slice(&std::fs::read(file)?)?;
-    let mut listing = Listing { json: &json, render: Renderer::new(&json), lines: BTreeSet::new() };
-    let root = listing.item(&json["root"]);
-    listing.visit(text(&root["name"]), root)?;
-    Ok(listing.lines)
+/// The public API of one or more crates.
+#[derive(Default)]
+pub(super) struct Listing {
+    /// Each line has the path of an item, a space, and a promise about the item.
+    pub(super) lines: BTreeSet<String>,
+    /// Maps the name of each type or trait that is re-exported as `pub use New as Old` to the name `Old`.
+    aliases: BTreeMap<String, String>,
 }
 
-struct Listing<'a> {
+impl Listing {
+    /// Adds the crate that a rustdoc JSON file describes.
+    pub(super) fn add_crate(&mut self, file: &Path) -> Result<()> {
+        let json: Value = serde_json::from_slice(&std::fs::read(file)?)?;
+        let mut visitor = CrateVisitor { json: &json, render: Renderer::new(&json), listing: self };
+        let root = visitor.item(&json["root"]);
+        visitor.visit(text(&root["name"]), root)
+    }
+
+    /// Replaces the names of renamed types in a line's promise with their aliases, for comparing lines.
+    ///
+    /// Signatures show the name under which a type is defined. Without this step, renaming a type would change
+    /// every line that mentions it, although `pub use New as Old` keeps programs compiling.
+    pub(super) fn normalize(&self, line: &str) -> String {
+        let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+        let (path, promise) = line.split_once(' ').unwrap_or((line, ""));
+        let mut normalized = format!("{path} ");
+        for part in promise.split_inclusive(is_separator) {
+            let (name, separator) = part.split_at(part.trim_end_matches(is_separator).len());
+            normalized.extend([self.aliases.get(name).map_or(name, String::as_str), separator]);
+        }
+        normalized
+    }
+}
+
+/// Walks the items of one crate, and adds their promises to a listing.
+struct CrateVisitor<'a> {
     json: &'a Value,
     render: Renderer<'a>,
-    lines: BTreeSet<String>,
+    listing: &'a mut Listing,
 }
 
-impl<'a> Listing<'a> {
-    /// Null for an item that is private, hidden or in another crate.
+impl<'a> CrateVisitor<'a> {
+    /// Returns the item with this ID, or null if the item is private or belongs to another crate.
     fn item(&self, id: &Value) -> &'a Value {
         &self.json["index"][id.to_string()]
     }
@@ -42,7 +71,7 @@ impl<'a> Listing<'a> {
     }
 
     fn add(&mut self, path: &str, promise: &str) {
-        self.lines.insert(format!("{path} {promise}"));
+        self.listing.lines.insert(format!("{path} {promise}"));
     }
 
     fn visit(&mut self, path: &str, item: &'a Value) -> Result<()> {
@@ -57,7 +86,7 @@ impl<'a> Listing<'a> {
             "enum" => {
                 self.add(path, &format!("enum{parameters}{bounds}"));
                 self.members(path, &inner["variants"])?;
-                if is_exhaustive(item) && inner["has_stripped_variants"] == false {
+                if is_exhaustive(item) {
                     self.add(
                         path,
                         &format!("variants are exactly {}", names(self.items(&inner["variants"]))),
@@ -79,7 +108,7 @@ impl<'a> Listing<'a> {
                 self.add(path, &format!("type{parameters}: {}", self.render.bounds(&inner["bounds"])))
             }
             "macro" | "proc_macro" | "extern_crate" => self.add(path, kind),
-            _ => bail!("{path} is a `{kind}`, which the listing does not know yet"),
+            _ => bail!("{path} is a `{kind}`, which the API listing does not support yet"),
         }
         for implementation in self.items(&inner["impls"]) {
             self.implementation(path, &implementation["inner"]["impl"]);
@@ -87,7 +116,8 @@ impl<'a> Listing<'a> {
         Ok(())
     }
 
-    /// Follows re-exports, so that an item is listed under each path that users can write, wherever it is defined.
+    /// Visits the members of a module, enum or trait. It follows re-exports, so that an item is listed under every
+    /// path that users can write, wherever the item is defined.
     fn members(&mut self, parent: &str, ids: &Value) -> Result<()> {
         for member in self.items(ids) {
             let ("use", import) = tagged(&member["inner"]) else {
@@ -98,7 +128,13 @@ impl<'a> Listing<'a> {
             match tagged(&target["inner"]) {
                 ("module", module) if import["is_glob"] == true => self.members(parent, &module["items"])?,
                 _ if target["crate_id"] != 0 => self.add(&path, "re-export"),
-                _ => self.visit(&path, target)?,
+                (kind, _) => {
+                    let (name, alias) = (text(&target["name"]), text(&import["name"]));
+                    if name != alias && matches!(kind, "struct" | "enum" | "trait" | "type_alias") {
+                        self.listing.aliases.insert(name.to_owned(), alias.to_owned());
+                    }
+                    self.visit(&path, target)?;
+                }
             }
         }
         Ok(())
@@ -142,7 +178,7 @@ impl<'a> Listing<'a> {
     }
 
     fn implementation(&mut self, path: &str, inner: &Value) {
-        // A blanket implementation is listed once, under its trait, or belongs to another crate.
+        // A blanket implementation is listed once under its trait, unless it belongs to another crate.
         if !inner["blanket_impl"].is_null() || inner["is_negative"] == true {
             return;
         }
@@ -158,7 +194,7 @@ impl<'a> Listing<'a> {
         }
         let name = self.render.path(&inner["trait"]);
         if inner["is_synthetic"] == true {
-            // Their bounds mirror private fields.
+            // The bounds of an auto trait implementation mirror private fields, so they are not listed.
             if AUTO_TRAITS.contains(&name.as_str()) {
                 self.add(path, &format!("impl {name}"));
             }

@@ -1,7 +1,7 @@
-//! Writes the types, bounds and signatures of rustdoc's JSON much as Rust does.
+//! Renders the types, bounds and signatures in rustdoc's JSON in a syntax close to Rust's.
 //!
-//! Left out are the names of arguments, the modules in a type's path, and lifetimes other than `'static`: these change when
-//! code is moved or tidied, and programs don't notice.
+//! Argument names, the modules in a type's path, and lifetimes other than `'static` are left out. They change when
+//! code is moved or tidied up, without affecting programs.
 #![allow(clippy::indexing_slicing, reason = "indexing a JSON value returns null for a missing member")]
 
 use serde_json::Value;
@@ -14,13 +14,13 @@ pub(super) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The variant and the content of a serialized enum.
+/// Returns the variant name and the content of a serialized enum.
 pub(super) fn tagged(value: &Value) -> (&str, &Value) {
     let first = value.as_object().and_then(|object| object.iter().next());
     first.map_or((text(value), &Value::Null), |(tag, content)| (tag, content))
 }
 
-/// Empty parts are left out, and without any part so are `open` and `close`.
+/// Joins the non-empty parts and encloses them in `open` and `close`. Returns an empty string if all parts are empty.
 fn join(open: &str, parts: impl Iterator<Item = String>, separator: &str, close: &str) -> String {
     let parts: Vec<_> = parts.filter(|part| !part.is_empty()).collect();
     if parts.is_empty() { String::new() } else { format!("{open}{}{close}", parts.join(separator)) }
@@ -67,7 +67,7 @@ impl<'a> Renderer<'a> {
         join("", types.map(|ty| self.ty(ty)), ", ", "")
     }
 
-    /// The name under which it is defined, whatever it was imported as.
+    /// Renders a path by the name under which the item is defined, even if it was imported under another name.
     pub(super) fn path(&self, path: &Value) -> String {
         let defined = list(&self.paths[path["id"].to_string()]["path"]).last().map(text);
         let name = defined.or_else(|| text(&path["path"]).rsplit("::").next()).unwrap_or_default();
@@ -96,7 +96,7 @@ impl<'a> Renderer<'a> {
         join("<", list(&arguments["args"]).iter().map(argument).chain(constraints), ", ", ">")
     }
 
-    /// Sorted, because their order means nothing.
+    /// Renders bounds in sorted order, because their order in the source has no meaning.
     pub(super) fn bounds(&self, bounds: &Value) -> String {
         let bound = |bound| match tagged(bound) {
             ("trait_bound", bound) if bound["modifier"] == "maybe" => {
@@ -110,14 +110,14 @@ impl<'a> Renderer<'a> {
         join("", bounds.into_iter(), " + ", "")
     }
 
-    /// The parameters, and a `where` clause with all bounds, wherever they were written.
+    /// Returns the generic parameters, and a `where` clause with all bounds, wherever they were written.
     pub(super) fn generics(&self, generics: &Value) -> (String, String) {
         let bounded =
             |name: &str, bounds| join(&format!("{name}: "), [self.bounds(bounds)].into_iter(), "", "");
         let (mut names, mut clauses) = (Vec::new(), Vec::new());
         for parameter in list(&generics["params"]) {
             let (name, (kind, inner)) = (text(&parameter["name"]), tagged(&parameter["kind"]));
-            // An `impl Trait` argument shows in the signature.
+            // An `impl Trait` argument is rendered as part of the signature.
             if kind == "lifetime" || inner["is_synthetic"] == true {
                 continue;
             }

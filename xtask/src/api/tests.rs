@@ -1,4 +1,4 @@
-//! The listing of a small crate, before and after a change, made by the installed rustdoc.
+//! Compares the listings of a small crate before and after a change. The installed rustdoc generates them.
 
 use super::*;
 
@@ -14,9 +14,13 @@ const RELEASED: &str = "
     impl Opaque { pub fn new(limit: u32) -> Self { todo!() } pub const fn len(&self) -> u8 { 0 } }
     pub fn spawn<T: Send>(task: T) {}
     pub fn removed() {}
+    pub struct Old;
+    pub fn make() -> Option<Old> { None }
+    pub mod module { pub fn function() {} }
+    #[doc(hidden)] pub mod internal { pub fn helper() {} }
 ";
 
-fn listing_after(changes: &[(&str, &str)]) -> BTreeSet<String> {
+fn listing_after(changes: &[(&str, &str)]) -> Listing {
     let change = |source: String, (from, to): &(&str, &str)| {
         assert!(source.contains(from), "{from}");
         source.replace(from, to)
@@ -24,16 +28,16 @@ fn listing_after(changes: &[(&str, &str)]) -> BTreeSet<String> {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("lib.rs"), changes.iter().fold(RELEASED.to_owned(), change)).unwrap();
     let mut rustdoc = Command::new("rustdoc");
-    rustdoc
-        .args(["lib.rs", "--edition=2024", "-Zunstable-options", "--output-format=json", "-o"])
-        .arg(folder.path());
+    rustdoc.args(["lib.rs", "--edition=2024"]).args(RUSTDOC_FLAGS).arg("-o").arg(folder.path());
     capture(rustdoc.current_dir(folder.path()).env("RUSTC_BOOTSTRAP", "1")).unwrap();
-    listing::from_file(&folder.path().join("lib.json")).unwrap()
+    let mut listing = Listing::default();
+    listing.add_crate(&folder.path().join("lib.json")).unwrap();
+    listing
 }
 
 fn broken_by(changes: &[(&str, &str)]) -> Vec<String> {
     let released = listing_after(&[]);
-    missing(released.iter().map(String::as_str), &listing_after(changes))
+    missing(released.lines.iter().map(String::as_str), &listing_after(changes))
         .into_iter()
         .map(str::to_owned)
         .collect()
@@ -52,6 +56,50 @@ fn compatible_changes_break_no_promise() {
         ("pub fn removed", "pub fn added() {} pub fn removed"),
     ];
     assert_eq!(broken_by(&changes), [""; 0]);
+}
+
+#[test]
+fn hiding_an_item_is_compatible() {
+    let changes = [
+        ("pub use private", "#[doc(hidden)] pub use private"),
+        ("Closed { pub a", "Closed { #[doc(hidden)] pub a"),
+        ("Fixed { A", "Fixed { #[doc(hidden)] A"),
+        ("fn get", "#[doc(hidden)] fn get"),
+        ("pub fn new", "#[doc(hidden)] pub fn new"),
+        ("pub mod module", "#[doc(hidden)] pub mod module"),
+    ];
+    assert_eq!(broken_by(&changes), [""; 0]);
+}
+
+#[test]
+fn renaming_is_compatible_if_the_old_name_is_re_exported() {
+    let changes = [
+        ("pub struct Old;", "pub struct New; #[doc(hidden)] pub use New as Old;"),
+        ("Option<Old>", "Option<New>"),
+        ("pub trait Store", "#[doc(hidden)] pub use Storage as Store; pub trait Storage"),
+        ("pub fn removed", "#[doc(hidden)] pub use renamed as removed; pub fn renamed"),
+        ("pub mod module", "#[doc(hidden)] pub use other as module; pub mod other"),
+    ];
+    assert_eq!(broken_by(&changes), [""; 0]);
+    let broken = broken_by(&[("Old", "New")]);
+    assert!(broken.iter().any(|line| line == "lib::Old struct"), "{broken:?}");
+}
+
+#[test]
+fn breaking_changes_to_hidden_items_are_reported() {
+    let changes = [
+        ("Closed { pub a", "Closed { #[doc(hidden)] pub b: u8, pub a"),
+        ("Fixed { A", "Fixed { #[doc(hidden)] Hidden, A"),
+        ("-> Moved;", "-> Moved; #[doc(hidden)] fn put(&self);"),
+        ("pub fn helper() {}", ""),
+    ];
+    let expected = [
+        "lib::Closed fields are exactly {a}",
+        "lib::Fixed variants are exactly {A, B}",
+        "lib::Store requires exactly {get}",
+        "lib::internal::helper fn()",
+    ];
+    assert_eq!(broken_by(&changes), expected);
 }
 
 #[test]
