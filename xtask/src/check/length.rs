@@ -1,4 +1,4 @@
-//! A file that outgrows a sitting should be split.
+//! Checks that no Rust source file is longer than 600 lines.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,15 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use walkdir::{DirEntry, WalkDir};
 
-const WARN_ABOVE: usize = 400;
-const FAIL_ABOVE: usize = 600;
-
-#[derive(Debug, PartialEq, Eq)]
-enum Length {
-    Fine,
-    Long,
-    TooLong,
-}
+const MAX_LINES: usize = 600;
 
 pub(super) fn run(root: &Path) -> Result<()> {
     let files = rust_files(root)?;
@@ -24,13 +16,9 @@ pub(super) fn run(root: &Path) -> Result<()> {
         let text = fs::read_to_string(file).with_context(|| file.display().to_string())?;
         let lines = text.lines().count();
         let shown = file.strip_prefix(root).unwrap_or(file).display();
-        match judge(lines) {
-            Length::Fine => {}
-            Length::Long => eprintln!("warning: {shown} has {lines} lines, over {WARN_ABOVE}"),
-            Length::TooLong => {
-                eprintln!("error: {shown} has {lines} lines, over {FAIL_ABOVE}");
-                too_long += 1;
-            }
+        if lines > MAX_LINES {
+            eprintln!("error: {shown} has {lines} lines, but the limit is {MAX_LINES}");
+            too_long += 1;
         }
     }
     if too_long > 0 {
@@ -39,24 +27,16 @@ pub(super) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-fn judge(lines: usize) -> Length {
-    if lines > FAIL_ABOVE {
-        Length::TooLong
-    } else if lines > WARN_ABOVE {
-        Length::Long
-    } else {
-        Length::Fine
-    }
-}
-
-/// Walks the folders, and does not ask git: an exported tree is checked as well.
+/// Returns all Rust sources below `root`. It walks the directories instead of asking git, so that the check also
+/// works in an exported tree.
 fn rust_files(root: &Path) -> Result<Vec<PathBuf>> {
-    // Cargo marks its target folder, whatever its name; but not where a tool was installed into it first.
-    let is_ours = |entry: &DirEntry| {
+    // Cargo marks its target directory with `CACHEDIR.TAG`, whatever its name is. The tag is missing if a tool was
+    // installed there before the first build, so the default name is excluded too.
+    let is_source = |entry: &DirEntry| {
         let name = entry.file_name().to_string_lossy();
         !name.starts_with('.') && name != "target" && !entry.path().join("CACHEDIR.TAG").exists()
     };
-    let entries = WalkDir::new(root).min_depth(1).sort_by_file_name().into_iter().filter_entry(is_ours);
+    let entries = WalkDir::new(root).min_depth(1).sort_by_file_name().into_iter().filter_entry(is_source);
     let mut files = entries.map(|entry| Ok(entry?.into_path())).collect::<Result<Vec<_>>>()?;
     files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
     Ok(files)
@@ -67,16 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn judges_at_the_bounds() {
-        assert_eq!(judge(0), Length::Fine);
-        assert_eq!(judge(400), Length::Fine);
-        assert_eq!(judge(401), Length::Long);
-        assert_eq!(judge(600), Length::Long);
-        assert_eq!(judge(601), Length::TooLong);
-    }
-
-    #[test]
-    fn finds_sources_and_leaves_built_files_alone() {
+    fn build_output_and_hidden_directories_are_skipped() {
         let root = tempfile::tempdir().unwrap();
         for name in ["core/src/lib.rs", "out/made.rs", "target/made.rs", ".hidden/a.rs", "core/notes.md"] {
             let path = root.path().join(name);
@@ -90,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_too_long_fails() {
+    fn file_over_600_lines_fails() {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join("lib.rs");
         fs::write(&file, "\n".repeat(600)).unwrap();
