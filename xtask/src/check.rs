@@ -4,6 +4,7 @@ mod deny;
 mod edge;
 mod features;
 mod graph;
+mod layers;
 mod length;
 mod profiles;
 mod rust_version;
@@ -28,6 +29,7 @@ const STEPS: &[Step] = &[
     ("format of the benchmarks", bench::format),
     ("file length", length::run),
     ("core's dependency graph", graph::run),
+    ("core's layers", layers::run),
     ("the adapters' features", features::run),
     ("build profiles", profiles::run),
     ("rust-version", rust_version::run),

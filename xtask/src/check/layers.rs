@@ -1,0 +1,193 @@
+//! Checks that imports in `core` point in one direction: a module may use its own layer and all lower layers.
+//!
+//! The check follows the module tree from `core/src/lib.rs`, and resolves every path that starts with `crate` or
+//! `super` to a top-level module. Comments and `#[cfg(test)]` items are exempt. So is `lib.rs` with its inline
+//! modules, which re-exports items of all layers. Other modules must not use those re-exports (`crate::Mode`),
+//! because such a path hides which layer it refers to.
+
+mod lexer;
+#[cfg(test)]
+mod tests;
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use lexer::Token;
+
+/// The layers of `core` with their top-level modules, lowest first. ARCHITECTURE.md describes them.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("base", &["clock", "error", "stop", "metric", "names", "health"]),
+    ("model", &["message", "claim", "outcome", "policy", "mode", "dead_letter", "connect", "unwind"]),
+    ("storage", &["store"]),
+    ("processing", &["handler", "outbox", "flow", "idempotent", "settings", "origins"]),
+    ("runtime", &["worker", "relay"]),
+    ("features", &["jobs", "operator"]),
+];
+
+pub(super) fn run(root: &Path) -> Result<()> {
+    let violations = find_violations(&root.join("core/src"), LAYERS)?;
+    for violation in &violations {
+        eprintln!("error: core/src/{violation}");
+    }
+    ensure!(violations.is_empty(), "the layers of core are violated {} times, as listed above", violations.len());
+    Ok(())
+}
+
+/// Returns a message for each violation of `layers` in the crate whose `lib.rs` is in the directory `src`.
+fn find_violations(src: &Path, layers: &[(&str, &[&str])]) -> Result<Vec<String>> {
+    let mut checker = LayerChecker { src, layers, violations: Vec::new() };
+    checker.check_file("lib.rs", &[])?;
+    Ok(checker.violations)
+}
+
+struct LayerChecker<'a> {
+    src: &'a Path,
+    layers: &'a [(&'a str, &'a [&'a str])],
+    violations: Vec<String>,
+}
+
+impl<'a> LayerChecker<'a> {
+    /// Checks the file of the module at the path `module`, and the files of all modules that it declares.
+    fn check_file(&mut self, file: &str, module: &[&str]) -> Result<()> {
+        let source = fs::read_to_string(self.src.join(file)).with_context(|| format!("cannot read {file}"))?;
+        let tokens = without_test_code(&lexer::tokenize(&source));
+        // The enclosing inline modules, each with the brace depth at which it was declared.
+        let mut inline_modules: Vec<(&str, usize)> = Vec::new();
+        let mut brace_depth = 0;
+        let mut rest = tokens.as_slice();
+        while let [token, after @ ..] = rest {
+            let current = || module.iter().copied().chain(inline_modules.iter().map(|(name, _)| *name));
+            let mut next = after;
+            match (token.text, after) {
+                ("mod", [name, Token { text: ";", .. }, ..]) => {
+                    let child: Vec<_> = current().chain([name.text]).collect();
+                    self.check_child(file, name.line, &child)?;
+                }
+                ("mod", [name, Token { text: "{", .. }, ..]) => inline_modules.push((name.text, brace_depth)),
+                ("{", _) => brace_depth += 1,
+                ("}", _) => {
+                    brace_depth = brace_depth.saturating_sub(1);
+                    inline_modules.pop_if(|(_, depth)| *depth == brace_depth);
+                }
+                ("crate" | "super", [Token { text: "::", .. }, ..]) => {
+                    let mut targets = Vec::new();
+                    next = resolve(rest, current().count(), &mut targets);
+                    if let Some(importer) = module.first() {
+                        targets.iter().for_each(|target| self.check_import(file, importer, target));
+                    }
+                }
+                _ => {}
+            }
+            rest = next;
+        }
+        Ok(())
+    }
+
+    /// Checks the module at the path `child`, which `parent_file` declares in `line`.
+    fn check_child(&mut self, parent_file: &str, line: usize, child: &[&str]) -> Result<()> {
+        if let [name] = child
+            && self.layer(name).is_none()
+        {
+            self.violations.push(format!(
+                "{parent_file}:{line}: the module `{name}` is in no layer; add it to `LAYERS` in xtask"
+            ));
+            return Ok(());
+        }
+        let path = child.join("/");
+        let extension = if self.src.join(&path).join("mod.rs").exists() { "/mod.rs" } else { ".rs" };
+        self.check_file(&(path + extension), child)
+    }
+
+    /// Checks that the top-level module `importer` may use `target`, which is an item of the crate root.
+    fn check_import(&mut self, file: &str, importer: &str, target: &Token<'_>) {
+        let Token { text: name, line } = target;
+        let problem = match (self.layer(importer), self.layer(name)) {
+            (Some((own_index, own_layer)), Some((index, layer))) if index > own_index => {
+                format!("`{importer}` ({own_layer}) must not use `{name}` ({layer}), which is in a higher layer")
+            }
+            (_, Some(_)) => return,
+            (_, None) => format!(
+                "`crate::{name}` is not a module of any layer; import the item from the module that defines it"
+            ),
+        };
+        self.violations.push(format!("{file}:{line}: {problem}"));
+    }
+
+    /// Returns the index and the name of the layer that contains a top-level module.
+    fn layer(&self, module: &str) -> Option<(usize, &'a str)> {
+        let mut layers = self.layers.iter().enumerate();
+        layers.find_map(|(index, (name, modules))| modules.contains(&module).then_some((index, *name)))
+    }
+}
+
+/// Reads the path or `use` tree at the start of `tokens`, and returns the tokens that follow it.
+///
+/// The path is relative to a module that is `depth` levels below the crate root. Every segment that names an item
+/// of the crate root is added to `targets`.
+fn resolve<'t, 's>(tokens: &'t [Token<'s>], depth: usize, targets: &mut Vec<Token<'s>>) -> &'t [Token<'s>] {
+    let [first, after @ ..] = tokens else { return tokens };
+    let mut rest = after;
+    let depth = match first.text {
+        "{" => {
+            while let [next, after @ ..] = rest {
+                rest = match next.text {
+                    "}" => return after,
+                    "," => after,
+                    "as" => after.get(1..).unwrap_or_default(),
+                    _ => resolve(rest, depth, targets),
+                };
+            }
+            return rest;
+        }
+        "crate" => 0,
+        "super" => depth.saturating_sub(1),
+        _ => {
+            targets.extend((depth == 0).then_some(*first));
+            depth + 1
+        }
+    };
+    match rest {
+        [Token { text: "::", .. }, after @ ..] => resolve(after, depth, targets),
+        _ => rest,
+    }
+}
+
+/// Removes all items, statements and fields that are marked `#[cfg(test)]` or `#[cfg(all(test, ..))]`.
+fn without_test_code<'s>(tokens: &[Token<'s>]) -> Vec<Token<'s>> {
+    const ATTRIBUTES: [&[&str]; 2] =
+        [&["#", "[", "cfg", "(", "test", ")"], &["#", "[", "cfg", "(", "all", "(", "test"]];
+    let (mut remaining, mut rest) = (Vec::new(), tokens);
+    while let [token, after @ ..] = rest {
+        let starts_with = |texts: &&[&str]| rest.iter().take(texts.len()).map(|token| &token.text).eq(*texts);
+        if ATTRIBUTES.iter().any(starts_with) {
+            rest = skip_item(rest);
+        } else {
+            remaining.push(*token);
+            rest = after;
+        }
+    }
+    remaining
+}
+
+/// Returns the tokens that follow the item, statement or field at the start of `tokens`.
+fn skip_item<'t, 's>(mut tokens: &'t [Token<'s>]) -> &'t [Token<'s>] {
+    // A comma ends a field or a match arm. In an item it only separates generic parameters or bounds.
+    let (mut depth, mut is_item) = (0, false);
+    while let [token, after @ ..] = tokens {
+        match (token.text, depth) {
+            (")" | "]" | "}", 0) => break,
+            (";", 0) | ("}", 1) => return after,
+            (",", 0) if !is_item => return after,
+            ("fn" | "impl" | "struct" | "enum" | "trait" | "type" | "const" | "static" | "let", 0) => {
+                is_item = true;
+            }
+            ("(" | "[" | "{", _) => depth += 1,
+            (")" | "]" | "}", _) => depth -= 1,
+            _ => {}
+        }
+        tokens = after;
+    }
+    tokens
+}
