@@ -8,7 +8,7 @@ use clap::Subcommand;
 use einmal_services::Service;
 
 use crate::command::{capture, cargo, run as run_command};
-use crate::services::{From, Session};
+use crate::services::{Provider, Session};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
@@ -75,7 +75,7 @@ fn with_services(root: &Path, name: &str, parts: &[&str], services: &[Service], 
     const BUILD: [&str; 4] = ["--release", "--locked", "--features", "fjall"];
     let programs = parts.iter().chain([&name]);
     run_command(cargo_bench(root, "build").args(BUILD).args(programs.map(|name| format!("--bin={name}"))))?;
-    let mut session = Session::begin(root, services, From::Any)?;
+    let mut session = Session::begin(root, services, Provider::Any)?;
     let mut command = cargo_bench(root, "run");
     command.args(BUILD).args(["--quiet", "--bin", name, "--"]).args(&told.args);
     run_command(command.envs(session.report().addresses())).and(session.end())

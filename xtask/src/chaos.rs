@@ -8,29 +8,29 @@ use clap::Subcommand;
 use einmal_services::Service;
 
 use crate::command::{cargo, run as run_command};
-use crate::services::{From, Session};
+use crate::services::{Provider, Session};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
     /// A worker on a Kafka broker of its own, out of programs of this machine.
-    Kafka(Run),
+    Kafka(RunArgs),
     /// The same on a RabbitMQ.
     Amqp {
         /// The kind of the queue.
         #[arg(long, value_enum, default_value_t)]
         queue: Queue,
         #[command(flatten)]
-        run: Run,
+        run: RunArgs,
     },
     /// Workers that share the inbox on a PostgreSQL of their own.
-    Postgres(Run),
+    Postgres(RunArgs),
     /// Workers that share a Redis of their own, which is killed and failed over.
     Redis {
         /// What they consume from.
         #[arg(long, value_enum, default_value_t)]
         broker: Broker,
         #[command(flatten)]
-        run: Run,
+        run: RunArgs,
     },
     /// Three workers that each send the next message, over Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain {
@@ -42,11 +42,11 @@ pub(crate) enum Task {
         seed: Option<u64>,
     },
     /// Power losses of the embedded store. As root, on Linux, with loop devices.
-    Power(Power),
+    Power(PowerArgs),
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Power {
+pub(crate) struct PowerArgs {
     /// The store.
     #[arg(long, default_value = "sled")]
     store: String,
@@ -77,7 +77,7 @@ pub(crate) enum Broker {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Run {
+pub(crate) struct RunArgs {
     /// How long faults are made. It ends when all that was sent is settled.
     #[arg(long, default_value_t = 2)]
     minutes: u64,
@@ -95,17 +95,17 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Amqp { queue: Queue::Quorum, run } => run_broker(root, Service::RabbitMq, "quorum", run),
         Task::Amqp { queue: Queue::Classic, run } => run_broker(root, Service::RabbitMq, "classic", run),
         Task::Postgres(run) => {
-            let mut session = Session::begin(root, &[Service::Kafka, Service::Postgres], From::Any)?;
+            let mut session = Session::begin(root, &[Service::Kafka, Service::Postgres], Provider::Any)?;
             run_command(chaos(root, "postgres", run)?.envs(session.report().addresses())).and(session.end())
         }
         Task::Redis { broker, run } => {
-            let (service, on) = match broker {
+            let (service, scenario) = match broker {
                 Broker::Kafka => (Service::Kafka, "redis-kafka"),
                 Broker::Amqp => (Service::RabbitMq, "redis-amqp"),
             };
             crate::test::fetch_redis_servers()?;
-            let mut session = Session::begin(root, &[service], From::Any)?;
-            run_command(chaos(root, on, run)?.envs(session.report().addresses())).and(session.end())
+            let mut session = Session::begin(root, &[service], Provider::Any)?;
+            run_command(chaos(root, scenario, run)?.envs(session.report().addresses())).and(session.end())
         }
         Task::Chain { inputs, seed } => {
             install(root, &[Service::Kafka, Service::RabbitMq, Service::Postgres])?;
@@ -115,7 +115,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     }
 }
 
-fn run_power(root: &Path, power: &Power) -> Result<()> {
+fn run_power(root: &Path, power: &PowerArgs) -> Result<()> {
     let mut command = cargo(root);
     command.args(["run", "-q", "-p", "einmal-tests", "--bin", "power", "--", "run"]);
     command.args(["--store", &power.store, "--cycles", &power.cycles.to_string()]);
@@ -125,29 +125,29 @@ fn run_power(root: &Path, power: &Power) -> Result<()> {
     run_command(&mut command)
 }
 
-fn run_broker(root: &Path, service: Service, on: &str, run: &Run) -> Result<()> {
+fn run_broker(root: &Path, service: Service, scenario: &str, run: &RunArgs) -> Result<()> {
     install(root, &[service])?;
-    run_command(&mut chaos(root, on, run)?)
+    run_command(&mut chaos(root, scenario, run)?)
 }
 
 /// The servers that are stopped and killed are others: of these only the programs are used.
 fn install(root: &Path, services: &[Service]) -> Result<()> {
-    let mut session = Session::begin(root, services, From::Programs)?;
+    let mut session = Session::begin(root, services, Provider::Programs)?;
     session.report().print();
     session.end()
 }
 
-fn chaos(root: &Path, on: &str, run: &Run) -> Result<Command> {
-    let mut command = program(root, on, run.seed)?;
+fn chaos(root: &Path, scenario: &str, run: &RunArgs) -> Result<Command> {
+    let mut command = program(root, scenario, run.seed)?;
     command.args(["--minutes", &run.minutes.to_string(), "--rate", &run.rate.to_string()]);
     Ok(command)
 }
 
-fn program(root: &Path, on: &str, seed: Option<u64>) -> Result<Command> {
+fn program(root: &Path, scenario: &str, seed: Option<u64>) -> Result<Command> {
     // Both programs: the one that makes the faults starts the other.
     run_command(cargo(root).args(["build", "-p", "einmal-tests", "--bins"]))?;
     let mut command = cargo(root);
-    command.args(["run", "-q", "-p", "einmal-tests", "--bin", "chaos", "--", on]);
+    command.args(["run", "-q", "-p", "einmal-tests", "--bin", "chaos", "--", scenario]);
     if let Some(seed) = seed {
         command.args(["--seed", &seed.to_string()]);
     }

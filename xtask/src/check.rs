@@ -34,8 +34,8 @@ const STEPS: &[Step] = &[
     ("build profiles", profiles::run),
     ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
-    ("core, PostgreSQL and Redis without features", core_alone),
-    ("core with fjall alone", fjall_alone),
+    ("core, PostgreSQL and Redis without features", lints_without_features),
+    ("core with fjall alone", lints_with_only_fjall),
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
     ("the edge, for aarch64", edge::run),
@@ -63,14 +63,14 @@ fn format(root: &Path) -> Result<()> {
 }
 
 /// Without a database or TLS nothing may be left unused, so lints and not the build alone.
-fn core_alone(root: &Path) -> Result<()> {
-    let thin =
+fn lints_without_features(root: &Path) -> Result<()> {
+    let arguments =
         ["clippy", "-p", "einmal", "-p", "einmal-postgres", "-p", "einmal-redis", "--no-default-features"];
-    run_command(cargo(root).args(thin).args(["--", "-D", "warnings"]))
+    run_command(cargo(root).args(arguments).args(["--", "-D", "warnings"]))
 }
 
 /// The same with one database and not the other, its tests included. The workspace's lints have both.
-fn fjall_alone(root: &Path) -> Result<()> {
+fn lints_with_only_fjall(root: &Path) -> Result<()> {
     let fjall = ["clippy", "-p", "einmal", "--no-default-features", "--features", "fjall", "--all-targets"];
     run_command(cargo(root).args(fjall).args(["--", "-D", "warnings"]))
 }

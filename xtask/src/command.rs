@@ -23,8 +23,8 @@ pub(crate) fn cargo(root: &Path) -> Command {
 /// time that one changes between `cargo` and `cargo xtask`.
 pub(crate) fn outside_xtask(program: &Path, root: &Path) -> Command {
     let mut command = Command::new(program);
-    let is_ours = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours)) {
+    let is_package_variable = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_package_variable)) {
         command.env_remove(name);
     }
     command.current_dir(root);
@@ -42,10 +42,10 @@ pub(crate) fn conda_forge(package: &str, folder: &Path) -> Option<Command> {
 /// Runs it with our own output, and fails when it fails.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     eprintln!("    {}", show(command));
-    run_unnamed(command)
+    run_without_echo(command)
 }
 
-fn run_unnamed(command: &mut Command) -> Result<()> {
+fn run_without_echo(command: &mut Command) -> Result<()> {
     let line = show(command);
     let mut child = command.spawn().with_context(|| format!("could not start `{line}`"))?;
     let status = loop {
@@ -66,29 +66,29 @@ fn run_unnamed(command: &mut Command) -> Result<()> {
 }
 
 /// A program that has run beside another, and whose output is yet to be shown.
-pub(crate) struct Held {
+pub(crate) struct CapturedRun {
     line: String,
-    took: Duration,
+    duration: Duration,
     /// Its output, and how it ended.
-    ran: Result<(File, Result<()>)>,
+    result: Result<(File, Result<()>)>,
 }
 
-impl Held {
+impl CapturedRun {
     #[expect(clippy::disallowed_methods, reason = "it is people who want to know how long it took")]
     pub(crate) fn run(mut command: Command) -> Self {
         let (line, began) = (show(&command), Instant::now());
         let mut run = || {
             let output = tempfile::tempfile()?;
-            let ended = run_unnamed(command.stdout(output.try_clone()?).stderr(output.try_clone()?));
+            let ended = run_without_echo(command.stdout(output.try_clone()?).stderr(output.try_clone()?));
             Ok((output, ended))
         };
-        Self { line, ran: run(), took: began.elapsed() }
+        Self { line, result: run(), duration: began.elapsed() }
     }
 
     /// Fails if it has failed.
     pub(crate) fn show(self, name: &str) -> Result<()> {
-        eprintln!("==> {name}: {} s, beside the others\n    {}", self.took.as_secs(), self.line);
-        let (mut output, ended) = self.ran?;
+        eprintln!("==> {name}: {} s, beside the others\n    {}", self.duration.as_secs(), self.line);
+        let (mut output, ended) = self.result?;
         output.rewind()?;
         io::copy(&mut output, &mut io::stdout())?;
         ended
@@ -136,8 +136,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_that_is_held_is_still_one() {
-        assert!(Held::run(Command::new("true")).show("good").is_ok());
-        assert!(Held::run(Command::new("false")).show("bad").is_err());
+    fn captured_run_reports_its_failure_when_shown() {
+        assert!(CapturedRun::run(Command::new("true")).show("good").is_ok());
+        assert!(CapturedRun::run(Command::new("false")).show("bad").is_err());
     }
 }

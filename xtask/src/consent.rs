@@ -18,7 +18,7 @@ pub(crate) fn assume() {
 pub(crate) fn ask(installs: &[String]) -> Result<()> {
     let is_assumed =
         ASSUMED.load(Ordering::Relaxed) || is_root() || is_ci(std::env::var("CI").ok().as_deref());
-    ask_on(installs, is_assumed, io::stdin().lock(), io::stderr())?;
+    prompt(installs, is_assumed, io::stdin().lock(), io::stderr())?;
     interrupt::check()
 }
 
@@ -26,7 +26,7 @@ fn is_ci(variable: Option<&str>) -> bool {
     matches!(variable, Some("true" | "1"))
 }
 
-fn ask_on(
+fn prompt(
     installs: &[String],
     is_assumed: bool,
     mut input: impl BufRead,
@@ -56,7 +56,7 @@ mod tests {
     fn dialogue(is_assumed: bool, reply: &str) -> (bool, String) {
         let mut output = Vec::new();
         let result =
-            ask_on(&["with apt-get: faketime".to_owned()], is_assumed, reply.as_bytes(), &mut output);
+            prompt(&["with apt-get: faketime".to_owned()], is_assumed, reply.as_bytes(), &mut output);
         (result.is_ok(), String::from_utf8(output).unwrap())
     }
 

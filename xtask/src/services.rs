@@ -24,14 +24,14 @@ use crate::consent;
 pub(crate) use install::is_root;
 use process::Process;
 pub(crate) use programs::{has_kafka_jars, missing as missing_packages};
-pub(crate) use report::{Found, Outcome, Report, required};
+pub(crate) use report::{RunningService, Availability, Report, required};
 pub(crate) use session::Session;
-use state::{Entry, Host, Lock, State};
+use state::{Entry, Host, Lock, ServiceRegistry};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
     /// Find or start services, and write `export` lines with their addresses.
-    Up(Up),
+    Up(UpArgs),
     /// Ask each whether it answers, and write the `export` lines again.
     Status,
     /// Stop what `up` started.
@@ -43,13 +43,13 @@ pub(crate) enum Task {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Up {
+pub(crate) struct UpArgs {
     /// These only: kafka, rabbitmq, postgres, redis.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Service>,
     /// Where to start what the environment has no address for.
     #[arg(long, value_enum, default_value_t)]
-    from: From,
+    from: Provider,
     /// Install nothing, and fetch nothing with Maven either.
     #[arg(long)]
     no_install: bool,
@@ -59,7 +59,7 @@ pub(crate) struct Up {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum From {
+pub(crate) enum Provider {
     /// In Docker when a local daemon answers, else out of programs of this machine.
     #[default]
     Any,
@@ -70,9 +70,9 @@ pub(crate) enum From {
 }
 
 /// What is asked of `bring_up`.
-struct Wanted<'a> {
+struct StartOptions<'a> {
     services: &'a [Service],
-    from: From,
+    from: Provider,
     install: bool,
     in_memory: bool,
     /// The task that will stop them.
@@ -84,13 +84,13 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     match task {
         Task::Up(up) => {
             let services = chosen(&up.only);
-            let Up { from, no_install, in_memory, .. } = *up;
-            let wanted = Wanted { services: &services, from, install: !no_install, in_memory, owner: None };
-            let report = bring_up(root, &wanted)?;
+            let UpArgs { from, no_install, in_memory, .. } = *up;
+            let options = StartOptions { services: &services, from, install: !no_install, in_memory, owner: None };
+            let report = bring_up(root, &options)?;
             interrupt::check()?;
             report.print();
             report.exports();
-            report.judge(&Exempt::from_env())
+            report.ensure_available(&Exempt::from_env())
         }
         Task::Status => status(root),
         Task::Down { only } => down(root, &chosen(only)),
@@ -100,7 +100,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
 /// Installs Debian packages without starting their daemons. The caller has asked for [consent].
 pub(crate) fn install_packages(root: &Path, packages: &[&str]) -> Result<()> {
     let _lock = Lock::take(root)?;
-    let mut state = State::load(root)?;
+    let mut state = ServiceRegistry::load(root)?;
     install::recover(&mut state)?;
     install::install(root, &mut state, packages)
 }
@@ -117,17 +117,17 @@ fn chosen(only: &[Service]) -> Vec<Service> {
 
 fn down(root: &Path, services: &[Service]) -> Result<()> {
     let _lock = Lock::take(root)?;
-    let mut state = State::load(root)?;
+    let mut state = ServiceRegistry::load(root)?;
     install::recover(&mut state)?;
     stop(&mut state, services, |_| true)?;
     state.clear_when_empty()
 }
 
 /// Stops each of them for which the entry is meant. They all get their turn.
-fn stop(state: &mut State, services: &[Service], meant: impl Fn(&Entry) -> bool) -> Result<()> {
+fn stop(state: &mut ServiceRegistry, services: &[Service], is_selected: impl Fn(&Entry) -> bool) -> Result<()> {
     let mut failed = Vec::new();
     for service in services.iter().rev() {
-        if state.get(*service).is_some_and(&meant)
+        if state.get(*service).is_some_and(&is_selected)
             && let Err(error) = state.stop(*service)
         {
             failed.push(format!("{service}: {error:#}"));
@@ -140,16 +140,16 @@ fn stop(state: &mut State, services: &[Service], meant: impl Fn(&Entry) -> bool)
 }
 
 fn status(root: &Path) -> Result<()> {
-    let state = State::load(root)?;
+    let state = ServiceRegistry::load(root)?;
     let mut report = Report::default();
     for service in Service::ALL {
         let outcome = match (service.address(), state.get(service)) {
-            (Some(address), _) => given(service, address),
-            (None, Some(entry)) => match alive(service, entry) {
-                Ok(()) => Outcome::Real(found(entry)),
-                Err(error) => Outcome::Failed(format!("{error:#}; `up` or `down` clears it away")),
+            (Some(address), _) => probe_given_address(service, address),
+            (None, Some(entry)) => match check_alive(service, entry) {
+                Ok(()) => Availability::Available(describe(entry)),
+                Err(error) => Availability::Failed(format!("{error:#}; `up` or `down` clears it away")),
             },
-            (None, None) => Outcome::Missing("not started".to_owned()),
+            (None, None) => Availability::Missing("not started".to_owned()),
         };
         report.add(service, outcome);
     }
@@ -159,50 +159,50 @@ fn status(root: &Path) -> Result<()> {
 }
 
 /// Finds or starts what is wanted. What fails is in the report; an error is for what concerns all.
-fn bring_up(root: &Path, wanted: &Wanted<'_>) -> Result<Report> {
+fn bring_up(root: &Path, options: &StartOptions<'_>) -> Result<Report> {
     let _lock = Lock::take(root)?;
-    let mut state = State::load(root)?;
+    let mut state = ServiceRegistry::load(root)?;
     install::recover(&mut state)?;
-    clear_away(&mut state)?;
+    stop_unresponsive(&mut state)?;
 
     let mut report = Report::default();
     let mut to_start = Vec::new();
-    for &service in wanted.services {
+    for &service in options.services {
         if let Some(address) = service.address() {
-            report.add(service, given(service, address));
+            report.add(service, probe_given_address(service, address));
         } else if let Some(entry) = state.get_mut(service) {
             // Of a `test` that was killed, or of `up`, which keeps what it has.
-            let theirs = entry.owner.as_ref().is_some_and(|owner| !owner.alive());
-            if theirs || wanted.owner.is_none() {
-                entry.owner.clone_from(&wanted.owner);
+            let is_orphaned = entry.owner.as_ref().is_some_and(|owner| !owner.alive());
+            if is_orphaned || options.owner.is_none() {
+                entry.owner.clone_from(&options.owner);
             }
-            report.add(service, Outcome::Real(found(entry)));
+            report.add(service, Availability::Available(describe(entry)));
             state.save()?;
         } else {
             to_start.push(service);
         }
     }
 
-    let daemon = if to_start.is_empty() || wanted.from == From::Programs { None } else { docker::find() };
+    let daemon = if to_start.is_empty() || options.from == Provider::Programs { None } else { docker::find() };
     match daemon {
-        Some(daemon) => start_containers(root, &mut state, wanted, &daemon, &to_start, &mut report)?,
-        None if wanted.from == From::Docker => {
+        Some(daemon) => start_containers(root, &mut state, options, &daemon, &to_start, &mut report)?,
+        None if options.from == Provider::Docker => {
             for service in to_start {
-                report.add(service, Outcome::Missing("no local Docker daemon answers".to_owned()));
+                report.add(service, Availability::Missing("no local Docker daemon answers".to_owned()));
             }
         }
-        None => start_programs(root, state, wanted, to_start, &mut report)?,
+        None => start_programs(root, state, options, to_start, &mut report)?,
     }
     Ok(report)
 }
 
 /// Stops what no longer answers, or never did: its task was killed, or somebody else stopped it.
-fn clear_away(state: &mut State) -> Result<()> {
+fn stop_unresponsive(state: &mut ServiceRegistry) -> Result<()> {
     for service in Service::ALL {
         let Some(entry) = state.get(service) else {
             continue;
         };
-        if let Err(error) = alive(service, entry) {
+        if let Err(error) = check_alive(service, entry) {
             eprintln!("{service}: {error:#}; clearing it away");
             state.stop(service)?;
         }
@@ -210,7 +210,7 @@ fn clear_away(state: &mut State) -> Result<()> {
     Ok(())
 }
 
-fn alive(service: Service, entry: &Entry) -> Result<()> {
+fn check_alive(service: Service, entry: &Entry) -> Result<()> {
     if !entry.ready {
         bail!("the task that started it did not see its end");
     }
@@ -221,27 +221,27 @@ fn alive(service: Service, entry: &Entry) -> Result<()> {
     Ok(())
 }
 
-fn found(entry: &Entry) -> Found {
+fn describe(entry: &Entry) -> RunningService {
     let origin = match entry.host {
         Host::Docker => "Docker",
         Host::Programs => "programs of this machine",
     };
-    Found { address: entry.address.clone(), version: entry.version.clone(), origin: origin.to_owned() }
+    RunningService { address: entry.address.clone(), version: entry.version.clone(), origin: origin.to_owned() }
 }
 
 /// An address that was given and does not answer is a fault: to start another service would hide it.
-fn given(service: Service, address: String) -> Outcome {
+fn probe_given_address(service: Service, address: String) -> Availability {
     match probe::ask(service, &address) {
-        Ok(version) => Outcome::Real(Found { address, version, origin: service.variable().to_owned() }),
+        Ok(version) => Availability::Available(RunningService { address, version, origin: service.variable().to_owned() }),
         Err(error) => {
             let (variable, address) = (service.variable(), shown(&address));
-            Outcome::Failed(format!("{variable}={address}: {error}; unset {variable} to have one started"))
+            Availability::Failed(format!("{variable}={address}: {error}; unset {variable} to have one started"))
         }
     }
 }
 
 /// What can't be stopped now stays written down, and must not hide how the others fare.
-fn give_up(state: &mut State, service: Service) {
+fn stop_or_warn(state: &mut ServiceRegistry, service: Service) {
     if let Err(error) = state.stop(service) {
         eprintln!("{service}: not stopped: {error:#}");
     }
@@ -249,8 +249,8 @@ fn give_up(state: &mut State, service: Service) {
 
 fn start_containers(
     root: &Path,
-    state: &mut State,
-    wanted: &Wanted<'_>,
+    state: &mut ServiceRegistry,
+    options: &StartOptions<'_>,
     daemon: &docker::Daemon,
     services: &[Service],
     report: &mut Report,
@@ -258,7 +258,7 @@ fn start_containers(
     let dir = state.dir()?;
     let ports = programs::ports_for(services)?;
     for (service, port) in &ports {
-        let mut entry = Entry::new(Host::Docker, wanted.owner.clone());
+        let mut entry = Entry::new(Host::Docker, options.owner.clone());
         entry.address = service.address_at("127.0.0.1", *port);
         state.set(*service, entry)?;
     }
@@ -272,16 +272,16 @@ fn start_containers(
     state.save()?;
     for (service, _) in ports {
         let started = if ids.contains_key(&service) {
-            ready(state, service)
+            wait_for_container(state, service)
         } else {
             Err(anyhow!("its container did not start; see above"))
         };
         match (started, state.get(service)) {
-            (Ok(()), Some(entry)) => report.add(service, Outcome::Real(found(entry))),
+            (Ok(()), Some(entry)) => report.add(service, Availability::Available(describe(entry))),
             (Ok(()), None) => {}
             (Err(error), _) => {
-                report.add(service, Outcome::Failed(format!("{error:#}")));
-                give_up(state, service);
+                report.add(service, Availability::Failed(format!("{error:#}")));
+                stop_or_warn(state, service);
             }
         }
     }
@@ -291,9 +291,9 @@ fn start_containers(
     Ok(())
 }
 
-fn ready(state: &mut State, service: Service) -> Result<()> {
+fn wait_for_container(state: &mut ServiceRegistry, service: Service) -> Result<()> {
     let address = state.get(service).context("a service that nobody asked for")?.address.clone();
-    let version = programs::patiently(service, &address, || Ok(()))?;
+    let version = programs::wait_until_ready(service, &address, || Ok(()))?;
     let entry = state.get_mut(service).context("a service that nobody asked for")?;
     entry.version = version;
     entry.ready = true;
@@ -302,8 +302,8 @@ fn ready(state: &mut State, service: Service) -> Result<()> {
 
 fn start_programs(
     root: &Path,
-    mut state: State,
-    wanted: &Wanted<'_>,
+    mut state: ServiceRegistry,
+    options: &StartOptions<'_>,
     mut services: Vec<Service>,
     report: &mut Report,
 ) -> Result<()> {
@@ -317,7 +317,7 @@ fn start_programs(
     let missing = packages(&services);
     if !missing.is_empty() {
         // One service that can't be had must not cost the others: who lacks something is told apart below.
-        let installed = if wanted.install {
+        let installed = if options.install {
             consent::ask(&[format!("with apt-get, as root: {}", missing.join(" "))])
                 .and_then(|()| install::install(root, &mut state, &missing))
         } else {
@@ -326,27 +326,27 @@ fn start_programs(
         services.retain(|service| {
             let missing = packages(&[*service]);
             if !missing.is_empty() {
-                let why = installed.as_ref().err().map(|error| format!(": {error:#}")).unwrap_or_default();
-                let reason = format!("{} missing{why}", missing.join(", "));
-                report.add(*service, Outcome::Missing(reason));
+                let cause = installed.as_ref().err().map(|error| format!(": {error:#}")).unwrap_or_default();
+                let reason = format!("{} missing{cause}", missing.join(", "));
+                report.add(*service, Availability::Missing(reason));
             }
             missing.is_empty()
         });
     }
     interrupt::check()?;
 
-    if wanted.in_memory && !services.is_empty() {
+    if options.in_memory && !services.is_empty() {
         state.dir_in(&einmal_services::place_of_servers())?;
     }
     for service in &services {
-        state.set(*service, Entry::new(Host::Programs, wanted.owner.clone()))?;
+        state.set(*service, Entry::new(Host::Programs, options.owner.clone()))?;
     }
     let state = Mutex::new(state);
     let results: Vec<_> = thread::scope(|scope| {
         let start = |service| {
             scope.spawn({
                 let state = &state;
-                move || programs::start(root, state, service, wanted)
+                move || programs::start(root, state, service, options)
             })
         };
         let running: Vec<_> = services.iter().map(|service| (*service, start(*service))).collect();
@@ -358,11 +358,11 @@ fn start_programs(
     let mut state = state.into_inner().unwrap_or_else(PoisonError::into_inner);
     for (service, result) in results {
         match (result, state.get(service)) {
-            (Ok(()), Some(entry)) => report.add(service, Outcome::Real(found(entry))),
+            (Ok(()), Some(entry)) => report.add(service, Availability::Available(describe(entry))),
             (Ok(()), None) => {}
             (Err(error), _) => {
-                report.add(service, Outcome::Failed(format!("{error:#}")));
-                give_up(&mut state, service);
+                report.add(service, Availability::Failed(format!("{error:#}")));
+                stop_or_warn(&mut state, service);
             }
         }
     }

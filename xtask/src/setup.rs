@@ -15,7 +15,7 @@ use crate::consent;
 use crate::services::{fetch_kafka, install_packages, interrupt, is_root};
 use needs::{Need, Source};
 
-const WITHOUT: &str = "`cargo xtask test --no-install` runs the tests that this machine can run as it is";
+const NO_INSTALL_HINT: &str = "`cargo xtask test --no-install` runs the tests that this machine can run as it is";
 
 /// With `postgres_18`, that version is installed too, into this folder.
 pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
@@ -30,7 +30,7 @@ pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
     if available.is_empty() {
         return Ok(());
     }
-    consent::ask(&describe(&available)).map_err(|error| anyhow!("{error:#}. {WITHOUT}."))?;
+    consent::ask(&describe(&available)).map_err(|error| anyhow!("{error:#}. {NO_INSTALL_HINT}."))?;
     interrupt::catch()?;
     install(root, &available)?;
     require(&needs::missing(root, postgres_18), &exempt).context("the installation left programs missing")
@@ -41,7 +41,7 @@ fn require(missing: &[Need], exempt: &Exempt) -> Result<()> {
         |need: &&Need| !need.is_optional && !exempt.names().iter().any(|name| name == need.name);
     let required: Vec<_> = missing.iter().filter(is_required).cloned().collect();
     if !required.is_empty() {
-        bail!("\n    {}\nInstall them by hand, or {WITHOUT}.", describe(&required).join("\n    "));
+        bail!("\n    {}\nInstall them by hand, or {NO_INSTALL_HINT}.", describe(&required).join("\n    "));
     }
     Ok(())
 }

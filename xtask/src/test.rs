@@ -14,7 +14,7 @@ use einmal_services::Service;
 use einmal_services::postgres::{BIN, Cluster, Programs};
 use einmal_services::redis::Flavour;
 
-use crate::command::{Held, cargo, conda_forge, run as run_command, timed};
+use crate::command::{CapturedRun, cargo, conda_forge, run as run_command, timed};
 use crate::services::{Session, interrupt, required};
 use crate::{bench, setup};
 use runner::Runner;
@@ -41,7 +41,7 @@ pub(crate) struct Args {
 
 /// The services that tests of the workspace talk to. They are found, or else installed and started, before the
 /// tests run. A service belongs here once a test asks for it.
-const NEEDED: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgres];
+const NEEDED_SERVICES: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgres];
 
 /// What the clients can be given beyond the default, of which some is built in C.
 pub(crate) const SECURE: &str =
@@ -64,38 +64,38 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     }
     let postgres_18 = named_postgres.or_else(|| Some(postgres_18.join("bin")).filter(|bin| bin.is_dir()));
     let skips = Skips::begin(root, setup::exemptions(), required() || !args.no_install)?;
-    let needed = if args.services { &Service::ALL } else { NEEDED };
+    let needed = if args.services { &Service::ALL } else { NEEDED_SERVICES };
     let mut session = Session::for_tests(root, needed, !args.no_install)?;
     interrupt::check()?;
     session.report().print();
 
     let (addresses, runner) = (session.report().addresses(), Runner::find(root));
-    let told = |mut command: Command| {
-        skips.tell(&mut command).envs(addresses.iter().copied());
+    let configure = |mut command: Command| {
+        skips.set_env(&mut command).envs(addresses.iter().copied());
         args.add_to(command)
     };
-    let of_workspace = |words: &[&str]| {
+    let workspace_tests = |arguments: &[&str]| {
         let mut command = runner.command(root);
-        command.arg("--workspace").args(words);
-        told(command)
+        command.arg("--workspace").args(arguments);
+        configure(command)
     };
     timed("build", || run_command(cargo_test(root, args).arg("--no-run")))?;
     let mut tests = Ok(());
     if args.benches {
-        tests = timed("tests of the benchmarks", || run_command(&mut told(bench::tests(root))));
+        tests = timed("tests of the benchmarks", || run_command(&mut configure(bench::tests(root))));
     }
     interrupt::check()?;
 
     // These are mostly compiling, on one core. Beside the others they fill the time in which those wait.
-    let without_c = args.is_secure().then(|| of_workspace(&["--test", "features", "--features", WITHOUT_C]));
-    let (main, beside) = thread::scope(|scope| {
-        let beside = scope.spawn(|| (Held::run(doc_tests(root, args)), without_c.map(Held::run)));
-        (timed("tests", || run_command(&mut of_workspace(args.features()))), beside.join())
+    let without_c = args.is_secure().then(|| workspace_tests(&["--test", "features", "--features", WITHOUT_C]));
+    let (main, background) = thread::scope(|scope| {
+        let background = scope.spawn(|| (CapturedRun::run(doc_tests(root, args)), without_c.map(CapturedRun::run)));
+        (timed("tests", || run_command(&mut workspace_tests(args.features()))), background.join())
     });
-    let (doc_tests, without_c) = beside.ok().context("the thread of the doc tests panicked")?;
+    let (doc_tests, without_c) = background.ok().context("the thread of the doc tests panicked")?;
     tests = tests.and(main);
-    if let Some(held) = without_c {
-        tests = tests.and(held.show("tests of librdkafka without TLS, SASL and zstd"));
+    if let Some(captured) = without_c {
+        tests = tests.and(captured.show("tests of librdkafka without TLS, SASL and zstd"));
     }
     interrupt::check()?;
     if let Some(bin) = postgres_18.filter(|_| args.filter.is_empty()) {
@@ -105,7 +105,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     session.report().print();
     skips.list()?;
     let doc_tests = doc_tests.show("doc tests");
-    let judged = session.report().judge(skips.exempt());
+    let judged = session.report().ensure_available(skips.exempt());
     let ended = session.end();
 
     interrupt::check()?;
@@ -161,7 +161,7 @@ fn on_other_postgres(root: &Path, args: &Args, skips: &Skips, bin: &Path) -> Res
     server.start(&["max_connections=500"])?;
     let mut command = Runner::find(root).command(root);
     command.args(["--workspace", "--test", "store"]).args(args.features());
-    skips.tell(&mut command).env(Service::Postgres.variable(), server.address()).env(BIN, bin);
+    skips.set_env(&mut command).env(Service::Postgres.variable(), server.address()).env(BIN, bin);
     run_command(args.add_to(command).args(["--skip", "language::"]))
 }
 
@@ -180,9 +180,9 @@ mod tests {
         let filter = vec!["one".to_owned(), "--nocapture".to_owned()];
         let args = Args { release: true, services: true, filter, ..Args::default() };
         let command = doc_tests(Path::new("/"), &args);
-        let words: Vec<_> = command.get_args().collect();
+        let arguments: Vec<_> = command.get_args().collect();
         assert_eq!(
-            words,
+            arguments,
             [
                 "test",
                 "--workspace",

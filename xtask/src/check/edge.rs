@@ -7,14 +7,14 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use super::graph::{foreign, names};
+use super::graph::{forbidden, names};
 use crate::command::{capture, cargo, run as run_command};
 
 const PACKAGE: &str = "einmal-edge";
 const TARGET: &str = "aarch64-unknown-linux-gnu";
 
 /// Crates that build C, or look for a C library.
-const C: &[&str] = &["autotools", "bindgen", "cc", "cmake", "pkg-config", "system-deps", "vcpkg"];
+const C_BUILD_CRATES: &[&str] = &["autotools", "bindgen", "cc", "cmake", "pkg-config", "system-deps", "vcpkg"];
 
 pub(super) fn run(root: &Path) -> Result<()> {
     let tree = capture(cargo(root).args([
@@ -34,7 +34,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
     if !names.contains(PACKAGE) {
         bail!("`cargo tree` did not list {PACKAGE} itself; has its output changed?");
     }
-    let found = [foreign(&names), builders_of_c(&names)].concat();
+    let found = [forbidden(&names), c_build_crates(&names)].concat();
     if !found.is_empty() {
         bail!("{PACKAGE} depends on {}", found.join(", "));
     }
@@ -47,8 +47,8 @@ pub(super) fn run(root: &Path) -> Result<()> {
     run_command(cargo(root).args(["check", "-p", PACKAGE, "--target", TARGET]))
 }
 
-fn builders_of_c<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
-    names.iter().copied().filter(|name| C.contains(name)).collect()
+fn c_build_crates<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
+    names.iter().copied().filter(|name| C_BUILD_CRATES.contains(name)).collect()
 }
 
 fn is_installed() -> Result<bool> {
@@ -63,9 +63,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_builds_c_is_named() {
+    fn crates_that_build_c_are_found_by_exact_name() {
         let tree = "einmal-edge v0.0.0 (/somewhere)\nlibc v0.2.0\nring v0.17.0\ncc v1.2.0\n";
-        assert_eq!(builders_of_c(&names(tree)), ["cc"]);
-        assert!(builders_of_c(&names("accelerate v1.0.0\ncc-traits v2.0.0\n")).is_empty());
+        assert_eq!(c_build_crates(&names(tree)), ["cc"]);
+        assert!(c_build_crates(&names("accelerate v1.0.0\ncc-traits v2.0.0\n")).is_empty());
     }
 }

@@ -13,11 +13,11 @@ use super::graph::names;
 use crate::command::{capture, cargo};
 
 /// What features bring that costs a build of C, by its crates.
-const LIBRARIES: [&str; 7] =
+const C_LIBRARIES: [&str; 7] =
     ["openssl-sys", "zstd-sys", "sasl2-sys", "krb5-src", "curl-sys", "ring", "aws-lc-sys"];
 
 /// Packages, each with a crate that it always has, and features.
-const BRINGS: [(&str, &str, &str, &[&str]); 13] = [
+const EXPECTED: [(&str, &str, &str, &[&str]); 13] = [
     ("einmal-kafka", "rdkafka-sys", "", &[]),
     ("einmal-kafka", "rdkafka-sys", "tls", &["openssl-sys"]),
     ("einmal-kafka", "rdkafka-sys", "sasl", &["openssl-sys"]),
@@ -34,7 +34,7 @@ const BRINGS: [(&str, &str, &str, &[&str]); 13] = [
 ];
 
 pub(super) fn run(root: &Path) -> Result<()> {
-    for (package, always, features, brings) in BRINGS {
+    for (package, base_crate, features, expected) in EXPECTED {
         let tree = capture(cargo(root).args([
             "tree",
             "-p",
@@ -49,16 +49,16 @@ pub(super) fn run(root: &Path) -> Result<()> {
             "{p}",
         ]))?;
         let names = names(&tree);
-        ensure!(names.contains(always), "`cargo tree` did not list {always}; has its output changed?");
-        let found = libraries(&names);
+        ensure!(names.contains(base_crate), "`cargo tree` did not list {base_crate}; has its output changed?");
+        let found = c_libraries(&names);
         ensure!(
-            found == BTreeSet::from_iter(brings.iter().copied()),
+            found == BTreeSet::from_iter(expected.iter().copied()),
             "features {features:?} of {package} bring {found:?}"
         );
     }
     Ok(())
 }
 
-fn libraries<'a>(names: &BTreeSet<&'a str>) -> BTreeSet<&'a str> {
-    names.iter().copied().filter(|name| LIBRARIES.contains(name)).collect()
+fn c_libraries<'a>(names: &BTreeSet<&'a str>) -> BTreeSet<&'a str> {
+    names.iter().copied().filter(|name| C_LIBRARIES.contains(name)).collect()
 }

@@ -8,7 +8,7 @@ use anyhow::{Result, bail};
 use crate::command::{capture, cargo};
 
 /// Whole names. A crate that merely begins like one of these is not meant.
-const FOREIGN: &[&str] = &[
+const FORBIDDEN: &[&str] = &[
     // Brokers.
     "amqprs",
     "async-nats",
@@ -84,7 +84,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
     if !names.contains("einmal") {
         bail!("`cargo tree` did not list einmal itself; has its output changed?");
     }
-    let found = foreign(&names);
+    let found = forbidden(&names);
     if !found.is_empty() {
         bail!("core depends on {}", found.join(", "));
     }
@@ -96,8 +96,8 @@ pub(super) fn names(tree: &str) -> BTreeSet<&str> {
     tree.lines().filter_map(|line| line.split_whitespace().next()).collect()
 }
 
-pub(super) fn foreign<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
-    names.iter().copied().filter(|name| FOREIGN.contains(name)).collect()
+pub(super) fn forbidden<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
+    names.iter().copied().filter(|name| FORBIDDEN.contains(name)).collect()
 }
 
 #[cfg(test)]
@@ -114,25 +114,25 @@ bytes v1.12.2 (*)
 ";
 
     #[test]
-    fn reads_the_names_of_a_tree() {
+    fn crate_names_are_parsed_from_cargo_tree() {
         let expected = BTreeSet::from(["einmal", "async-trait", "bytes", "sled"]);
         assert_eq!(names(TREE), expected);
     }
 
     #[test]
     fn a_clean_tree_passes() {
-        assert!(foreign(&names(TREE)).is_empty());
+        assert!(forbidden(&names(TREE)).is_empty());
     }
 
     #[test]
-    fn foreign_crates_are_named() {
+    fn forbidden_crates_are_reported() {
         let tree = format!("{TREE}rdkafka v0.39.0\nhttp v1.4.0 (*)\n");
-        assert_eq!(foreign(&names(&tree)), ["http", "rdkafka"]);
+        assert_eq!(forbidden(&names(&tree)), ["http", "rdkafka"]);
     }
 
     #[test]
-    fn only_whole_names_count() {
+    fn similar_crate_names_are_allowed() {
         let tree = format!("{TREE}httparse v1.10.1\nredis-protocol v6.0.0\nmy-rdkafka v1.0.0\n");
-        assert!(foreign(&names(&tree)).is_empty());
+        assert!(forbidden(&names(&tree)).is_empty());
     }
 }

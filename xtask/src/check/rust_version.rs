@@ -33,24 +33,24 @@ pub(super) fn run(root: &Path) -> Result<()> {
         "--locked",
     ]))?;
     let metadata = serde_json::from_str(&json).context("cannot read `cargo metadata`")?;
-    let newer = newer_than_claimed(&metadata)?;
+    let newer = newer_than_declared(&metadata)?;
     if !newer.is_empty() {
         bail!("newer than the workspace claims: {}", newer.join(", "));
     }
     Ok(())
 }
 
-fn newer_than_claimed(metadata: &Metadata) -> Result<Vec<String>> {
+fn newer_than_declared(metadata: &Metadata) -> Result<Vec<String>> {
     let (members, dependencies): (Vec<_>, Vec<_>) =
         metadata.packages.iter().partition(|package| metadata.workspace_members.contains(&package.id));
 
-    let mut claimed = None;
+    let mut declared = None;
     for member in members {
         let version = required(member)?.with_context(|| format!("{} claims no rust-version", member.name))?;
         // The lowest claim is the promise.
-        claimed = Some(claimed.map_or(version, |lowest: Version| lowest.min(version)));
+        declared = Some(declared.map_or(version, |lowest: Version| lowest.min(version)));
     }
-    let claimed = claimed.context("the workspace has no members")?;
+    let declared = declared.context("the workspace has no members")?;
 
     let mut newer = Vec::new();
     // Only who has sqlx 0.9, and so its Rust, turns its feature on.
@@ -58,9 +58,9 @@ fn newer_than_claimed(metadata: &Metadata) -> Result<Vec<String>> {
         .into_iter()
         .filter(|package| !(package.name.starts_with("sqlx") && package.version.starts_with("0.9.")))
     {
-        if required(package)?.is_some_and(|version| version > claimed) {
-            let asks = package.rust_version.as_deref().unwrap_or_default();
-            newer.push(format!("{} {} ({asks})", package.name, package.version));
+        if required(package)?.is_some_and(|version| version > declared) {
+            let requirement = package.rust_version.as_deref().unwrap_or_default();
+            newer.push(format!("{} {} ({requirement})", package.name, package.version));
         }
     }
     Ok(newer)
@@ -96,7 +96,7 @@ mod tests {
 
     fn workspace(member: Option<&str>, dependencies: &[(&str, Option<&str>)]) -> Metadata {
         let mut packages = vec![package("member", member)];
-        packages.extend(dependencies.iter().map(|(name, asks)| package(name, *asks)));
+        packages.extend(dependencies.iter().map(|(name, requirement)| package(name, *requirement)));
         Metadata { packages, workspace_members: vec!["member".to_owned()] }
     }
 
@@ -105,8 +105,8 @@ mod tests {
         assert_eq!(parse("1"), Some((1, 0, 0)));
         assert_eq!(parse("1.88"), Some((1, 88, 0)));
         assert_eq!(parse("1.88.2"), Some((1, 88, 2)));
-        for odd in ["", "1.", "1.88.0.1", "1.x", "nightly"] {
-            assert_eq!(parse(odd), None, "{odd}");
+        for invalid in ["", "1.", "1.88.0.1", "1.x", "nightly"] {
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
     }
 
@@ -118,34 +118,34 @@ mod tests {
     }
 
     #[test]
-    fn equal_older_or_silent_dependencies_pass() {
+    fn dependencies_with_an_equal_older_or_no_rust_version_pass() {
         let metadata =
             workspace(Some("1.88"), &[("same", Some("1.88.0")), ("old", Some("1.9")), ("mute", None)]);
-        assert!(newer_than_claimed(&metadata).unwrap().is_empty());
+        assert!(newer_than_declared(&metadata).unwrap().is_empty());
     }
 
     #[test]
-    fn newer_dependencies_are_named() {
+    fn dependencies_with_a_newer_rust_version_are_reported() {
         let metadata = workspace(Some("1.88"), &[("new", Some("1.90")), ("old", Some("1.60"))]);
-        assert_eq!(newer_than_claimed(&metadata).unwrap(), ["new 1.2.3 (1.90)"]);
+        assert_eq!(newer_than_declared(&metadata).unwrap(), ["new 1.2.3 (1.90)"]);
     }
 
     #[test]
-    fn the_lowest_claim_of_a_member_counts() {
+    fn lowest_rust_version_of_the_members_is_the_limit() {
         let mut metadata = workspace(Some("1.90"), &[("dep", Some("1.88"))]);
         metadata.packages.push(package("humble", Some("1.80")));
         metadata.workspace_members.push("humble".to_owned());
-        assert_eq!(newer_than_claimed(&metadata).unwrap(), ["dep 1.2.3 (1.88)"]);
+        assert_eq!(newer_than_declared(&metadata).unwrap(), ["dep 1.2.3 (1.88)"]);
     }
 
     #[test]
-    fn a_member_without_a_claim_is_an_error() {
-        let error = newer_than_claimed(&workspace(None, &[])).unwrap_err();
+    fn member_without_a_rust_version_is_an_error() {
+        let error = newer_than_declared(&workspace(None, &[])).unwrap_err();
         assert!(error.to_string().contains("member claims no rust-version"));
     }
 
     #[test]
-    fn reads_what_cargo_writes() {
+    fn cargo_metadata_output_is_parsed() {
         let json = r#"{
             "packages": [
                 {"id": "path+x#einmal@0.1.0", "name": "einmal", "version": "0.1.0", "rust_version": "1.88", "edition": "2024"},
@@ -155,6 +155,6 @@ mod tests {
             "version": 1
         }"#;
         let metadata = serde_json::from_str(json).unwrap();
-        assert!(newer_than_claimed(&metadata).unwrap().is_empty());
+        assert!(newer_than_declared(&metadata).unwrap().is_empty());
     }
 }

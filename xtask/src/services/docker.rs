@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use crate::command::cargo;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A daemon that answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,34 +31,34 @@ impl Daemon {
     fn host(&self) -> String {
         match self {
             Self::Socket(path) => format!("unix://{}", path.display()),
-            Self::Port(place) => format!("tcp://{place}"),
+            Self::Port(address) => format!("tcp://{address}"),
         }
     }
 
     fn call(&self, method: &str, path: &str) -> Result<(u16, String)> {
         // 1.0: the answer ends with the connection, and comes in one piece.
         let request = format!("{method} {path} HTTP/1.0\r\nHost: docker\r\n\r\n");
-        let mut answer = String::new();
+        let mut response = String::new();
         match self {
             Self::Socket(path) => {
                 let mut stream = UnixStream::connect(path)?;
-                stream.set_read_timeout(Some(PATIENCE))?;
+                stream.set_read_timeout(Some(READ_TIMEOUT))?;
                 stream.write_all(request.as_bytes())?;
-                stream.read_to_string(&mut answer)?;
+                stream.read_to_string(&mut response)?;
             }
-            Self::Port(place) => {
-                let mut stream = TcpStream::connect(place)?;
-                stream.set_read_timeout(Some(PATIENCE))?;
+            Self::Port(address) => {
+                let mut stream = TcpStream::connect(address)?;
+                stream.set_read_timeout(Some(READ_TIMEOUT))?;
                 stream.write_all(request.as_bytes())?;
-                stream.read_to_string(&mut answer)?;
+                stream.read_to_string(&mut response)?;
             }
         }
-        parse(&answer)
+        parse(&response)
     }
 }
 
-fn parse(answer: &str) -> Result<(u16, String)> {
-    let (head, body) = answer.split_once("\r\n\r\n").context("not an answer of HTTP")?;
+fn parse(response: &str) -> Result<(u16, String)> {
+    let (head, body) = response.split_once("\r\n\r\n").context("not an answer of HTTP")?;
     let status = head.split_whitespace().nth(1).and_then(|status| status.parse().ok());
     Ok((status.context("an answer without a status")?, body.to_owned()))
 }
@@ -67,7 +67,7 @@ fn parse(answer: &str) -> Result<(u16, String)> {
 /// containers listen on loopback.
 fn candidates() -> Vec<Daemon> {
     match env::var("DOCKER_HOST") {
-        Ok(host) if !host.is_empty() => named(&host).into_iter().collect(),
+        Ok(host) if !host.is_empty() => parse_docker_host(&host).into_iter().collect(),
         _ => {
             let mut sockets = vec![PathBuf::from("/var/run/docker.sock")];
             if let Some(home) = env::var_os("HOME") {
@@ -81,13 +81,13 @@ fn candidates() -> Vec<Daemon> {
     }
 }
 
-fn named(host: &str) -> Option<Daemon> {
+fn parse_docker_host(host: &str) -> Option<Daemon> {
     if let Some(path) = host.strip_prefix("unix://") {
         return Some(Daemon::Socket(PathBuf::from(path)));
     }
-    let place = host.strip_prefix("tcp://").or_else(|| host.strip_prefix("http://"))?.trim_end_matches('/');
-    let local = ["127.0.0.1:", "localhost:", "[::1]:"].iter().any(|start| place.starts_with(start));
-    local.then(|| Daemon::Port(place.to_owned()))
+    let address = host.strip_prefix("tcp://").or_else(|| host.strip_prefix("http://"))?.trim_end_matches('/');
+    let local = ["127.0.0.1:", "localhost:", "[::1]:"].iter().any(|start| address.starts_with(start));
+    local.then(|| Daemon::Port(address.to_owned()))
 }
 
 /// The daemon, when one answers.
@@ -135,7 +135,7 @@ fn label(dir: &Path) -> String {
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct ListedContainer {
     #[serde(rename = "Id")]
     id: String,
 }
@@ -158,7 +158,7 @@ pub(super) fn remove(id: Option<&str>, dir: Option<&Path>, keep: &[String]) -> R
         if status != 200 {
             bail!("Docker does not list its containers: status {status}");
         }
-        let listed: Vec<Listed> =
+        let listed: Vec<ListedContainer> =
             serde_json::from_str(&body).context("cannot read the list of containers")?;
         ids.extend(listed.into_iter().map(|listed| listed.id).filter(|id| !keep.contains(id)));
     }
@@ -191,15 +191,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_local_daemon_counts() {
-        assert_eq!(named("unix:///a/b"), Some(Daemon::Socket(PathBuf::from("/a/b"))));
-        assert_eq!(named("tcp://127.0.0.1:2375/"), Some(Daemon::Port("127.0.0.1:2375".to_owned())));
-        assert_eq!(named("tcp://docker.example:2375"), None);
-        assert_eq!(named("ssh://me@host"), None);
+    fn remote_docker_host_is_ignored() {
+        assert_eq!(parse_docker_host("unix:///a/b"), Some(Daemon::Socket(PathBuf::from("/a/b"))));
+        assert_eq!(parse_docker_host("tcp://127.0.0.1:2375/"), Some(Daemon::Port("127.0.0.1:2375".to_owned())));
+        assert_eq!(parse_docker_host("tcp://docker.example:2375"), None);
+        assert_eq!(parse_docker_host("ssh://me@host"), None);
     }
 
     #[test]
-    fn a_daemon_is_asked_over_its_socket() {
+    fn request_over_a_unix_socket_returns_status_and_body() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("docker.sock");
         let listener = UnixListener::bind(&path).unwrap();
@@ -214,21 +214,21 @@ mod tests {
             stream.write_all(b"HTTP/1.0 200 OK\r\nApi-Version: 1.50\r\n\r\nOK").unwrap();
             String::from_utf8(request).unwrap()
         });
-        let answer = Daemon::Socket(path).call("GET", "/_ping").unwrap();
-        assert_eq!(answer, (200, "OK".to_owned()));
+        let response = Daemon::Socket(path).call("GET", "/_ping").unwrap();
+        assert_eq!(response, (200, "OK".to_owned()));
         assert!(server.join().unwrap().starts_with("GET /_ping HTTP/1.0\r\n"));
         parse("garbage").unwrap_err();
     }
 
     #[test]
-    fn reads_what_the_starter_writes() {
+    fn container_ids_are_parsed_and_other_lines_ignored() {
         let lines = "kafka abc\nnoise\nmysql def\nredis  0123\n";
         let expected = vec![(Service::Kafka, "abc".to_owned()), (Service::Redis, "0123".to_owned())];
         assert_eq!(ids(lines), expected);
     }
 
     #[test]
-    fn filters_are_encoded() {
+    fn filter_is_percent_encoded() {
         assert_eq!(encode("{\"a\":[1]}"), "%7B%22a%22%3A%5B1%5D%7D");
     }
 }

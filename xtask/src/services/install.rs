@@ -14,15 +14,15 @@ use einmal_services::which;
 
 use super::process::{self, Process};
 use super::programs::tail;
-use super::state::{State, folder};
+use super::state::{ServiceRegistry, folder};
 
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// Whoever had a policy before gets it back from here.
-const KEPT_POLICY: &str = "/usr/sbin/policy-rc.d.before-einmal";
-const OURS: &str = "#!/bin/sh\n# Of `cargo xtask services`, for the time of an install.\nexit 101\n";
+const POLICY_BACKUP: &str = "/usr/sbin/policy-rc.d.before-einmal";
+const BLOCKING_POLICY: &str = "#!/bin/sh\n# Of `cargo xtask services`, for the time of an install.\nexit 101\n";
 
 /// Installs packages with apt.
-pub(super) fn install(root: &Path, state: &mut State, packages: &[&str]) -> Result<()> {
+pub(super) fn install(root: &Path, state: &mut ServiceRegistry, packages: &[&str]) -> Result<()> {
     if which("apt-get").is_none() {
         bail!("no apt-get here to install {}", packages.join(", "));
     }
@@ -34,7 +34,7 @@ pub(super) fn install(root: &Path, state: &mut State, packages: &[&str]) -> Resu
     }
     eprintln!("installing {}", packages.join(", "));
     let log = folder(root).join("logs").join("install.log");
-    let policy = Policy::block(root)?;
+    let policy = PolicyGuard::block(root)?;
     let mut arguments = vec!["install", "-y", "--no-install-recommends"];
     arguments.extend(packages);
     // The lists may be missing or old, and to fetch them takes time when they are neither.
@@ -47,7 +47,7 @@ pub(super) fn install(root: &Path, state: &mut State, packages: &[&str]) -> Resu
     restored
 }
 
-fn apt(state: &mut State, log: &Path, arguments: &[&str], fresh_log: bool) -> Result<()> {
+fn apt(state: &mut ServiceRegistry, log: &Path, arguments: &[&str], fresh_log: bool) -> Result<()> {
     let out = File::options()
         .create(true)
         .write(true)
@@ -72,7 +72,7 @@ fn apt(state: &mut State, log: &Path, arguments: &[&str], fresh_log: bool) -> Re
         .process_group(0)
         .spawn()
         .context("could not start apt-get")?;
-    state.installer = Process::of("apt-get", child.id());
+    state.installer = Process::from_pid("apt-get", child.id());
     state.save()?;
     let status = child.wait()?;
     state.installer = None;
@@ -84,7 +84,7 @@ fn apt(state: &mut State, log: &Path, arguments: &[&str], fresh_log: bool) -> Re
 }
 
 /// What a killed task may have left: an apt at work, and our policy.
-pub(super) fn recover(state: &mut State) -> Result<()> {
+pub(super) fn recover(state: &mut ServiceRegistry) -> Result<()> {
     if let Some(installer) = &state.installer {
         if installer.alive() {
             eprintln!("waiting for the apt-get of an earlier task");
@@ -97,20 +97,20 @@ pub(super) fn recover(state: &mut State) -> Result<()> {
     restore_policy()
 }
 
-struct Policy {
+struct PolicyGuard {
     done: bool,
 }
 
-impl Policy {
+impl PolicyGuard {
     fn block(root: &Path) -> Result<Self> {
         restore_policy()?;
-        let ours = folder(root).join("policy-rc.d");
-        fs::write(&ours, OURS).with_context(|| ours.display().to_string())?;
+        let staged = folder(root).join("policy-rc.d");
+        fs::write(&staged, BLOCKING_POLICY).with_context(|| staged.display().to_string())?;
         if Path::new(POLICY).exists() {
-            run(as_root("mv").args(["-f", POLICY, KEPT_POLICY]))?;
+            run(as_root("mv").args(["-f", POLICY, POLICY_BACKUP]))?;
         }
-        run(as_root("install").args(["-m", "755"]).arg(&ours).arg(POLICY))?;
-        fs::remove_file(&ours).with_context(|| ours.display().to_string())?;
+        run(as_root("install").args(["-m", "755"]).arg(&staged).arg(POLICY))?;
+        fs::remove_file(&staged).with_context(|| staged.display().to_string())?;
         Ok(Self { done: false })
     }
 
@@ -120,7 +120,7 @@ impl Policy {
     }
 }
 
-impl Drop for Policy {
+impl Drop for PolicyGuard {
     fn drop(&mut self) {
         if !self.done {
             let _ = restore_policy();
@@ -129,9 +129,9 @@ impl Drop for Policy {
 }
 
 fn restore_policy() -> Result<()> {
-    if Path::new(KEPT_POLICY).exists() {
-        run(as_root("mv").args(["-f", KEPT_POLICY, POLICY]))
-    } else if fs::read_to_string(POLICY).is_ok_and(|policy| policy == OURS) {
+    if Path::new(POLICY_BACKUP).exists() {
+        run(as_root("mv").args(["-f", POLICY_BACKUP, POLICY]))
+    } else if fs::read_to_string(POLICY).is_ok_and(|policy| policy == BLOCKING_POLICY) {
         run(as_root("rm").args(["-f", POLICY]))
     } else {
         Ok(())

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 /// Every service that we start carries it, with the service's folder as value, and so do all that it starts.
 /// It finds what a killed task had no time to write down.
-pub(super) const MARK: &str = "EINMAL_SERVICES_RUN";
+pub(super) const MARKER_VARIABLE: &str = "EINMAL_SERVICES_RUN";
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// For a broker that shuts down in order. What is left then is killed: its data is thrown away anyway.
-const POLLS: usize = 200;
+const MAX_POLLS: usize = 200;
 
 /// A process, told from a later one with the same number by when it started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,18 +29,18 @@ pub(crate) struct Process {
 
 impl Process {
     /// `None` when it has ended.
-    pub(super) fn of(name: &str, pid: u32) -> Option<Self> {
+    pub(super) fn from_pid(name: &str, pid: u32) -> Option<Self> {
         let pid = i32::try_from(pid).ok()?;
-        Some(Self { name: name.to_owned(), pid, start: started(pid)? })
+        Some(Self { name: name.to_owned(), pid, start: start_time(pid)? })
     }
 
     /// This very task.
-    pub(super) fn own() -> Option<Self> {
-        Self::of("xtask", std::process::id())
+    pub(super) fn current() -> Option<Self> {
+        Self::from_pid("xtask", std::process::id())
     }
 
     pub(super) fn alive(&self) -> bool {
-        started(self.pid).is_some_and(|start| start == self.start)
+        start_time(self.pid).is_some_and(|start| start == self.start)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
@@ -57,23 +57,23 @@ impl Process {
 }
 
 /// Ends them in order, or by force, and then what they left behind.
-pub(super) fn stop(processes: &[Process], mark: &Path) -> Result<()> {
+pub(super) fn stop(processes: &[Process], marker: &Path) -> Result<()> {
     for process in processes {
         // To PostgreSQL SIGTERM means: wait until every client has gone.
         let signal = if process.name == "postgres" { Signal::INT } else { Signal::TERM };
         process.signal(signal)?;
     }
-    if !gone(processes) {
+    if !wait_for_exit(processes) {
         for process in processes {
             process.signal(Signal::KILL)?;
         }
     }
-    let left = marked(mark);
+    let left = marked(marker);
     for process in &left {
         process.signal(Signal::KILL)?;
     }
     let all: Vec<_> = processes.iter().cloned().chain(left).collect();
-    if !gone(&all) {
+    if !wait_for_exit(&all) {
         let names: Vec<_> = all
             .iter()
             .filter(|process| process.alive())
@@ -84,12 +84,12 @@ pub(super) fn stop(processes: &[Process], mark: &Path) -> Result<()> {
     Ok(())
 }
 
-fn gone(processes: &[Process]) -> bool {
-    for _ in 0..POLLS {
+fn wait_for_exit(processes: &[Process]) -> bool {
+    for _ in 0..MAX_POLLS {
         if !processes.iter().any(Process::alive) {
             return true;
         }
-        sleep(POLL);
+        sleep(POLL_INTERVAL);
     }
     false
 }
@@ -97,14 +97,14 @@ fn gone(processes: &[Process]) -> bool {
 /// Waits for a process of an earlier task.
 pub(super) fn wait(process: &Process) {
     while process.alive() && !super::interrupt::raised() {
-        sleep(POLL);
+        sleep(POLL_INTERVAL);
     }
 }
 
 /// Those that carry our mark. Linux only; elsewhere the state file must do.
-fn marked(mark: &Path) -> Vec<Process> {
-    let mut wanted = format!("{MARK}=").into_bytes();
-    wanted.extend(mark.as_os_str().as_encoded_bytes());
+fn marked(marker: &Path) -> Vec<Process> {
+    let mut wanted = format!("{MARKER_VARIABLE}=").into_bytes();
+    wanted.extend(marker.as_os_str().as_encoded_bytes());
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
@@ -117,24 +117,24 @@ fn marked(mark: &Path) -> Vec<Process> {
         })
         .filter_map(|pid| {
             let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
-            Process::of(name.trim(), pid)
+            Process::from_pid(name.trim(), pid)
         })
         .collect()
 }
 
 /// When it started, as text that no other process of this number has; `None` for one that has ended.
-fn started(pid: i32) -> Option<String> {
+fn start_time(pid: i32) -> Option<String> {
     if !Path::new("/proc/self/stat").exists() {
-        return started_by_ps(pid);
+        return start_time_from_ps(pid);
     }
-    let ticks = start_in_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?;
+    let ticks = parse_start_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?;
     // Ticks count from the boot.
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     Some(format!("{}/{ticks}", boot.trim()))
 }
 
 /// Field 22. The name, field 2, may hold blanks and brackets.
-fn start_in_stat(stat: &str) -> Option<String> {
+fn parse_start_time(stat: &str) -> Option<String> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace();
     let state = fields.next()?;
@@ -145,7 +145,7 @@ fn start_in_stat(stat: &str) -> Option<String> {
     fields.nth(18).map(str::to_owned)
 }
 
-fn started_by_ps(pid: i32) -> Option<String> {
+fn start_time_from_ps(pid: i32) -> Option<String> {
     let output = Command::new("ps")
         .env("LC_ALL", "C")
         .args(["-o", "lstart=", "-p", &pid.to_string()])
@@ -162,13 +162,13 @@ mod tests {
 
     use super::*;
 
-    fn sleeper(mark: &Path) -> std::process::Child {
+    fn sleeper(marker: &Path) -> std::process::Child {
         let mut command = Command::new("sleep");
         let child =
-            command.arg("1000").env(MARK, mark).stdin(Stdio::null()).process_group(0).spawn().unwrap();
+            command.arg("1000").env(MARKER_VARIABLE, marker).stdin(Stdio::null()).process_group(0).spawn().unwrap();
         // Until it has become that program it has what this one has, and no mark.
         let environment = format!("/proc/{}/environ", child.id());
-        let marked = |all: Vec<u8>| String::from_utf8_lossy(&all).contains(MARK);
+        let marked = |all: Vec<u8>| String::from_utf8_lossy(&all).contains(MARKER_VARIABLE);
         while cfg!(target_os = "linux") && !std::fs::read(&environment).is_ok_and(marked) {
             std::thread::yield_now();
         }
@@ -176,44 +176,44 @@ mod tests {
     }
 
     #[test]
-    fn reads_the_start_behind_an_odd_name() {
+    fn start_time_is_parsed_after_a_name_with_parentheses() {
         let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4242 9 9";
-        assert_eq!(start_in_stat(stat).as_deref(), Some("4242"));
-        assert_eq!(start_in_stat(&stat.replace(" S ", " Z ")), None);
-        assert_eq!(start_in_stat("7 (a"), None);
+        assert_eq!(parse_start_time(stat).as_deref(), Some("4242"));
+        assert_eq!(parse_start_time(&stat.replace(" S ", " Z ")), None);
+        assert_eq!(parse_start_time("7 (a"), None);
     }
 
     #[test]
-    fn a_later_process_with_the_same_number_is_another() {
-        let own = Process::own().unwrap();
-        assert!(own.alive());
-        let earlier = Process { start: "an earlier boot/1".to_owned(), ..own };
+    fn process_that_reuses_a_pid_is_not_stopped() {
+        let current = Process::current().unwrap();
+        assert!(current.alive());
+        let earlier = Process { start: "an earlier boot/1".to_owned(), ..current };
         assert!(!earlier.alive());
         // It would end this test.
         stop(&[earlier], Path::new("/nowhere")).unwrap();
     }
 
     #[test]
-    fn stops_what_is_written_down() {
-        let mark = Path::new("/nowhere/written-down");
-        let mut child = sleeper(mark);
-        let process = Process::of("sleep", child.id()).unwrap();
-        stop(std::slice::from_ref(&process), mark).unwrap();
+    fn stop_ends_recorded_processes() {
+        let marker = Path::new("/nowhere/written-down");
+        let mut child = sleeper(marker);
+        let process = Process::from_pid("sleep", child.id()).unwrap();
+        stop(std::slice::from_ref(&process), marker).unwrap();
         assert!(!process.alive());
         child.wait().unwrap();
     }
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn stops_what_only_carries_the_mark_and_no_other() {
+    fn stop_ends_only_processes_with_the_exact_marker() {
         let (mine, other) = (Path::new("/nowhere/mine"), Path::new("/nowhere/mine-too"));
         let (mut one, mut two) = (sleeper(mine), sleeper(other));
-        let kept = Process::of("sleep", two.id()).unwrap();
+        let survivor = Process::from_pid("sleep", two.id()).unwrap();
         stop(&[], mine).unwrap();
-        assert!(Process::of("sleep", one.id()).is_none());
-        assert!(kept.alive());
+        assert!(Process::from_pid("sleep", one.id()).is_none());
+        assert!(survivor.alive());
         stop(&[], other).unwrap();
-        assert!(!kept.alive());
+        assert!(!survivor.alive());
         one.wait().unwrap();
         two.wait().unwrap();
     }

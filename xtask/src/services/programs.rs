@@ -18,15 +18,15 @@ use anyhow::{Context, Result, bail};
 use einmal_services::{Service, free_port, probe, which};
 
 use super::interrupt;
-use super::process::{MARK, Process};
-use super::state::{State, folder};
+use super::process::{MARKER_VARIABLE, Process};
+use super::state::{ServiceRegistry, folder};
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A broker on a machine that is busy with a build takes its time.
-const POLLS: usize = 1200;
+const MAX_POLLS: usize = 1200;
 
 /// The place of one service.
-struct Place<'a> {
+struct Launcher<'a> {
     root: &'a Path,
     /// For its data. It goes when the service is stopped.
     dir: PathBuf,
@@ -37,7 +37,7 @@ struct Place<'a> {
 }
 
 /// A service whose processes run, but may not answer yet.
-struct Started {
+struct SpawnedService {
     address: String,
     children: Vec<(&'static str, Child)>,
     /// Where the service does not tell it.
@@ -63,53 +63,53 @@ pub(super) fn fetch_kafka(root: &Path) -> Result<()> {
     let log = folder(root).join("logs").join("maven.log");
     File::create(&log).with_context(|| log.display().to_string())?;
     let dir = tempfile::tempdir()?;
-    let place = Place { root, dir: dir.path().to_owned(), log, fetch: true, is_for_tests: true };
-    kafka::resolve(&place).map(drop).with_context(|| format!("Maven did not fetch Kafka{}", tail(&place.log)))
+    let launcher = Launcher { root, dir: dir.path().to_owned(), log, fetch: true, is_for_tests: true };
+    kafka::resolve(&launcher).map(drop).with_context(|| format!("Maven did not fetch Kafka{}", tail(&launcher.log)))
 }
 
 /// Starts a service and waits until it answers; the version is what it says of itself. What runs is written down
 /// in the state as soon as it runs.
 pub(super) fn start(
     root: &Path,
-    state: &Mutex<State>,
+    state: &Mutex<ServiceRegistry>,
     service: Service,
-    wanted: &super::Wanted<'_>,
+    options: &super::StartOptions<'_>,
 ) -> Result<()> {
     let lock = || state.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = lock().dir()?.join(service.name());
     fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
     let log = folder(root).join("logs").join(format!("{service}.log"));
     File::create(&log).with_context(|| log.display().to_string())?;
-    let place = Place { root, dir, log, fetch: wanted.install, is_for_tests: wanted.in_memory };
+    let launcher = Launcher { root, dir, log, fetch: options.install, is_for_tests: options.in_memory };
 
     let mut started = match service {
-        Service::Kafka => kafka::start(&place),
-        Service::RabbitMq => rabbitmq::start(&place),
-        Service::Postgres => postgres::start(&place),
-        Service::Redis => redis::start(&place),
+        Service::Kafka => kafka::start(&launcher),
+        Service::RabbitMq => rabbitmq::start(&launcher),
+        Service::Postgres => postgres::start(&launcher),
+        Service::Redis => redis::start(&launcher),
     }
-    .map_err(|error| error.context(place.complaint(service)))?;
+    .map_err(|error| error.context(launcher.failure_message(service)))?;
     {
         let mut state = lock();
         let entry = state.get_mut(service).context("a service that nobody asked for")?;
         entry.address.clone_from(&started.address);
         entry.processes =
-            started.children.iter().filter_map(|(name, child)| Process::of(name, child.id())).collect();
+            started.children.iter().filter_map(|(name, child)| Process::from_pid(name, child.id())).collect();
         state.save()?;
     }
-    let told = answer(service, &mut started).map_err(|error| error.context(place.complaint(service)))?;
+    let reported_version = wait_for_service(service, &mut started).map_err(|error| error.context(launcher.failure_message(service)))?;
     let mut state = lock();
     let entry = state.get_mut(service).context("a service that nobody asked for")?;
     entry.version = match started.version {
-        Some(version) => format!("{version} ({told})"),
-        None => told,
+        Some(version) => format!("{version} ({reported_version})"),
+        None => reported_version,
     };
     entry.ready = true;
     state.save()
 }
 
-fn answer(service: Service, started: &mut Started) -> Result<String> {
-    patiently(service, &started.address, || {
+fn wait_for_service(service: Service, started: &mut SpawnedService) -> Result<String> {
+    wait_until_ready(service, &started.address, || {
         for (name, child) in &mut started.children {
             if let Some(status) = child.try_wait()? {
                 bail!("{name} ended: {status}");
@@ -120,26 +120,26 @@ fn answer(service: Service, started: &mut Started) -> Result<String> {
 }
 
 /// Asks until it answers, as long as there is hope.
-pub(super) fn patiently(
+pub(super) fn wait_until_ready(
     service: Service,
     address: &str,
-    mut hope: impl FnMut() -> Result<()>,
+    mut check_processes: impl FnMut() -> Result<()>,
 ) -> Result<String> {
     let mut last = None;
-    for _ in 0..POLLS {
+    for _ in 0..MAX_POLLS {
         interrupt::check()?;
-        hope()?;
+        check_processes()?;
         match probe::ask(service, address) {
             Ok(version) => return Ok(version),
             Err(error) => last = Some(error),
         }
-        sleep(POLL);
+        sleep(POLL_INTERVAL);
     }
     let last = last.map_or_else(String::new, |error| format!(": {error}"));
     bail!("it does not answer{last}")
 }
 
-impl Place<'_> {
+impl Launcher<'_> {
     /// Starts a program that stays.
     fn spawn(&self, command: &mut Command) -> Result<Child> {
         self.prepare(command)?.spawn().with_context(|| format!("could not start {}", name(command)))
@@ -158,7 +158,7 @@ impl Place<'_> {
             if interrupt::raised() {
                 child.kill()?;
             }
-            sleep(POLL);
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -166,7 +166,7 @@ impl Place<'_> {
         let out = File::options().append(true).open(&self.log)?;
         Ok(command
             .current_dir(&self.dir)
-            .env(MARK, &self.dir)
+            .env(MARKER_VARIABLE, &self.dir)
             .stdin(Stdio::null())
             .stdout(out.try_clone()?)
             .stderr(out)
@@ -174,7 +174,7 @@ impl Place<'_> {
             .process_group(0))
     }
 
-    fn complaint(&self, service: Service) -> String {
+    fn failure_message(&self, service: Service) -> String {
         format!("{service} did not start{}", tail(&self.log))
     }
 }
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_log_is_short() {
+    fn log_tail_has_the_last_20_lines() {
         let folder = tempfile::tempdir().unwrap();
         let log = folder.path().join("log");
         assert_eq!(tail(&log), "");
@@ -216,11 +216,11 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_ends_at_once_is_not_waited_for() {
+    fn service_that_exits_immediately_fails_without_waiting() {
         let child = Command::new("false").spawn().unwrap();
         let address = Service::Redis.address_at("127.0.0.1", free_port().unwrap());
-        let mut started = Started { address, children: vec![("false", child)], version: None };
-        let error = answer(Service::Redis, &mut started).unwrap_err();
+        let mut started = SpawnedService { address, children: vec![("false", child)], version: None };
+        let error = wait_for_service(Service::Redis, &mut started).unwrap_err();
         assert!(error.to_string().contains("false ended"), "{error:#}");
     }
 }

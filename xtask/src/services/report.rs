@@ -7,15 +7,15 @@ use einmal_services::{Exempt, Service, shown};
 
 /// A service that answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct RunningService {
     pub(super) address: String,
     pub(super) version: String,
     pub(super) origin: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    Real(Found),
+pub(crate) enum Availability {
+    Available(RunningService),
     /// It can't be had here.
     Missing(String),
     /// It could be had, but something went wrong.
@@ -23,10 +23,10 @@ pub(crate) enum Outcome {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Report(BTreeMap<Service, Outcome>);
+pub(crate) struct Report(BTreeMap<Service, Availability>);
 
 impl Report {
-    pub(super) fn add(&mut self, service: Service, outcome: Outcome) {
+    pub(super) fn add(&mut self, service: Service, outcome: Availability) {
         self.0.insert(service, outcome);
     }
 
@@ -49,11 +49,11 @@ impl Report {
         self.0
             .iter()
             .map(|(service, outcome)| match outcome {
-                Outcome::Real(Found { address, version, origin }) => {
+                Availability::Available(RunningService { address, version, origin }) => {
                     format!("{service:<9} real, {version}, from {origin}, at {}", shown(address))
                 }
-                Outcome::Missing(reason) => format!("{service:<9} MISSING: {reason}"),
-                Outcome::Failed(reason) => format!("{service:<9} FAILED: {reason}"),
+                Availability::Missing(reason) => format!("{service:<9} MISSING: {reason}"),
+                Availability::Failed(reason) => format!("{service:<9} FAILED: {reason}"),
             })
             .collect()
     }
@@ -63,7 +63,7 @@ impl Report {
         self.0
             .iter()
             .filter_map(|(service, outcome)| match outcome {
-                Outcome::Real(found) => Some((service.variable(), found.address.as_str())),
+                Availability::Available(found) => Some((service.variable(), found.address.as_str())),
                 _ => None,
             })
             .collect()
@@ -79,22 +79,22 @@ impl Report {
     }
 
     /// What failed is an error. What can't be had is one only where services are required.
-    pub(crate) fn judge(&self, exempt: &Exempt) -> Result<()> {
-        let bad = self.bad(exempt, required());
-        if !bad.is_empty() {
-            let names: Vec<_> = bad.iter().map(|service| service.name()).collect();
+    pub(crate) fn ensure_available(&self, exempt: &Exempt) -> Result<()> {
+        let failures = self.failures(exempt, required());
+        if !failures.is_empty() {
+            let names: Vec<_> = failures.iter().map(|service| service.name()).collect();
             bail!("without {}", names.join(", "));
         }
         Ok(())
     }
 
-    fn bad(&self, exempt: &Exempt, required: bool) -> Vec<Service> {
+    fn failures(&self, exempt: &Exempt, required: bool) -> Vec<Service> {
         self.0
             .iter()
             .filter(|(service, outcome)| match outcome {
-                Outcome::Real(_) => false,
-                Outcome::Missing(_) => required && !exempt.service(**service),
-                Outcome::Failed(_) => !exempt.service(**service),
+                Availability::Available(_) => false,
+                Availability::Missing(_) => required && !exempt.service(**service),
+                Availability::Failed(_) => !exempt.service(**service),
             })
             .map(|(service, _)| *service)
             .collect()
@@ -118,11 +118,11 @@ mod tests {
 
     fn report() -> Report {
         let mut report = Report::default();
-        report.add(Service::Redis, Outcome::Missing("no apt-get".to_owned()));
-        report.add(Service::Kafka, Outcome::Failed("it ended".to_owned()));
+        report.add(Service::Redis, Availability::Missing("no apt-get".to_owned()));
+        report.add(Service::Kafka, Availability::Failed("it ended".to_owned()));
         report.add(
             Service::RabbitMq,
-            Outcome::Real(Found {
+            Availability::Available(RunningService {
                 address: "amqp://me:secret@localhost:1/v".to_owned(),
                 version: "3.10.8".to_owned(),
                 origin: "EINMAL_AMQP_URL".to_owned(),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_was_real_and_never_a_password() {
+    fn report_lists_each_service_and_hides_passwords() {
         assert_eq!(
             report().lines(),
             [
@@ -145,16 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_fails_only_where_it_is_required() {
+    fn missing_service_fails_only_if_services_are_required() {
         let none = Exempt::default();
-        assert_eq!(report().bad(&none, false), [Service::Kafka]);
-        assert_eq!(report().bad(&none, true), [Service::Kafka, Service::Redis]);
-        assert_eq!(report().bad(&Exempt::parse("redis"), true), [Service::Kafka]);
-        assert_eq!(report().bad(&Exempt::parse("redis,kafka"), true), []);
+        assert_eq!(report().failures(&none, false), [Service::Kafka]);
+        assert_eq!(report().failures(&none, true), [Service::Kafka, Service::Redis]);
+        assert_eq!(report().failures(&Exempt::parse("redis"), true), [Service::Kafka]);
+        assert_eq!(report().failures(&Exempt::parse("redis,kafka"), true), []);
     }
 
     #[test]
-    fn services_are_required_only_where_they_are_promised() {
+    fn services_are_required_in_ci_or_on_request() {
         assert!(!required_by(None, None));
         assert!(!required_by(Some("false"), Some("0")));
         assert!(!required_by(Some(""), Some("")));

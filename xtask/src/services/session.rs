@@ -7,8 +7,8 @@ use einmal_services::Service;
 
 use super::process::Process;
 use super::report::Report;
-use super::state::{Lock, State};
-use super::{From, Wanted, bring_up, interrupt};
+use super::state::{Lock, ServiceRegistry};
+use super::{Provider, StartOptions, bring_up, interrupt};
 
 /// Services that were found, or started and are stopped at the end, however it ends.
 #[derive(Debug)]
@@ -20,10 +20,10 @@ pub(crate) struct Session {
 
 impl Session {
     /// Nothing is looked for, started or installed when nothing is wanted.
-    pub(crate) fn begin(root: &Path, services: &[Service], from: From) -> Result<Self> {
+    pub(crate) fn begin(root: &Path, services: &[Service], from: Provider) -> Result<Self> {
         Self::begin_with(
             root,
-            Wanted { services, from, install: true, in_memory: false, owner: Process::own() },
+            StartOptions { services, from, install: true, in_memory: false, owner: Process::current() },
         )
     }
 
@@ -31,17 +31,17 @@ impl Session {
     pub(crate) fn for_tests(root: &Path, services: &[Service], install: bool) -> Result<Self> {
         Self::begin_with(
             root,
-            Wanted { services, from: From::Any, install, in_memory: true, owner: Process::own() },
+            StartOptions { services, from: Provider::Any, install, in_memory: true, owner: Process::current() },
         )
     }
 
-    fn begin_with(root: &Path, wanted: Wanted<'_>) -> Result<Self> {
+    fn begin_with(root: &Path, options: StartOptions<'_>) -> Result<Self> {
         let mut session = Self { root: root.to_path_buf(), owner: None, report: Report::default() };
-        if !wanted.services.is_empty() {
+        if !options.services.is_empty() {
             interrupt::catch()?;
             // Before the start: a start that fails halfway is cleared away too.
-            session.owner.clone_from(&wanted.owner);
-            session.report = bring_up(root, &wanted)?;
+            session.owner.clone_from(&options.owner);
+            session.report = bring_up(root, &options)?;
         }
         Ok(session)
     }
@@ -56,7 +56,7 @@ impl Session {
             return Ok(());
         };
         let _lock = Lock::take(&self.root)?;
-        let mut state = State::load(&self.root)?;
+        let mut state = ServiceRegistry::load(&self.root)?;
         super::stop(&mut state, &Service::ALL, |entry| entry.owner.as_ref() == Some(&owner))
     }
 }

@@ -54,7 +54,7 @@ impl Entry {
 
 /// The file.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct ServiceRegistry {
     /// Data of the services, one folder each.
     pub(super) dir: Option<PathBuf>,
     /// An apt that still ran when this was written.
@@ -69,7 +69,7 @@ pub(super) fn folder(root: &Path) -> PathBuf {
     root.join("target").join("services")
 }
 
-impl State {
+impl ServiceRegistry {
     pub(super) fn load(root: &Path) -> Result<Self> {
         let file = folder(root).join("state.json");
         let mut state = match fs::read(&file) {
@@ -107,12 +107,12 @@ impl State {
         self.dir_in(&std::env::temp_dir())
     }
 
-    /// The same, made in `place`.
-    pub(super) fn dir_in(&mut self, place: &Path) -> Result<PathBuf> {
+    /// The same, made in `parent`.
+    pub(super) fn dir_in(&mut self, parent: &Path) -> Result<PathBuf> {
         if let Some(dir) = self.dir.as_ref().filter(|dir| dir.is_dir()) {
             return Ok(dir.clone());
         }
-        let dir = tempfile::Builder::new().prefix("einmal-services-").tempdir_in(place)?.keep();
+        let dir = tempfile::Builder::new().prefix("einmal-services-").tempdir_in(parent)?.keep();
         // A database may run as another user, who must get through.
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o711))?;
         self.dir = Some(dir.clone());
@@ -182,12 +182,12 @@ impl Lock {
             .write(true)
             .open(&path)
             .with_context(|| path.display().to_string())?;
-        let mut told = false;
+        let mut is_announced = false;
         while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
             interrupt::check()?;
-            if !told {
+            if !is_announced {
                 eprintln!("waiting for another task that starts or stops services");
-                told = true;
+                is_announced = true;
             }
             sleep(Duration::from_millis(100));
         }
@@ -200,18 +200,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_saved_is_loaded_and_goes_when_the_last_is_stopped() {
+    fn state_survives_a_reload_and_is_removed_with_the_last_service() {
         let root = tempfile::tempdir().unwrap();
         let _lock = Lock::take(root.path()).unwrap();
-        let mut state = State::load(root.path()).unwrap();
+        let mut state = ServiceRegistry::load(root.path()).unwrap();
         assert!(state.get(Service::Redis).is_none());
         let dir = state.dir().unwrap();
         fs::create_dir(dir.join("redis")).unwrap();
-        let entry = Entry::new(Host::Programs, Process::own());
+        let entry = Entry::new(Host::Programs, Process::current());
         state.set(Service::Redis, entry.clone()).unwrap();
         state.set(Service::Kafka, entry.clone()).unwrap();
 
-        let mut again = State::load(root.path()).unwrap();
+        let mut again = ServiceRegistry::load(root.path()).unwrap();
         assert_eq!(again, state);
         again.stop(Service::Redis).unwrap();
         assert!(!dir.join("redis").exists());
@@ -223,10 +223,10 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_makes_no_sense_is_an_error_and_not_an_empty_one() {
+    fn corrupt_state_file_is_an_error() {
         let root = tempfile::tempdir().unwrap();
         let _lock = Lock::take(root.path()).unwrap();
         fs::write(folder(root.path()).join("state.json"), "{").unwrap();
-        State::load(root.path()).unwrap_err();
+        ServiceRegistry::load(root.path()).unwrap_err();
     }
 }

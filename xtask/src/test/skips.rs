@@ -36,7 +36,7 @@ impl Skips {
     }
 
     /// Sets the variables that `einmal_services::skip` reads.
-    pub(super) fn tell<'c>(&self, tests: &'c mut Command) -> &'c mut Command {
+    pub(super) fn set_env<'c>(&self, tests: &'c mut Command) -> &'c mut Command {
         tests.env("EINMAL_SKIPPED_TESTS", &self.file).env("EINMAL_ALLOW_SKIP", self.exempt.names().join(","));
         tests.envs(self.is_strict.then_some(("EINMAL_REQUIRE_SERVICES", "1")))
     }
@@ -108,7 +108,7 @@ mod tests {
 
     /// It runs itself as the test that lacks something.
     #[test]
-    fn a_test_that_lacks_something_is_reported_as_failed() {
+    fn test_with_a_missing_requirement_fails_unless_exempt() {
         const INNER: &str = "EINMAL_TEST_LACKS";
         if let Ok(missing) = std::env::var(INNER) {
             return einmal_services::skip("inner", missing, "");
@@ -117,8 +117,8 @@ mod tests {
         let skips = Skips::begin(folder.path(), Exempt::parse("loop-devices"), true).unwrap();
         let passes = |missing| {
             let mut test = Command::new(std::env::current_exe().unwrap());
-            test.arg("a_test_that_lacks_something").env_remove("EINMAL_REQUIRE_SERVICES").env(INNER, missing);
-            skips.tell(&mut test).output().unwrap().status.success()
+            test.arg("test_with_a_missing_requirement").env_remove("EINMAL_REQUIRE_SERVICES").env(INNER, missing);
+            skips.set_env(&mut test).output().unwrap().status.success()
         };
         assert!(!passes("faketime"));
         assert!(passes("loop-devices"));

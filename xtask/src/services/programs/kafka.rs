@@ -9,21 +9,21 @@ use einmal_services::images::{KAFKA_SETTINGS, KAFKA_VERSION};
 use einmal_services::{BRIEF_JAVA, Service};
 
 use super::super::state::folder;
-use super::{Place, Started, free_port, which};
+use super::{Launcher, SpawnedService, free_port, which};
 
-const OLDEST_JAVA: u32 = 17;
+const MIN_JAVA_VERSION: u32 = 17;
 /// Pinned like everything else; its newest may want a newer Maven.
-const RESOLVE: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath";
+const RESOLVE_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath";
 /// The base64 of `einmal-tests-001`. A cluster of tests needs no other.
-const CLUSTER: &str = "ZWlubWFsLXRlc3RzLTAwMQ";
+const CLUSTER_ID: &str = "ZWlubWFsLXRlc3RzLTAwMQ";
 
 pub(super) fn missing(root: &Path) -> Vec<&'static str> {
     let mut missing = Vec::new();
     if java().is_none() {
         // What Debian 12 has. A later one has a newer Java, as its default.
         let seventeen = Command::new("apt-cache").args(["show", "openjdk-17-jre-headless"]).output();
-        let there = seventeen.is_ok_and(|output| output.status.success());
-        missing.push(if there || debian_12() { "openjdk-17-jre-headless" } else { "default-jre-headless" });
+        let is_known = seventeen.is_ok_and(|output| output.status.success());
+        missing.push(if is_known || debian_12() { "openjdk-17-jre-headless" } else { "default-jre-headless" });
     }
     if classpath(&cache(root)).is_none() && which("mvn").is_none() {
         missing.push("maven");
@@ -41,14 +41,14 @@ fn java() -> Option<PathBuf> {
     let home = std::env::var_os("JAVA_HOME").map(|home| PathBuf::from(home).join("bin/java"));
     home.into_iter().chain(which("java")).find(|java| {
         let output = Command::new(java).arg("-version").output();
-        output.is_ok_and(|output| release(&String::from_utf8_lossy(&output.stderr)) >= Some(OLDEST_JAVA))
+        output.is_ok_and(|output| major_version(&String::from_utf8_lossy(&output.stderr)) >= Some(MIN_JAVA_VERSION))
     })
 }
 
 /// Out of `openjdk version "17.0.15" …`. An old `1.8` is a 1, and too old either way.
-fn release(text: &str) -> Option<u32> {
+fn major_version(text: &str) -> Option<u32> {
     let version = text.split('"').nth(1)?;
-    version.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+    version.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// It outlives the service: only the first start asks Maven.
@@ -60,12 +60,12 @@ pub(super) fn cache(root: &Path) -> PathBuf {
 pub(super) fn classpath(cache: &Path) -> Option<String> {
     let text = fs::read_to_string(cache.join("classpath")).ok()?;
     let text = text.trim();
-    let whole = !text.is_empty() && std::env::split_paths(text).all(|jar| jar.is_file());
-    whole.then(|| text.to_owned())
+    let is_complete = !text.is_empty() && std::env::split_paths(text).all(|jar| jar.is_file());
+    is_complete.then(|| text.to_owned())
 }
 
-pub(super) fn resolve(place: &Place<'_>) -> Result<String> {
-    let cache = cache(place.root);
+pub(super) fn resolve(launcher: &Launcher<'_>) -> Result<String> {
+    let cache = cache(launcher.root);
     if let Some(found) = classpath(&cache) {
         return Ok(found);
     }
@@ -77,15 +77,15 @@ pub(super) fn resolve(place: &Place<'_>) -> Result<String> {
     // Under another name until it is whole.
     let next = cache.join("classpath.next");
     let mut command = Command::new(maven);
-    if !place.fetch {
+    if !launcher.fetch {
         // It may have all of it from before.
         command.arg("--offline");
     }
-    place.run(
+    launcher.run(
         command
             .args(["--batch-mode", "--quiet", "--file"])
             .arg(&pom)
-            .arg(RESOLVE)
+            .arg(RESOLVE_GOAL)
             .arg("-DincludeScope=runtime")
             .arg(format!("-Dmdep.outputFile={}", next.display())),
     )?;
@@ -96,13 +96,13 @@ pub(super) fn resolve(place: &Place<'_>) -> Result<String> {
     }
 }
 
-pub(super) fn start(place: &Place<'_>) -> Result<Started> {
-    let java = java().with_context(|| format!("no Java {OLDEST_JAVA} or newer here"))?;
-    let classpath = resolve(place)?;
+pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
+    let java = java().with_context(|| format!("no Java {MIN_JAVA_VERSION} or newer here"))?;
+    let classpath = resolve(launcher)?;
     let (port, controller) = (free_port()?, free_port()?);
-    let properties = place.dir.join("server.properties");
-    fs::write(&properties, settings(&place.dir.join("data"), port, controller))?;
-    let logging = place.dir.join("log4j2.properties");
+    let properties = launcher.dir.join("server.properties");
+    fs::write(&properties, settings(&launcher.dir.join("data"), port, controller))?;
+    let logging = launcher.dir.join("log4j2.properties");
     fs::write(&logging, LOGGING)?;
 
     let java = |class: &str| {
@@ -112,19 +112,19 @@ pub(super) fn start(place: &Place<'_>) -> Result<Started> {
             .args(["-Xms64m", "-Xmx512m", "-XX:+UseSerialGC", "-Djava.awt.headless=true"])
             // It would leave a file in the folder that all share.
             .arg("-XX:-UsePerfData")
-            .args(if place.is_for_tests { &BRIEF_JAVA[..] } else { &[] })
+            .args(if launcher.is_for_tests { &BRIEF_JAVA[..] } else { &[] })
             .arg(format!("-Dlog4j2.configurationFile={}", logging.display()))
             .args(["-cp", &classpath, class]);
         command
     };
-    place.run(
+    launcher.run(
         java("kafka.tools.StorageTool")
             .arg("format")
-            .args(["--cluster-id", CLUSTER, "--config"])
+            .args(["--cluster-id", CLUSTER_ID, "--config"])
             .arg(&properties),
     )?;
-    let child = place.spawn(java("kafka.Kafka").arg(&properties))?;
-    Ok(Started {
+    let child = launcher.spawn(java("kafka.Kafka").arg(&properties))?;
+    Ok(SpawnedService {
         address: Service::Kafka.address_at("127.0.0.1", port),
         children: vec![("kafka", child)],
         version: Some(KAFKA_VERSION.to_owned()),
@@ -164,15 +164,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_the_release_of_java() {
-        assert_eq!(release("openjdk version \"17.0.15\" 2025-04-15\n"), Some(17));
-        assert_eq!(release("openjdk version \"21\" 2023-09-19"), Some(21));
-        assert_eq!(release("java version \"1.8.0_402\""), Some(1));
-        assert_eq!(release("no such thing"), None);
+    fn java_major_version_is_parsed() {
+        assert_eq!(major_version("openjdk version \"17.0.15\" 2025-04-15\n"), Some(17));
+        assert_eq!(major_version("openjdk version \"21\" 2023-09-19"), Some(21));
+        assert_eq!(major_version("java version \"1.8.0_402\""), Some(1));
+        assert_eq!(major_version("no such thing"), None);
     }
 
     #[test]
-    fn a_classpath_with_a_hole_is_none() {
+    fn classpath_with_a_missing_jar_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(classpath(folder.path()), None);
         let jar = folder.path().join("a.jar");

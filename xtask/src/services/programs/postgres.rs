@@ -4,19 +4,19 @@ use anyhow::{Context, Result};
 use einmal_services::Service;
 use einmal_services::postgres::Programs;
 
-use super::{Place, Started, free_port};
+use super::{Launcher, SpawnedService, free_port};
 
 pub(super) fn missing() -> Vec<&'static str> {
     if Programs::are_here() { Vec::new() } else { vec!["postgresql"] }
 }
 
-pub(super) fn start(place: &Place<'_>) -> Result<Started> {
+pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     let programs = Programs::find().context(
         "no initdb and postgres here; or you are root, which it refuses, and it has no user `postgres`",
     )?;
-    programs.give(&place.dir).with_context(|| place.dir.display().to_string())?;
-    let data = place.dir.join("data");
-    place.run(
+    programs.give(&launcher.dir).with_context(|| launcher.dir.display().to_string())?;
+    let data = launcher.dir.join("data");
+    launcher.run(
         programs
             .command("initdb")
             // Who can reach loopback may log in: there is nothing in it, and no password to keep.
@@ -25,7 +25,7 @@ pub(super) fn start(place: &Place<'_>) -> Result<Started> {
             .arg(&data),
     )?;
     let port = free_port()?;
-    let child = place.spawn(
+    let child = launcher.spawn(
         programs
             .command("postgres")
             .arg("-D")
@@ -37,5 +37,5 @@ pub(super) fn start(place: &Place<'_>) -> Result<Started> {
             .args(["-c", "unix_socket_directories="]),
     )?;
     let address = Service::Postgres.address_at("127.0.0.1", port);
-    Ok(Started { address, children: vec![("postgres", child)], version: None })
+    Ok(SpawnedService { address, children: vec![("postgres", child)], version: None })
 }

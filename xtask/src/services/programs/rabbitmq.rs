@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use einmal_services::rabbitmq::{Node, PACKAGE_OF_FOUR as PACKAGE, Release};
 
 use super::super::interrupt;
-use super::{POLL, POLLS, Place, Started, free_port, tail};
+use super::{POLL_INTERVAL, MAX_POLLS, Launcher, SpawnedService, free_port, tail};
 
 pub(super) fn missing() -> Vec<&'static str> {
     if Release::System.is_here() { Vec::new() } else { vec!["rabbitmq-server"] }
@@ -17,37 +17,37 @@ pub(super) fn missing() -> Vec<&'static str> {
 
 /// Debian has no RabbitMQ 4, and conda-forge has. Without it the tests that need it are skipped, or fail where services
 /// are required.
-fn fetch_four(place: &Place<'_>) {
+fn fetch_rabbitmq_4(launcher: &Launcher<'_>) {
     let folder = Release::folder_of_four();
     let install = crate::command::conda_forge(PACKAGE, &folder);
-    let Some(mut install) = install.filter(|_| place.fetch && !Release::Four.is_here()) else { return };
+    let Some(mut install) = install.filter(|_| launcher.fetch && !Release::Four.is_here()) else { return };
     eprintln!("fetching {PACKAGE} with micromamba");
-    if let Err(error) = place.run(&mut install) {
-        eprintln!("no {PACKAGE}: {error:#}{}", tail(&place.log));
+    if let Err(error) = launcher.run(&mut install) {
+        eprintln!("no {PACKAGE}: {error:#}{}", tail(&launcher.log));
         // Half of it would be taken for the whole.
         let _ = fs::remove_dir_all(folder);
     }
 }
 
-pub(super) fn start(place: &Place<'_>) -> Result<Started> {
-    fetch_four(place);
+pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
+    fetch_rabbitmq_4(launcher);
     let release = if Release::Four.is_here() { Release::Four } else { Release::System };
     ensure!(release.is_here(), "no rabbitmq-server here, or no epmd");
     let (port, distribution, epmd) = (free_port()?, free_port()?, free_port()?);
-    let node = Node { release, dir: &place.dir, port, distribution, epmd };
+    let node = Node { release, dir: &launcher.dir, port, distribution, epmd };
 
-    let mut children = vec![("epmd", place.spawn(&mut node.epmd())?)];
+    let mut children = vec![("epmd", launcher.spawn(&mut node.epmd())?)];
     let (_, process) = children.first_mut().context("epmd was not started")?;
     wait_for(process, epmd)?;
-    children.push(("rabbitmq", place.spawn(&mut node.server("")?)?));
+    children.push(("rabbitmq", launcher.spawn(&mut node.server("")?)?));
     // The broker first: it takes its leave from epmd.
     children.reverse();
-    Ok(Started { address: node.address(), children, version: None })
+    Ok(SpawnedService { address: node.address(), children, version: None })
 }
 
 /// Until epmd listens: a broker that finds none starts its own.
 fn wait_for(epmd: &mut Child, port: u16) -> Result<()> {
-    for _ in 0..POLLS {
+    for _ in 0..MAX_POLLS {
         interrupt::check()?;
         if let Some(status) = epmd.try_wait()? {
             bail!("epmd ended: {status}");
@@ -55,7 +55,7 @@ fn wait_for(epmd: &mut Child, port: u16) -> Result<()> {
         if TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok() {
             return Ok(());
         }
-        sleep(POLL);
+        sleep(POLL_INTERVAL);
     }
     bail!("epmd does not listen");
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use einmal_services::Service;
 use einmal_services::redis::Flavour;
 
-use super::{Place, Started, free_port, which};
+use super::{Launcher, SpawnedService, free_port, which};
 use crate::command::conda_forge;
 
 pub(super) fn missing() -> Vec<&'static str> {
@@ -14,10 +14,10 @@ pub(super) fn missing() -> Vec<&'static str> {
     if found.is_some() { Vec::new() } else { vec!["redis-server"] }
 }
 
-pub(super) fn start(place: &Place<'_>) -> Result<Started> {
+pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     let install = conda_forge(Flavour::Redis.names().2, &Flavour::Redis.folder());
-    if let Some(mut install) = install.filter(|_| place.fetch && Flavour::Redis.program().is_none()) {
-        place.run(&mut install)?;
+    if let Some(mut install) = install.filter(|_| launcher.fetch && Flavour::Redis.program().is_none()) {
+        launcher.run(&mut install)?;
     }
     let program =
         Flavour::Redis.program().or_else(|| which("redis-server")).context("no redis-server here")?;
@@ -26,10 +26,10 @@ pub(super) fn start(place: &Place<'_>) -> Result<Started> {
     command
         .args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--daemonize", "no"])
         .args(["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--dir"])
-        .arg(&place.dir)
+        .arg(&launcher.dir)
         // That is meant for rustc's allocator.
         .env_remove("MALLOC_CONF");
-    let child = place.spawn(&mut command)?;
+    let child = launcher.spawn(&mut command)?;
     let address = Service::Redis.address_at("127.0.0.1", port);
-    Ok(Started { address, children: vec![("redis-server", child)], version: None })
+    Ok(SpawnedService { address, children: vec![("redis-server", child)], version: None })
 }
