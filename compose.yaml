@@ -1,12 +1,12 @@
-# The services that Einmal's tests talk to, for who has Docker: `docker compose up --wait`, then
+# The services that Einmal's tests use, for Docker users. Run `docker compose up --wait`, then:
 #
 #   export EINMAL_KAFKA_BROKERS=127.0.0.1:9092
 #   export EINMAL_AMQP_URL=amqp://guest:guest@127.0.0.1:5672/%2f
 #   export EINMAL_POSTGRES_URL=postgres://einmal@127.0.0.1:5432/postgres
 #   export EINMAL_REDIS_URL=redis://127.0.0.1:6379/0
 #
-# `cargo xtask services up` needs no such file, and no Docker. Images and settings are those of
-# services/src/images.rs, and a test compares them. Nothing here is for production.
+# `cargo xtask services up` needs neither this file nor Docker. A test checks that the images and settings here match
+# services/src/images.rs. Do not use these settings in production.
 services:
   kafka:
     image: apache/kafka:4.3.1
@@ -63,10 +63,10 @@ services:
     environment:
       POSTGRES_USER: einmal
       POSTGRES_DB: postgres
-      # No password: the port is open on loopback only.
+      # There is no password, because the port is published only on the loopback interface.
       POSTGRES_HOST_AUTH_METHOD: trust
     healthcheck:
-      # By TCP: while the image sets the database up, its server listens on the socket alone.
+      # Check over TCP, because the server listens only on its Unix socket while the image initialises the database.
       test: ["CMD", "pg_isready", "--host", "127.0.0.1", "--username", "einmal", "--dbname", "postgres"]
       interval: 2s
       timeout: 5s

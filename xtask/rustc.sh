@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# How `cargo xtask test` calls rustc. Cargo has one opt-level for a whole package, but only the code that tests keep busy
-# is worth optimising: their own takes minutes to optimise, and seconds to run.
-# Not `sh`: that drops the variables with a `-` in their names, which cargo sets.
+# The rustc wrapper of `cargo xtask test`. Cargo has one opt-level per package, but only the code that the tests keep
+# busy is worth optimising. The test code itself takes minutes to optimise and seconds to run.
+# This script needs bash: `sh` drops environment variables with a `-` in their names, which cargo sets.
 shopt -s extglob
 case " $* " in
 *" --test "*) ;;

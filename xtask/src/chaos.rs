@@ -1,4 +1,4 @@
-//! `cargo xtask chaos`: faults at random, and a count at the end.
+//! `cargo xtask chaos`: runs workers under random faults, then checks that nothing was lost or duplicated.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,58 +12,58 @@ use crate::services::{Provider, Session};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
-    /// A worker on a Kafka broker of its own, out of programs of this machine.
+    /// Run a worker against a dedicated Kafka broker, started from locally installed programs.
     Kafka(RunArgs),
-    /// The same on a RabbitMQ.
+    /// Run a worker against a dedicated RabbitMQ broker, started from locally installed programs.
     Amqp {
-        /// The kind of the queue.
+        /// The queue type.
         #[arg(long, value_enum, default_value_t)]
         queue: Queue,
         #[command(flatten)]
         run: RunArgs,
     },
-    /// Workers that share the inbox on a PostgreSQL of their own.
+    /// Run workers that share an inbox on a dedicated PostgreSQL server.
     Postgres(RunArgs),
-    /// Workers that share a Redis of their own, which is killed and failed over.
+    /// Run workers that share a dedicated Redis, which is killed and failed over.
     Redis {
-        /// What they consume from.
+        /// The broker that the workers consume from.
         #[arg(long, value_enum, default_value_t)]
         broker: Broker,
         #[command(flatten)]
         run: RunArgs,
     },
-    /// Three workers that each send the next message, over Kafka, RabbitMQ, PostgreSQL and fjall.
+    /// Run a chain of three workers that each send the next message, over Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain {
-        /// Messages that go in.
+        /// The number of input messages.
         #[arg(long, default_value_t = 100_000)]
         inputs: u32,
-        /// Of the random choices; another one each time when not given.
+        /// The random seed. By default, each run uses a new seed.
         #[arg(long)]
         seed: Option<u64>,
     },
-    /// Power losses of the embedded store. As root, on Linux, with loop devices.
+    /// Simulate power losses of an embedded store. Needs root on Linux, with loop devices.
     Power(PowerArgs),
 }
 
 #[derive(clap::Args)]
 pub(crate) struct PowerArgs {
-    /// The store.
+    /// The store to test: sled or fjall.
     #[arg(long, default_value = "sled")]
     store: String,
-    /// Power losses of each durability class.
+    /// The number of power losses for each durability setting.
     #[arg(long, default_value_t = 20)]
     cycles: usize,
-    /// Of the random choices; another one each time when not given.
+    /// The random seed. By default, each run uses a new seed.
     #[arg(long)]
     seed: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Queue {
-    /// Replicated.
+    /// A replicated queue.
     #[default]
     Quorum,
-    /// On one node.
+    /// A queue on a single node.
     Classic,
 }
 
@@ -78,13 +78,13 @@ pub(crate) enum Broker {
 
 #[derive(clap::Args)]
 pub(crate) struct RunArgs {
-    /// How long faults are made. It ends when all that was sent is settled.
+    /// How long to inject faults. The run ends when every message that was sent is settled.
     #[arg(long, default_value_t = 2)]
     minutes: u64,
-    /// Of the random choices; another one each time when not given.
+    /// The random seed. By default, each run uses a new seed.
     #[arg(long)]
     seed: Option<u64>,
-    /// Messages a second.
+    /// Messages produced per second.
     #[arg(long, default_value_t = 200)]
     rate: usize,
 }
@@ -130,7 +130,8 @@ fn run_broker(root: &Path, service: Service, scenario: &str, run: &RunArgs) -> R
     run_command(&mut chaos(root, scenario, run)?)
 }
 
-/// The servers that are stopped and killed are others: of these only the programs are used.
+/// Installs the servers' programs by starting the services once. The chaos test starts separate servers to stop and
+/// kill.
 fn install(root: &Path, services: &[Service]) -> Result<()> {
     let mut session = Session::begin(root, services, Provider::Programs)?;
     session.report().print();
@@ -144,7 +145,7 @@ fn chaos(root: &Path, scenario: &str, run: &RunArgs) -> Result<Command> {
 }
 
 fn program(root: &Path, scenario: &str, seed: Option<u64>) -> Result<Command> {
-    // Both programs: the one that makes the faults starts the other.
+    // Build all binaries, because the `chaos` program starts the worker programs.
     run_command(cargo(root).args(["build", "-p", "einmal-tests", "--bins"]))?;
     let mut command = cargo(root);
     command.args(["run", "-q", "-p", "einmal-tests", "--bin", "chaos", "--", scenario]);

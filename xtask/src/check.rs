@@ -1,4 +1,4 @@
-//! `cargo xtask check`: all that can be known without running a test.
+//! `cargo xtask check`: runs all static checks, such as formatting, lints, docs and dependency rules.
 
 mod deny;
 mod edge;
@@ -18,12 +18,12 @@ use crate::command::{capture, cargo, run as run_command, timed};
 use crate::test::SECURE;
 use crate::{api, bench};
 
-/// No test builds it: there may be no Docker here.
+/// The feature that starts services in Docker. No test builds it, because the machine may have no Docker.
 pub(crate) const DOCKER: &str = "einmal-services/docker";
 
 type Step = (&'static str, fn(&Path) -> Result<()>);
 
-/// Quick ones first. They all run: one failure must not hide the next.
+/// The steps, with the fastest first. All of them run, so that one failure does not hide the next.
 const STEPS: &[Step] = &[
     ("format", format),
     ("format of the benchmarks", bench::format),
@@ -35,10 +35,10 @@ const STEPS: &[Step] = &[
     ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
     ("core, PostgreSQL and Redis without features", lints_without_features),
-    ("core with fjall alone", lints_with_only_fjall),
+    ("core with only fjall", lints_with_only_fjall),
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
-    ("the edge, for aarch64", edge::run),
+    ("the edge example on aarch64", edge::run),
     ("the API of the releases", released_api),
     ("docs", docs),
 ];
@@ -62,26 +62,28 @@ fn format(root: &Path) -> Result<()> {
     run_command(cargo(root).args(["fmt", "--all", "--check"]))
 }
 
-/// Without a database or TLS nothing may be left unused, so lints and not the build alone.
+/// Lints the crates without an embedded database or TLS. A plain build would not fail on code that is left unused.
 fn lints_without_features(root: &Path) -> Result<()> {
     let arguments =
         ["clippy", "-p", "einmal", "-p", "einmal-postgres", "-p", "einmal-redis", "--no-default-features"];
     run_command(cargo(root).args(arguments).args(["--", "-D", "warnings"]))
 }
 
-/// The same with one database and not the other, its tests included. The workspace's lints have both.
+/// Lints `core` and its tests with fjall but without sled. The workspace's lints enable both.
 fn lints_with_only_fjall(root: &Path) -> Result<()> {
     let fjall = ["clippy", "-p", "einmal", "--no-default-features", "--features", "fjall", "--all-targets"];
     run_command(cargo(root).args(fjall).args(["--", "-D", "warnings"]))
 }
 
-/// With all that the clients can be given. So are the docs and the tests in CI: they share one build of librdkafka.
+/// Lints the workspace with all client features. The docs and the tests in CI use the same features, so they share
+/// one build of librdkafka.
 fn lints(root: &Path) -> Result<()> {
     let all = ["clippy", "--workspace", "--all-targets", "--features", SECURE, "--features", DOCKER];
     run_command(cargo(root).args(all).args(["--", "-D", "warnings"]))
 }
 
-/// With the examples and the command, the dependencies have the features that they had in the lints, and are not checked again.
+/// The arguments for `cargo doc`. The examples and the CLI are included so that the dependencies get the same
+/// features as in the lints, and are not checked again.
 pub(crate) const DOC: [&str; 6] =
     ["doc", "--no-deps", "--workspace", "--exclude=einmal-bench-smoke", "--lib", "--examples"];
 
@@ -91,14 +93,14 @@ fn released_api(root: &Path) -> Result<()> {
 
 fn docs(root: &Path) -> Result<()> {
     let features = ["--features", SECURE, "--features", DOCKER];
-    // Every program but `einmal`, whose pages would replace the library's.
+    // Document every binary except `einmal`, whose pages would overwrite those of the library.
     let programs = ["--bin=[!e]*", "--bin=einmal?*"];
     run_command(
         as_linted(cargo(root))?.env("RUSTDOCFLAGS", "-D warnings").args(DOC).args(features).args(programs),
     )
 }
 
-/// Tells cargo what `cargo clippy -- -D warnings` does, so that our own crates are not checked again either.
+/// Sets the variables that `cargo clippy -- -D warnings` sets, so that the workspace's crates are not checked again.
 fn as_linted(mut cargo: Command) -> Result<Command> {
     let sysroot = capture(Command::new("rustc").args(["--print", "sysroot"]))?;
     cargo.env("RUSTC_WORKSPACE_WRAPPER", Path::new(sysroot.trim()).join("bin/clippy-driver"));

@@ -1,4 +1,4 @@
-//! `cargo xtask ci`: what a change must pass.
+//! `cargo xtask ci`: runs the checks and tests that every change must pass.
 
 use std::path::Path;
 

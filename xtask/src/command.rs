@@ -1,4 +1,4 @@
-//! Running other programs.
+//! Helpers for running other programs, such as cargo.
 
 use std::env;
 use std::ffi::OsString;
@@ -13,14 +13,14 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::services::interrupt;
 
-/// The cargo that runs this task, so that a `+toolchain` holds for what it starts.
+/// Returns a command for the cargo that runs this task, so that a `+toolchain` override also applies to it.
 pub(crate) fn cargo(root: &Path) -> Command {
     let program = env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
     outside_xtask(Path::new(&program), root)
 }
 
-/// Without what cargo told xtask of its own package. Build scripts watch those variables, and would run again each
-/// time that one changes between `cargo` and `cargo xtask`.
+/// Returns a command without the variables that cargo set for xtask's own package. Build scripts watch those
+/// variables, and would run again on every switch between `cargo` and `cargo xtask`.
 pub(crate) fn outside_xtask(program: &Path, root: &Path) -> Command {
     let mut command = Command::new(program);
     let is_package_variable = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
@@ -31,7 +31,7 @@ pub(crate) fn outside_xtask(program: &Path, root: &Path) -> Command {
     command
 }
 
-/// What installs a package of conda-forge into `folder`; `None` without micromamba.
+/// Returns the command that installs a conda-forge package into `folder`, or `None` if micromamba is missing.
 pub(crate) fn conda_forge(package: &str, folder: &Path) -> Option<Command> {
     let mut command = Command::new(einmal_services::which("micromamba")?);
     command.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
@@ -39,7 +39,7 @@ pub(crate) fn conda_forge(package: &str, folder: &Path) -> Option<Command> {
     Some(command)
 }
 
-/// Runs it with our own output, and fails when it fails.
+/// Prints and runs a command with inherited output. Fails if the command fails.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     eprintln!("    {}", show(command));
     run_without_echo(command)
@@ -52,7 +52,7 @@ fn run_without_echo(command: &mut Command) -> Result<()> {
         if let Some(status) = child.try_wait()? {
             break status;
         }
-        // A `kill` of this task has not reached the child.
+        // A signal that was sent to this task did not reach the child, so pass it on.
         if interrupt::raised() {
             kill_process(Pid::from_child(&child), Signal::TERM)?;
             break child.wait()?;
@@ -65,16 +65,16 @@ fn run_without_echo(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// A program that has run beside another, and whose output is yet to be shown.
+/// A finished command whose output was captured, so that it could run concurrently with another command.
 pub(crate) struct CapturedRun {
     line: String,
     duration: Duration,
-    /// Its output, and how it ended.
+    /// The output and the exit result, or the error that prevented capturing.
     result: Result<(File, Result<()>)>,
 }
 
 impl CapturedRun {
-    #[expect(clippy::disallowed_methods, reason = "it is people who want to know how long it took")]
+    #[expect(clippy::disallowed_methods, reason = "reports the real duration to the user")]
     pub(crate) fn run(mut command: Command) -> Self {
         let (line, began) = (show(&command), Instant::now());
         let mut run = || {
@@ -85,9 +85,9 @@ impl CapturedRun {
         Self { line, result: run(), duration: began.elapsed() }
     }
 
-    /// Fails if it has failed.
+    /// Prints the captured output, and fails if the command failed.
     pub(crate) fn show(self, name: &str) -> Result<()> {
-        eprintln!("==> {name}: {} s, beside the others\n    {}", self.duration.as_secs(), self.line);
+        eprintln!("==> {name}: {} s, in the background\n    {}", self.duration.as_secs(), self.line);
         let (mut output, ended) = self.result?;
         output.rewind()?;
         io::copy(&mut output, &mut io::stdout())?;
@@ -95,7 +95,7 @@ impl CapturedRun {
     }
 }
 
-/// Runs it and hands back what it wrote to standard output.
+/// Runs a command, and returns its standard output.
 pub(crate) fn capture(command: &mut Command) -> Result<String> {
     let line = show(command);
     let output =
@@ -106,13 +106,13 @@ pub(crate) fn capture(command: &mut Command) -> Result<String> {
     String::from_utf8(output.stdout).with_context(|| format!("`{line}` did not write UTF-8"))
 }
 
-/// Whether it can be started and ends well. Its output is discarded.
+/// Returns whether a command starts and exits successfully. Its output is discarded.
 pub(crate) fn succeeds(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).output().is_ok_and(|output| output.status.success())
 }
 
-/// Says that a step begins, and how long it took.
-#[expect(clippy::disallowed_methods, reason = "it is people who want to know how long it took")]
+/// Runs a step, and prints its name before and its duration after it.
+#[expect(clippy::disallowed_methods, reason = "reports the real duration to the user")]
 pub(crate) fn timed<T>(name: &str, step: impl FnOnce() -> T) -> T {
     eprintln!("==> {name}");
     let began = Instant::now();

@@ -1,4 +1,4 @@
-//! Asks before anything is installed.
+//! Asks for the user's consent before anything is installed.
 
 use std::io::{self, BufRead, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,12 +9,12 @@ use crate::services::{interrupt, is_root};
 
 static ASSUMED: AtomicBool = AtomicBool::new(false);
 
-/// The user has passed `--yes`.
+/// Records that the user passed `--yes`.
 pub(crate) fn assume() {
     ASSUMED.store(true, Ordering::Relaxed);
 }
 
-/// Lists what would be installed, and fails unless the user agrees. Root and CI are not asked.
+/// Lists what would be installed, and fails unless the user agrees. There is no prompt for root or in CI.
 pub(crate) fn ask(installs: &[String]) -> Result<()> {
     let is_assumed =
         ASSUMED.load(Ordering::Relaxed) || is_root() || is_ci(std::env::var("CI").ok().as_deref());

@@ -1,4 +1,4 @@
-//! Tasks of the workspace: `cargo xtask --help` lists them.
+//! Development tasks for the workspace. `cargo xtask --help` lists them.
 
 mod api;
 mod bench;
@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 
-/// Tasks of the Einmal workspace.
+/// Development tasks for the Einmal workspace.
 #[derive(Parser)]
 #[command(bin_name = "cargo xtask")]
 struct Cli {
@@ -33,23 +33,24 @@ struct Cli {
 enum Task {
     /// Run every test of the workspace, then the doc tests.
     Test(test::Args),
-    /// Install everything that the tests need. `test` starts with this.
+    /// Install everything that the tests need. `test` does this first.
     Setup,
-    /// Everything but tests: format, lints, docs, dependencies, file length, build profiles, the public API.
+    /// Run the static checks: format, lints, docs, dependencies, layers, file length, build profiles and the public
+    /// API.
     Check,
-    /// `check`, then `test`.
+    /// Run `check`, then `test`.
     Ci,
     /// Check that the public API still has everything that the releases had.
     Api(api::Args),
     /// Run the seeded simulation of workers and relays under overlapping faults.
     Simulate(simulate::Args),
-    /// Faults at random against a worker, and a count at the end.
+    /// Run workers under random faults, then check that nothing was lost or duplicated.
     #[command(subcommand)]
     Chaos(chaos::Task),
-    /// Measure.
+    /// Run a benchmark.
     #[command(subcommand)]
     Bench(bench::Task),
-    /// The brokers and databases that tests talk to: find or start them, ask them, stop them.
+    /// Start, inspect or stop the brokers and databases that the tests use.
     #[command(subcommand)]
     Services(services::Task),
 }
@@ -62,7 +63,7 @@ fn main() -> ExitCode {
     match run(&cli.task) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Not `Result` from main: a backtrace would bury the one line that matters.
+            // Returning the error from `main` could print a backtrace, which would hide the message.
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
@@ -70,7 +71,7 @@ fn main() -> ExitCode {
 }
 
 fn run(task: &Task) -> Result<()> {
-    // The folder of xtask is one below the root, wherever it was called from.
+    // Find the workspace root from xtask's own directory, so that the working directory does not matter.
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has no parent folder")?;
     match task {
         Task::Test(args) => test::run(root, args),

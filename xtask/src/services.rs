@@ -1,6 +1,7 @@
-//! `cargo xtask services`: the brokers and databases that tests talk to.
+//! `cargo xtask services`: starts and stops the brokers and databases that the tests use.
 //!
-//! Each is found in this order: an address in the environment, a local Docker daemon, programs of this machine.
+//! Each service comes from the first source that is available: an address in the environment, a local Docker daemon,
+//! or locally installed programs.
 
 mod docker;
 mod install;
@@ -30,13 +31,13 @@ use state::{Entry, Host, Lock, ServiceRegistry};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
-    /// Find or start services, and write `export` lines with their addresses.
+    /// Find or start services, and print `export` lines with their addresses.
     Up(UpArgs),
-    /// Ask each whether it answers, and write the `export` lines again.
+    /// Check whether each service responds, and print the `export` lines again.
     Status,
-    /// Stop what `up` started.
+    /// Stop the services that `up` started.
     Down {
-        /// These only: kafka, rabbitmq, postgres, redis.
+        /// Stop only these services: kafka, rabbitmq, postgres, redis.
         #[arg(long, value_delimiter = ',')]
         only: Vec<Service>,
     },
@@ -44,38 +45,39 @@ pub(crate) enum Task {
 
 #[derive(clap::Args)]
 pub(crate) struct UpArgs {
-    /// These only: kafka, rabbitmq, postgres, redis.
+    /// Start only these services: kafka, rabbitmq, postgres, redis.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Service>,
-    /// Where to start what the environment has no address for.
+    /// How to start the services whose address is not set in the environment.
     #[arg(long, value_enum, default_value_t)]
     from: Provider,
-    /// Install nothing, and fetch nothing with Maven either.
+    /// Do not install packages or download anything with Maven.
     #[arg(long)]
     no_install: bool,
-    /// Keep the data of programs in memory, where there is room, and let Java optimise little: quicker for tests, wrong for benchmarks.
+    /// Store the data of local programs in memory if there is enough space, and reduce Java's JIT optimisation. This
+    /// speeds up tests, but distorts benchmarks.
     #[arg(long)]
     in_memory: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Provider {
-    /// In Docker when a local daemon answers, else out of programs of this machine.
+    /// Use Docker if a local daemon responds, and locally installed programs otherwise.
     #[default]
     Any,
-    /// In Docker, or not at all.
+    /// Use only Docker.
     Docker,
-    /// Out of programs of this machine, whether there is Docker or not.
+    /// Use locally installed programs, even if Docker is available.
     Programs,
 }
 
-/// What is asked of `bring_up`.
+/// The services that `bring_up` provides, and how it starts them.
 struct StartOptions<'a> {
     services: &'a [Service],
     from: Provider,
     install: bool,
     in_memory: bool,
-    /// The task that will stop them.
+    /// The task that stops the services when it ends. `None` for `services up`.
     owner: Option<Process>,
 }
 
@@ -97,7 +99,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     }
 }
 
-/// Installs Debian packages without starting their daemons. The caller has asked for [consent].
+/// Installs Debian packages without starting their daemons. The caller must have asked for [consent].
 pub(crate) fn install_packages(root: &Path, packages: &[&str]) -> Result<()> {
     let _lock = Lock::take(root)?;
     let mut state = ServiceRegistry::load(root)?;
@@ -123,7 +125,7 @@ fn down(root: &Path, services: &[Service]) -> Result<()> {
     state.clear_when_empty()
 }
 
-/// Stops each of them for which the entry is meant. They all get their turn.
+/// Stops the services whose entry is selected. A failure to stop one service does not skip the others.
 fn stop(state: &mut ServiceRegistry, services: &[Service], is_selected: impl Fn(&Entry) -> bool) -> Result<()> {
     let mut failed = Vec::new();
     for service in services.iter().rev() {
@@ -134,7 +136,7 @@ fn stop(state: &mut ServiceRegistry, services: &[Service], is_selected: impl Fn(
         }
     }
     if !failed.is_empty() {
-        bail!("not stopped: {}", failed.join("; "));
+        bail!("could not stop {}", failed.join("; "));
     }
     Ok(())
 }
@@ -147,7 +149,7 @@ fn status(root: &Path) -> Result<()> {
             (Some(address), _) => probe_given_address(service, address),
             (None, Some(entry)) => match check_alive(service, entry) {
                 Ok(()) => Availability::Available(describe(entry)),
-                Err(error) => Availability::Failed(format!("{error:#}; `up` or `down` clears it away")),
+                Err(error) => Availability::Failed(format!("{error:#}; run `up` or `down` to clean it up")),
             },
             (None, None) => Availability::Missing("not started".to_owned()),
         };
@@ -158,7 +160,8 @@ fn status(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Finds or starts what is wanted. What fails is in the report; an error is for what concerns all.
+/// Finds or starts services. The failure of a single service is recorded in the report. An error is returned only for
+/// a failure that affects all services.
 fn bring_up(root: &Path, options: &StartOptions<'_>) -> Result<Report> {
     let _lock = Lock::take(root)?;
     let mut state = ServiceRegistry::load(root)?;
@@ -171,7 +174,7 @@ fn bring_up(root: &Path, options: &StartOptions<'_>) -> Result<Report> {
         if let Some(address) = service.address() {
             report.add(service, probe_given_address(service, address));
         } else if let Some(entry) = state.get_mut(service) {
-            // Of a `test` that was killed, or of `up`, which keeps what it has.
+            // Adopt a service whose owner was killed. `services up` adopts every service, so that it keeps running.
             let is_orphaned = entry.owner.as_ref().is_some_and(|owner| !owner.alive());
             if is_orphaned || options.owner.is_none() {
                 entry.owner.clone_from(&options.owner);
@@ -188,7 +191,7 @@ fn bring_up(root: &Path, options: &StartOptions<'_>) -> Result<Report> {
         Some(daemon) => start_containers(root, &mut state, options, &daemon, &to_start, &mut report)?,
         None if options.from == Provider::Docker => {
             for service in to_start {
-                report.add(service, Availability::Missing("no local Docker daemon answers".to_owned()));
+                report.add(service, Availability::Missing("no local Docker daemon responds".to_owned()));
             }
         }
         None => start_programs(root, state, options, to_start, &mut report)?,
@@ -196,14 +199,14 @@ fn bring_up(root: &Path, options: &StartOptions<'_>) -> Result<Report> {
     Ok(report)
 }
 
-/// Stops what no longer answers, or never did: its task was killed, or somebody else stopped it.
+/// Stops the services that do not respond, because their task was killed or another process stopped them.
 fn stop_unresponsive(state: &mut ServiceRegistry) -> Result<()> {
     for service in Service::ALL {
         let Some(entry) = state.get(service) else {
             continue;
         };
         if let Err(error) = check_alive(service, entry) {
-            eprintln!("{service}: {error:#}; clearing it away");
+            eprintln!("{service}: {error:#}; cleaning it up");
             state.stop(service)?;
         }
     }
@@ -212,24 +215,25 @@ fn stop_unresponsive(state: &mut ServiceRegistry) -> Result<()> {
 
 fn check_alive(service: Service, entry: &Entry) -> Result<()> {
     if !entry.ready {
-        bail!("the task that started it did not see its end");
+        bail!("the task that started the service ended before the service was ready");
     }
     if let Some(ended) = entry.processes.iter().find(|process| !process.alive()) {
-        bail!("{} (pid {}) has ended", ended.name, ended.pid);
+        bail!("{} (pid {}) has exited", ended.name, ended.pid);
     }
-    probe::ask(service, &entry.address).context("it does not answer")?;
+    probe::ask(service, &entry.address).context("the service does not respond")?;
     Ok(())
 }
 
 fn describe(entry: &Entry) -> RunningService {
     let origin = match entry.host {
         Host::Docker => "Docker",
-        Host::Programs => "programs of this machine",
+        Host::Programs => "local programs",
     };
     RunningService { address: entry.address.clone(), version: entry.version.clone(), origin: origin.to_owned() }
 }
 
-/// An address that was given and does not answer is a fault: to start another service would hide it.
+/// Probes an address from the environment. No response is a failure, because starting another service instead would
+/// hide the wrong address.
 fn probe_given_address(service: Service, address: String) -> Availability {
     match probe::ask(service, &address) {
         Ok(version) => Availability::Available(RunningService { address, version, origin: service.variable().to_owned() }),
@@ -240,10 +244,11 @@ fn probe_given_address(service: Service, address: String) -> Availability {
     }
 }
 
-/// What can't be stopped now stays written down, and must not hide how the others fare.
+/// Stops a service that failed to start. If that fails too, the service stays in the state file, and the error is
+/// only printed so that the other services are still reported.
 fn stop_or_warn(state: &mut ServiceRegistry, service: Service) {
     if let Err(error) = state.stop(service) {
-        eprintln!("{service}: not stopped: {error:#}");
+        eprintln!("{service}: could not be stopped: {error:#}");
     }
 }
 
@@ -263,7 +268,7 @@ fn start_containers(
         state.set(*service, entry)?;
     }
     let ids: BTreeMap<_, _> = docker::start(root, daemon, &dir, &ports)?.into_iter().collect();
-    // All first: who gives up on one removes the containers of this run that nobody wrote down.
+    // Record all IDs first. Stopping a failed service also removes every container of this run that is not recorded.
     for (service, id) in &ids {
         if let Some(entry) = state.get_mut(*service) {
             entry.container = Some(id.clone());
@@ -292,9 +297,9 @@ fn start_containers(
 }
 
 fn wait_for_container(state: &mut ServiceRegistry, service: Service) -> Result<()> {
-    let address = state.get(service).context("a service that nobody asked for")?.address.clone();
+    let address = state.get(service).context("the service is not in the state file")?.address.clone();
     let version = programs::wait_until_ready(service, &address, || Ok(()))?;
-    let entry = state.get_mut(service).context("a service that nobody asked for")?;
+    let entry = state.get_mut(service).context("the service is not in the state file")?;
     entry.version = version;
     entry.ready = true;
     state.save()
@@ -316,12 +321,12 @@ fn start_programs(
     };
     let missing = packages(&services);
     if !missing.is_empty() {
-        // One service that can't be had must not cost the others: who lacks something is told apart below.
+        // A failed installation must not affect the services whose packages are present, so each is checked below.
         let installed = if options.install {
             consent::ask(&[format!("with apt-get, as root: {}", missing.join(" "))])
                 .and_then(|()| install::install(root, &mut state, &missing))
         } else {
-            Err(anyhow!("not to be installed"))
+            Err(anyhow!("installation is disabled by `--no-install`"))
         };
         services.retain(|service| {
             let missing = packages(&[*service]);
@@ -351,7 +356,7 @@ fn start_programs(
         };
         let running: Vec<_> = services.iter().map(|service| (*service, start(*service))).collect();
         let join = |(service, thread): (Service, thread::ScopedJoinHandle<'_, Result<()>>)| {
-            (service, thread.join().unwrap_or_else(|_| Err(anyhow!("its start panicked"))))
+            (service, thread.join().unwrap_or_else(|_| Err(anyhow!("the thread that started the service panicked"))))
         };
         running.into_iter().map(join).collect()
     });

@@ -1,4 +1,4 @@
-//! `cargo xtask setup`: installs everything that the tests need, after one question.
+//! `cargo xtask setup`: installs everything that the tests need, after a single confirmation.
 
 mod needs;
 
@@ -17,7 +17,7 @@ use needs::{Need, Source};
 
 const NO_INSTALL_HINT: &str = "`cargo xtask test --no-install` runs the tests that this machine can run as it is";
 
-/// With `postgres_18`, that version is installed too, into this folder.
+/// Installs the missing programs. If `postgres_18` is given, PostgreSQL 18 is also installed into that directory.
 pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
     let exempt = Exempt::from_env();
     let (available, unavailable): (Vec<_>, Vec<_>) =
@@ -25,7 +25,7 @@ pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
     require(&unavailable, &exempt)
         .context("the tests need programs that can't be installed on this machine")?;
     for need in &unavailable {
-        eprintln!("warning: going on without {} ({})", need.name, need.source);
+        eprintln!("warning: continuing without {} ({})", need.name, need.source);
     }
     if available.is_empty() {
         return Ok(());
@@ -51,7 +51,7 @@ fn debian_packages(needs: &[Need]) -> Vec<&'static str> {
     needs.iter().filter_map(package).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// One line for all Debian packages, and one for each download.
+/// Describes the installation, with one line for all Debian packages and one line for each download.
 fn describe(needs: &[Need]) -> Vec<String> {
     let packages = debian_packages(needs);
     let debian = (!packages.is_empty()).then(|| format!("with apt-get, as root: {}", packages.join(" ")));
@@ -60,7 +60,7 @@ fn describe(needs: &[Need]) -> Vec<String> {
 }
 
 fn install(root: &Path, needs: &[Need]) -> Result<()> {
-    // These first: Maven is one of them.
+    // Install the Debian packages first, because Maven is one of them.
     let packages = debian_packages(needs);
     if !packages.is_empty() {
         install_packages(root, &packages)?;
@@ -72,7 +72,7 @@ fn install(root: &Path, needs: &[Need]) -> Result<()> {
             Source::Maven => fetch_kafka(root),
             Source::CondaForge(package, folder) => install_from_conda_forge(package, folder),
         };
-        // The caller checks afterwards whether the tests can do without it.
+        // The caller checks afterwards whether the tests can run without this program.
         if let Err(error) = installed {
             eprintln!("warning: {} was not installed: {error:#}", need.name);
         }
@@ -90,7 +90,8 @@ fn install_from_conda_forge(package: &str, folder: &Path) -> Result<()> {
     installed
 }
 
-/// What tests may lack: the list in `EINMAL_ALLOW_SKIP`, and what no installation can give this machine.
+/// Returns the requirements that tests may lack: those in `EINMAL_ALLOW_SKIP`, and those that cannot be installed on
+/// this machine.
 pub(crate) fn exemptions() -> Exempt {
     let mut names = Exempt::from_env().names().to_vec();
     names.extend((!has_loop_devices()).then(|| "loop-devices".to_owned()));
@@ -98,7 +99,7 @@ pub(crate) fn exemptions() -> Exempt {
     Exempt::parse(&names.join(","))
 }
 
-/// They need root, and a container can lack them or the right to mount.
+/// Returns whether loop devices are usable. They need root, and a container can lack them or the permission to mount.
 fn has_loop_devices() -> bool {
     is_root()
         && Path::new("/dev/loop-control").exists()
@@ -106,7 +107,7 @@ fn has_loop_devices() -> bool {
         && which("losetup").is_some_and(|losetup| succeeds(Command::new(losetup).arg("--find")))
 }
 
-/// Container images can tell dpkg to leave out all translations, PostgreSQL's included.
+/// Returns whether dpkg installs translations. Container images often exclude them, including PostgreSQL's.
 fn installs_translations() -> bool {
     let files = fs::read_dir("/etc/dpkg/dpkg.cfg.d").into_iter().flatten().flatten();
     let excludes = |line: &str| line.starts_with("path-exclude") && line.contains("/usr/share/locale");

@@ -1,4 +1,4 @@
-//! `cargo xtask simulate`: the seeded simulation, for longer than the test suite runs it, or with one seed.
+//! `cargo xtask simulate`: runs the seeded simulation for longer than the test suite does, or with a given seed.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +13,7 @@ pub(crate) struct Args {
     /// How long to try seeds. The default is half a minute.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: Option<u32>,
-    /// The seed to run, as a failure printed it. With --minutes, the first seed to try.
+    /// The seed to run, as printed by a failure. With --minutes, the first seed to try.
     #[arg(long)]
     seed: Option<u64>,
 }
@@ -22,7 +22,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     run_command(&mut command(root, args))
 }
 
-/// Not nextest, which ends a test after ten minutes.
+/// Uses `cargo test`, because nextest terminates a test after ten minutes.
 fn command(root: &Path, args: &Args) -> Command {
     let mut command = test::cargo_test(root, &test::Args::default());
     command.args(["--test", "simulation", "--", "overlapping_faults", "--nocapture"]);

@@ -1,4 +1,4 @@
-//! `cargo xtask test`: every test, and no silent skip.
+//! `cargo xtask test`: runs all tests with the services that they need, and reports every skipped test.
 
 pub(crate) mod runner;
 mod skips;
@@ -25,36 +25,36 @@ pub(crate) struct Args {
     /// Test the release build.
     #[arg(long)]
     release: bool,
-    /// Bring up every service first, not only those that tests need, and run the tests of TLS, SASL and zstd too,
-    /// for which librdkafka is built once more. Where services are required, those tests always run.
+    /// Start all services, not only those that the tests need. Also run the tests of TLS, SASL and zstd, which need a
+    /// second build of librdkafka. Those tests always run if services are required.
     #[arg(long)]
     services: bool,
-    /// Run the benchmarks' own tests too, which are another build of nearly everything.
+    /// Also run the benchmarks' own tests, which need a second build of nearly everything.
     #[arg(long)]
     benches: bool,
-    /// Install nothing. Tests that lack something are skipped instead of failing, and the run ends as incomplete.
+    /// Install nothing. Tests with a missing requirement are skipped instead of failing, and the run is reported as
+    /// incomplete.
     #[arg(long)]
     no_install: bool,
-    /// Run only tests whose name holds one of these. What follows `--` goes to the test binaries.
+    /// Run only the tests whose name contains one of these strings. Arguments after `--` go to the test binaries.
     filter: Vec<String>,
 }
 
-/// The services that tests of the workspace talk to. They are found, or else installed and started, before the
-/// tests run. A service belongs here once a test asks for it.
+/// The services that the tests use. They are found, or else installed and started, before the tests run.
 const NEEDED_SERVICES: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgres];
 
-/// What the clients can be given beyond the default, of which some is built in C.
+/// All optional features of the clients. Some of them build C libraries.
 pub(crate) const SECURE: &str =
     "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka";
 
-/// The same without what changes librdkafka: so both builds share the other crates.
+/// `SECURE` without the features that change librdkafka, so that both builds share all other crates.
 const WITHOUT_C: &str = "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry,einmal-cli/kafka";
 
-/// Cargo builds nothing anew for it, so other commands share the build.
+/// Changing this variable does not make cargo rebuild anything, so other commands share the build.
 const WRAPPER: &str = "RUSTC_WRAPPER";
 
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
-    // Not under `target`: PostgreSQL runs as its own user, who must be able to reach its programs.
+    // This is not under `target`, because PostgreSQL runs as its own user, who must be able to reach its programs.
     let scratch = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
     let named_postgres = std::env::var_os("EINMAL_POSTGRES_18").map(PathBuf::from);
     let postgres_18 = scratch.path().join("postgres-18");
@@ -86,7 +86,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     }
     interrupt::check()?;
 
-    // These are mostly compiling, on one core. Beside the others they fill the time in which those wait.
+    // These two runs mostly compile, on one core. In the background they use the time in which the main tests wait.
     let without_c = args.is_secure().then(|| workspace_tests(&["--test", "features", "--features", WITHOUT_C]));
     let (main, background) = thread::scope(|scope| {
         let background = scope.spawn(|| (CapturedRun::run(doc_tests(root, args)), without_c.map(CapturedRun::run)));
@@ -101,7 +101,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     if let Some(bin) = postgres_18.filter(|_| args.filter.is_empty()) {
         tests = tests.and(timed("tests on PostgreSQL 18", || on_other_postgres(root, args, &skips, &bin)));
     }
-    // Before the doc tests: the last lines of a good run are cargo's own summary.
+    // Print these before the doc tests' output, so that a successful run ends with cargo's own summary.
     session.report().print();
     skips.list()?;
     let doc_tests = doc_tests.show("doc tests");
@@ -116,7 +116,8 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Each test starts its own. Without micromamba they are skipped, and say so.
+/// Installs the missing Redis and Valkey servers. Each test starts its own server. Without micromamba nothing is
+/// installed, and those tests are reported as skipped.
 pub(crate) fn fetch_redis_servers() -> Result<()> {
     let missing = Flavour::ALL.into_iter().filter(|flavour| flavour.program().is_none());
     missing
@@ -139,7 +140,7 @@ impl Args {
     }
 }
 
-/// `cargo test`, with the features and the optimisations of this task, so that both share one build.
+/// Returns a `cargo test` command with this task's features and optimisations, so that both share one build.
 pub(crate) fn cargo_test(root: &Path, args: &Args) -> Command {
     let mut command = cargo(root);
     command.args(["test", "--workspace"]).args(args.features());
@@ -151,7 +152,8 @@ pub(crate) fn cargo_test(root: &Path, args: &Args) -> Command {
     command
 }
 
-/// The store's tests once more, with the programs in `bin`. conda-forge's have no translations.
+/// Runs the PostgreSQL store's tests again with the server programs in `bin`. The language tests are skipped, because
+/// the conda-forge build has no translations.
 fn on_other_postgres(root: &Path, args: &Args, skips: &Skips, bin: &Path) -> Result<()> {
     let folder = einmal_services::server_folder()?;
     let server = Cluster::make_with(

@@ -1,4 +1,4 @@
-//! cargo-deny, with the policy of `deny.toml`.
+//! Runs cargo-deny with the policy in `deny.toml`.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -9,16 +9,16 @@ use crate::command::{cargo, run as run_command};
 
 pub(super) fn run(root: &Path) -> Result<()> {
     if !installed(root) {
-        bail!("cargo-deny is missing; get it with `cargo install cargo-deny --locked`");
+        bail!("cargo-deny is not installed; install it with `cargo install cargo-deny --locked`");
     }
     run_command(cargo(root).args(["deny", "--locked", "check", "bans", "licenses", "sources"]))?;
 
-    // The advisories are a git repository of their own, which not every network reaches.
-    // To fetch first tells "no database" from "an advisory applies".
+    // The advisory database is a git repository, which is not reachable from every network. Fetching it in a separate
+    // step distinguishes an unreachable database from an advisory that applies.
     let fetched = run_command(cargo(root).env("GIT_TERMINAL_PROMPT", "0").args(["deny", "fetch", "db"]));
     if let Err(error) = fetched {
         eprintln!("warning: {error:#}");
-        eprintln!("warning: ADVISORIES WERE NOT CHECKED: the database cannot be had from here");
+        eprintln!("warning: ADVISORIES WERE NOT CHECKED: the advisory database could not be fetched");
         return Ok(());
     }
     run_command(cargo(root).args(["deny", "--locked", "check", "advisories"]))

@@ -1,5 +1,7 @@
-//! What an edge device needs: the gateway's dependency graph has no broker, no HTTP, no SQL and no C, so that it is
-//! built for another machine with nothing but Rust. That is tried for the commonest one.
+//! Checks that the edge gateway example can be cross-compiled with only a Rust toolchain.
+//!
+//! Its dependency graph must contain no broker client, HTTP, SQL or C code, and it must compile for the most common
+//! edge target.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,7 +15,7 @@ use crate::command::{capture, cargo, run as run_command};
 const PACKAGE: &str = "einmal-edge";
 const TARGET: &str = "aarch64-unknown-linux-gnu";
 
-/// Crates that build C, or look for a C library.
+/// Crates that compile C code or search for a C library.
 const C_BUILD_CRATES: &[&str] = &["autotools", "bindgen", "cc", "cmake", "pkg-config", "system-deps", "vcpkg"];
 
 pub(super) fn run(root: &Path) -> Result<()> {
@@ -40,10 +42,10 @@ pub(super) fn run(root: &Path) -> Result<()> {
     }
     if !is_installed()? {
         eprintln!("warning: NOT CHECKED for {TARGET}: its standard library is not installed");
-        eprintln!("warning: to have it: rustup target add {TARGET}");
+        eprintln!("warning: install it with: rustup target add {TARGET}");
         return Ok(());
     }
-    // A check: to link, the other machine's linker and libc would be needed.
+    // Use `check` instead of `build`, because linking would need the target's linker and libc.
     run_command(cargo(root).args(["check", "-p", PACKAGE, "--target", TARGET]))
 }
 
@@ -54,7 +56,7 @@ fn c_build_crates<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
 fn is_installed() -> Result<bool> {
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
     let libraries = capture(Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET]))
-        .context("where rustc keeps its targets")?;
+        .context("could not get the target's library directory from rustc")?;
     Ok(Path::new(libraries.trim()).is_dir())
 }
 

@@ -1,8 +1,8 @@
-//! Each feature of the adapters brings what it is for and nothing else, and the default brings none of it.
+//! Checks that each optional feature pulls in exactly the C libraries that it needs, and that the default features
+//! pull in none.
 //!
-//! What einmal-kafka's turn on is compiled by two builds of librdkafka, without all and with all of them, which the
-//! tests use as well: each build costs a minute or more. That one feature alone is enough for its part is seen here,
-//! from the graph.
+//! Building librdkafka takes a minute or more, so it is built only twice: with none and with all of einmal-kafka's
+//! features. The tests use the same two builds. Single features are checked here, from the dependency graph.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,11 +12,12 @@ use anyhow::{Result, ensure};
 use super::graph::names;
 use crate::command::{capture, cargo};
 
-/// What features bring that costs a build of C, by its crates.
+/// The optional crates that need a C build.
 const C_LIBRARIES: [&str; 7] =
     ["openssl-sys", "zstd-sys", "sasl2-sys", "krb5-src", "curl-sys", "ring", "aws-lc-sys"];
 
-/// Packages, each with a crate that it always has, and features.
+/// Each row has a package, a crate that the package always depends on, a list of features, and the C libraries that
+/// those features must pull in.
 const EXPECTED: [(&str, &str, &str, &[&str]); 13] = [
     ("einmal-kafka", "rdkafka-sys", "", &[]),
     ("einmal-kafka", "rdkafka-sys", "tls", &["openssl-sys"]),
@@ -53,7 +54,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
         let found = c_libraries(&names);
         ensure!(
             found == BTreeSet::from_iter(expected.iter().copied()),
-            "features {features:?} of {package} bring {found:?}"
+            "the features {features:?} of {package} pull in {found:?}, but should pull in {expected:?}"
         );
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! core knows no broker, no HTTP and no SQL: its dependency graph holds no crate that does.
+//! Checks that `core` does not depend on any broker client, HTTP crate or SQL crate.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 
 use crate::command::{capture, cargo};
 
-/// Whole names. A crate that merely begins like one of these is not meant.
+/// The crates that `core` must not depend on. Names are compared exactly, not by prefix.
 const FORBIDDEN: &[&str] = &[
     // Brokers.
     "amqprs",
@@ -72,7 +72,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
         "-e",
         "normal",
         "--all-features",
-        // Not only what this machine builds.
+        // Include the dependencies of all platforms, not only those of the host.
         "--target",
         "all",
         "--prefix",
@@ -91,7 +91,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Lines read `name v1.2.3`, with more behind it for a path, a macro or a repeat.
+/// Returns the crate names in the output of `cargo tree`. Each line starts with `name v1.2.3`.
 pub(super) fn names(tree: &str) -> BTreeSet<&str> {
     tree.lines().filter_map(|line| line.split_whitespace().next()).collect()
 }

@@ -1,6 +1,7 @@
-//! The shortcuts that make tests and the quickstart quick to build must not reach `release` and `production`.
+//! Checks that the settings that speed up the builds of the tests and the quickstart do not affect the profiles
+//! `release` and `production`.
 //!
-//! Cargo and make are asked what they would do. Nothing is compiled.
+//! The check asks cargo and make what they would do. Nothing is compiled.
 
 use std::collections::BTreeSet;
 use std::io::{Seek, Write};
@@ -29,26 +30,26 @@ pub(super) fn run(root: &Path) -> Result<()> {
 
     let flags = librdkafka_flags(root, "3")?;
     ensure!(flags.is_empty(), "optimised builds compile librdkafka with `{flags}`");
-    ensure!(!librdkafka_flags(root, "0")?.is_empty(), "tests wait for a fully optimised build of librdkafka");
+    ensure!(!librdkafka_flags(root, "0")?.is_empty(), "test builds compile librdkafka with full optimisation");
     Ok(())
 }
 
-/// Runs a cargo command that is unstable, and prints JSON.
+/// Runs an unstable cargo command, and parses its JSON output.
 fn unstable(root: &Path, arguments: &[&str]) -> Result<Value> {
     let json = capture(cargo(root).env("RUSTC_BOOTSTRAP", "1").arg("-Zunstable-options").args(arguments))?;
     Ok(serde_json::from_str(&json)?)
 }
 
-/// The crates that are linked into the programs with less than opt-level 3, or with LTO turned off.
+/// Returns the crates that are linked into the programs with an opt-level below 3, or with LTO turned off.
 fn not_optimised(graph: &Value) -> Result<BTreeSet<String>> {
     let units = graph.get("units").and_then(Value::as_array).context("the unit graph has no units")?;
     let roots = graph.get("roots").and_then(Value::as_array).context("the unit graph has no roots")?;
     let (mut next, mut seen, mut slow) = (Vec::from_iter(roots), BTreeSet::new(), BTreeSet::new());
     while let Some(index) = next.pop() {
         let unit = index.as_u64().and_then(|index| units.get(usize::try_from(index).ok()?));
-        let unit = unit.context("the unit graph names a unit that it lacks")?;
+        let unit = unit.context("the unit graph refers to a unit that it does not contain")?;
         let text = |pointer| unit.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-        // These and their dependencies only run during the build.
+        // Build scripts, procedural macros and their dependencies run only during the build.
         if matches!(text("/target/kind/0"), "custom-build" | "proc-macro") || !seen.insert(index.as_u64()) {
             continue;
         }
@@ -61,7 +62,7 @@ fn not_optimised(graph: &Value) -> Result<BTreeSet<String>> {
     Ok(slow)
 }
 
-/// The flags that `.cargo/librdkafka.mk` adds at this opt-level.
+/// Returns the compiler flags that `.cargo/librdkafka.mk` adds at this opt-level.
 fn librdkafka_flags(root: &Path, opt_level: &str) -> Result<String> {
     let mut makefile = tempfile::tempfile()?;
     makefile.write_all(b"flags: ; @echo $(CFLAGS) $(CPPFLAGS)\n")?;

@@ -1,4 +1,4 @@
-//! The workspace claims a `rust-version`. No dependency may ask for a newer one.
+//! Checks that no dependency needs a newer Rust than the workspace's `rust-version`.
 
 use std::path::Path;
 
@@ -29,13 +29,13 @@ pub(super) fn run(root: &Path) -> Result<()> {
         "--format-version",
         "1",
         "--all-features",
-        // A lock file that does not fit the manifests is a fault too.
+        // Also fail if the lock file does not match the manifests.
         "--locked",
     ]))?;
     let metadata = serde_json::from_str(&json).context("cannot read `cargo metadata`")?;
     let newer = newer_than_declared(&metadata)?;
     if !newer.is_empty() {
-        bail!("newer than the workspace claims: {}", newer.join(", "));
+        bail!("these dependencies need a newer Rust than the workspace's rust-version: {}", newer.join(", "));
     }
     Ok(())
 }
@@ -46,14 +46,14 @@ fn newer_than_declared(metadata: &Metadata) -> Result<Vec<String>> {
 
     let mut declared = None;
     for member in members {
-        let version = required(member)?.with_context(|| format!("{} claims no rust-version", member.name))?;
-        // The lowest claim is the promise.
+        let version = required(member)?.with_context(|| format!("{} declares no rust-version", member.name))?;
+        // The lowest `rust-version` of any member is the one that must hold.
         declared = Some(declared.map_or(version, |lowest: Version| lowest.min(version)));
     }
     let declared = declared.context("the workspace has no members")?;
 
     let mut newer = Vec::new();
-    // Only who has sqlx 0.9, and so its Rust, turns its feature on.
+    // sqlx 0.9 is exempt. Its feature is enabled only by users who already have sqlx 0.9 and the Rust that it needs.
     for package in dependencies
         .into_iter()
         .filter(|package| !(package.name.starts_with("sqlx") && package.version.starts_with("0.9.")))
@@ -70,11 +70,11 @@ fn required(package: &Package) -> Result<Option<Version>> {
     package
         .rust_version
         .as_deref()
-        .map(|text| parse(text).with_context(|| format!("{}: odd rust-version `{text}`", package.name)))
+        .map(|text| parse(text).with_context(|| format!("{}: invalid rust-version `{text}`", package.name)))
         .transpose()
 }
 
-/// `1.88` and `1.88.0` are the same.
+/// Parses a version of one to three parts. `1.88` equals `1.88.0`.
 fn parse(text: &str) -> Option<Version> {
     let mut parts = text.split('.').map(|part| part.parse().ok());
     let version = (parts.next()??, parts.next().unwrap_or(Some(0))?, parts.next().unwrap_or(Some(0))?);
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn member_without_a_rust_version_is_an_error() {
         let error = newer_than_declared(&workspace(None, &[])).unwrap_err();
-        assert!(error.to_string().contains("member claims no rust-version"));
+        assert!(error.to_string().contains("member declares no rust-version"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Docker: whether a daemon answers, and how its containers start and go.
+//! Finds a local Docker daemon, and starts and removes the services' containers.
 //!
-//! To ask and to remove takes one line of HTTP each. To start takes testcontainers and its 200 crates, so that is
-//! a program of its own, built only where a daemon answers.
+//! Pinging the daemon and removing a container are plain HTTP requests. Starting a container needs testcontainers
+//! with its 200 crates, so that is a separate program, which is built only if a daemon responds.
 
 use std::env;
 use std::io::{Read, Write};
@@ -19,7 +19,7 @@ use crate::command::cargo;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A daemon that answered.
+/// The address of a Docker daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Daemon {
     Socket(PathBuf),
@@ -27,7 +27,7 @@ pub(super) enum Daemon {
 }
 
 impl Daemon {
-    /// As `DOCKER_HOST` has it.
+    /// Returns the address in the format of `DOCKER_HOST`.
     fn host(&self) -> String {
         match self {
             Self::Socket(path) => format!("unix://{}", path.display()),
@@ -36,7 +36,7 @@ impl Daemon {
     }
 
     fn call(&self, method: &str, path: &str) -> Result<(u16, String)> {
-        // 1.0: the answer ends with the connection, and comes in one piece.
+        // With HTTP/1.0 the response is not chunked, and ends when the connection closes.
         let request = format!("{method} {path} HTTP/1.0\r\nHost: docker\r\n\r\n");
         let mut response = String::new();
         match self {
@@ -58,13 +58,13 @@ impl Daemon {
 }
 
 fn parse(response: &str) -> Result<(u16, String)> {
-    let (head, body) = response.split_once("\r\n\r\n").context("not an answer of HTTP")?;
+    let (head, body) = response.split_once("\r\n\r\n").context("the Docker daemon's response is not HTTP")?;
     let status = head.split_whitespace().nth(1).and_then(|status| status.parse().ok());
-    Ok((status.context("an answer without a status")?, body.to_owned()))
+    Ok((status.context("the Docker daemon's response has no status")?, body.to_owned()))
 }
 
-/// Where `DOCKER_HOST` points, or else the sockets that Docker is known to use. Only a local daemon counts: the
-/// containers listen on loopback.
+/// Returns the address in `DOCKER_HOST`, or else Docker's usual sockets. Only a local daemon is usable, because the
+/// containers listen on the loopback interface.
 fn candidates() -> Vec<Daemon> {
     match env::var("DOCKER_HOST") {
         Ok(host) if !host.is_empty() => parse_docker_host(&host).into_iter().collect(),
@@ -90,15 +90,15 @@ fn parse_docker_host(host: &str) -> Option<Daemon> {
     local.then(|| Daemon::Port(address.to_owned()))
 }
 
-/// The daemon, when one answers.
+/// Returns the first daemon that responds.
 pub(super) fn find() -> Option<Daemon> {
     candidates()
         .into_iter()
         .find(|daemon| daemon.call("GET", "/_ping").is_ok_and(|(status, _)| status == 200))
 }
 
-/// Starts a container for each, and hands back the ids of those that are up. A pull or a start that fails is
-/// never taken for "no Docker".
+/// Starts a container for each service, and returns the IDs of the running containers. A failed pull or start is
+/// reported as a failure, and never treated as if Docker were missing.
 pub(super) fn start(
     root: &Path,
     daemon: &Daemon,
@@ -115,7 +115,7 @@ pub(super) fn start(
         .stderr(Stdio::inherit())
         .output()
         .context("could not start cargo")?;
-    // Its exit code says only that one of them failed. Which ones did not is told by the lines.
+    // The exit code only says that some container failed. The output lists the containers that started.
     Ok(ids(&String::from_utf8_lossy(&output.stdout)))
 }
 
@@ -129,7 +129,7 @@ fn ids(lines: &str) -> Vec<(Service, String)> {
         .collect()
 }
 
-/// The folder's name is new for each run.
+/// Returns the label of this run's containers: the name of the data directory, which is unique to the run.
 fn label(dir: &Path) -> String {
     dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned()
 }
@@ -140,13 +140,13 @@ struct ListedContainer {
     id: String,
 }
 
-/// Removes a container, and those of the same run that nobody wrote down.
+/// Removes a container, and all containers of the same run that are not in `keep`.
 pub(super) fn remove(id: Option<&str>, dir: Option<&Path>, keep: &[String]) -> Result<()> {
     let Some(daemon) = find() else {
-        // To insist would block every later task, and without its daemon a container does not run.
+        // An error here would block every later task, and containers do not run without their daemon anyway.
         let label = dir.map(label).unwrap_or_default();
         eprintln!(
-            "warning: no Docker daemon answers; it may still hold containers of einmal.services={label}"
+            "warning: no Docker daemon responds; it may still have containers with the label einmal.services={label}"
         );
         return Ok(());
     };
@@ -156,7 +156,7 @@ pub(super) fn remove(id: Option<&str>, dir: Option<&Path>, keep: &[String]) -> R
         let (status, body) =
             daemon.call("GET", &format!("/containers/json?all=1&filters={}", encode(&filter)))?;
         if status != 200 {
-            bail!("Docker does not list its containers: status {status}");
+            bail!("Docker failed to list its containers: status {status}");
         }
         let listed: Vec<ListedContainer> =
             serde_json::from_str(&body).context("cannot read the list of containers")?;
@@ -165,10 +165,10 @@ pub(super) fn remove(id: Option<&str>, dir: Option<&Path>, keep: &[String]) -> R
     ids.sort();
     ids.dedup();
     for id in ids {
-        // With its volumes.
+        // `v=1` also removes the container's volumes.
         let (status, body) = daemon.call("DELETE", &format!("/containers/{id}?force=1&v=1"))?;
         if !matches!(status, 204 | 404) {
-            bail!("Docker does not remove container {id}: status {status} {}", body.trim());
+            bail!("Docker failed to remove container {id}: status {status} {}", body.trim());
         }
     }
     Ok(())

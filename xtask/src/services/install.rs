@@ -1,7 +1,8 @@
-//! Installs what is missing, on Debian, as root or by sudo.
+//! Installs missing Debian packages, as root or with sudo.
 //!
-//! Packages of servers start their daemon when they are installed. That is not wanted here: the services run on
-//! ports and folders of their own. `policy-rc.d` is Debian's way to say so, and it is put back afterwards.
+//! A server package normally starts its daemon when it is installed, but the test services run on their own ports and
+//! directories. A temporary `policy-rc.d`, which is Debian's mechanism for this, prevents the start. The previous
+//! policy is restored afterwards.
 
 use std::fs::{self, File};
 use std::io::{IsTerminal, stdin};
@@ -17,18 +18,18 @@ use super::programs::tail;
 use super::state::{ServiceRegistry, folder};
 
 const POLICY: &str = "/usr/sbin/policy-rc.d";
-/// Whoever had a policy before gets it back from here.
+/// The path to which an existing policy is moved during the installation.
 const POLICY_BACKUP: &str = "/usr/sbin/policy-rc.d.before-einmal";
 const BLOCKING_POLICY: &str = "#!/bin/sh\n# Of `cargo xtask services`, for the time of an install.\nexit 101\n";
 
 /// Installs packages with apt.
 pub(super) fn install(root: &Path, state: &mut ServiceRegistry, packages: &[&str]) -> Result<()> {
     if which("apt-get").is_none() {
-        bail!("no apt-get here to install {}", packages.join(", "));
+        bail!("cannot install {} without apt-get", packages.join(", "));
     }
     if !is_root() && !sudo_works() {
         bail!(
-            "not root, and sudo is missing or was refused, so these can't be installed: {}",
+            "cannot install {}: this user is not root, and sudo is missing or was refused",
             packages.join(", ")
         );
     }
@@ -37,7 +38,7 @@ pub(super) fn install(root: &Path, state: &mut ServiceRegistry, packages: &[&str
     let policy = PolicyGuard::block(root)?;
     let mut arguments = vec!["install", "-y", "--no-install-recommends"];
     arguments.extend(packages);
-    // The lists may be missing or old, and to fetch them takes time when they are neither.
+    // The package lists may be missing or outdated. Updating them takes time, so do it only after a failure.
     let installed = apt(state, &log, &arguments, true).or_else(|_| {
         apt(state, &log, &["update"], false)?;
         apt(state, &log, &arguments, false)
@@ -68,7 +69,7 @@ fn apt(state: &mut ServiceRegistry, log: &Path, arguments: &[&str], fresh_log: b
         .stdin(Stdio::null())
         .stdout(out.try_clone()?)
         .stderr(out)
-        // A Ctrl-C must not hit dpkg halfway.
+        // A separate process group keeps Ctrl-C from interrupting dpkg.
         .process_group(0)
         .spawn()
         .context("could not start apt-get")?;
@@ -83,7 +84,7 @@ fn apt(state: &mut ServiceRegistry, log: &Path, arguments: &[&str], fresh_log: b
     Ok(())
 }
 
-/// What a killed task may have left: an apt at work, and our policy.
+/// Cleans up after a task that was killed during an installation: waits for its apt-get, and restores the policy.
 pub(super) fn recover(state: &mut ServiceRegistry) -> Result<()> {
     if let Some(installer) = &state.installer {
         if installer.alive() {
@@ -97,6 +98,7 @@ pub(super) fn recover(state: &mut ServiceRegistry) -> Result<()> {
     restore_policy()
 }
 
+/// Keeps daemons from starting until it is restored or dropped.
 struct PolicyGuard {
     done: bool,
 }
@@ -163,7 +165,7 @@ fn sudo_works() -> bool {
     let quiet = |command: &mut Command| {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()
     };
-    // The later calls can't prompt, so sudo asks for the password now and remembers it.
+    // Later calls cannot prompt, so let sudo ask for the password now and cache it.
     let with_password = || {
         stdin().is_terminal() && Command::new("sudo").arg("-v").status().is_ok_and(|status| status.success())
     };

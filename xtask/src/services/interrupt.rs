@@ -1,4 +1,4 @@
-//! Ctrl-C and `kill`: what was started must still be stopped.
+//! Catches Ctrl-C and termination signals, so that a task can still stop the services that it started.
 
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -13,8 +13,8 @@ fn flag() -> &'static Arc<AtomicBool> {
     FLAG.get_or_init(Arc::default)
 }
 
-/// From here on a signal only raises a flag. A second one does no more: whoever runs the task may pass on the one
-/// that the terminal sent already.
+/// Installs signal handlers that only set a flag. A second signal does not force an exit, because the parent process
+/// may forward a signal that the terminal has already delivered.
 pub(crate) fn catch() -> Result<()> {
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         flag::register(signal, Arc::clone(flag()))?;

@@ -1,4 +1,4 @@
-//! Processes that we started: to know them again, and to end just them.
+//! Identifies the processes that a task started, so that a later task can stop exactly those processes.
 
 use std::fs;
 use std::path::Path;
@@ -11,15 +11,15 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-/// Every service that we start carries it, with the service's folder as value, and so do all that it starts.
-/// It finds what a killed task had no time to write down.
+/// An environment variable that every started service and its children inherit. Its value is the service's directory.
+/// It identifies processes that a killed task had no time to record.
 pub(super) const MARKER_VARIABLE: &str = "EINMAL_SERVICES_RUN";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// For a broker that shuts down in order. What is left then is killed: its data is thrown away anyway.
+/// Limits the wait for a graceful shutdown. Remaining processes are killed, since their data is discarded anyway.
 const MAX_POLLS: usize = 200;
 
-/// A process, told from a later one with the same number by when it started.
+/// A process. Its start time distinguishes it from a later process with the same PID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Process {
     pub(super) name: String,
@@ -28,13 +28,13 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// `None` when it has ended.
+    /// Returns `None` if the process has exited.
     pub(super) fn from_pid(name: &str, pid: u32) -> Option<Self> {
         let pid = i32::try_from(pid).ok()?;
         Some(Self { name: name.to_owned(), pid, start: start_time(pid)? })
     }
 
-    /// This very task.
+    /// Returns the process of this task.
     pub(super) fn current() -> Option<Self> {
         Self::from_pid("xtask", std::process::id())
     }
@@ -44,22 +44,22 @@ impl Process {
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        // Between the look and the signal the number could pass on, in theory. There is no better way by number.
+        // In theory the PID could be reused between the check and the signal. Signalling by PID cannot rule that out.
         if !self.alive() {
             return Ok(());
         }
-        let pid = Pid::from_raw(self.pid).context("no process has this number")?;
+        let pid = Pid::from_raw(self.pid).context("the PID is invalid")?;
         match kill_process(pid, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
-            Err(error) => Err(error).with_context(|| format!("cannot end {} (pid {})", self.name, self.pid)),
+            Err(error) => Err(error).with_context(|| format!("cannot stop {} (pid {})", self.name, self.pid)),
         }
     }
 }
 
-/// Ends them in order, or by force, and then what they left behind.
+/// Stops the processes gracefully or else by force, then kills all other processes that have the marker.
 pub(super) fn stop(processes: &[Process], marker: &Path) -> Result<()> {
     for process in processes {
-        // To PostgreSQL SIGTERM means: wait until every client has gone.
+        // On SIGTERM, PostgreSQL would wait until every client has disconnected.
         let signal = if process.name == "postgres" { Signal::INT } else { Signal::TERM };
         process.signal(signal)?;
     }
@@ -94,14 +94,15 @@ fn wait_for_exit(processes: &[Process]) -> bool {
     false
 }
 
-/// Waits for a process of an earlier task.
+/// Waits until a process of an earlier task has exited.
 pub(super) fn wait(process: &Process) {
     while process.alive() && !super::interrupt::raised() {
         sleep(POLL_INTERVAL);
     }
 }
 
-/// Those that carry our mark. Linux only; elsewhere the state file must do.
+/// Returns the processes whose environment has this marker. This works only on Linux; other systems rely on the state
+/// file.
 fn marked(marker: &Path) -> Vec<Process> {
     let mut wanted = format!("{MARKER_VARIABLE}=").into_bytes();
     wanted.extend(marker.as_os_str().as_encoded_bytes());
@@ -111,7 +112,7 @@ fn marked(marker: &Path) -> Vec<Process> {
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
     pids.filter(|pid| *pid != std::process::id())
         .filter(|pid| {
-            // Those of other users can't be read, and are not ours.
+            // The environment of another user's process cannot be read, and such a process is not ours.
             fs::read(format!("/proc/{pid}/environ"))
                 .is_ok_and(|environment| environment.split(|byte| *byte == 0).any(|line| line == wanted))
         })
@@ -122,23 +123,23 @@ fn marked(marker: &Path) -> Vec<Process> {
         .collect()
 }
 
-/// When it started, as text that no other process of this number has; `None` for one that has ended.
+/// Returns a process's start time in a form that is unique for its PID, or `None` if the process has exited.
 fn start_time(pid: i32) -> Option<String> {
     if !Path::new("/proc/self/stat").exists() {
         return start_time_from_ps(pid);
     }
     let ticks = parse_start_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?;
-    // Ticks count from the boot.
+    // Ticks are counted from boot, so they are unique only together with the boot ID.
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     Some(format!("{}/{ticks}", boot.trim()))
 }
 
-/// Field 22. The name, field 2, may hold blanks and brackets.
+/// Returns field 22 of `/proc/PID/stat`. Field 2, the name, may contain spaces and parentheses.
 fn parse_start_time(stat: &str) -> Option<String> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace();
     let state = fields.next()?;
-    // A zombie has ended; only its parent has not looked.
+    // A zombie has exited, although its parent has not reaped it yet.
     if matches!(state, "Z" | "X") {
         return None;
     }
@@ -166,7 +167,7 @@ mod tests {
         let mut command = Command::new("sleep");
         let child =
             command.arg("1000").env(MARKER_VARIABLE, marker).stdin(Stdio::null()).process_group(0).spawn().unwrap();
-        // Until it has become that program it has what this one has, and no mark.
+        // Until the child has called `exec`, it has this process's environment, without the marker.
         let environment = format!("/proc/{}/environ", child.id());
         let marked = |all: Vec<u8>| String::from_utf8_lossy(&all).contains(MARKER_VARIABLE);
         while cfg!(target_os = "linux") && !std::fs::read(&environment).is_ok_and(marked) {
@@ -189,7 +190,7 @@ mod tests {
         assert!(current.alive());
         let earlier = Process { start: "an earlier boot/1".to_owned(), ..current };
         assert!(!earlier.alive());
-        // It would end this test.
+        // If the PID alone were compared, this call would kill the test.
         stop(&[earlier], Path::new("/nowhere")).unwrap();
     }
 

@@ -1,4 +1,4 @@
-//! Services out of programs of this machine, in a temporary folder, on free ports of loopback.
+//! Starts services from locally installed programs, in a temporary directory and on free loopback ports.
 
 mod kafka;
 mod postgres;
@@ -22,29 +22,29 @@ use super::process::{MARKER_VARIABLE, Process};
 use super::state::{ServiceRegistry, folder};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A broker on a machine that is busy with a build takes its time.
+/// Limits the wait for a service. A broker starts slowly while the machine is busy with a build.
 const MAX_POLLS: usize = 1200;
 
-/// The place of one service.
+/// Runs the programs of one service in its directory, with their output in its log.
 struct Launcher<'a> {
     root: &'a Path,
-    /// For its data. It goes when the service is stopped.
+    /// The service's data directory, which is removed when the service is stopped.
     dir: PathBuf,
     log: PathBuf,
-    /// Whether what is missing may be fetched.
+    /// Whether missing programs may be downloaded.
     fetch: bool,
     is_for_tests: bool,
 }
 
-/// A service whose processes run, but may not answer yet.
+/// A service whose processes are running, but which may not respond yet.
 struct SpawnedService {
     address: String,
     children: Vec<(&'static str, Child)>,
-    /// Where the service does not tell it.
+    /// The version, for a service that does not report it itself.
     version: Option<String>,
 }
 
-/// The Debian packages that are missing.
+/// Returns the Debian packages that the service needs and that are not installed.
 pub(crate) fn missing(root: &Path, service: Service) -> Vec<&'static str> {
     match service {
         Service::Kafka => kafka::missing(root),
@@ -54,7 +54,7 @@ pub(crate) fn missing(root: &Path, service: Service) -> Vec<&'static str> {
     }
 }
 
-/// Whether Kafka has been downloaded. Tests start brokers of their own from these jars.
+/// Returns whether Kafka has been downloaded. Tests start their own brokers from these jars.
 pub(crate) fn has_kafka_jars(root: &Path) -> bool {
     kafka::classpath(&kafka::cache(root)).is_some()
 }
@@ -67,8 +67,8 @@ pub(super) fn fetch_kafka(root: &Path) -> Result<()> {
     kafka::resolve(&launcher).map(drop).with_context(|| format!("Maven did not fetch Kafka{}", tail(&launcher.log)))
 }
 
-/// Starts a service and waits until it answers; the version is what it says of itself. What runs is written down
-/// in the state as soon as it runs.
+/// Starts a service, waits until it responds, and records its version. The processes are recorded in the state file
+/// as soon as they run.
 pub(super) fn start(
     root: &Path,
     state: &Mutex<ServiceRegistry>,
@@ -91,7 +91,7 @@ pub(super) fn start(
     .map_err(|error| error.context(launcher.failure_message(service)))?;
     {
         let mut state = lock();
-        let entry = state.get_mut(service).context("a service that nobody asked for")?;
+        let entry = state.get_mut(service).context("the service is not in the state file")?;
         entry.address.clone_from(&started.address);
         entry.processes =
             started.children.iter().filter_map(|(name, child)| Process::from_pid(name, child.id())).collect();
@@ -99,7 +99,7 @@ pub(super) fn start(
     }
     let reported_version = wait_for_service(service, &mut started).map_err(|error| error.context(launcher.failure_message(service)))?;
     let mut state = lock();
-    let entry = state.get_mut(service).context("a service that nobody asked for")?;
+    let entry = state.get_mut(service).context("the service is not in the state file")?;
     entry.version = match started.version {
         Some(version) => format!("{version} ({reported_version})"),
         None => reported_version,
@@ -112,14 +112,14 @@ fn wait_for_service(service: Service, started: &mut SpawnedService) -> Result<St
     wait_until_ready(service, &started.address, || {
         for (name, child) in &mut started.children {
             if let Some(status) = child.try_wait()? {
-                bail!("{name} ended: {status}");
+                bail!("{name} exited: {status}");
             }
         }
         Ok(())
     })
 }
 
-/// Asks until it answers, as long as there is hope.
+/// Probes a service until it responds, and returns its version. Fails early if `check_processes` fails.
 pub(super) fn wait_until_ready(
     service: Service,
     address: &str,
@@ -136,16 +136,16 @@ pub(super) fn wait_until_ready(
         sleep(POLL_INTERVAL);
     }
     let last = last.map_or_else(String::new, |error| format!(": {error}"));
-    bail!("it does not answer{last}")
+    bail!("the service does not respond{last}")
 }
 
 impl Launcher<'_> {
-    /// Starts a program that stays.
+    /// Starts a long-running program.
     fn spawn(&self, command: &mut Command) -> Result<Child> {
         self.prepare(command)?.spawn().with_context(|| format!("could not start {}", name(command)))
     }
 
-    /// Runs a program to its end.
+    /// Runs a program to completion.
     fn run(&self, command: &mut Command) -> Result<()> {
         let mut child = self.spawn(command)?;
         loop {
@@ -170,7 +170,7 @@ impl Launcher<'_> {
             .stdin(Stdio::null())
             .stdout(out.try_clone()?)
             .stderr(out)
-            // A Ctrl-C is for the task, which stops its services in order.
+            // A separate process group keeps Ctrl-C from reaching the service. The task shuts it down gracefully.
             .process_group(0))
     }
 
@@ -183,7 +183,7 @@ fn name(command: &Command) -> String {
     Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// The end of a log, for an error message.
+/// Returns the last lines of a log, formatted for an error message.
 pub(super) fn tail(log: &Path) -> String {
     const LINES: usize = 20;
     let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
@@ -195,7 +195,7 @@ pub(super) fn tail(log: &Path) -> String {
     format!("\n--- the end of {}\n{}\n---", log.display(), last.join("\n"))
 }
 
-/// Ports for containers, all different.
+/// Returns a different free port for each service's container.
 pub(super) fn ports_for(services: &[Service]) -> Result<Vec<(Service, u16)>> {
     let services: BTreeSet<Service> = services.iter().copied().collect();
     services.into_iter().map(|service| Ok((service, free_port()?))).collect()
@@ -221,6 +221,6 @@ mod tests {
         let address = Service::Redis.address_at("127.0.0.1", free_port().unwrap());
         let mut started = SpawnedService { address, children: vec![("false", child)], version: None };
         let error = wait_for_service(Service::Redis, &mut started).unwrap_err();
-        assert!(error.to_string().contains("false ended"), "{error:#}");
+        assert!(error.to_string().contains("false exited"), "{error:#}");
     }
 }

@@ -1,11 +1,11 @@
-//! Which service was real, its version, and from where.
+//! Reports which services are available, with their version and origin.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 use einmal_services::{Exempt, Service, shown};
 
-/// A service that answers.
+/// A service that responds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RunningService {
     pub(super) address: String,
@@ -16,9 +16,9 @@ pub(crate) struct RunningService {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Availability {
     Available(RunningService),
-    /// It can't be had here.
+    /// The service is not installed or not started.
     Missing(String),
-    /// It could be had, but something went wrong.
+    /// The service should be available, but failed to start or to respond.
     Failed(String),
 }
 
@@ -30,7 +30,7 @@ impl Report {
         self.0.insert(service, outcome);
     }
 
-    /// For people, so to standard error.
+    /// Prints the report to standard error. Standard output is reserved for the `export` lines.
     pub(crate) fn print(&self) {
         let exempt = Exempt::from_env();
         if self.0.is_empty() && exempt.names().is_empty() {
@@ -58,7 +58,7 @@ impl Report {
             .collect()
     }
 
-    /// The variable and the address of each that answers.
+    /// Returns the environment variable and the address of each available service.
     pub(crate) fn addresses(&self) -> Vec<(&'static str, &str)> {
         self.0
             .iter()
@@ -69,7 +69,7 @@ impl Report {
             .collect()
     }
 
-    /// For a shell: `eval "$(cargo xtask services up)"`. Addresses from the environment are known there.
+    /// Prints `export` lines for `eval "$(cargo xtask services up)"`. Addresses that are already set are left out.
     pub(super) fn exports(&self) {
         for (variable, address) in self.addresses() {
             if std::env::var(variable).as_deref() != Ok(address) {
@@ -78,12 +78,12 @@ impl Report {
         }
     }
 
-    /// What failed is an error. What can't be had is one only where services are required.
+    /// Fails if a service has failed, or if a service is missing while services are required.
     pub(crate) fn ensure_available(&self, exempt: &Exempt) -> Result<()> {
         let failures = self.failures(exempt, required());
         if !failures.is_empty() {
             let names: Vec<_> = failures.iter().map(|service| service.name()).collect();
-            bail!("without {}", names.join(", "));
+            bail!("these services are unavailable: {}", names.join(", "));
         }
         Ok(())
     }
@@ -101,7 +101,7 @@ impl Report {
     }
 }
 
-/// Whether a missing service, or a skipped test, is a failure.
+/// Returns whether a missing service or a skipped test counts as a failure.
 pub(crate) fn required() -> bool {
     let ci = std::env::var("CI").ok();
     let require = std::env::var("EINMAL_REQUIRE_SERVICES").ok();

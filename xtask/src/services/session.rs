@@ -1,4 +1,4 @@
-//! Services for the time of one task.
+//! Provides services for the duration of one task.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use super::report::Report;
 use super::state::{Lock, ServiceRegistry};
 use super::{Provider, StartOptions, bring_up, interrupt};
 
-/// Services that were found, or started and are stopped at the end, however it ends.
+/// The services of a task. Those that the session started are stopped when it ends or is dropped.
 #[derive(Debug)]
 pub(crate) struct Session {
     root: PathBuf,
@@ -19,7 +19,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Nothing is looked for, started or installed when nothing is wanted.
+    /// Finds or starts the services. If the list is empty, nothing is probed, started or installed.
     pub(crate) fn begin(root: &Path, services: &[Service], from: Provider) -> Result<Self> {
         Self::begin_with(
             root,
@@ -27,7 +27,7 @@ impl Session {
         )
     }
 
-    /// The same with their data in memory.
+    /// Like `begin`, but the services store their data in memory.
     pub(crate) fn for_tests(root: &Path, services: &[Service], install: bool) -> Result<Self> {
         Self::begin_with(
             root,
@@ -39,7 +39,7 @@ impl Session {
         let mut session = Self { root: root.to_path_buf(), owner: None, report: Report::default() };
         if !options.services.is_empty() {
             interrupt::catch()?;
-            // Before the start: a start that fails halfway is cleared away too.
+            // Set the owner first, so that a start that fails halfway is cleaned up too.
             session.owner.clone_from(&options.owner);
             session.report = bring_up(root, &options)?;
         }
@@ -50,7 +50,7 @@ impl Session {
         &self.report
     }
 
-    /// Stops what this task started. What `services up` started stays.
+    /// Stops the services that this task started. Those that `services up` started keep running.
     pub(crate) fn end(&mut self) -> Result<()> {
         let Some(owner) = self.owner.take() else {
             return Ok(());

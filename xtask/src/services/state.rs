@@ -1,4 +1,4 @@
-//! What was started, in `target/services/state.json`, so that a later task can stop it.
+//! Records the started services in `target/services/state.json`, so that a later task can stop them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -24,15 +24,16 @@ pub(super) enum Host {
     Programs,
 }
 
-/// A service that we started, or were starting.
+/// A service that a task has started or is starting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) host: Host,
-    /// Written down before the first process starts, so `false` may mean that a task was killed.
+    /// Whether the service has responded. The entry is saved before the first process starts, so `false` can mean
+    /// that the task was killed.
     pub(super) ready: bool,
     pub(super) address: String,
     pub(super) version: String,
-    /// The `test` task that stops it at its end; none for `up`.
+    /// The task that stops the service when it ends. `None` if `services up` started the service.
     pub(super) owner: Option<Process>,
     pub(super) processes: Vec<Process>,
     pub(super) container: Option<String>,
@@ -52,19 +53,19 @@ impl Entry {
     }
 }
 
-/// The file.
+/// The contents of the state file.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ServiceRegistry {
-    /// Data of the services, one folder each.
+    /// The directory with one data directory for each service.
     pub(super) dir: Option<PathBuf>,
-    /// An apt that still ran when this was written.
+    /// An apt-get process that was running when the file was saved.
     pub(super) installer: Option<Process>,
     services: BTreeMap<String, Entry>,
     #[serde(skip)]
     file: PathBuf,
 }
 
-/// Everything that outlives a task.
+/// Returns the directory of the files that outlive a task: the state file, the logs and caches.
 pub(super) fn folder(root: &Path) -> PathBuf {
     root.join("target").join("services")
 }
@@ -74,7 +75,7 @@ impl ServiceRegistry {
         let file = folder(root).join("state.json");
         let mut state = match fs::read(&file) {
             Ok(text) => serde_json::from_slice(&text)
-                .with_context(|| format!("cannot read {}; is it of another version?", file.display()))?,
+                .with_context(|| format!("cannot read {}; was it written by another version of xtask?", file.display()))?,
             Err(error) if error.kind() == ErrorKind::NotFound => Self::default(),
             Err(error) => return Err(error).with_context(|| file.display().to_string()),
         };
@@ -82,7 +83,7 @@ impl ServiceRegistry {
         Ok(state)
     }
 
-    /// In one step: a task that is killed here leaves the old state or the new one.
+    /// Saves the file atomically, so that a killed task leaves either the old or the new state.
     pub(super) fn save(&self) -> Result<()> {
         let next = self.file.with_extension("json.next");
         fs::write(&next, serde_json::to_vec_pretty(self)?).with_context(|| next.display().to_string())?;
@@ -102,25 +103,25 @@ impl ServiceRegistry {
         self.save()
     }
 
-    /// The folder for data, made when there is none.
+    /// Returns the data directory, and creates it if necessary.
     pub(super) fn dir(&mut self) -> Result<PathBuf> {
         self.dir_in(&std::env::temp_dir())
     }
 
-    /// The same, made in `parent`.
+    /// Like `dir`, but creates the directory in `parent`.
     pub(super) fn dir_in(&mut self, parent: &Path) -> Result<PathBuf> {
         if let Some(dir) = self.dir.as_ref().filter(|dir| dir.is_dir()) {
             return Ok(dir.clone());
         }
         let dir = tempfile::Builder::new().prefix("einmal-services-").tempdir_in(parent)?.keep();
-        // A database may run as another user, who must get through.
+        // A database may run as another user, who must be able to traverse the directory.
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o711))?;
         self.dir = Some(dir.clone());
         self.save()?;
         Ok(dir)
     }
 
-    /// Stops one service, and forgets it. Its data goes too.
+    /// Stops a service, and removes its entry and its data.
     pub(super) fn stop(&mut self, service: Service) -> Result<()> {
         let Some(entry) = self.get(service).cloned() else {
             return Ok(());
@@ -145,7 +146,7 @@ impl ServiceRegistry {
         self.clear_when_empty()
     }
 
-    /// Nothing is left of it when nothing runs. The logs stay.
+    /// Removes the state file and the data directory if nothing is running. The logs remain.
     pub(super) fn clear_when_empty(&mut self) -> Result<()> {
         if !self.services.is_empty() || self.installer.is_some() {
             return Ok(());
@@ -167,9 +168,9 @@ impl ServiceRegistry {
     }
 }
 
-/// Held while services are started or stopped. The system lets it go when the task dies.
+/// A file lock that is held while services are started or stopped. The OS releases it if the task dies.
 #[derive(Debug)]
-pub(super) struct Lock(#[allow(dead_code, reason = "open is all it has to be")] File);
+pub(super) struct Lock(#[allow(dead_code, reason = "the file only has to stay open")] File);
 
 impl Lock {
     pub(super) fn take(root: &Path) -> Result<Self> {

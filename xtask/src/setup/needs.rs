@@ -1,4 +1,4 @@
-//! Everything that the tests need beyond Rust, and where it comes from.
+//! Lists everything that the tests need besides Rust, and where to get it.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -13,13 +13,13 @@ use crate::command::succeeds;
 use crate::services::{has_kafka_jars, missing_packages};
 use crate::test::runner::{NEXTEST, nextest};
 
-/// Something that is missing.
+/// A missing requirement of the tests.
 #[derive(Clone, Debug)]
 pub(super) struct Need {
-    /// The word with which a skipped test names it, and which exempts it in `EINMAL_ALLOW_SKIP`.
+    /// The name that a skipped test reports, and that exempts the requirement in `EINMAL_ALLOW_SKIP`.
     pub(super) name: &'static str,
     pub(super) source: Source,
-    /// No test is skipped without it.
+    /// Whether all tests can run without this requirement.
     pub(super) is_optional: bool,
 }
 
@@ -54,7 +54,7 @@ impl fmt::Display for Source {
     }
 }
 
-/// A name, a program that the build or a test starts, and its Debian package.
+/// Each row has the name of a requirement, a program that the build or a test starts, and its Debian package.
 const PROGRAMS: &[(&str, &str, &str)] = &[
     ("c++", "c++", "build-essential"),
     ("make", "make", "build-essential"),
@@ -72,7 +72,8 @@ const PROGRAMS: &[(&str, &str, &str)] = &[
 /// Libraries that librdkafka links, as pkg-config names them, and the Debian packages of their headers.
 const LIBRARIES: [(&str, &str); 2] = [("zlib", "zlib1g-dev"), ("openssl", "libssl-dev")];
 
-/// The servers' programs are needed even with Docker or a given address: tests that stop a server start one of their own.
+/// Returns the missing requirements. The servers' programs are needed even with Docker or a given address, because
+/// tests that stop a server start their own.
 pub(super) fn missing(root: &Path, postgres_18: Option<&Path>) -> Vec<Need> {
     let required = |name, source| Need { name, source, is_optional: false };
     let optional = |name, source| Need { name, source, is_optional: true };

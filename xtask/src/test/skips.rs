@@ -1,6 +1,7 @@
-//! Tests that return early because they lack something, such as a broker. Test runners count them as passed.
+//! Tracks tests that return early because a requirement, such as a broker, is missing. Test runners count those tests
+//! as passed.
 //!
-//! Such a test calls `einmal_services::skip`, which fails it or appends one line, `name: reason`, to a file.
+//! Such a test calls `einmal_services::skip`, which either fails the test or appends a `name: reason` line to a file.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,9 +21,9 @@ pub(super) struct Skips {
 }
 
 impl Skips {
-    /// Removes the lines of an earlier run.
+    /// Starts a run, and removes the lines of the previous run.
     pub(super) fn begin(root: &Path, exempt: Exempt, is_strict: bool) -> Result<Self> {
-        // Always under the root, so that a test finds it even when cargo builds elsewhere.
+        // The file is always under the workspace root, so that tests find it even if cargo builds elsewhere.
         let folder = root.join("target");
         let file = folder.join("skipped-tests.txt");
         fs::create_dir_all(&folder)
@@ -41,7 +42,7 @@ impl Skips {
         tests.envs(self.is_strict.then_some(("EINMAL_REQUIRE_SERVICES", "1")))
     }
 
-    /// Sorted, because tests run in any order.
+    /// Returns the recorded lines, sorted because tests run in any order.
     fn lines(&self) -> Result<BTreeSet<String>> {
         let text = match fs::read_to_string(&self.file) {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
@@ -61,7 +62,7 @@ impl Skips {
         Ok(())
     }
 
-    /// The last line of a run in which tests were skipped. It is an error if one of them had to run.
+    /// Returns the summary line of a run with skipped tests. Fails if a skipped test was required to run.
     pub(super) fn result(&self) -> Result<Option<String>> {
         let lines = self.lines()?;
         let forbidden = lines.iter().filter(|line| self.is_strict && !self.exempt.line(line)).count();
@@ -106,7 +107,7 @@ mod tests {
         assert!(error.to_string().starts_with("1 tests were skipped"), "{error}");
     }
 
-    /// It runs itself as the test that lacks something.
+    /// The test starts its own binary, and plays the test with the missing requirement in that child process.
     #[test]
     fn test_with_a_missing_requirement_fails_unless_exempt() {
         const INNER: &str = "EINMAL_TEST_LACKS";

@@ -1,4 +1,4 @@
-<!-- What `cargo xtask services` asks Maven for: the server, with all that it needs to run. -->
+<!-- The POM with which `cargo xtask services` downloads the Kafka server and its runtime dependencies. -->
 <project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>einmal</groupId>
@@ -11,7 +11,7 @@
       <artifactId>kafka_2.13</artifactId>
       <version>@KAFKA_VERSION@</version>
     </dependency>
-    <!-- Kafka brings log4j, but not what leads its own logging there. The version is that of its log4j. -->
+    <!-- Kafka depends on log4j, but not on the SLF4J binding for it. The version must match that of its log4j. -->
     <dependency>
       <groupId>org.apache.logging.log4j</groupId>
       <artifactId>log4j-slf4j-impl</artifactId>

@@ -1,4 +1,4 @@
-//! Kafka: one node that is broker and controller, out of Maven's jars.
+//! Starts a single Kafka node that is both broker and controller, from jars that Maven downloads.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,15 +12,15 @@ use super::super::state::folder;
 use super::{Launcher, SpawnedService, free_port, which};
 
 const MIN_JAVA_VERSION: u32 = 17;
-/// Pinned like everything else; its newest may want a newer Maven.
+/// The Maven goal that resolves the classpath. Its version is pinned, because a later one may need a newer Maven.
 const RESOLVE_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath";
-/// The base64 of `einmal-tests-001`. A cluster of tests needs no other.
+/// `einmal-tests-001` in base64. All test clusters can share this ID.
 const CLUSTER_ID: &str = "ZWlubWFsLXRlc3RzLTAwMQ";
 
 pub(super) fn missing(root: &Path) -> Vec<&'static str> {
     let mut missing = Vec::new();
     if java().is_none() {
-        // What Debian 12 has. A later one has a newer Java, as its default.
+        // Debian 12 has Java 17. Later releases have a newer Java as their default.
         let seventeen = Command::new("apt-cache").args(["show", "openjdk-17-jre-headless"]).output();
         let is_known = seventeen.is_ok_and(|output| output.status.success());
         missing.push(if is_known || debian_12() { "openjdk-17-jre-headless" } else { "default-jre-headless" });
@@ -31,12 +31,12 @@ pub(super) fn missing(root: &Path) -> Vec<&'static str> {
     missing
 }
 
-/// Before the first `apt-get update` apt knows no package at all.
+/// Returns whether this is Debian 12. `apt-cache` is not enough, as it knows no packages before the first update.
 fn debian_12() -> bool {
     fs::read_to_string("/etc/os-release").is_ok_and(|text| text.contains("VERSION_ID=\"12\""))
 }
 
-/// A Java that is new enough.
+/// Returns a `java` program that is recent enough for Kafka.
 fn java() -> Option<PathBuf> {
     let home = std::env::var_os("JAVA_HOME").map(|home| PathBuf::from(home).join("bin/java"));
     home.into_iter().chain(which("java")).find(|java| {
@@ -45,18 +45,18 @@ fn java() -> Option<PathBuf> {
     })
 }
 
-/// Out of `openjdk version "17.0.15" …`. An old `1.8` is a 1, and too old either way.
+/// Parses `openjdk version "17.0.15" …`. The old `1.8` is read as 1, which is too old either way.
 fn major_version(text: &str) -> Option<u32> {
     let version = text.split('"').nth(1)?;
     version.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// It outlives the service: only the first start asks Maven.
+/// Returns the directory of the cached classpath. It outlives the service, so only the first start runs Maven.
 pub(super) fn cache(root: &Path) -> PathBuf {
     folder(root).join(format!("kafka-{KAFKA_VERSION}"))
 }
 
-/// The jars, when Maven named them before and all are still there.
+/// Returns the cached classpath, if Maven has resolved it and all its jars still exist.
 pub(super) fn classpath(cache: &Path) -> Option<String> {
     let text = fs::read_to_string(cache.join("classpath")).ok()?;
     let text = text.trim();
@@ -69,16 +69,16 @@ pub(super) fn resolve(launcher: &Launcher<'_>) -> Result<String> {
     if let Some(found) = classpath(&cache) {
         return Ok(found);
     }
-    let maven = which("mvn").context("no mvn here to fetch Kafka with")?;
+    let maven = which("mvn").context("cannot download Kafka, because Maven (`mvn`) is not installed")?;
     fs::create_dir_all(&cache).with_context(|| cache.display().to_string())?;
     let pom = cache.join("pom.xml");
     fs::write(&pom, include_str!("kafka-pom.xml").replace("@KAFKA_VERSION@", KAFKA_VERSION))?;
-    eprintln!("fetching Kafka {KAFKA_VERSION} with Maven, unless it has it");
-    // Under another name until it is whole.
+    eprintln!("fetching Kafka {KAFKA_VERSION} with Maven, unless it is cached");
+    // Write to a temporary file and rename it, so that a partial classpath is never read.
     let next = cache.join("classpath.next");
     let mut command = Command::new(maven);
     if !launcher.fetch {
-        // It may have all of it from before.
+        // Maven's local repository may already have all the jars.
         command.arg("--offline");
     }
     launcher.run(
@@ -92,12 +92,12 @@ pub(super) fn resolve(launcher: &Launcher<'_>) -> Result<String> {
     fs::rename(&next, cache.join("classpath"))?;
     match classpath(&cache) {
         Some(found) => Ok(found),
-        None => bail!("Maven named jars that are not there"),
+        None => bail!("the classpath from Maven lists jars that do not exist"),
     }
 }
 
 pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
-    let java = java().with_context(|| format!("no Java {MIN_JAVA_VERSION} or newer here"))?;
+    let java = java().with_context(|| format!("Java {MIN_JAVA_VERSION} or newer is not installed"))?;
     let classpath = resolve(launcher)?;
     let (port, controller) = (free_port()?, free_port()?);
     let properties = launcher.dir.join("server.properties");
@@ -108,9 +108,9 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     let java = |class: &str| {
         let mut command = Command::new(&java);
         command
-            // A small broker on a machine of two cores.
+            // Size the JVM for a small broker on a machine with two cores.
             .args(["-Xms64m", "-Xmx512m", "-XX:+UseSerialGC", "-Djava.awt.headless=true"])
-            // It would leave a file in the folder that all share.
+            // Performance data would leave a file in the shared temporary directory.
             .arg("-XX:-UsePerfData")
             .args(if launcher.is_for_tests { &BRIEF_JAVA[..] } else { &[] })
             .arg(format!("-Dlog4j2.configurationFile={}", logging.display()))
@@ -141,7 +141,7 @@ fn settings(data: &Path, port: u16, controller: u16) -> String {
         "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT".to_owned(),
         format!("controller.quorum.voters=1@127.0.0.1:{controller}"),
         format!("log.dirs={}", data.display()),
-        // Threads for two cores.
+        // Size the thread pools for two cores.
         "num.network.threads=2".to_owned(),
         "num.io.threads=2".to_owned(),
         "background.threads=2".to_owned(),

@@ -1,4 +1,4 @@
-//! PostgreSQL: a cluster of its own.
+//! Creates and starts a temporary PostgreSQL cluster.
 
 use anyhow::{Context, Result};
 use einmal_services::Service;
@@ -12,14 +12,14 @@ pub(super) fn missing() -> Vec<&'static str> {
 
 pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     let programs = Programs::find().context(
-        "no initdb and postgres here; or you are root, which it refuses, and it has no user `postgres`",
+        "initdb and postgres are not installed, or you are root and there is no user `postgres` to run them as",
     )?;
     programs.give(&launcher.dir).with_context(|| launcher.dir.display().to_string())?;
     let data = launcher.dir.join("data");
     launcher.run(
         programs
             .command("initdb")
-            // Who can reach loopback may log in: there is nothing in it, and no password to keep.
+            // Trust every loopback connection. The cluster has no valuable data, and no password has to be stored.
             .args(["--auth=trust", "--username=einmal", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"])
             .arg("--pgdata")
             .arg(&data),
@@ -31,9 +31,9 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
             .arg("-D")
             .arg(&data)
             .args(["-p", &port.to_string(), "-c", "listen_addresses=127.0.0.1"])
-            // A dozen tests run at once, each with the connections of several workers.
+            // A dozen tests run concurrently, each with the connections of several workers.
             .args(["-c", "max_connections=500"])
-            // No socket in a folder that others share.
+            // Do not create a Unix socket in a shared directory.
             .args(["-c", "unix_socket_directories="]),
     )?;
     let address = Service::Postgres.address_at("127.0.0.1", port);

@@ -1,4 +1,4 @@
-//! RabbitMQ, with an epmd of its own: 4.2 where it can be had, else the system's.
+//! Starts RabbitMQ with its own epmd. Version 4.2 is used if it is available, and the system's version otherwise.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
@@ -15,16 +15,16 @@ pub(super) fn missing() -> Vec<&'static str> {
     if Release::System.is_here() { Vec::new() } else { vec!["rabbitmq-server"] }
 }
 
-/// Debian has no RabbitMQ 4, and conda-forge has. Without it the tests that need it are skipped, or fail where services
-/// are required.
+/// Installs RabbitMQ 4 from conda-forge, because Debian has no package for it. Without it, the tests that need it are
+/// skipped, or fail if services are required.
 fn fetch_rabbitmq_4(launcher: &Launcher<'_>) {
     let folder = Release::folder_of_four();
     let install = crate::command::conda_forge(PACKAGE, &folder);
     let Some(mut install) = install.filter(|_| launcher.fetch && !Release::Four.is_here()) else { return };
     eprintln!("fetching {PACKAGE} with micromamba");
     if let Err(error) = launcher.run(&mut install) {
-        eprintln!("no {PACKAGE}: {error:#}{}", tail(&launcher.log));
-        // Half of it would be taken for the whole.
+        eprintln!("could not install {PACKAGE}: {error:#}{}", tail(&launcher.log));
+        // The next run would mistake a partial installation for a complete one.
         let _ = fs::remove_dir_all(folder);
     }
 }
@@ -32,7 +32,7 @@ fn fetch_rabbitmq_4(launcher: &Launcher<'_>) {
 pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     fetch_rabbitmq_4(launcher);
     let release = if Release::Four.is_here() { Release::Four } else { Release::System };
-    ensure!(release.is_here(), "no rabbitmq-server here, or no epmd");
+    ensure!(release.is_here(), "rabbitmq-server or epmd is not installed");
     let (port, distribution, epmd) = (free_port()?, free_port()?, free_port()?);
     let node = Node { release, dir: &launcher.dir, port, distribution, epmd };
 
@@ -40,17 +40,17 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     let (_, process) = children.first_mut().context("epmd was not started")?;
     wait_for(process, epmd)?;
     children.push(("rabbitmq", launcher.spawn(&mut node.server("")?)?));
-    // The broker first: it takes its leave from epmd.
+    // Stop the broker first, because it unregisters from epmd when it shuts down.
     children.reverse();
     Ok(SpawnedService { address: node.address(), children, version: None })
 }
 
-/// Until epmd listens: a broker that finds none starts its own.
+/// Waits until epmd listens. A broker that finds no epmd would start another one.
 fn wait_for(epmd: &mut Child, port: u16) -> Result<()> {
     for _ in 0..MAX_POLLS {
         interrupt::check()?;
         if let Some(status) = epmd.try_wait()? {
-            bail!("epmd ended: {status}");
+            bail!("epmd exited: {status}");
         }
         if TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok() {
             return Ok(());

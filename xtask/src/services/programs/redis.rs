@@ -1,4 +1,5 @@
-//! Redis: conda-forge's where it can be had, else the system's. Debian 12's is too old for Einmal's store.
+//! Starts Redis. The conda-forge build is preferred to the system's, because the Redis of Debian 12 is too old for
+//! Einmal's store.
 
 use std::process::Command;
 
@@ -20,14 +21,14 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
         launcher.run(&mut install)?;
     }
     let program =
-        Flavour::Redis.program().or_else(|| which("redis-server")).context("no redis-server here")?;
+        Flavour::Redis.program().or_else(|| which("redis-server")).context("redis-server is not installed")?;
     let port = free_port()?;
     let mut command = Command::new(program);
     command
         .args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--daemonize", "no"])
         .args(["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--dir"])
         .arg(&launcher.dir)
-        // That is meant for rustc's allocator.
+        // CI sets this variable for rustc's allocator, not for that of Redis.
         .env_remove("MALLOC_CONF");
     let child = launcher.spawn(&mut command)?;
     let address = Service::Redis.address_at("127.0.0.1", port);
