@@ -1,4 +1,4 @@
-//! How a benchmark tells `quick` what it has measured: a line for each figure, in a file that `quick` names.
+//! Passes results from a benchmark to `quick`. Each figure is one line in a file whose path `quick` provides.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -6,25 +6,25 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// The variable that names the file.
-pub const FILE: &str = "EINMAL_BENCH_FIGURES";
+/// The environment variable with the path of the file.
+pub const FILE_VARIABLE: &str = "EINMAL_BENCH_FIGURES";
 
-/// Notes a figure, if anybody has asked for them.
+/// Appends a figure to the file. Does nothing unless the benchmark runs under `quick`.
 ///
 /// # Errors
-/// When the file can't be written.
-pub fn note(name: &str, value: f64) -> Result<()> {
-    let Some(path) = std::env::var_os(FILE) else { return Ok(()) };
+/// Fails if the file cannot be written.
+pub fn record(name: &str, value: f64) -> Result<()> {
+    let Some(path) = std::env::var_os(FILE_VARIABLE) else { return Ok(()) };
     Ok(writeln!(std::fs::File::options().append(true).open(path)?, "{name}\t{value}")?)
 }
 
-/// The figures by their names.
+/// Reads the figures from the file, keyed by name.
 ///
 /// # Errors
-/// When the file can't be read.
+/// Fails if the file cannot be read or parsed.
 pub fn read(path: &Path) -> Result<HashMap<String, f64>> {
     let figure = |line: &str| {
-        let (name, value) = line.split_once('\t').context("half a figure")?;
+        let (name, value) = line.split_once('\t').context("a figure has no value")?;
         Ok((name.to_owned(), value.parse()?))
     };
     std::fs::read_to_string(path)?.lines().map(figure).collect()

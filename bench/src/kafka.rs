@@ -1,4 +1,4 @@
-//! The topic that all cells read.
+//! Creates, fills and deletes the Kafka topic of a benchmark, and provides the client settings.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,122 +14,122 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, DeliveryResult, Producer, ProducerContext, ThreadedProducer};
 use tokio::runtime::Runtime;
 
-use crate::witness::{ID, id_of};
+use crate::tracker::{ID_HEADER, message_id_for};
 
-/// How long the broker may take to answer.
-pub const REQUEST: Duration = Duration::from_secs(30);
-const FLUSH: Duration = Duration::from_secs(120);
+/// The timeout for requests to the broker.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What is in it.
+/// The contents of a topic.
 #[derive(Debug)]
-pub struct Load<'a> {
-    /// With their repeats.
+pub struct TopicSpec<'a> {
+    /// The number of messages, including duplicates.
     pub messages: u64,
-    /// Bytes of a payload.
+    /// The payload size in bytes.
     pub size: usize,
-    /// A repeat is in that of its original.
+    /// The number of partitions. A duplicate goes to the same partition as its original.
     pub partitions: i32,
-    /// The client's `compression.type`.
+    /// The producer's `compression.type`.
     pub compression: &'a str,
-    /// The number of the message that this one repeats, or its own.
+    /// Maps the number of a duplicate to that of its original, and any other number to itself.
     pub original: fn(u64) -> u64,
 }
 
-/// The settings that every client has.
+/// Returns the settings that all clients share.
 #[must_use]
-pub fn client(brokers: &str) -> ClientConfig {
+pub fn client_config(brokers: &str) -> ClientConfig {
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", brokers);
     client
 }
 
-/// Those of the only member of a new group.
+/// Returns the settings for the only member of a new consumer group.
 #[must_use]
-pub fn member(brokers: &str, topic: &str) -> ClientConfig {
-    let mut member = client(brokers);
-    member
+pub fn consumer_config(brokers: &str, topic: &str) -> ClientConfig {
+    let mut config = client_config(brokers);
+    config
         .set("group.id", format!("{topic}-{:016x}", rand::random::<u64>()))
         .set("auto.offset.reset", "earliest");
-    // The adapter's defaults. With the client's own, a bare consumer mostly waits for its fetch back-off.
-    member.set("check.crcs", "true").set("fetch.queue.backoff.ms", "10");
-    member.set("queued.min.messages", "1000").set("queued.max.messages.kbytes", "16384");
-    member
+    // Use the adapter's defaults. With librdkafka's defaults, a bare consumer mostly waits for its fetch backoff.
+    config.set("check.crcs", "true").set("fetch.queue.backoff.ms", "10");
+    config.set("queued.min.messages", "1000").set("queued.max.messages.kbytes", "16384");
+    config
 }
 
-/// Makes the topic, and fills it.
+/// Creates and fills a topic, and returns its name.
 ///
 /// # Errors
-/// When the broker does not take all.
-pub fn topic(load: &Load<'_>, brokers: &str) -> Result<String> {
+/// Fails if the broker does not create the topic or does not store every message.
+pub fn create_topic(spec: &TopicSpec<'_>, brokers: &str) -> Result<String> {
     ensure!(
-        load.messages > 0 && load.partitions > 0,
-        "without messages or partitions there is nothing to read"
+        spec.messages > 0 && spec.partitions > 0,
+        "the topic needs at least one message and one partition"
     );
     let topic = format!("einmal-bench-{:016x}", rand::random::<u64>());
     Runtime::new()?.block_on(async {
-        let new = NewTopic::new(&topic, load.partitions, TopicReplication::Fixed(1));
+        let new = NewTopic::new(&topic, spec.partitions, TopicReplication::Fixed(1));
         match admin(brokers)?.create_topics([&new], &options()).await?.into_iter().next() {
             Some(Ok(_)) => Ok(()),
-            other => bail!("the topic was not made: {other:?}"),
+            other => bail!("the topic was not created: {other:?}"),
         }
     })?;
-    fill(load, brokers, &topic)?;
-    let reader: BaseConsumer = client(brokers).create()?;
+    fill(spec, brokers, &topic)?;
+    let reader: BaseConsumer = client_config(brokers).create()?;
     let mut sum = 0;
-    for partition in 0..load.partitions {
-        let (low, high) = reader.fetch_watermarks(&topic, partition, REQUEST)?;
+    for partition in 0..spec.partitions {
+        let (low, high) = reader.fetch_watermarks(&topic, partition, REQUEST_TIMEOUT)?;
         sum += high - low;
     }
-    ensure!(u64::try_from(sum)? == load.messages, "the topic has {sum} messages, not {}", load.messages);
-    eprintln!("produced {} messages into {topic}", load.messages);
+    ensure!(u64::try_from(sum)? == spec.messages, "the topic has {sum} messages, not {}", spec.messages);
+    eprintln!("produced {} messages into {topic}", spec.messages);
     Ok(topic)
 }
 
-/// Gives its room back.
+/// Deletes a topic to free its disk space.
 ///
 /// # Errors
-/// When the broker does not answer.
-pub fn delete(brokers: &str, topic: &str) -> Result<()> {
+/// Fails if the broker does not respond.
+pub fn delete_topic(brokers: &str, topic: &str) -> Result<()> {
     Runtime::new()?.block_on(async { admin(brokers)?.delete_topics(&[topic], &options()).await })?;
     Ok(())
 }
 
 fn admin(brokers: &str) -> rdkafka::error::KafkaResult<AdminClient<DefaultClientContext>> {
-    client(brokers).create()
+    client_config(brokers).create()
 }
 
 fn options() -> AdminOptions {
-    AdminOptions::new().request_timeout(Some(REQUEST)).operation_timeout(Some(REQUEST))
+    AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT))
 }
 
-fn fill(load: &Load<'_>, brokers: &str, topic: &str) -> Result<()> {
-    let context = Failures::default();
+fn fill(spec: &TopicSpec<'_>, brokers: &str, topic: &str) -> Result<()> {
+    let context = FailureCounter::default();
     let failed = Arc::clone(&context.0);
-    let mut client = client(brokers);
-    client.set("compression.type", load.compression).set("linger.ms", "20");
-    // Sent again by the client, a message must not be there twice.
+    let mut client = client_config(brokers);
+    client.set("compression.type", spec.compression).set("linger.ms", "20");
+    // The producer's own retries must not create duplicates.
     client.set("enable.idempotence", "true");
-    let producer: ThreadedProducer<Failures> = client.create_with_context(context)?;
-    for number in (0..load.messages).map(load.original) {
-        let (id, payload) = (id_of(number), payload(number, load.size));
-        let headers = OwnedHeaders::new().insert(Header { key: ID, value: Some(&id) });
-        let partition = i32::try_from(number % u64::try_from(load.partitions)?)?;
+    let producer: ThreadedProducer<FailureCounter> = client.create_with_context(context)?;
+    for number in (0..spec.messages).map(spec.original) {
+        let (id, payload) = (message_id_for(number), payload(number, spec.size));
+        let headers = OwnedHeaders::new().insert(Header { key: ID_HEADER, value: Some(&id) });
+        let partition = i32::try_from(number % u64::try_from(spec.partitions)?)?;
         let mut record =
             BaseRecord::<(), _>::to(topic).partition(partition).payload(&payload).headers(headers);
-        while let Err((error, back)) = producer.send(record) {
+        while let Err((error, returned)) = producer.send(record) {
             let full = error.rdkafka_error_code() == Some(RDKafkaErrorCode::QueueFull);
-            ensure!(full, "a message was not taken: {error}");
-            record = back;
+            ensure!(full, "the producer refused a message: {error}");
+            record = returned;
             std::thread::sleep(Duration::from_millis(5));
         }
     }
-    producer.flush(FLUSH)?;
+    producer.flush(FLUSH_TIMEOUT)?;
     let failed = failed.load(Ordering::SeqCst);
-    ensure!(failed == 0, "{failed} messages did not arrive");
+    ensure!(failed == 0, "{failed} messages were not delivered to the broker");
     Ok(())
 }
 
-/// Bytes that differ from message to message and can't be compressed away (Knuth's generator).
+/// Returns an incompressible payload that differs for each message, using Knuth's linear congruential generator.
 fn payload(number: u64, size: usize) -> Vec<u8> {
     let mut state = number;
     let next = || {
@@ -139,13 +139,13 @@ fn payload(number: u64, size: usize) -> Vec<u8> {
     std::iter::repeat_with(next).flat_map(|[a, b, c, d, ..]| [a, b, c, d]).take(size).collect()
 }
 
-/// Counts what the broker did not take.
+/// Counts the messages that could not be delivered to the broker.
 #[derive(Default)]
-struct Failures(Arc<AtomicU64>);
+struct FailureCounter(Arc<AtomicU64>);
 
-impl ClientContext for Failures {}
+impl ClientContext for FailureCounter {}
 
-impl ProducerContext for Failures {
+impl ProducerContext for FailureCounter {
     type DeliveryOpaque = ();
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {

@@ -1,73 +1,71 @@
-//! What the benchmarks share: how rates are told, what a process has used, where files lie, and what machine it is.
+//! Code that the benchmarks share: statistics, resource usage, a message tracker, and Kafka and PostgreSQL set-up.
+//!
+//! The benchmarks are the programs in `src/bin`. `cargo xtask bench --help` lists them, and `docs/performance.md`
+//! has their results.
 
 pub mod figures;
-pub mod files;
 #[cfg(feature = "kafka")]
 pub mod kafka;
-pub mod keys;
-pub mod machine;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod process;
-#[cfg(feature = "redis")]
-pub mod redis;
-pub mod witness;
+pub mod tracker;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// Median, lowest and highest of some values.
+/// The median and the range of a set of measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Spread {
-    /// The middle one; of an even number the upper of the two.
+    /// The middle value. For an even number of values, it is the higher of the two middle values.
     pub median: f64,
-    /// The least.
+    /// The minimum.
     pub lowest: f64,
-    /// The most.
+    /// The maximum.
     pub highest: f64,
 }
 
 impl Spread {
-    /// Of these values; `None` when there are none.
+    /// Returns the spread of `values`, or `None` if there are no values.
     #[must_use]
-    pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
+    pub fn new(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
         let (lowest, highest) = (*values.first()?, *values.last()?);
         Some(Self { median: *values.get(values.len() / 2)?, lowest, highest })
     }
-
-    /// As it is printed, with so many digits behind the point.
-    #[must_use]
-    pub fn text(self, digits: usize) -> String {
-        let Self { median, lowest, highest } = self;
-        format!("{median:.digits$} [{lowest:.digits$} to {highest:.digits$}]")
-    }
 }
 
-/// How many a second.
+/// Formats the spread of `values` as `median [lowest to highest]`, with `digits` decimal places.
 #[must_use]
-#[allow(clippy::cast_precision_loss, reason = "a rate")]
+pub fn format_spread(values: impl IntoIterator<Item = f64>, digits: usize) -> String {
+    Spread::new(values).map_or_else(String::new, |Spread { median, lowest, highest }| {
+        format!("{median:.digits$} [{lowest:.digits$} to {highest:.digits$}]")
+    })
+}
+
+/// Returns a count per second.
+#[must_use]
 pub fn rate(count: u64, seconds: f64) -> f64 {
     count as f64 / seconds
 }
 
-/// The time.
+/// Returns the microseconds per message, if `count` messages took `seconds` in total.
+#[must_use]
+pub fn micros_per_message(count: u64, seconds: f64) -> f64 {
+    seconds * 1e6 / count as f64
+}
+
+/// Returns the current time.
 #[must_use]
 #[allow(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 pub fn now() -> Instant {
     Instant::now()
 }
 
-/// The folder of this package, wherever the program was called from.
+/// Returns the default directory for stores. It is below the target directory because the temporary directory may
+/// be a RAM disk, where an fsync costs nothing.
 #[must_use]
-pub fn home() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-}
-
-/// Where stores lie while they are measured: below the target folder, on this disk. On a RAM disk a sync means
-/// nothing.
-#[must_use]
-pub fn scratch() -> PathBuf {
-    home().join("../target/bench")
+pub fn scratch_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench")
 }

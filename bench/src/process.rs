@@ -1,17 +1,16 @@
-//! What this process has used.
+//! Reads the CPU time and the memory usage of the current process.
 
-/// Seconds of CPU that this process has used so far, all threads, user and system; `None` where there is no
-/// `/proc`. Linux counts them in hundredths for programs.
+/// Returns the user and system CPU time of all threads of this process, in seconds.
 #[must_use]
-pub fn cpu() -> Option<f64> {
+pub fn cpu_seconds() -> f64 {
     let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    Some(std::time::Duration::try_from(used).ok()?.as_secs_f64())
+    std::time::Duration::try_from(used).unwrap_or_default().as_secs_f64()
 }
 
-/// A line of `/proc/self/status`, in KiB; `None` where there is no such file.
+/// Returns the resident memory of this process in KiB, or `None` on a system without `/proc`.
 #[must_use]
-pub fn memory(field: &str) -> Option<u64> {
+pub fn resident_kib() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }

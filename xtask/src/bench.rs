@@ -1,9 +1,10 @@
-//! `cargo xtask bench`: the benchmarks, which are a workspace of their own.
+//! `cargo xtask bench`: builds and runs the benchmarks, which are a separate workspace in `bench`.
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Subcommand;
 use einmal_services::Service;
 
@@ -12,80 +13,120 @@ use crate::services::{Provider, Session};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
-    /// The worker, Kafka, RabbitMQ and HTTP in one table. It starts the brokers where none are given.
-    Quick(Told),
-    /// Stores beside each other: Einmal's, the disk below them, engines used by hand, and peers.
-    Store(Told),
-    /// What an embedded store costs beside its work: `purge`, `space` and `notes`.
-    Upkeep(Told),
-    /// The store on PostgreSQL beside `pgbench`, and while it purges.
-    Postgres(Told),
-    /// The store on Redis beside the bare client.
-    Redis(Told),
-    /// From Kafka into the inbox on PostgreSQL, beside loops written by hand.
-    Inbox(Told),
-    /// The relay into Kafka from fjall and PostgreSQL, and what it costs a handler to send.
-    Outbox(Told),
-    /// What the layer for `Idempotency-Key` costs, beside the same axum handler bare.
-    Http(Told),
+    /// The worker, Kafka, RabbitMQ and HTTP in one table. `--against REVISION` compares with another commit.
+    Quick(BenchArgs),
+    /// A Kafka worker, compared with a bare consumer.
+    Kafka(BenchArgs),
+    /// A RabbitMQ worker, compared with bare lapin loops.
+    Amqp(BenchArgs),
+    /// From Kafka into the inbox on PostgreSQL, compared with hand-written loops.
+    Inbox(BenchArgs),
+    /// The outbox, from fjall and PostgreSQL into Kafka.
+    Outbox(BenchArgs),
+    /// An axum handler behind the `Idempotency-Key` layer, compared with the bare handler.
+    Http(BenchArgs),
+    /// The Redis store, compared with the bare client.
+    Redis(BenchArgs),
+    /// A worker on the embedded stores, sled and fjall.
+    Store(BenchArgs),
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Told {
-    /// What the benchmark is told; its `--help` says more.
+pub(crate) struct BenchArgs {
+    /// Arguments for the benchmark. `-- --help` lists them.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     args: Vec<String>,
 }
 
-/// All that they can be given. One of the peers asks for a newer Rust than it needs.
-const SUBJECTS: [&str; 3] = ["--features", "fjall,idempotent,mq-bridge", "--ignore-rust-version"];
-const POSTGRES: [&str; 2] = ["--features", "postgres"];
-/// They need no broker, and so no build of librdkafka.
-const NO_KAFKA: &str = "--no-default-features";
+/// The programs that `quick` starts.
+const QUICK_PROGRAMS: [&str; 4] = ["worker", "kafka_throughput", "amqp_throughput", "http"];
+const RELEASE: [&str; 2] = ["--release", "--locked"];
+/// Saves building librdkafka for a benchmark that needs no broker.
+const NO_DEFAULT_FEATURES: &str = "--no-default-features";
 
 pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
-    let (name, told, features) = match task {
-        Task::Quick(told) => {
-            let parts = ["worker", "kafka_throughput", "amqp_throughput", "http"];
-            return with_services(root, "quick", &parts, &[Service::Kafka, Service::RabbitMq], told);
+    use Service::{Kafka, Postgres, RabbitMq};
+    match task {
+        Task::Quick(BenchArgs { args }) => {
+            let args = resolve_against(root, args)?;
+            run_command(&mut build_quick_programs(root))?;
+            run_benchmark(root, "quick", &[], &[Kafka, RabbitMq], &args)
         }
-        Task::Inbox(told) => {
-            return with_services(root, "inbox", &[], &[Service::Kafka, Service::Postgres], told);
+        Task::Kafka(BenchArgs { args }) => run_benchmark(root, "kafka_throughput", &[], &[Kafka], args),
+        Task::Amqp(BenchArgs { args }) => run_benchmark(root, "amqp_throughput", &[], &[RabbitMq], args),
+        Task::Inbox(BenchArgs { args }) => run_benchmark(root, "inbox", &[], &[Kafka, Postgres], args),
+        Task::Outbox(BenchArgs { args }) => run_benchmark(root, "outbox", &[], &[Kafka, Postgres], args),
+        Task::Http(BenchArgs { args }) => {
+            run_benchmark(root, "http", &[NO_DEFAULT_FEATURES, "--features=http"], &[], args)
         }
-        Task::Outbox(told) => {
-            return with_services(root, "outbox", &[], &[Service::Kafka, Service::Postgres], told);
-        }
-        Task::Store(told) => ("store", told, SUBJECTS.as_slice()),
-        Task::Upkeep(told) => ("upkeep", told, SUBJECTS.as_slice()),
-        Task::Redis(told) => {
+        Task::Redis(BenchArgs { args }) => {
             crate::test::fetch_redis_servers()?;
-            // The same build as that of the layer's benchmark.
-            ("redis", told, ["--features", "fjall,http"].as_slice())
+            run_benchmark(root, "redis", &[NO_DEFAULT_FEATURES, "--features=redis"], &[], args)
         }
-        Task::Postgres(told) => ("postgres", told, POSTGRES.as_slice()),
-        Task::Http(told) => ("http", told, &["--features", "fjall,http"][..]),
-    };
-    let mut command = cargo_bench(root, "run");
-    command.args(["--quiet", "--release", "--locked", "--bin", name, NO_KAFKA]).args(features);
-    run_command(command.arg("--").args(&told.args))
+        Task::Store(BenchArgs { args }) => run_benchmark(root, "store", &[NO_DEFAULT_FEATURES], &[], args),
+    }
 }
 
-/// `parts` are the programs that it starts.
-fn with_services(root: &Path, name: &str, parts: &[&str], services: &[Service], told: &Told) -> Result<()> {
-    const BUILD: [&str; 4] = ["--release", "--locked", "--features", "fjall"];
-    let programs = parts.iter().chain([&name]);
-    run_command(cargo_bench(root, "build").args(BUILD).args(programs.map(|name| format!("--bin={name}"))))?;
+/// Builds a benchmark, starts the services whose address is not set in the environment, and runs the benchmark.
+fn run_benchmark(root: &Path, name: &str, features: &[&str], services: &[Service], args: &[String]) -> Result<()> {
+    run_command(cargo_bench(root, "build").args(RELEASE).args(features).args(["--bin", name]))?;
     let mut session = Session::begin(root, services, Provider::Any)?;
     let mut command = cargo_bench(root, "run");
-    command.args(BUILD).args(["--quiet", "--bin", name, "--"]).args(&told.args);
+    command.args(RELEASE).args(features).args(["--quiet", "--bin", name, "--"]).args(args);
     run_command(command.envs(session.report().addresses())).and(session.end())
 }
 
-/// Every subject too.
+fn build_quick_programs(root: &Path) -> Command {
+    let mut command = cargo_bench(root, "build");
+    command.args(RELEASE).args(QUICK_PROGRAMS.map(|name| format!("--bin={name}")));
+    command
+}
+
+/// Returns the arguments for `quick`. If the value of `--against` is not a directory, it is built as a git revision,
+/// and replaced with the directory of that build.
+fn resolve_against(root: &Path, args: &[String]) -> Result<Vec<String>> {
+    let mut resolved: Vec<String> = Vec::new();
+    for arg in args.iter().flat_map(|arg| arg.splitn(if arg.starts_with("--") { 2 } else { 1 }, '=')) {
+        // `quick` runs in `bench`, so a relative directory starts there.
+        if resolved.last().is_some_and(|flag| flag == "--against") && !root.join("bench").join(arg).is_dir() {
+            resolved.push(build_revision(root, arg)?.display().to_string());
+        } else {
+            resolved.push(arg.to_owned());
+        }
+    }
+    Ok(resolved)
+}
+
+/// Builds the programs of `quick` from a revision's own sources, and returns the directory that contains them.
+fn build_revision(root: &Path, revision: &str) -> Result<PathBuf> {
+    let mut rev_parse = Command::new("git");
+    rev_parse.current_dir(root).args(["rev-parse", "--verify", &format!("{revision}^{{commit}}")]);
+    let commit = capture(&mut rev_parse)
+        .with_context(|| format!("--against {revision} is neither a directory nor a git revision"))?;
+    let (commit, target) = (commit.trim(), root.join("target"));
+    let checkout = target.join("bench-against").join(commit);
+    let (archive, programs) = (checkout.join("sources.tar"), checkout.join("programs"));
+    fs::create_dir_all(&programs).with_context(|| programs.display().to_string())?;
+    run_command(Command::new("git").current_dir(root).args(["archive", "--output"]).arg(&archive).arg(commit))?;
+    run_command(Command::new("tar").current_dir(&checkout).arg("-xf").arg(&archive))?;
+
+    // Both builds use the same cargo settings and target directory, so they share their third-party dependencies.
+    let mut build = build_quick_programs(root);
+    build.arg("--manifest-path").arg(checkout.join("bench/Cargo.toml")).arg("--target-dir").arg(&target);
+    run_command(&mut build)?;
+    // Copy the programs, because the build of the current sources writes to the same paths.
+    for name in QUICK_PROGRAMS {
+        let built = target.join("release").join(name);
+        fs::copy(&built, programs.join(name)).with_context(|| built.display().to_string())?;
+    }
+    Ok(programs)
+}
+
+/// Runs clippy on all benchmarks.
 pub(crate) fn lints(root: &Path) -> Result<()> {
     let mut command = cargo_bench(root, "clippy");
-    command.args(["--locked", "--all-targets"]).args(SUBJECTS);
-    // Lints link nothing, so these libraries' C need not be built.
+    command.args(["--locked", "--all-targets"]);
+    // Clippy links nothing, so override these libraries' build scripts to skip their C builds.
     let host = capture(Command::new("rustc").args(["--print", "host-tuple"]))?;
     for library in ["rdkafka", "mimalloc"] {
         command.args(["--config", &format!("target.{}.{library}.rustc-link-lib=[]", host.trim())]);
@@ -97,14 +138,14 @@ pub(crate) fn format(root: &Path) -> Result<()> {
     run_command(cargo_bench(root, "fmt").args(["--", "--check"]))
 }
 
-/// Its own tests, without the peers, which would cost another build.
+/// Returns the command that runs the benchmarks' unit tests. They need no broker client.
 pub(crate) fn tests(root: &Path) -> Command {
     let mut command = cargo_bench(root, "test");
-    command.args(["--locked", "--all-targets", NO_KAFKA]);
+    command.args(["--locked", "--all-targets", NO_DEFAULT_FEATURES, "--features=http"]);
     command
 }
 
-/// Called in its folder, cargo finds its lock file and its settings: they share the target folder.
+/// Returns a cargo command that runs in `bench`, where cargo finds the benchmarks' lock file and settings.
 fn cargo_bench(root: &Path, task: &str) -> Command {
     let mut command = cargo(&root.join("bench"));
     command.arg(task);
@@ -115,13 +156,10 @@ fn cargo_bench(root: &Path, task: &str) -> Command {
 mod tests {
     use super::*;
 
-    /// The peers are in the lock file of the benchmarks, and in no other.
     #[test]
-    fn peers_are_not_in_the_graph_of_the_workspace() {
+    fn directory_after_against_is_passed_on_unchanged() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let lock = |path| std::fs::read_to_string(root.join(path)).unwrap();
-        for peer in ["name = \"mq-bridge\"", "name = \"idempotent\""] {
-            assert!(lock("bench/Cargo.lock").contains(peer) && !lock("Cargo.lock").contains(peer), "{peer}");
-        }
+        let args = ["--rounds", "1", "--against=src"].map(str::to_owned);
+        assert_eq!(resolve_against(root, &args).unwrap(), ["--rounds", "1", "--against", "src"]);
     }
 }

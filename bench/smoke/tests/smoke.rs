@@ -1,13 +1,13 @@
-//! The quick benchmark still runs. No figure is judged.
+//! Checks that the quick benchmark still runs, with a tiny load. The figures themselves are not checked.
 
 use std::process::Command;
 
 use einmal_services::{Service, address_or_skip};
 
 #[test]
-fn the_quick_benchmark_fills_its_table() {
+fn quick_benchmark_prints_its_table() {
     for service in [Service::Kafka, Service::RabbitMq] {
-        if address_or_skip(service, "the_quick_benchmark_fills_its_table").is_none() {
+        if address_or_skip(service, "quick_benchmark_prints_its_table").is_none() {
             return;
         }
     }

@@ -1,12 +1,12 @@
-//! Throughput on a real RabbitMQ: Einmal beside loops on lapin that acknowledge each message, or a hundred at once.
+//! Measures Einmal's throughput on a real RabbitMQ broker, compared with lapin loops that acknowledge every message
+//! or batches of 100.
 //!
-//! - Each cell has a new queue, filled before, and runs in a process of its own with a new store. The cells of one
-//!   kind of queue and one prefetch take turns, and are compared within their round.
-//! - Every cell does the same with a message: it reads the number in its `message_id`, notes that number as seen, and
-//!   adds up the payload's bytes. Einmal also hashes the payload, and claims and stores each id.
-//! - Time counts from the first message handled until the last acknowledgement is written.
-//! - A cell counts only if the messages handled, the different ones among them and those that were published are one
-//!   number, and the queue is empty after it. Any other is void, and said to be.
+//! - Each measurement consumes a new, pre-filled queue in a child process, with a new store. The subjects alternate
+//!   for each queue type and prefetch count, and are compared within each round.
+//! - All subjects do the same work for a message: they parse the number in its `message_id`, mark that number as
+//!   seen, and sum the payload's bytes. Einmal also hashes the payload, and claims and stores the ID.
+//! - Time is measured from the first handled message until the last acknowledgement is written.
+//! - The benchmark fails unless every message was handled exactly once, and the queue is empty afterwards.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,12 +14,12 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
-use einmal::{Context, DedupStore, Failure, MemoryStore, SledConfig, SledStore};
+use einmal::{Context, DedupStore, Failure, FjallConfig, FjallStore, MemoryStore, SledConfig, SledStore};
 use einmal_amqp::{AmqpConfig, AmqpWorker};
-use einmal_bench::witness::{Witness, id_of};
-use einmal_bench::{Spread, figures, rate};
+use einmal_bench::tracker::{Tracker, message_id_for};
+use einmal_bench::{figures, format_spread, rate};
 use einmal_services::Service;
 use futures_util::StreamExt;
 use lapin::options::{
@@ -31,63 +31,63 @@ use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-/// Acknowledged at once by the loop that does so.
-const MANY: u64 = 100;
+/// The number of messages that the batching loop acknowledges together.
+const ACK_BATCH: u64 = 100;
 
 #[derive(Debug, Parser)]
-#[command(about = "Throughput of Einmal on a real RabbitMQ, beside loops on lapin")]
+#[command(about = "Measures Einmal's throughput on a real RabbitMQ broker, compared with bare lapin loops")]
 struct Args {
-    /// Messages of a cell. With a prefetch of 1 it is a twentieth.
+    /// The number of messages in a measurement. With a prefetch count of 1, a twentieth of it is used.
     #[arg(long, default_value_t = 200_000)]
     messages: u64,
-    /// Bytes of a payload.
+    /// The payload size in bytes.
     #[arg(long, default_value_t = 100)]
     size: usize,
-    /// Rounds; medians and ranges are over these.
+    /// The number of rounds over which medians and ranges are taken.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Kinds of queues.
+    /// The queue types.
     #[arg(long, value_delimiter = ',', default_value = "quorum,classic")]
-    queues: Vec<Kind>,
-    /// How many messages the broker hands out at once.
+    queues: Vec<QueueType>,
+    /// The prefetch counts.
     #[arg(long, value_delimiter = ',', default_value = "1,64,1024")]
     prefetch: Vec<u16>,
-    /// What consumes.
+    /// The consumers to measure.
     #[arg(long, value_delimiter = ',', default_value = "each,many,memory,sled,fjall")]
     subjects: Vec<Subject>,
-    /// Where the stores lie. It must be on a disk.
-    #[arg(long, default_value_os_t = einmal_bench::scratch())]
+    /// The directory for the stores. It must be on a real disk.
+    #[arg(long, default_value_os_t = einmal_bench::scratch_dir())]
     dir: PathBuf,
-    /// Runs one cell, on a queue that is filled: what this program starts itself with.
+    /// Consume this pre-filled queue with one subject. The benchmark passes this to its child processes.
     #[arg(long, hide = true)]
-    cell: Option<String>,
+    consume: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-enum Kind {
+enum QueueType {
     Quorum,
     Classic,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Subject {
-    /// lapin, each message acknowledged.
+    /// A lapin loop that acknowledges every message.
     Each,
-    /// lapin, a hundred acknowledged at once.
+    /// A lapin loop that acknowledges batches of 100.
     Many,
-    /// Einmal, on a store in memory.
+    /// Einmal on the memory store.
     Memory,
-    /// Einmal on sled, `Fsync`.
+    /// Einmal on sled, with `Fsync`.
     Sled,
-    /// Einmal on fjall, `Fsync`.
+    /// Einmal on fjall, with `Fsync`.
     Fjall,
 }
 
 impl Subject {
-    const fn what(self) -> &'static str {
+    const fn label(self) -> &'static str {
         match self {
-            Self::Each => "lapin, each acknowledged",
-            Self::Many => "lapin, 100 acknowledged at once",
+            Self::Each => "lapin, single acks",
+            Self::Many => "lapin, acks in batches of 100",
             Self::Memory => "Einmal, memory",
             Self::Sled => "Einmal, sled, durable against power loss",
             Self::Fjall => "Einmal, fjall, durable against power loss",
@@ -96,116 +96,101 @@ impl Subject {
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Measured {
-    handled: u64,
-    unique: u64,
+struct Measurement {
     seconds: f64,
-    cpu_seconds: Option<f64>,
+    cpu_seconds: f64,
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let args = Args::parse();
-    let Some(address) = Service::RabbitMq.address() else {
-        bail!(
-            "{} is not set, and this needs a real broker. With one of your own, set it; or\n    \
-             eval \"$(cargo xtask services up --only rabbitmq)\"",
-            Service::RabbitMq.variable()
-        );
-    };
-    if let Some(queue) = &args.cell {
-        let measured = cell(&args, &address, queue).await?;
-        println!("{}", serde_json::to_string(&measured)?);
+    let address = Service::RabbitMq.address().context("no RabbitMQ broker is set: run `cargo xtask bench amqp`")?;
+    if let Some(queue) = &args.consume {
+        let measurement = consume(&args, &address, queue).await?;
+        println!("{}", serde_json::to_string(&measurement)?);
         return Ok(());
     }
     std::fs::create_dir_all(&args.dir)?;
-    let mut rates: BTreeMap<(Kind, u16, Subject), Vec<f64>> = BTreeMap::new();
+    let mut rates: BTreeMap<(QueueType, u16, Subject), Vec<f64>> = BTreeMap::new();
     for round in 0..args.rounds {
         for kind in &args.queues {
             for prefetch in &args.prefetch {
                 for subject in &args.subjects {
                     let messages = if *prefetch == 1 { args.messages / 20 } else { args.messages };
-                    let measured = filled(&args, &address, (*kind, *prefetch, *subject), messages).await?;
-                    let name = format!("round {round}, {kind:?}, prefetch {prefetch}, {}", subject.what());
-                    if (measured.handled, measured.unique) != (messages, messages) {
-                        eprintln!("{name}: VOID: {measured:?} of {messages}");
-                        continue;
-                    }
-                    let per_second = rate(messages, measured.seconds);
+                    let measurement = fill_and_consume(&args, &address, (*kind, *prefetch, *subject), messages).await?;
+                    let name = format!("round {round}, {kind:?}, prefetch {prefetch}, {}", subject.label());
+                    let per_second = rate(messages, measurement.seconds);
                     eprintln!(
                         "{name}: {per_second:.0}/s, {:.2} s of CPU",
-                        measured.cpu_seconds.unwrap_or_default()
+                        measurement.cpu_seconds
                     );
-                    figures::note(&format!("amqp {subject:?}"), per_second)?;
+                    figures::record(&format!("amqp {subject:?}"), per_second)?;
                     rates.entry((*kind, *prefetch, *subject)).or_default().push(per_second);
                 }
             }
         }
     }
-    table(&args, &rates);
+    print_table(&args, &rates);
     Ok(())
 }
 
-fn table(args: &Args, rates: &BTreeMap<(Kind, u16, Subject), Vec<f64>>) {
-    println!(
-        "{} messages of {} bytes, persistent; with a prefetch of 1 a twentieth\n",
-        args.messages, args.size
-    );
-    println!("| queue | prefetch | what | msg/s: median [lowest to highest] | ÷ each | ÷ 100 at once |");
+fn print_table(args: &Args, rates: &BTreeMap<(QueueType, u16, Subject), Vec<f64>>) {
+    println!("{} persistent messages of {} bytes, or a twentieth with a prefetch of 1\n", args.messages, args.size);
+    println!("| queue | prefetch | consumer | messages per second | ÷ single acks | ÷ batched acks |");
     println!("|---|---|---|---|---|---|");
-    for ((kind, prefetch, subject), these) in rates {
+    for ((kind, prefetch, subject), subject_rates) in rates {
         let against = |other| {
             let others = rates.get(&(*kind, *prefetch, other))?;
-            let ratios = these.iter().zip(others).map(|(this, other)| this / other);
-            Some(Spread::of(ratios)?.text(2))
+            let ratios = subject_rates.iter().zip(others).map(|(this, other)| this / other);
+            Some(format_spread(ratios, 2))
         };
         let [each, many] = [Subject::Each, Subject::Many].map(|other| against(other).unwrap_or_default());
-        let rate = Spread::of(these.iter().copied()).map_or_else(String::new, |spread| spread.text(0));
-        println!("| {kind:?} | {prefetch} | {} | {rate} | {each} | {many} |", subject.what());
+        let rate = format_spread(subject_rates.iter().copied(), 0);
+        println!("| {kind:?} | {prefetch} | {} | {rate} | {each} | {many} |", subject.label());
     }
 }
 
-/// A new queue, its messages, and the cell that consumes them.
-async fn filled(
+/// Creates and fills a queue, and lets a child process consume it.
+async fn fill_and_consume(
     args: &Args,
     address: &str,
-    (kind, prefetch, subject): (Kind, u16, Subject),
+    (kind, prefetch, subject): (QueueType, u16, Subject),
     messages: u64,
-) -> Result<Measured> {
+) -> Result<Measurement> {
     let connection = Connection::connect(address, ConnectionProperties::default()).await?;
     let channel = connection.create_channel().await?;
     channel.confirm_select(ConfirmSelectOptions::default()).await?;
     let queue = format!("throughput-{:016x}", rand::random::<u64>());
     let name = || ShortString::from(queue.as_str());
     let mut arguments = FieldTable::default();
-    let kind = if kind == Kind::Quorum { "quorum" } else { "classic" };
+    let kind = if kind == QueueType::Quorum { "quorum" } else { "classic" };
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
     channel.queue_declare(name(), QueueDeclareOptions::durable(), arguments).await?;
     publish(&channel, &queue, messages, args.size).await?;
     let output = Command::new(std::env::current_exe()?)
-        .args(["--cell", &queue, "--messages", &messages.to_string(), "--prefetch", &prefetch.to_string()])
-        .args(["--subjects", subject.to_possible_value().context("no name")?.get_name()])
+        .args(["--consume", &queue, "--messages", &messages.to_string(), "--prefetch", &prefetch.to_string()])
+        .args(["--subjects", subject.to_possible_value().context("the subject has no name")?.get_name()])
         .arg("--dir")
         .arg(&args.dir)
         .stderr(Stdio::inherit())
         .output()?;
     ensure!(output.status.success(), "{subject:?} failed: {}", output.status);
-    let left = channel
+    let remaining = channel
         .queue_declare(name(), QueueDeclareOptions::durable().passive(), FieldTable::default())
         .await?;
-    let left = left.message_count();
+    let remaining = remaining.message_count();
     channel.queue_delete(name(), QueueDeleteOptions::default()).await?;
-    ensure!(left == 0, "{subject:?} left {left} messages");
-    serde_json::from_slice(&output.stdout).context("the cell's answer can't be read")
+    ensure!(remaining == 0, "{subject:?} left {remaining} messages in the queue");
+    serde_json::from_slice(&output.stdout).context("the output of the child process is invalid")
 }
 
 async fn publish(channel: &Channel, queue: &str, messages: u64, size: usize) -> Result<()> {
     let payload = vec![b'x'; size];
     for number in 0..messages {
         let properties =
-            BasicProperties::default().with_message_id(id_of(number).into()).with_delivery_mode(2);
+            BasicProperties::default().with_message_id(message_id_for(number).into()).with_delivery_mode(2);
         let options = BasicPublishOptions::default();
-        // The confirmations are waited for together.
+        // The confirmations are awaited in batches below.
         drop(channel.basic_publish("".into(), queue.into(), options, &payload, properties).await?);
         if number % 2_000 == 1_999 {
             channel.wait_for_confirms().await?;
@@ -215,71 +200,69 @@ async fn publish(channel: &Channel, queue: &str, messages: u64, size: usize) -> 
     Ok(())
 }
 
-async fn cell(args: &Args, address: &str, queue: &str) -> Result<Measured> {
-    let witness = Arc::new(Witness::new(args.messages)?);
-    let place = tempfile::tempdir_in(&args.dir)?;
-    let path = place.path().join("store");
-    match args.subjects.first().context("no subject")? {
-        Subject::Each => bare(args, address, queue, &witness, 1).await,
-        Subject::Many => bare(args, address, queue, &witness, MANY).await,
-        Subject::Memory => einmal(args, address, queue, witness, MemoryStore::default()).await,
+async fn consume(args: &Args, address: &str, queue: &str) -> Result<Measurement> {
+    let tracker = Arc::new(Tracker::new(args.messages)?);
+    let dir = tempfile::tempdir_in(&args.dir)?;
+    let path = dir.path().join("store");
+    match args.subjects.first().context("--subjects is empty")? {
+        Subject::Each => bare(args, address, queue, &tracker, 1).await,
+        Subject::Many => bare(args, address, queue, &tracker, ACK_BATCH).await,
+        Subject::Memory => einmal(args, address, queue, tracker, MemoryStore::default()).await,
         Subject::Sled => {
-            einmal(args, address, queue, witness, SledStore::open(SledConfig::new(path)?).await?).await
+            einmal(args, address, queue, tracker, SledStore::open(SledConfig::new(path)?).await?).await
         }
-        #[cfg(feature = "fjall")]
         Subject::Fjall => {
-            let store = einmal::FjallStore::open(einmal::FjallConfig::new(path)?).await?;
-            einmal(args, address, queue, witness, store).await
+            let store = FjallStore::open(FjallConfig::new(path)?).await?;
+            einmal(args, address, queue, tracker, store).await
         }
-        #[cfg(not(feature = "fjall"))]
-        Subject::Fjall => bail!("fjall needs the feature of that name"),
     }
 }
 
-fn measured(witness: &Witness) -> Result<Measured> {
-    let (seconds, cpu_seconds) = witness.spent()?;
-    Ok(Measured { handled: witness.handled(), unique: witness.unique(), seconds, cpu_seconds })
+fn measurement(args: &Args, tracker: &Tracker) -> Result<Measurement> {
+    let (seconds, cpu_seconds) = tracker.elapsed()?;
+    tracker.ensure_handled_once(args.messages)?;
+    Ok(Measurement { seconds, cpu_seconds })
 }
 
-/// The loop that people write.
-async fn bare(args: &Args, address: &str, queue: &str, witness: &Witness, at_once: u64) -> Result<Measured> {
+/// Runs a typical hand-written consumer loop, without deduplication.
+async fn bare(args: &Args, address: &str, queue: &str, tracker: &Tracker, ack_batch: u64) -> Result<Measurement> {
     let connection = Connection::connect(address, ConnectionProperties::default()).await?;
     let channel = connection.create_channel().await?;
-    let prefetch = args.prefetch.first().copied().context("no prefetch")?;
-    // More at once than there are would never be acknowledged.
-    let at_once = at_once.min(prefetch.into());
+    let prefetch = args.prefetch.first().copied().context("--prefetch is empty")?;
+    // A batch that is larger than the prefetch count would never fill up.
+    let ack_batch = ack_batch.min(prefetch.into());
     channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
     let options = BasicConsumeOptions::default();
     let mut consumer = channel.basic_consume(queue.into(), "".into(), options, FieldTable::default()).await?;
-    while witness.handled() < args.messages {
+    while tracker.handled() < args.messages {
         let delivery = consumer.next().await.context("the consumer ended")??;
         let id = delivery.properties.message_id().as_ref().map_or("", ShortString::as_str);
-        witness.handle(id.as_bytes(), &delivery.data);
-        let handled = witness.handled();
-        if handled.is_multiple_of(at_once) || handled == args.messages {
-            delivery.ack(BasicAckOptions { multiple: at_once > 1 }).await?;
+        tracker.handle(id.as_bytes(), &delivery.data);
+        let handled = tracker.handled();
+        if handled.is_multiple_of(ack_batch) || handled == args.messages {
+            delivery.ack(BasicAckOptions { multiple: ack_batch > 1 }).await?;
         }
     }
-    let measured = measured(witness)?;
-    // What a quorum queue is told fast, it forgets with its channel.
+    let measurement = measurement(args, tracker)?;
+    // A quorum queue can lose the latest acknowledgements if the channel closes right after them.
     tokio::time::sleep(Duration::from_millis(500)).await;
     connection.close(200, "done".into()).await?;
-    Ok(measured)
+    Ok(measurement)
 }
 
 async fn einmal(
     args: &Args,
     address: &str,
     queue: &str,
-    witness: Arc<Witness>,
+    tracker: Arc<Tracker>,
     store: impl DedupStore,
-) -> Result<Measured> {
-    let handling = Arc::clone(&witness);
+) -> Result<Measurement> {
+    let handling = Arc::clone(&tracker);
     let handler = move |context: Context| {
         handling.handle(context.key().id().as_str().as_bytes(), context.payload());
         async { Ok::<_, Failure>(()) }
     };
-    let prefetch = args.prefetch.first().copied().context("no prefetch")?;
+    let prefetch = args.prefetch.first().copied().context("--prefetch is empty")?;
     let config = AmqpConfig::builder(address, queue).prefetch(prefetch).build()?;
     let worker = Arc::new(AmqpWorker::builder(config).dead_letters(None).build(store, handler)?);
     let shutdown = CancellationToken::new();
@@ -288,11 +271,11 @@ async fn einmal(
         async move { worker.run(shutdown).await }
     });
     while worker.summary().ran_ok < args.messages {
-        ensure!(!work.is_finished(), "the worker ended by itself");
+        ensure!(!work.is_finished(), "the worker stopped unexpectedly");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let measured = measured(&witness)?;
+    let measurement = measurement(args, &tracker)?;
     shutdown.cancel();
     work.await??;
-    Ok(measured)
+    Ok(measurement)
 }

@@ -1,6 +1,8 @@
-//! What a change costs, in a few minutes: the first table of `docs/performance.md`.
+//! Shows the performance cost of a change in a few minutes. It prints the first table of `docs/performance.md`.
 //!
-//! A round runs each of the other benchmarks once, briefly. Ratios are taken within a round.
+//! Each round runs the `worker`, Kafka, RabbitMQ and HTTP benchmarks once, briefly. Ratios are taken within a round.
+//! With `--against`, another build of those programs runs in the same rounds, so their command lines and the names of
+//! their figures must stay compatible with earlier releases.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -8,51 +10,53 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use einmal_bench::{Spread, figures};
+use einmal_bench::{figures, format_spread};
 
 #[derive(Debug, Parser)]
-#[command(about = "The worker, Kafka, RabbitMQ and HTTP, each beside what it is compared with")]
+#[command(about = "Measures the worker, Kafka, RabbitMQ and HTTP, each compared with a baseline")]
 struct Args {
-    /// Medians and ranges are over these.
+    /// The number of rounds over which medians and ranges are taken.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Divides every load. The figures of a small one mean nothing.
+    /// Divide every load by this number, to test the benchmark itself. The results are then meaningless.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     shrink: u32,
-    /// A folder with another build of the benchmarks, which is measured in the same rounds.
+    /// A directory with another build of the benchmarks, which is measured in the same rounds. `cargo xtask bench
+    /// quick` also takes a git revision here, and builds it.
     #[arg(long)]
     against: Option<PathBuf>,
-    /// Where the stores lie. It must be on a disk.
-    #[arg(long, default_value_os_t = einmal_bench::scratch())]
+    /// The directory for the stores. It must be on a real disk.
+    #[arg(long, default_value_os_t = einmal_bench::scratch_dir())]
     dir: PathBuf,
 }
 
-/// What a row says; its figure, or the ratio of two; its digits behind the point; its target.
-const ROWS: [(&str, &str, usize, &str); 22] = [
-    ("memory store alone, messages a second", "rate memory alone", 0, ""),
-    ("bare loop ÷ that", "rate memory loop/rate memory alone", 2, ""),
-    ("ordered worker ÷ that", "rate memory ordered/rate memory alone", 2, "≥ 0.4"),
-    ("unordered worker ÷ that", "rate memory unordered/rate memory alone", 2, "≥ 0.4"),
-    ("fjall alone, messages a second", "rate fjall alone", 0, ""),
-    ("bare loop ÷ that", "rate fjall loop/rate fjall alone", 2, ""),
-    ("ordered worker ÷ that", "rate fjall ordered/rate fjall alone", 2, "≥ 0.8"),
-    ("unordered worker ÷ that", "rate fjall unordered/rate fjall alone", 2, "≥ 0.8"),
-    ("Kafka worker ÷ that", "kafka fjall-partition/rate fjall alone", 2, "≥ 0.6"),
-    ("Kafka, bare consumer, messages a second", "kafka bare", 0, ""),
-    ("Kafka, memory store, messages a second", "kafka memory-partition", 0, ""),
-    ("Kafka, fjall, messages a second", "kafka fjall-partition", 0, ""),
-    ("Kafka, bare consumer, µs of CPU a message", "cpu bare", 1, ""),
-    ("Kafka, memory store, µs of CPU a message", "cpu memory-partition", 1, "≤ 4"),
-    ("RabbitMQ, lapin acknowledging 100 at once, messages a second", "amqp Many", 0, ""),
-    ("worker on fjall ÷ that", "amqp Fjall/amqp Many", 2, "≥ 0.7"),
-    ("HTTP, bare handler, requests a second", "http Bare", 0, ""),
-    ("layer on fjall ÷ that", "http Fjall/http Bare", 2, "≥ 0.7"),
-    ("one message alone on fjall, ordered, µs", "latency fjall ordered", 0, ""),
-    ("one message alone on fjall, unordered, µs", "latency fjall unordered", 0, ""),
-    ("bytes a message in flight, ordered", "bytes memory ordered", 0, "≤ 2,048"),
-    ("bytes a message in flight, unordered", "bytes memory unordered", 0, "≤ 2,048"),
+/// Each row has a label, the name of a figure or a ratio `a/b` of two figures, and the number of decimal places.
+const ROWS: [(&str, &str, usize); 22] = [
+    ("memory store alone, messages per second", "rate memory alone", 0),
+    ("bare loop ÷ that", "rate memory loop/rate memory alone", 2),
+    ("ordered worker ÷ that", "rate memory ordered/rate memory alone", 2),
+    ("unordered worker ÷ that", "rate memory unordered/rate memory alone", 2),
+    ("fjall alone, messages per second", "rate fjall alone", 0),
+    ("bare loop ÷ that", "rate fjall loop/rate fjall alone", 2),
+    ("ordered worker ÷ that", "rate fjall ordered/rate fjall alone", 2),
+    ("unordered worker ÷ that", "rate fjall unordered/rate fjall alone", 2),
+    ("Kafka worker ÷ that", "kafka fjall-partition/rate fjall alone", 2),
+    ("Kafka, bare consumer, messages per second", "kafka bare", 0),
+    ("Kafka, memory store, messages per second", "kafka memory-partition", 0),
+    ("Kafka, fjall, messages per second", "kafka fjall-partition", 0),
+    ("Kafka, bare consumer, µs of CPU per message", "cpu bare", 1),
+    ("Kafka, memory store, µs of CPU per message", "cpu memory-partition", 1),
+    ("RabbitMQ, lapin acknowledging batches of 100, messages per second", "amqp Many", 0),
+    ("worker on fjall ÷ that", "amqp Fjall/amqp Many", 2),
+    ("HTTP, bare handler, requests per second", "http Bare", 0),
+    ("layer on fjall ÷ that", "http Fjall/http Bare", 2),
+    ("latency of a single message on fjall, ordered, µs", "latency fjall ordered", 0),
+    ("latency of a single message on fjall, unordered, µs", "latency fjall unordered", 0),
+    ("bytes per message in flight, ordered", "bytes memory ordered", 0),
+    ("bytes per message in flight, unordered", "bytes memory unordered", 0),
 ];
 
+/// Returns the command lines of one round.
 fn commands(shrink: u32) -> Vec<String> {
     let load = |command: &str, messages: u32| format!("{command} --messages {}", messages / shrink);
     let mut all = Vec::new();
@@ -74,6 +78,7 @@ fn commands(shrink: u32) -> Vec<String> {
     all
 }
 
+/// The figures of one round, keyed by name.
 type Round = HashMap<String, f64>;
 
 fn main() -> Result<()> {
@@ -88,13 +93,13 @@ fn main() -> Result<()> {
         }
     }
     let other = if args.against.is_some() { " the other build |" } else { "" };
-    println!("| |{other} median [lowest to highest] | target |\n|---|---|{}", "---|".repeat(builds.len()));
-    for (what, figure, digits, target) in ROWS {
-        let cell = |(_, rounds): &(_, Vec<Round>)| Some(spread(rounds, figure)?.text(digits));
+    println!("| |{other} median [lowest to highest] |\n|---|{}", "---|".repeat(builds.len()));
+    for (label, figure, digits) in ROWS {
+        let cell = |(_, rounds): &(_, Vec<Round>)| Some(format_spread(values(rounds, figure)?, digits));
         let cells: Option<Vec<_>> = builds.iter().map(cell).collect();
         println!(
-            "| {what} | {} | {target} |",
-            cells.with_context(|| format!("a run is void: {figure}"))?.join(" | ")
+            "| {label} | {} |",
+            cells.with_context(|| format!("a benchmark did not report `{figure}`"))?.join(" | ")
         );
     }
     Ok(())
@@ -109,7 +114,7 @@ fn round(args: &Args, folder: &Path) -> Result<Round> {
             .args(words)
             .arg("--dir")
             .arg(&args.dir)
-            .env(figures::FILE, file.path())
+            .env(figures::FILE_VARIABLE, file.path())
             .output();
         let output = output.with_context(|| format!("{} did not start", program.display()))?;
         ensure!(output.status.success(), "`{line}` failed: {}", String::from_utf8_lossy(&output.stderr));
@@ -117,10 +122,11 @@ fn round(args: &Args, folder: &Path) -> Result<Round> {
     figures::read(file.path())
 }
 
-fn spread(rounds: &[Round], figure: &str) -> Option<Spread> {
+/// Returns the value of a figure or ratio in each round, or `None` if a round lacks it.
+fn values(rounds: &[Round], figure: &str) -> Option<Vec<f64>> {
     let value = |round: &Round| match figure.split_once('/') {
         Some((this, other)) => Some(round.get(this)? / round.get(other)?),
         None => round.get(figure).copied(),
     };
-    Spread::of(rounds.iter().map(value).collect::<Option<Vec<_>>>()?)
+    rounds.iter().map(value).collect()
 }

@@ -1,6 +1,8 @@
-//! One measurement of the worker over a source in memory, or of its store alone. `quick` compares them.
+//! Takes one measurement of the worker with an in-memory source, or of its store without a worker. `quick` compares
+//! these measurements.
 //!
-//! The handler does nothing. Messages have 100 bytes and come from six partitions. Making them is a part of the time.
+//! The handler does nothing. Messages have 100 bytes and come from six partitions. The measured time includes
+//! creating them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,33 +18,33 @@ use einmal::{
     Context, DedupKey, DedupStore, Delivery, Failure, Fingerprint, FjallConfig, FjallStore, Handler,
     IdSource, Idempotent, Identify, MemoryStore, MessageId, Policy, Position, Scope, Settings,
 };
-use einmal_bench::process::{cpu, memory};
-use einmal_bench::witness::ID;
-use einmal_bench::{Spread, figures, now, rate};
+use einmal_bench::process::{cpu_seconds, resident_kib};
+use einmal_bench::tracker::ID_HEADER;
+use einmal_bench::{Spread, figures, micros_per_message, now, rate};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug, Parser)]
-#[command(about = "The worker over a source in memory, or its store alone")]
+#[command(about = "Measures the worker with an in-memory source, or its store without a worker")]
 struct Args {
     figure: Figure,
     store: Store,
     subject: Subject,
     #[arg(long, default_value_t = 300_000)]
     messages: u64,
-    /// Where the store lies. It must be on a disk.
-    #[arg(long, default_value_os_t = einmal_bench::scratch())]
+    /// The directory for the store. It must be on a real disk.
+    #[arg(long, default_value_os_t = einmal_bench::scratch_dir())]
     dir: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Figure {
-    /// Messages a second.
+    /// Messages per second.
     Rate,
-    /// Microseconds of one message at a time: the median.
+    /// The median latency in microseconds, with one message in flight at a time.
     Latency,
-    /// Bytes for each message that waits for a handler, beside its payload.
+    /// The memory per message that waits for a handler, excluding its payload.
     Bytes,
 }
 
@@ -56,9 +58,11 @@ enum Store {
 enum Subject {
     /// The store without a worker.
     Alone,
-    /// The least that any worker must do: take messages in, hash them, claim and complete. No handler, lease or bound.
+    /// A minimal loop that receives, hashes, claims and completes messages, without a handler, leases or limits.
     Loop,
+    /// A worker with one lane per partition.
     Ordered,
+    /// A worker without lanes.
     Unordered,
 }
 
@@ -66,11 +70,11 @@ enum Subject {
 async fn main() -> Result<()> {
     let args = Args::parse();
     std::fs::create_dir_all(&args.dir)?;
-    let place = tempfile::tempdir_in(&args.dir)?;
+    let dir = tempfile::tempdir_in(&args.dir)?;
     let value = match args.store {
         Store::Memory => measure(&args, MemoryStore::default()).await?,
         Store::Fjall => {
-            let store = FjallStore::open(FjallConfig::new(place.path().join("store"))?).await?;
+            let store = FjallStore::open(FjallConfig::new(dir.path().join("store"))?).await?;
             let value = measure(&args, store.clone()).await?;
             store.close().await?;
             value
@@ -78,37 +82,37 @@ async fn main() -> Result<()> {
     };
     let name = format!("{:?} {:?} {:?}", args.figure, args.store, args.subject).to_lowercase();
     println!(
-        "{name}: {value:.0}; {:.1} µs of CPU a message",
-        1e6 / rate(args.messages, cpu().unwrap_or_default())
+        "{name}: {value:.0}; {:.1} µs of CPU per message",
+        micros_per_message(args.messages, cpu_seconds())
     );
-    figures::note(&name, value)
+    figures::record(&name, value)
 }
 
 async fn measure(args: &Args, store: impl DedupStore) -> Result<f64> {
     let lanes = if args.subject == Subject::Ordered { Lanes::Partition } else { Lanes::None };
     let (config, count) = (WorkerConfig { lanes, ..WorkerConfig::default() }, args.messages);
-    let nothing = |_: Context| async { Ok::<(), Failure>(()) };
+    let no_op = |_: Context| async { Ok::<(), Failure>(()) };
     match (args.figure, args.subject) {
-        (Figure::Rate, Subject::Alone) => rate_alone(&store, count).await,
-        (Figure::Rate, Subject::Loop) => rate_of_loop(Arc::new(store), count).await,
-        (Figure::Rate, _) => rate_of(&worker(store, nothing, config)?, count).await,
-        (_, Subject::Alone | Subject::Loop) => bail!("only a worker has this figure"),
-        (Figure::Latency, _) => latency(worker(store, nothing, config)?, count).await,
+        (Figure::Rate, Subject::Alone) => store_rate(&store, count).await,
+        (Figure::Rate, Subject::Loop) => loop_rate(Arc::new(store), count).await,
+        (Figure::Rate, _) => worker_rate(&worker(store, no_op, config)?, count).await,
+        (_, Subject::Alone | Subject::Loop) => bail!("this figure can only be measured for a worker"),
+        (Figure::Latency, _) => latency(worker(store, no_op, config)?, count).await,
         (Figure::Bytes, _) => {
             let limits = Limits { deliveries: usize::try_from(count)?, ..Limits::default() };
-            let endless = |_: Context| std::future::pending::<Result<(), Failure>>();
-            bytes(worker(store, endless, WorkerConfig { limits, ..config })?, count).await
+            let never_returns = |_: Context| std::future::pending::<Result<(), Failure>>();
+            bytes(worker(store, never_returns, WorkerConfig { limits, ..config })?, count).await
         }
     }
 }
 
 fn worker(store: impl DedupStore, handler: impl Handler, config: WorkerConfig) -> Result<Worker> {
-    let settings = Settings::new(Scope::new("worker")?).identify(Identify::new([IdSource::header(ID)]));
+    let settings = Settings::new(Scope::new("worker")?).identify(Identify::new([IdSource::header(ID_HEADER)]));
     Ok(Worker::new(&Idempotent::new(store, handler, settings)?, config)?)
 }
 
-/// Claims and completes.
-async fn batch(
+/// Claims a batch of new keys, and completes them.
+async fn claim_and_complete(
     store: &impl DedupStore,
     scope: &Scope,
     ids: Vec<(MessageId, Option<Fingerprint>)>,
@@ -127,61 +131,62 @@ async fn batch(
         });
     }
     let mut completions = Vec::with_capacity(claims.len());
-    for answer in store.claim_many(claims).await {
-        let ClaimAnswer::Acquired(claim) = answer? else { bail!("a new key was not acquired") };
+    for response in store.claim_many(claims).await {
+        let ClaimAnswer::Acquired(claim) = response? else { bail!("a new key was not acquired") };
         completions.push(SettleRequest { claim, verb: Verb::Complete { result: None }, group: None });
     }
-    let answers = store.settle_many(completions).await;
+    let responses = store.settle_many(completions).await;
     ensure!(
-        answers.iter().all(|answer| matches!(answer, Ok(SettleAnswer::Applied(_)))),
+        responses.iter().all(|response| matches!(response, Ok(SettleAnswer::Applied(_)))),
         "an outcome was not stored"
     );
     Ok(())
 }
 
-/// Four batches of 128 are under way, as a worker could have them.
-async fn rate_alone(store: &impl DedupStore, count: u64) -> Result<f64> {
+/// Calls the store directly with four concurrent batches of 128, as a worker could.
+async fn store_rate(store: &impl DedupStore, count: u64) -> Result<f64> {
     let (scope, next, began) = (Scope::new("alone")?, AtomicU64::new(0), now());
-    let one = async || loop {
+    let caller = async || loop {
         let first = next.fetch_add(128, Ordering::Relaxed);
         if first >= count {
             return anyhow::Ok(());
         }
         let ids =
             (first..count.min(first + 128)).map(|number| Ok((MessageId::new(format!("m-{number}"))?, None)));
-        batch(store, &scope, ids.collect::<Result<_>>()?).await?;
+        claim_and_complete(store, &scope, ids.collect::<Result<_>>()?).await?;
     };
-    tokio::try_join!(one(), one(), one(), one())?;
+    tokio::try_join!(caller(), caller(), caller(), caller())?;
     Ok(rate(count, began.elapsed().as_secs_f64()))
 }
 
-struct Told(Option<oneshot::Sender<()>>);
+/// An acknowledgement that can notify the sender when its message is settled.
+struct NotifyingAck(Option<oneshot::Sender<()>>);
 
-impl Ack for Told {
+impl Ack for NotifyingAck {
     fn settle(self) {
-        let _ = self.0.map(|told| told.send(()));
+        let _ = self.0.map(|notify| notify.send(()));
     }
 }
 
-fn message(number: u64, ack: Told) -> Incoming<Told> {
+fn message(number: u64, ack: NotifyingAck) -> Incoming<NotifyingAck> {
     let position = Position::in_log("t", (number % 6) as i32, number.cast_signed());
     let delivery = Delivery::new(position, Some(Bytes::from_static(&[b'x'; 100])))
-        .with_headers(vec![(ID.into(), Some(format!("m-{number}").into()))]);
+        .with_headers(vec![(ID_HEADER.into(), Some(format!("m-{number}").into()))]);
     Incoming { delivery, assignment: Assignment::default(), ack }
 }
 
-fn source(count: u64) -> mpsc::Receiver<Incoming<Told>> {
+fn source(count: u64) -> mpsc::Receiver<Incoming<NotifyingAck>> {
     let (sender, source) = mpsc::channel(4096);
     tokio::spawn(async move {
         for number in 0..count {
-            let _ = sender.send(message(number, Told(None))).await;
+            let _ = sender.send(message(number, NotifyingAck(None))).await;
         }
     });
     source
 }
 
-/// Eight tasks with batches of up to 128: as many in flight as a worker has.
-async fn rate_of_loop(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
+/// Runs eight tasks with batches of up to 128, which is as many messages in flight as a worker has.
+async fn loop_rate(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
     let (source, began) = (Arc::new(Mutex::new(source(count))), now());
     let mut tasks = JoinSet::new();
     for _ in 0..8 {
@@ -191,10 +196,10 @@ async fn rate_of_loop(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
             while source.lock().await.recv_many(&mut arrived, 128).await > 0 {
                 let mut ids = Vec::with_capacity(arrived.len());
                 for Incoming { delivery, .. } in &arrived {
-                    let id = MessageId::from_bytes(delivery.header(ID).flatten().next().context("no id")?)?;
+                    let id = MessageId::from_bytes(delivery.header(ID_HEADER).flatten().next().context("a message has no ID")?)?;
                     ids.push((id, Some(Fingerprint::raw(delivery.payload().map(AsRef::as_ref)))));
                 }
-                batch(&store, &scope, ids).await?;
+                claim_and_complete(&store, &scope, ids).await?;
                 arrived.clear();
             }
             anyhow::Ok(())
@@ -204,7 +209,7 @@ async fn rate_of_loop(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
     Ok(rate(count, began.elapsed().as_secs_f64()))
 }
 
-async fn rate_of(worker: &Worker, count: u64) -> Result<f64> {
+async fn worker_rate(worker: &Worker, count: u64) -> Result<f64> {
     let began = now();
     let summary = worker.run(source(count), CancellationToken::new()).await?;
     ensure!(summary.ran_ok == count, "{summary:?}");
@@ -216,16 +221,16 @@ async fn latency(worker: Worker, count: u64) -> Result<f64> {
     tokio::spawn(async move { worker.run(source, CancellationToken::new()).await });
     let mut times = Vec::new();
     for number in 0..count {
-        let (began, (told, settled)) = (now(), oneshot::channel());
-        let _ = sender.send(message(number, Told(Some(told)))).await;
+        let (began, (notify, settled)) = (now(), oneshot::channel());
+        let _ = sender.send(message(number, NotifyingAck(Some(notify)))).await;
         settled.await.context("a message was not settled")?;
         times.push(began.elapsed().as_secs_f64() * 1e6);
     }
-    Ok(Spread::of(times).context("no messages")?.median)
+    Ok(Spread::new(times).context("no messages")?.median)
 }
 
 async fn bytes(worker: Worker, count: u64) -> Result<f64> {
-    let resident = || memory("VmRSS").context("this system does not tell a process its memory");
+    let resident = || resident_kib().context("this system does not report a process's memory usage");
     let (before, worker) = (resident()?, Arc::new(worker));
     let running = Arc::clone(&worker);
     tokio::spawn(async move { running.run(source(count), CancellationToken::new()).await });

@@ -1,225 +1,182 @@
-//! What the layer for `Idempotency-Key` costs: one axum handler, bare and behind it.
+//! Measures the cost of the `Idempotency-Key` layer: the same axum handler, bare and behind the layer.
 //!
-//! - Each cell has a server in a process of its own, with a new store, and clients in this process, on one thread. Client
-//!   and server share the machine's cores, so that a rate is what both cost together; the server's own CPU is told beside.
-//! - The cells of a round take turns, and are compared within their round.
-//! - `fresh`: every request has a new key. `known`: every request is a repeat, whose answer is the stored one.
-//! - A cell counts only if every answer was the one that it had to be, and the handler ran once for each key. Any other is
-//!   void, and said to be.
-//! - With `--accepted` it measures another thing: a 202 beside a kept response.
+//! - Each measurement starts a server with a new store in a child process. The clients run in this process, on one
+//!   thread. Both share the machine's cores, so a rate reflects their combined cost. The server's CPU time is shown
+//!   separately.
+//! - The subjects alternate, and are compared within each round.
+//! - The benchmark fails unless every response is the expected one, and the handler ran once for each key.
 
-mod accepted;
-mod load;
-mod million;
+mod clients;
 mod server;
-mod table;
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use einmal_bench::machine::Machine;
-use einmal_bench::{figures, rate};
-use einmal_services::Service;
-use load::{Clients, Keys, Told};
-use server::{Done, Subject};
-use table::{Line, Table};
+use clients::{Clients, Keys, LoadResult};
+use einmal_bench::{figures, format_spread, micros_per_message, rate};
+use server::{ServerStats, Subject};
 
-/// For all cells, the bare one too.
+/// The allocator for all subjects, including the bare handler.
 #[cfg(feature = "http")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Debug, Parser)]
-#[command(about = "What the layer for Idempotency-Key costs, beside the same axum handler bare")]
+#[command(about = "Measures an axum handler behind the Idempotency-Key layer, compared with the bare handler")]
 struct Args {
-    /// Seconds that a cell is measured for. It runs for a quarter of a second before.
+    /// The duration of each measurement in seconds, after a warm-up of 250 ms.
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
-    /// Rounds; medians and ranges are over these.
+    /// The number of rounds over which medians and ranges are taken.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// How many clients there are at once.
+    /// The numbers of concurrent connections.
     #[arg(long, value_delimiter = ',', default_value = "1,64")]
     connections: Vec<usize>,
-    /// What answers.
-    #[arg(long, value_delimiter = ',', default_value = "bare,memory,sled,fjall,postgres")]
+    /// The servers to measure.
+    #[arg(long, value_delimiter = ',', default_value = "bare,memory,sled,fjall")]
     subjects: Vec<Subject>,
-    /// Which keys are sent.
+    /// The kinds of keys to send.
     #[arg(long, value_delimiter = ',', default_value = "fresh,known")]
-    keys: Vec<Kind>,
-    /// So many distinct keys go through a layer first, in a process of its own, and must leave nothing. 0: none.
-    #[arg(long, default_value_t = 1_000_000)]
-    million: u64,
-    /// Only the time to a 202, beside that to a kept response of the same subject, with fresh keys.
-    #[arg(long)]
-    accepted: bool,
-    /// With `--accepted`: so many requests a second for both answers, and not as many as can be.
-    #[arg(long, requires = "accepted", value_parser = clap::value_parser!(u32).range(1..))]
-    rate: Option<u32>,
-    /// Where the stores lie. It must be on a disk.
-    #[arg(long, default_value_os_t = einmal_bench::scratch())]
+    keys: Vec<KeyKind>,
+    /// The directory for the stores. It must be on a real disk.
+    #[arg(long, default_value_os_t = einmal_bench::scratch_dir())]
     dir: PathBuf,
-    /// Serves this subject only: what this program starts itself with.
+    /// Run the server for this subject. The benchmark passes this to its child processes.
     #[arg(long, hide = true)]
     serve: Option<Subject>,
-    /// Only the distinct keys.
-    #[arg(long, hide = true)]
-    only_million: bool,
+    /// Ignored. `quick` passes `--million 0`, because the benchmark of version 0.1.1 needs it.
+    #[arg(long = "million", hide = true)]
+    _million: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-enum Kind {
+enum KeyKind {
+    /// Every request has a new key.
     Fresh,
+    /// Every request is a duplicate, whose stored response is replayed.
     Known,
 }
 
-/// Keys that all repeats are of.
-const KNOWN: u64 = 10_000;
-
+/// The number of distinct keys among the duplicates.
+const KNOWN_KEYS: u64 = 10_000;
 const WARM_UP: Duration = Duration::from_millis(250);
+
+struct Measurement {
+    rate: f64,
+    p50_us: f64,
+    p99_us: f64,
+    /// The server's CPU time per request.
+    cpu_us: f64,
+}
 
 fn main() -> Result<()> {
     let args = Args::parse();
     if let Some(subject) = args.serve {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        return runtime.block_on(server::serve(subject, args.accepted, &args.dir));
-    }
-    if args.only_million {
-        return million::run(args.million);
+        return tokio::runtime::Runtime::new()?.block_on(server::serve(subject, &args.dir));
     }
     std::fs::create_dir_all(&args.dir)?;
-    println!("{}\n", Machine::look(&args.dir)?.text());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    if args.accepted {
-        return runtime.block_on(accepted::measure(&args));
-    }
-    if args.million > 0 {
-        let mut command = Command::new(std::env::current_exe()?);
-        let status = command.arg("--only-million").args(["--million", &args.million.to_string()]).status()?;
-        ensure!(status.success(), "the distinct keys left something behind: {status}");
-    }
-    runtime.block_on(measure(&args))
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(compare_subjects(&args))
 }
 
-fn is_there(subject: &Subject) -> bool {
-    subject.is_built() && (*subject != Subject::Postgres || Service::Postgres.address().is_some())
-}
-
-async fn measure(args: &Args) -> Result<()> {
-    let mut table = Table::default();
-    let (subjects, missing): (Vec<_>, Vec<_>) = args.subjects.iter().copied().partition(is_there);
+/// Runs all rounds, and prints the table.
+async fn compare_subjects(args: &Args) -> Result<()> {
+    let mut results: BTreeMap<_, Vec<Measurement>> = BTreeMap::new();
+    let mut subjects = args.subjects.clone();
     for round in 0..args.rounds {
-        for connections in &args.connections {
-            for kind in &args.keys {
-                // What comes first in one round comes last in the next.
-                let mut subjects = subjects.clone();
-                if round % 2 == 1 {
-                    subjects.reverse();
-                }
-                for subject in subjects {
-                    let told = cell(args, subject, *connections, *kind).await;
-                    let name = format!(
-                        "round {round}, {connections} connections, {kind:?} keys, {}",
-                        subject.what()
-                    );
-                    match &told {
-                        Ok(line) => eprintln!("{name}: {:.0}/s, p99 {:.0} µs", line.per_second, line.p99_us),
-                        Err(why) => eprintln!("{name}: VOID: {why:#}"),
-                    }
-                    table.add(round, (*connections, *kind, subject), told.ok());
+        for &connections in &args.connections {
+            for &kind in &args.keys {
+                for &subject in &subjects {
+                    let name = format!("round {round}, {connections} connections, {kind:?} keys, {subject:?}");
+                    let measurement = measure(args, subject, connections, kind).await.context(name.clone())?;
+                    eprintln!("{name}: {:.0}/s, p99 {:.0} µs", measurement.rate, measurement.p99_us);
+                    figures::record(&format!("http {subject:?}"), measurement.rate)?;
+                    results.entry((connections, kind, subject)).or_default().push(measurement);
                 }
             }
         }
+        // Reverse the order, so that no subject always runs first.
+        subjects.reverse();
     }
-    print!("{}", table.text());
-    for subject in missing {
-        println!("\nNot measured: {}.", subject.what());
-    }
-    if subjects.contains(&Subject::Postgres) {
-        server::clean(false).await?;
+    println!(
+        "| connections | keys | server | requests per second | ÷ bare | p50, µs | p99, µs | server's µs of CPU |\n\
+         |---|---|---|---|---|---|---|---|"
+    );
+    for (&(connections, kind, subject), rounds) in &results {
+        let bare = results.get(&(connections, kind, Subject::Bare)).into_iter().flatten();
+        println!(
+            "| {connections} | {kind:?} | {subject:?} | {} | {} | {} | {} | {} |",
+            format_spread(rounds.iter().map(|round| round.rate), 0),
+            format_spread(rounds.iter().zip(bare).map(|(round, bare)| round.rate / bare.rate), 2),
+            format_spread(rounds.iter().map(|round| round.p50_us), 0),
+            format_spread(rounds.iter().map(|round| round.p99_us), 0),
+            format_spread(rounds.iter().map(|round| round.cpu_us), 1),
+        );
     }
     Ok(())
 }
 
-/// One subject under one load.
-async fn cell(args: &Args, subject: Subject, connections: usize, kind: Kind) -> Result<Line> {
-    if subject == Subject::Postgres {
-        server::clean(true).await?;
-    }
-    let place = tempfile::tempdir_in(&args.dir)?;
-    let server = Server::start(subject, false, place.path())?;
-    let mut clients = Clients::connect(server.address, connections).await?;
-    let (is_bare, time) = (subject == Subject::Bare, Duration::from_secs_f64(args.seconds));
+async fn measure(args: &Args, subject: Subject, connections: usize, kind: KeyKind) -> Result<Measurement> {
+    let dir = tempfile::tempdir_in(&args.dir)?;
+    let (_server, address) = ServerProcess::start(subject, dir.path())?;
+    let stats = async || {
+        let body = clients::get(address, "/stats").await?;
+        serde_json::from_slice::<ServerStats>(&body).context("the server's statistics are invalid")
+    };
+    let mut clients = Clients::connect(address, connections).await?;
+    let is_bare = subject == Subject::Bare;
     let (keys, mut sent) = match kind {
-        Kind::Fresh => (Keys::fresh(u64::MAX), 0),
-        Kind::Known => {
-            // By many: one would take longer for it than the cell does.
-            let mut many = Clients::connect(server.address, 64).await?;
-            let first = many.run(&Keys::fresh(KNOWN), Duration::MAX).await?;
-            (Keys::known(KNOWN, !is_bare), first.answered)
+        KeyKind::Fresh => (Keys::fresh(u64::MAX), 0),
+        KeyKind::Known => {
+            // Store the keys over many connections. A single connection would take longer than the measurement.
+            let mut loaders = Clients::connect(address, 64).await?;
+            let loaded = loaders.run(&Keys::fresh(KNOWN_KEYS), Duration::MAX).await?;
+            (Keys::known(KNOWN_KEYS, !is_bare), loaded.responses)
         }
     };
-    sent += clients.run(&keys, WARM_UP).await?.answered;
-    let before = server.done().await?;
-    let Told { answered, seconds, p50_us, p99_us } = clients.run(&keys, time).await?;
-    let after = server.done().await?;
-    sent += answered;
-    let unique = if kind == Kind::Known { KNOWN } else { sent };
-    let handled = if is_bare { sent } else { unique };
+    sent += clients.run(&keys, WARM_UP).await?.responses;
+    let before = stats().await?;
+    let LoadResult { responses, seconds, p50_us, p99_us } =
+        clients.run(&keys, Duration::from_secs_f64(args.seconds)).await?;
+    let after = stats().await?;
+    sent += responses;
+    let unique = if kind == KeyKind::Known { KNOWN_KEYS } else { sent };
     ensure!(
-        (after.handled, after.unique) == (handled, unique),
-        "{sent} requests with {unique} keys, and the handler ran {} times for {} keys",
+        (after.handled, after.unique) == (if is_bare { sent } else { unique }, unique),
+        "{sent} requests with {unique} keys were sent, but the handler ran {} times for {} keys",
         after.handled,
         after.unique
     );
-    let cpu = after.cpu_seconds.zip(before.cpu_seconds).map(|(after, before)| after - before);
-    let cpu_us = cpu.map_or(0.0, |seconds| seconds * 1e6 / rate(answered, 1.0));
-    figures::note(&format!("http {subject:?}"), rate(answered, seconds))?;
-    Ok(Line { per_second: rate(answered, seconds), p50_us, p99_us, cpu_us })
+    let cpu_us = micros_per_message(responses, after.cpu_seconds - before.cpu_seconds);
+    Ok(Measurement { rate: rate(responses, seconds), p50_us, p99_us, cpu_us })
 }
 
-/// Killed when it is dropped.
-struct Server {
-    child: Child,
-    address: SocketAddr,
-    _redis: Option<einmal_services::redis::Server>,
-}
+/// The server's process, which is killed on drop.
+struct ServerProcess(Child);
 
-impl Server {
-    fn start(subject: Subject, accepts: bool, dir: &std::path::Path) -> Result<Self> {
+impl ServerProcess {
+    /// Starts the server, and reads its address from its standard output.
+    fn start(subject: Subject, dir: &Path) -> Result<(Self, SocketAddr)> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("--serve").arg(subject.to_possible_value().context("no name")?.get_name());
-        command.args(accepts.then_some("--accepted"));
-        let redis = subject.is_on_redis().then(|| einmal_bench::redis::start(dir)).transpose()?;
-        command.envs(redis.iter().map(|redis| (server::REDIS, redis.address())));
-        let mut child = command.arg("--dir").arg(dir).stdout(Stdio::piped()).spawn()?;
+        command.arg("--serve").arg(subject.to_possible_value().context("the subject has no name")?.get_name());
+        let mut server = Self(command.arg("--dir").arg(dir).stdout(Stdio::piped()).spawn()?);
         let mut line = String::new();
-        if let Some(stdout) = child.stdout.take() {
+        if let Some(stdout) = server.0.stdout.take() {
             BufReader::new(stdout).read_line(&mut line)?;
         }
-        match line.trim().parse() {
-            Ok(address) => Ok(Self { child, address, _redis: redis }),
-            Err(_) => {
-                child.kill()?;
-                Err(anyhow::anyhow!("the server did not start: {}", child.wait()?))
-            }
-        }
-    }
-
-    async fn done(&self) -> Result<Done> {
-        serde_json::from_slice(&load::get(self.address, "/done").await?)
-            .context("the server's count can't be read")
+        Ok((server, line.trim().parse().context("the server did not start")?))
     }
 }
 
-impl Drop for Server {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }

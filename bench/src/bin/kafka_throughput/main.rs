@@ -1,157 +1,149 @@
-//! Throughput on a real Kafka: Einmal beside a bare consumer that reads the same topic in the same run.
+//! Measures Einmal's throughput on a real Kafka broker, compared with a bare consumer of the same topic.
 //!
-//! The topic is produced once, each message with an id of its own, not compressed unless asked for. A cell reads all of it with a new consumer
-//! group, a new store and in a process of its own, so that nothing is left over from the cell before. The cells
-//! take turns, because a shared machine drifts; each is compared to the bare one of its own round.
+//! The topic is produced once, with a unique ID in every message. Each variant reads the whole topic in a separate
+//! process, with a new consumer group and a new store. The variants alternate, because the speed of a shared machine
+//! drifts, and each is compared with the bare consumer of the same round.
 //!
-//! - Every cell does the same with a message: it finds the header `message-id`, reads the number in it, notes
-//!   that number as seen, and adds up the payload's bytes.
-//! - The bare cell is a `BaseConsumer` that fetches as the adapter does: a loop that polls, one thread, a commit
-//!   each 100 ms that it does not wait for. Einmal has its own defaults, which also commit each 100 ms; beyond
-//!   the bare cell it copies the message, hashes the payload, and claims and stores each id.
-//! - Each store has room for all ids: its bounds, a million by default, are set to the number of messages. All
-//!   else of Einmal, and the client in it, is as it is by default.
-//! - The cells on PostgreSQL must be asked for by `--only`. They use the server that `cargo xtask services up` starts, on
-//!   the same machine. In the inbox the handler also inserts a row, in the transaction of its outcome.
-//! - No metrics recorder and no subscriber for logs is installed: what those cost comes on top.
-//! - Time and CPU count from the first message handled until the broker says that all of the topic is
-//!   committed, which it is asked each 5 ms once all are handled. The CPU is that of all threads of the cell's
-//!   process. The memory is the peak above what the process had before it made store and client.
-//! - A cell counts only if the messages handled, the different ones among them, the sum of the committed
-//!   offsets and the topic's messages are one number. Any other is void, and said to be.
+//! - All variants do the same work for a message: they parse the number in the `message-id` header, mark that number
+//!   as seen, and sum the payload's bytes.
+//! - The bare consumer is a `BaseConsumer` with the adapter's fetch settings. It polls on one thread, and commits
+//!   asynchronously every 100 ms. Einmal also commits every 100 ms. In addition, it copies the message, hashes the
+//!   payload, and claims and stores the ID.
+//! - Einmal uses its defaults, except that the store's key limits are set to the number of messages.
+//! - No metrics recorder or log subscriber is installed, so their cost is not included.
+//! - Time and CPU are measured from the first handled message until the broker reports that the whole topic is
+//!   committed. The CPU time covers all threads of the variant's process.
+//! - The benchmark fails unless every message was handled exactly once, and its offset was committed.
 
-mod cell;
+mod consumers;
 mod observer;
-mod postgres;
-mod report;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, bail, ensure};
-use clap::Parser;
-use einmal_bench::{figures, kafka, rate};
+use anyhow::{Context, Result, ensure};
+use clap::{Parser, ValueEnum};
+use einmal_bench::{figures, format_spread, kafka, micros_per_message, rate};
 use einmal_services::Service;
+use serde::{Deserialize, Serialize};
 
-use cell::{Cell, Measured};
-use report::{Report, Row};
-
-/// What is measured.
 #[derive(Clone, Debug, Parser)]
-#[command(about = "Throughput of Einmal on a real Kafka, beside a bare consumer")]
+#[command(about = "Measures Einmal's throughput on a real Kafka broker, compared with a bare consumer")]
 struct Args {
-    /// Messages in the topic, each with an id of its own.
+    /// The number of messages in the topic.
     #[arg(long, default_value_t = 1_000_000)]
     messages: u64,
-    /// Bytes of a payload.
+    /// The payload size in bytes.
     #[arg(long, default_value_t = 100)]
     size: usize,
-    /// Partitions of the topic.
+    /// The number of partitions.
     #[arg(long, default_value_t = 6)]
     partitions: i32,
-    /// Rounds that count; medians and ranges are over these.
+    /// The number of rounds over which medians and ranges are taken.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Rounds before them that don't.
+    /// The number of warm-up rounds, whose results are not shown.
     #[arg(long, default_value_t = 1)]
     warmup: usize,
-    /// Durability classes of the sled store.
-    #[arg(long, value_delimiter = ',', default_value = "fsync,flush")]
-    durability: Vec<Class>,
-    /// How the producer compresses: the client's `compression.type`.
+    /// The producer's `compression.type`.
     #[arg(long, default_value = "none")]
     compression: String,
-    /// Where the stores lie. It must be on a disk: on a RAM disk `fsync` means nothing.
-    #[arg(long, default_value_os_t = einmal_bench::scratch())]
+    /// The directory for the stores. It must be on a real disk, because an fsync on a RAM disk costs nothing.
+    #[arg(long, default_value_os_t = einmal_bench::scratch_dir())]
     dir: PathBuf,
-    /// Another build of this program: its cells of Einmal are measured in the same rounds.
-    #[arg(long)]
-    against: Option<PathBuf>,
-    /// Only these cells, and the bare one.
+    /// Measure only these variants and the bare consumer.
     #[arg(long, value_delimiter = ',')]
-    only: Vec<Cell>,
-    /// Prints one JSON object in place of the table.
-    #[arg(long)]
-    json: bool,
-    /// Runs one cell, on a topic that is there: what this program starts itself with.
+    only: Vec<Variant>,
+    /// Run one variant on the existing topic `--topic`. The benchmark passes this to its child processes.
     #[arg(long, hide = true, requires = "topic")]
-    cell: Option<Cell>,
+    variant: Option<Variant>,
     #[arg(long, hide = true)]
     topic: Option<String>,
 }
 
-/// What an answer of the sled store survives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Class {
-    Fsync,
-    Flush,
+/// A way to consume the topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Variant {
+    /// bare consumer
+    Bare,
+    /// Einmal, memory, ordered by partition
+    MemoryPartition,
+    /// Einmal, memory, unordered
+    MemoryNone,
+    /// Einmal, sled, ordered by partition
+    SledPartition,
+    /// Einmal, sled, unordered
+    SledNone,
+    /// Einmal, fjall, ordered by partition
+    FjallPartition,
+    /// Einmal, fjall, unordered
+    FjallNone,
+}
+
+/// The result of one variant in one round.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Measurement {
+    seconds: f64,
+    cpu_seconds: f64,
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let Some(brokers) = Service::Kafka.address() else {
-        bail!(
-            "{} is not set, and this needs a real broker. With one of your own, set it to host:port; or\n    \
-             eval \"$(cargo xtask services up --only kafka)\"",
-            Service::Kafka.variable()
-        );
-    };
+    let brokers = Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench kafka`")?;
     std::fs::create_dir_all(&args.dir)?;
-    if let (Some(cell), Some(topic)) = (args.cell, &args.topic) {
-        let measured = cell::run(cell, &args, &brokers, topic)?;
-        println!("{}", serde_json::to_string(&measured)?);
+    if let (Some(variant), Some(topic)) = (args.variant, &args.topic) {
+        println!("{}", serde_json::to_string(&consumers::run(variant, &args, &brokers, topic)?)?);
         return Ok(());
     }
     let Args { messages, size, partitions, ref compression, .. } = args;
-    let topic = kafka::topic(
-        &kafka::Load { messages, size, partitions, compression, original: |own| own },
-        &brokers,
-    )?;
-    let measured = rounds(&args, &topic);
-    // Its room is given back, however it went.
-    kafka::delete(&brokers, &topic)?;
-    print!("{}", measured?.text()?);
+    let spec = kafka::TopicSpec { messages, size, partitions, compression, original: |number| number };
+    let topic = kafka::create_topic(&spec, &brokers)?;
+    compare_variants(&args, &topic).and(kafka::delete_topic(&brokers, &topic))
+}
+
+/// Runs all rounds, and prints the table.
+fn compare_variants(args: &Args, topic: &str) -> Result<()> {
+    let is_selected =
+        |variant: &&Variant| **variant == Variant::Bare || args.only.is_empty() || args.only.contains(variant);
+    let variants = Variant::value_variants().iter().filter(is_selected).filter_map(Variant::to_possible_value);
+    let mut rows: Vec<_> = variants.map(|variant| (variant, Vec::new(), Vec::new())).collect();
+    for round in 0..args.warmup + args.rounds {
+        for (variant, rates, cpu_micros) in &mut rows {
+            let name = variant.get_name();
+            let Measurement { seconds, cpu_seconds } = run_in_child_process(args, name, topic)?;
+            let (rate, cpu) = (rate(args.messages, seconds), micros_per_message(args.messages, cpu_seconds));
+            eprintln!("round {round}, {name}: {rate:.0}/s, {cpu:.1} µs of CPU per message");
+            if round >= args.warmup {
+                figures::record(&format!("kafka {name}"), rate)?;
+                figures::record(&format!("cpu {name}"), cpu)?;
+                rates.push(rate);
+                cpu_micros.push(cpu);
+            }
+        }
+    }
+    let (_, bare_rates, _) = rows.first().context("the bare consumer was not measured")?;
+    println!("| median [lowest to highest] | messages per second | ÷ bare | µs of CPU per message |");
+    println!("|---|---|---|---|");
+    for (variant, rates, cpu_micros) in &rows {
+        println!(
+            "| {} | {} | {} | {} |",
+            variant.get_help().cloned().unwrap_or_default(),
+            format_spread(rates.iter().copied(), 0),
+            format_spread(rates.iter().zip(bare_rates).map(|(rate, bare)| rate / bare), 2),
+            format_spread(cpu_micros.iter().copied(), 1),
+        );
+    }
     Ok(())
 }
 
-fn rounds(args: &Args, topic: &str) -> Result<Report> {
-    let this = std::env::current_exe()?;
-    let mut rows: Vec<(Row, &Path)> = Vec::new();
-    for cell in Cell::all(args) {
-        rows.push((Row::new(cell, false), &this));
-        if let Some(other) = args.against.as_deref().filter(|_| cell != Cell::Bare) {
-            rows.push((Row::new(cell, true), other));
-        }
-    }
-    for round in 0..args.warmup + args.rounds {
-        for (row, program) in &mut rows {
-            let measured = child(args, row.cell, topic, program)?;
-            let counts = round >= args.warmup;
-            let what = if counts { format!("round {}", round - args.warmup) } else { "warm-up".to_owned() };
-            eprintln!("{what}, {}: {}", row.name(), measured.text(args.messages));
-            if !measured.is_void(args.messages) {
-                let (name, cpu) = (row.cell.name(), measured.cpu_seconds.unwrap_or_default());
-                figures::note(&format!("kafka {name}"), rate(args.messages, measured.seconds))?;
-                figures::note(&format!("cpu {name}"), 1e6 / rate(args.messages, cpu))?;
-            }
-            if counts {
-                row.rounds.push(measured);
-            }
-        }
-    }
-    Ok(Report::new(args, rows.into_iter().map(|(row, _)| row).collect()))
-}
-
-/// Runs a cell in a process of its own.
-fn child(args: &Args, cell: Cell, topic: &str, program: &Path) -> Result<Measured> {
-    let output = Command::new(program)
-        .args(["--cell", cell.name(), "--topic", topic])
+fn run_in_child_process(args: &Args, variant: &str, topic: &str) -> Result<Measurement> {
+    let output = Command::new(std::env::current_exe()?)
+        .args(["--variant", variant, "--topic", topic])
         .args(["--messages", &args.messages.to_string(), "--partitions", &args.partitions.to_string()])
         .arg("--dir")
         .arg(&args.dir)
         .stderr(Stdio::inherit())
-        .output()
-        .with_context(|| format!("{} did not start", program.display()))?;
-    ensure!(output.status.success(), "the cell {} failed: {}", cell.name(), output.status);
-    serde_json::from_slice(&output.stdout).context("the cell's answer can't be read")
+        .output()?;
+    ensure!(output.status.success(), "the variant {variant} failed: {}", output.status);
+    serde_json::from_slice(&output.stdout).context("the output of the child process is invalid")
 }

@@ -1,42 +1,41 @@
-//! Sees from outside how far a cell is: what it has handled, and what its group has committed.
+//! Watches a consumer's progress from outside: the messages that it has handled, and its group's committed offsets.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use einmal_bench::kafka::REQUEST_TIMEOUT;
 use einmal_bench::now;
+use einmal_bench::tracker::Tracker;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use crate::Args;
-use crate::cell::Measured;
-use einmal_bench::kafka::REQUEST;
-use einmal_bench::witness::Witness;
+use crate::{Args, Measurement};
 
-/// Without progress for so long, a cell ends as it is, and is void.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-const ASK_EVERY: Duration = Duration::from_millis(5);
+/// A run fails if it makes no progress for this long.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Observer {
-    pub(crate) witness: Arc<Witness>,
-    pub(crate) messages: u64,
-    /// Never joins the group; it only asks.
+    tracker: Arc<Tracker>,
+    messages: u64,
+    /// Only fetches the committed offsets, and never joins the group.
     consumer: BaseConsumer,
     partitions: TopicPartitionList,
 }
 
 impl Observer {
-    /// Connected to the broker.
+    /// Creates an observer, and waits until it is connected to the group's coordinator.
     pub(crate) fn new(
         args: &Args,
-        member: &ClientConfig,
+        config: &ClientConfig,
         topic: &str,
-        witness: Arc<Witness>,
+        tracker: Arc<Tracker>,
     ) -> Result<Self> {
         let mut partitions = TopicPartitionList::new();
         partitions.add_partition_range(topic, 0, args.partitions - 1);
-        let observer = Self { witness, messages: args.messages, consumer: member.create()?, partitions };
+        let observer = Self { tracker, messages: args.messages, consumer: config.create()?, partitions };
         observer.committed()?;
         Ok(observer)
     }
@@ -44,13 +43,13 @@ impl Observer {
     fn committed(&self) -> Result<u64> {
         let since = now();
         let list = loop {
-            match self.consumer.committed_offsets(self.partitions.clone(), REQUEST) {
-                // A broker that has just started is still looking for who keeps this group.
+            match self.consumer.committed_offsets(self.partitions.clone(), REQUEST_TIMEOUT) {
+                // A broker that has just started may not have a coordinator for the group yet.
                 Err(error)
                     if error.rdkafka_error_code() == Some(RDKafkaErrorCode::NotCoordinator)
-                        && since.elapsed() < REQUEST =>
+                        && since.elapsed() < REQUEST_TIMEOUT =>
                 {
-                    std::thread::sleep(ASK_EVERY);
+                    std::thread::sleep(POLL_INTERVAL);
                 }
                 other => break other?,
             }
@@ -62,28 +61,28 @@ impl Observer {
         Ok(list.elements().into_iter().map(|element| offset(element.offset())).sum())
     }
 
-    /// Waits until all messages are handled, or nothing happens any more.
-    pub(crate) fn until_handled(&self) {
-        let (mut handled, mut at) = (0, now());
-        while handled < self.messages && at.elapsed() < PATIENCE {
-            std::thread::sleep(ASK_EVERY);
-            let before = std::mem::replace(&mut handled, self.witness.handled());
+    /// Waits until all messages are handled, or the consumer has stalled.
+    pub(crate) fn wait_until_handled(&self) {
+        let (mut handled, mut progress_at) = (0, now());
+        while handled < self.messages && progress_at.elapsed() < STALL_TIMEOUT {
+            std::thread::sleep(POLL_INTERVAL);
+            let before = std::mem::replace(&mut handled, self.tracker.handled());
             if handled > before {
-                at = now();
+                progress_at = now();
             }
         }
     }
 
-    /// Waits until all messages are committed, and tells what it took from the first one handled on.
-    pub(crate) fn until_committed(&self) -> Result<Measured> {
+    /// Waits until all offsets are committed, and returns the time since the first message was handled.
+    pub(crate) fn wait_until_committed(&self) -> Result<Measurement> {
         let since = now();
         let mut committed = self.committed()?;
-        while committed != self.messages && since.elapsed() < PATIENCE {
-            std::thread::sleep(ASK_EVERY);
+        while committed != self.messages && since.elapsed() < STALL_TIMEOUT {
+            std::thread::sleep(POLL_INTERVAL);
             committed = self.committed()?;
         }
-        let (seconds, cpu_seconds) = self.witness.spent()?;
-        let (handled, unique) = (self.witness.handled(), self.witness.unique());
-        Ok(Measured { handled, unique, committed, ran_ok: 0, seconds, cpu_seconds, rss_growth_kib: None })
+        let (seconds, cpu_seconds) = self.tracker.elapsed()?;
+        ensure!(committed == self.messages, "only {committed} of {} messages are committed", self.messages);
+        Ok(Measurement { seconds, cpu_seconds })
     }
 }

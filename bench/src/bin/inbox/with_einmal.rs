@@ -1,4 +1,4 @@
-//! Einmal, with its defaults.
+//! Einmal's inbox with its default settings, for single, shared and batch transactions.
 
 use anyhow::Result;
 use async_trait::async_trait;
@@ -8,7 +8,7 @@ use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_postgres::{PostgresStore, PostgresTx};
 use tokio_util::sync::CancellationToken;
 
-use crate::{BOOK, BOOK_MANY, Kind, Measured, Run, SHARED};
+use crate::{BOOK, BOOK_MANY, HandlerKind, Measurement, Run, SHARED};
 
 struct Book;
 
@@ -30,29 +30,29 @@ impl BatchTxHandler<PostgresStore> for Book {
     }
 }
 
-pub(crate) async fn run(run: &Run<'_>, kind: Kind, lanes: Lanes) -> Result<Measured> {
-    let store = run.server.store(true).await?;
-    let builder = KafkaWorker::builder(KafkaConfig::builder(run.member.clone()).topics([run.topic]).build()?)
+pub(crate) async fn run(run: &Run<'_>, kind: HandlerKind, lanes: Lanes) -> Result<Measurement> {
+    let store = run.server.store().await?;
+    let builder = KafkaWorker::builder(KafkaConfig::builder(run.consumer_config.clone()).topics([run.topic]).build()?)
         .scope(Scope::new("payments")?)
         .worker(WorkerConfig { lanes, ..WorkerConfig::default() })
         .dead_letters(None);
     let worker = match kind {
-        Kind::Single => builder.build_in_tx(store, Book)?,
-        Kind::Shared => {
+        HandlerKind::Single => builder.build_in_tx(store, Book)?,
+        HandlerKind::Shared => {
             builder.policy(Policy::builder().shared_tx(SHARED).build()?).build_in_tx(store, Book)?
         }
-        Kind::Batch => builder.build_batch_in_tx(store, Book)?,
+        HandlerKind::Batch => builder.build_batch_in_tx(store, Book)?,
     };
     let shutdown = CancellationToken::new();
     let measure = async {
-        let _stops = shutdown.drop_guard_ref();
+        let _stop_worker = shutdown.drop_guard_ref();
         run.measure(|| {
             let summary = worker.summary();
             (summary.received > 0, summary.ran_ok + summary.duplicate)
         })
         .await
     };
-    let (ended, measured) = tokio::join!(worker.run(shutdown.clone()), measure);
+    let (ended, measurement) = tokio::join!(worker.run(shutdown.clone()), measure);
     ended?;
-    measured
+    measurement
 }
