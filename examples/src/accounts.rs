@@ -27,20 +27,20 @@ pub struct Account {
 
 /// What is stored is no account, or would be none.
 #[derive(Debug)]
-pub struct BadAccount(&'static str);
+pub struct InvalidAccount(&'static str);
 
-impl std::fmt::Display for BadAccount {
+impl std::fmt::Display for InvalidAccount {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.0)
     }
 }
 
-impl std::error::Error for BadAccount {}
+impl std::error::Error for InvalidAccount {}
 
 impl Account {
-    pub fn decode(bytes: &[u8]) -> Result<Self, BadAccount> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, InvalidAccount> {
         let halves = bytes.split_first_chunk().and_then(|(cents, rest)| Some((cents, rest.try_into().ok()?)));
-        let (cents, bookings) = halves.ok_or(BadAccount("an account has 16 bytes"))?;
+        let (cents, bookings) = halves.ok_or(InvalidAccount("an account has 16 bytes"))?;
         Ok(Self { cents: i64::from_be_bytes(*cents), bookings: u64::from_be_bytes(bookings) })
     }
 
@@ -48,8 +48,8 @@ impl Account {
         [self.cents.to_be_bytes(), self.bookings.to_be_bytes()].concat()
     }
 
-    pub fn book(&mut self, cents: i64) -> Result<(), BadAccount> {
-        self.cents = self.cents.checked_add(cents).ok_or(BadAccount("the balance is too large"))?;
+    pub fn book(&mut self, cents: i64) -> Result<(), InvalidAccount> {
+        self.cents = self.cents.checked_add(cents).ok_or(InvalidAccount("the balance is too large"))?;
         self.bookings += 1;
         Ok(())
     }
@@ -64,8 +64,8 @@ struct Line {
 
 pub fn run(args: &Args) -> Result<()> {
     // Opening would make one.
-    let there = args.store.is_dir();
-    anyhow::ensure!(there, "there is no store in {}", args.store.display());
+    let exists = args.store.is_dir();
+    anyhow::ensure!(exists, "there is no store in {}", args.store.display());
     let config = SledConfig::new(&args.store)?;
     let store =
         SledStore::open_blocking(config).with_context(|| format!("the store in {}", args.store.display()))?;
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_comes_back_and_half_of_one_does_not() {
+    fn account_round_trips_and_rejects_truncation_and_overflow() {
         let mut account = Account::default();
         account.book(250).unwrap();
         account.book(50).unwrap();

@@ -45,14 +45,14 @@ struct Booking<'a> {
 #[derive(Debug)]
 pub struct Book {
     pub ledger: Option<Ledger>,
-    pub trouble: Trouble,
+    pub faults: FaultInjection,
 }
 
 #[async_trait]
 impl Handler for Book {
     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
         let payment = read(&context)?;
-        self.trouble.pass().await?;
+        self.faults.inject().await?;
         if let Some(ledger) = &self.ledger {
             let booking = Booking {
                 id: context.key().id().as_str(),
@@ -73,14 +73,14 @@ impl Handler for Book {
 /// doubles a booking.
 #[derive(Debug)]
 pub struct BookInTx {
-    pub trouble: Trouble,
+    pub faults: FaultInjection,
 }
 
 #[async_trait]
 impl TxHandler<SledStore> for BookInTx {
     async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
         let payment = read(&context)?;
-        self.trouble.pass().await?;
+        self.faults.inject().await?;
         let key = payment.account.to_be_bytes();
         let mut account = match tx.get(ACCOUNTS, &key)? {
             Some(stored) => Account::decode(&stored)?,
@@ -94,14 +94,14 @@ impl TxHandler<SledStore> for BookInTx {
 
 /// What goes wrong on purpose, before the effect.
 #[derive(Clone, Copy, Debug)]
-pub struct Trouble {
+pub struct FaultInjection {
     pub slow: Duration,
     /// Of a hundred attempts.
     pub fail_rate: u8,
 }
 
-impl Trouble {
-    async fn pass(self) -> Result<(), Failure> {
+impl FaultInjection {
+    async fn inject(self) -> Result<(), Failure> {
         if !self.slow.is_zero() {
             tokio::time::sleep(self.slow).await;
         }

@@ -10,9 +10,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// Lines that wait for the disk; beyond it handlers wait to hand theirs over.
-const WAITING: usize = 1_024;
+const QUEUE_CAPACITY: usize = 1_024;
 
-struct Job {
+struct WriteRequest {
     line: Vec<u8>,
     done: oneshot::Sender<()>,
 }
@@ -20,7 +20,7 @@ struct Job {
 /// Appends lines to a file, on a thread of its own.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<WriteRequest>,
     broken: CancellationToken,
 }
 
@@ -29,20 +29,20 @@ impl Ledger {
     pub fn open(path: &Path) -> Result<Self> {
         let open = || {
             let mut file = OpenOptions::new().read(true).append(true).create(true).open(path)?;
-            end_the_last_line(&mut file)?;
+            terminate_last_line(&mut file)?;
             // A new file's name is on the disk only when its directory is.
             let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
             File::open(folder.unwrap_or(Path::new(".")))?.sync_all()?;
             Ok::<_, io::Error>(file)
         };
         let mut file = open().with_context(|| format!("the ledger {}", path.display()))?;
-        let (jobs, mut waiting) = mpsc::channel(WAITING);
+        let (jobs, mut waiting) = mpsc::channel(QUEUE_CAPACITY);
         let broken = CancellationToken::new();
-        let tell = broken.clone();
+        let on_failure = broken.clone();
         std::thread::Builder::new().name("ledger".to_owned()).spawn(move || {
             if let Err(error) = write_all(&mut file, &mut waiting) {
                 tracing::error!(%error, "the ledger can't be written; the worker stops");
-                tell.cancel();
+                on_failure.cancel();
             }
         })?;
         Ok(Self { jobs, broken })
@@ -54,7 +54,7 @@ impl Ledger {
         line.push(b'\n');
         let (done, written) = oneshot::channel();
         let broken = |_| io::Error::other("the ledger can't be written");
-        self.jobs.send(Job { line, done }).await.map_err(|_| io::Error::other("the ledger is closed"))?;
+        self.jobs.send(WriteRequest { line, done }).await.map_err(|_| io::Error::other("the ledger is closed"))?;
         written.await.map_err(broken)
     }
 
@@ -65,9 +65,9 @@ impl Ledger {
 }
 
 /// Dropping a job, or the channel, tells those who wait that it failed.
-fn write_all(file: &mut File, waiting: &mut mpsc::Receiver<Job>) -> io::Result<()> {
+fn write_all(file: &mut File, waiting: &mut mpsc::Receiver<WriteRequest>) -> io::Result<()> {
     let mut jobs = Vec::new();
-    while waiting.blocking_recv_many(&mut jobs, WAITING) > 0 {
+    while waiting.blocking_recv_many(&mut jobs, QUEUE_CAPACITY) > 0 {
         let lines = jobs.iter().map(|job| job.line.as_slice()).collect::<Vec<_>>().concat();
         file.write_all(&lines)?;
         file.sync_data()?;
@@ -80,7 +80,7 @@ fn write_all(file: &mut File, waiting: &mut mpsc::Receiver<Job>) -> io::Result<(
 }
 
 /// A power loss can leave half a line, which must not spoil the next one.
-fn end_the_last_line(file: &mut File) -> io::Result<()> {
+fn terminate_last_line(file: &mut File) -> io::Result<()> {
     if file.metadata()?.len() == 0 {
         return Ok(());
     }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn lines_are_there_when_told_and_half_a_line_spoils_none() {
+    async fn appended_lines_are_written_after_a_torn_last_line() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ledger");
         std::fs::write(&path, "\"half").unwrap();
@@ -109,10 +109,10 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn after_a_failed_write_nothing_is_booked() {
+    async fn appends_fail_after_a_failed_write() {
         // A disk that is always full.
         let mut file = OpenOptions::new().write(true).open("/dev/full").unwrap();
-        let (jobs, mut waiting) = mpsc::channel(WAITING);
+        let (jobs, mut waiting) = mpsc::channel(QUEUE_CAPACITY);
         let ledger = Ledger { jobs, broken: CancellationToken::new() };
         let writer = std::thread::spawn(move || write_all(&mut file, &mut waiting));
         assert!(ledger.append(&1).await.is_err());

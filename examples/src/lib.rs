@@ -1,7 +1,7 @@
 //! What the example workers share, whatever their broker. The programs are in `src/bin`, `amqp_worker` and `orders`.
 //!
 //! In reading order: `handler` (the effect), `settings` and `session` (the worker's surroundings), `ledger` (a file that
-//! is durable before a handler returns), `metrics`, `signals`, `live` and `report` (what people see), `produce` and
+//! is durable before a handler returns), `metrics`, `signals`, `progress` and `report` (what people see), `produce` and
 //! `stream` (the payments), `accounts` (what the inbox left).
 //!
 //! The code in the README and in the pages under `docs` is compiled here too, as doc tests.
@@ -17,7 +17,7 @@ pub mod accounts;
 pub mod handler;
 pub mod launch;
 pub mod ledger;
-pub mod live;
+pub mod progress;
 pub mod metrics;
 pub mod produce;
 pub mod report;

@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 /// Seconds: from a handler that only looks something up to one that runs for `max_run`.
 const BUCKETS: [f64; 12] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0, 300.0];
 /// Histograms are kept sample by sample until they are tidied up.
-const TIDY_EVERY: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Listens, and does not answer yet.
 pub struct Endpoint {
@@ -42,16 +42,16 @@ impl Endpoint {
     /// Answers, until the future is dropped.
     pub async fn serve(self, health: HealthCell) -> Result<()> {
         let Self { recorder, listener } = self;
-        let tidied = recorder.clone();
+        let upkeep_handle = recorder.clone();
         let alive = health.clone();
         let render = async move || ([(CONTENT_TYPE, "text/plain; version=0.0.4")], recorder.render());
         let ready = async move || {
             let health = health.read();
-            answer(&health, health.ready)
+            health_response(&health, health.ready)
         };
         let live = async move || {
             let health = alive.read();
-            answer(&health, health.live)
+            health_response(&health, health.live)
         };
         let router = Router::new()
             .route("/metrics", get(render))
@@ -59,28 +59,28 @@ impl Endpoint {
             .route("/health", get(ready))
             // Not alive: only a restart helps.
             .route("/live", get(live));
-        let tidy = async {
+        let upkeep = async {
             loop {
-                tokio::time::sleep(TIDY_EVERY).await;
-                tidied.run_upkeep();
+                tokio::time::sleep(UPKEEP_INTERVAL).await;
+                upkeep_handle.run_upkeep();
             }
         };
         tokio::select! {
             served = async { axum::serve(listener, router).await } => served.context("the metrics endpoint"),
-            () = tidy => Ok(()),
+            () = upkeep => Ok(()),
         }
     }
 }
 
-fn answer(health: &Health, good: bool) -> impl IntoResponse + use<> {
-    let status = if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+fn health_response(health: &Health, is_ok: bool) -> impl IntoResponse + use<> {
+    let status = if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = json!({ "live": health.live, "ready": health.ready, "reasons": health.reasons });
     (status, [(CONTENT_TYPE, "application/json")], body.to_string())
 }
 
 /// Says what each metric is. The names are Einmal's; an adapter has some of its own.
 fn describe() {
-    for (name, what) in [
+    for (name, description) in [
         (names::RECEIVED, "Deliveries taken in"),
         (names::ANSWERED, "Deliveries that came to their final answer"),
         (names::RUNS, "Handler runs started"),
@@ -94,9 +94,9 @@ fn describe() {
         (names::TX_CONFLICTS, "Transactions run again because something they read had changed"),
         (names::PURGED, "Expired records taken away"),
     ] {
-        describe_counter!(name, Unit::Count, what);
+        describe_counter!(name, Unit::Count, description);
     }
-    for (name, unit, what) in [
+    for (name, unit, description) in [
         (names::IN_FLIGHT, Unit::Count, "Deliveries taken in and not answered yet, looked at every second"),
         (names::IN_FLIGHT_BYTES, Unit::Bytes, "Bytes of the deliveries in flight"),
         (names::WAITING, Unit::Count, "Deliveries that wait for a copy that runs, or for their back-off"),
@@ -104,7 +104,7 @@ fn describe() {
         (names::BYTES_ON_DISK, Unit::Bytes, "Bytes of the store on disk, looked at every second"),
         (names::MODE, Unit::Count, "0 is off, 1 observes, 2 enforces"),
     ] {
-        describe_gauge!(name, unit, what);
+        describe_gauge!(name, unit, description);
     }
     describe_histogram!(names::HANDLER_SECONDS, Unit::Seconds, "Time that a handler ran");
     describe_histogram!(names::SETTLE_SECONDS, Unit::Seconds, "Time from delivery to settle");

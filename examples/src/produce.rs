@@ -7,7 +7,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::handler::Payment;
-use crate::stream::Stream;
+use crate::stream::PaymentGenerator;
 
 #[derive(Debug, clap::Args)]
 pub struct PaymentArgs {
@@ -47,13 +47,13 @@ impl PaymentArgs {
     pub async fn each(&self, mut send: impl AsyncFnMut(Payment) -> Result<()>) -> Result<Produced> {
         let mut produced = Produced::default();
         let begun = Instant::now();
-        for (payment, repeat) in Stream::new(self.count, self.repeats, self.bad, self.seed) {
+        for (payment, is_duplicate) in PaymentGenerator::new(self.count, self.repeats, self.bad, self.seed) {
             if self.rate > 0 {
                 let due = Duration::from_secs(produced.messages) / self.rate;
                 tokio::time::sleep_until(begun + due).await;
             }
             produced.messages += 1;
-            if repeat {
+            if is_duplicate {
                 produced.repeats += 1;
             } else if payment.cents > 0 {
                 produced.bookings += 1;

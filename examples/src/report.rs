@@ -61,11 +61,11 @@ impl Report {
 }
 
 /// An error with its causes. What a cause says that was said before it is left out.
-pub fn told(error: &anyhow::Error) -> String {
-    error.chain().map(ToString::to_string).fold(String::new(), |said, cause| match said {
-        said if said.contains(&cause) => said,
-        said if said.is_empty() => cause,
-        said => format!("{said}: {cause}"),
+pub fn format_error(error: &anyhow::Error) -> String {
+    error.chain().map(ToString::to_string).fold(String::new(), |text, cause| match text {
+        text if text.contains(&cause) => text,
+        text if text.is_empty() => cause,
+        text => format!("{text}: {cause}"),
     })
 }
 
@@ -76,8 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_cause_is_said_twice() {
+    fn formatted_error_repeats_no_cause() {
         let error = anyhow!("no route").context("no broker: no route; try again").context("the queue");
-        assert_eq!(told(&error), "the queue: no broker: no route; try again");
+        assert_eq!(format_error(&error), "the queue: no broker: no route; try again");
     }
 }

@@ -6,14 +6,14 @@ use anyhow::{Context, Result, bail};
 use einmal::worker::{HealthCell, Summary};
 use tokio_util::sync::CancellationToken;
 
-use crate::live::Live;
+use crate::progress::ProgressLine;
 use crate::metrics::Endpoint;
 use crate::report::Report;
-use crate::settings::{Books, WorkerArgs};
+use crate::settings::{Storage, WorkerArgs};
 use crate::signals;
 
 pub struct Session {
-    live: Live,
+    progress: ProgressLine,
     endpoint: Option<Endpoint>,
     /// Cancelled by the first signal.
     pub shutdown: CancellationToken,
@@ -23,28 +23,28 @@ pub struct Session {
 impl Session {
     /// Before the worker is made, which begins to count then.
     pub async fn begin(args: &WorkerArgs) -> Result<Self> {
-        let live = Live::new(args.report_every);
-        live.start_logs();
+        let progress = ProgressLine::new(args.report_every);
+        progress.start_logs();
         let shutdown = CancellationToken::new();
         signals::watch(shutdown.clone())?;
         let endpoint = match args.metrics {
             Some(address) => Some(Endpoint::start(address).await?),
             None => None,
         };
-        Ok(Self { live, endpoint, shutdown, json: args.json })
+        Ok(Self { progress, endpoint, shutdown, json: args.json })
     }
 
     /// Shows what the worker does while it `run`s, and at its end what it has done.
-    pub async fn follow<E: Error + Send + Sync + 'static>(
+    pub async fn supervise<E: Error + Send + Sync + 'static>(
         self,
-        books: Books,
+        storage: Storage,
         run: impl Future<Output = Result<Summary, E>>,
         health: &HealthCell,
         summary: impl Fn() -> Summary,
     ) -> Result<()> {
-        let Self { live, endpoint, shutdown, json } = self;
+        let Self { progress, endpoint, shutdown, json } = self;
         let served = endpoint.map(|endpoint| tokio::spawn(endpoint.serve(health.clone())));
-        let Books { store, ledger } = books;
+        let Storage { store, ledger } = storage;
         let broken = ledger.as_ref().map_or_else(CancellationToken::new, |ledger| ledger.broken().clone());
         drop(ledger);
         let stop = async {
@@ -54,10 +54,10 @@ impl Session {
         };
         let ran = tokio::select! {
             ran = run => ran,
-            never = live.show(health, &summary) => match never {},
+            never = progress.show(health, &summary) => match never {},
             () = stop => bail!("the worker went on though it was told to stop"),
         };
-        live.finish();
+        progress.finish();
         if let Some(served) = served {
             served.abort();
         }

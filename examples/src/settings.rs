@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use einmal::{Backoff, Durability, InvalidSetting, Policy, SledConfig, SledStore};
 
-use crate::handler::{Book, BookInTx, Trouble};
+use crate::handler::{Book, BookInTx, FaultInjection};
 use crate::ledger::Ledger;
 
 #[derive(Debug, clap::Args)]
@@ -71,13 +71,13 @@ enum DurabilityArg {
 
 /// Where outcomes are kept, and bookings.
 #[derive(Clone, Debug)]
-pub struct Books {
+pub struct Storage {
     pub store: SledStore,
     pub ledger: Option<Ledger>,
 }
 
 impl WorkerArgs {
-    pub async fn open(&self) -> Result<Books> {
+    pub async fn open(&self) -> Result<Storage> {
         let durability = match self.durability {
             DurabilityArg::Fsync => Durability::Fsync,
             DurabilityArg::Flush => Durability::Flush,
@@ -88,7 +88,7 @@ impl WorkerArgs {
             .await
             .with_context(|| format!("the store in {}", self.store.display()))?;
         let ledger = self.ledger.as_deref().map(Ledger::open).transpose()?;
-        Ok(Books { store, ledger })
+        Ok(Storage { store, ledger })
     }
 
     pub fn policy(&self) -> Result<Policy, InvalidSetting> {
@@ -98,15 +98,15 @@ impl WorkerArgs {
     }
 
     pub fn book(&self, ledger: Option<Ledger>) -> Book {
-        Book { ledger, trouble: self.trouble() }
+        Book { ledger, faults: self.faults() }
     }
 
     /// For `--inbox`.
     pub fn book_in_tx(&self) -> BookInTx {
-        BookInTx { trouble: self.trouble() }
+        BookInTx { faults: self.faults() }
     }
 
-    const fn trouble(&self) -> Trouble {
-        Trouble { slow: self.slow, fail_rate: self.fail_rate }
+    const fn faults(&self) -> FaultInjection {
+        FaultInjection { slow: self.slow, fail_rate: self.fail_rate }
     }
 }

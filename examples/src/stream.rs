@@ -9,22 +9,22 @@ const ACCOUNTS: u64 = 500;
 
 /// Payments, of which exactly the wanted share repeats an earlier one.
 #[derive(Debug)]
-pub struct Stream {
+pub struct PaymentGenerator {
     seed: u64,
     bad: u8,
     random: StdRng,
     /// How many different ones were made.
-    made: u64,
+    distinct: u64,
     left: u64,
-    repeats_left: u64,
+    duplicates_left: u64,
 }
 
-impl Stream {
-    /// `repeats` and `bad` are percentages: of the messages those that repeat an earlier id, and of the ids those
+impl PaymentGenerator {
+    /// `duplicates` and `bad` are percentages: of the messages those that repeat an earlier id, and of the ids those
     /// whose amount no handler takes.
-    pub fn new(messages: u64, repeats: u8, bad: u8, seed: u64) -> Self {
-        let repeats_left = messages / 100 * u64::from(repeats) + messages % 100 * u64::from(repeats) / 100;
-        Self { seed, bad, random: StdRng::seed_from_u64(seed), made: 0, left: messages, repeats_left }
+    pub fn new(messages: u64, duplicates: u8, bad: u8, seed: u64) -> Self {
+        let duplicates_left = messages / 100 * u64::from(duplicates) + messages % 100 * u64::from(duplicates) / 100;
+        Self { seed, bad, random: StdRng::seed_from_u64(seed), distinct: 0, left: messages, duplicates_left }
     }
 
     /// A payment is a function of seed and number, so that none must be kept to be repeated.
@@ -41,7 +41,7 @@ impl Stream {
     }
 }
 
-impl Iterator for Stream {
+impl Iterator for PaymentGenerator {
     type Item = (Payment, bool);
 
     /// The next payment, and whether it repeats an earlier one.
@@ -49,16 +49,16 @@ impl Iterator for Stream {
         if self.left == 0 {
             return None;
         }
-        let repeat = self.made > 0 && self.random.random_range(0..self.left) < self.repeats_left;
+        let is_duplicate = self.distinct > 0 && self.random.random_range(0..self.left) < self.duplicates_left;
         self.left -= 1;
-        if !repeat {
-            self.made += 1;
-            return Some((self.payment(self.made - 1), false));
+        if !is_duplicate {
+            self.distinct += 1;
+            return Some((self.payment(self.distinct - 1), false));
         }
-        self.repeats_left -= 1;
+        self.duplicates_left -= 1;
         // Half of them at once, as a producer that timed out does; the others from any time before.
         let number =
-            if self.random.random_bool(0.5) { self.made - 1 } else { self.random.random_range(0..self.made) };
+            if self.random.random_bool(0.5) { self.distinct - 1 } else { self.random.random_range(0..self.distinct) };
         Some((self.payment(number), true))
     }
 }
@@ -70,18 +70,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_share_is_exact_and_a_repeat_is_equal() {
-        let all: Vec<_> = Stream::new(10_000, 30, 2, 7).collect();
+    fn duplicate_share_is_exact_and_duplicates_equal_their_originals() {
+        let all: Vec<_> = PaymentGenerator::new(10_000, 30, 2, 7).collect();
         let mut first: HashMap<&str, &Payment> = HashMap::new();
-        for (payment, repeat) in &all {
+        for (payment, is_duplicate) in &all {
             let seen = first.insert(&payment.id, payment);
-            assert_eq!(seen.is_some(), *repeat, "{payment:?}");
+            assert_eq!(seen.is_some(), *is_duplicate, "{payment:?}");
             assert!(seen.is_none_or(|seen| seen == payment), "{payment:?}");
         }
         assert_eq!((all.len(), first.len()), (10_000, 7_000));
         let bad = first.values().filter(|payment| payment.cents == 0).count();
         assert!((70..280).contains(&bad), "{bad}");
-        assert!(all.iter().eq(Stream::new(10_000, 30, 2, 7).collect::<Vec<_>>().iter()));
-        assert_eq!(Stream::new(1, 90, 0, 1).count(), 1);
+        assert!(all.iter().eq(PaymentGenerator::new(10_000, 30, 2, 7).collect::<Vec<_>>().iter()));
+        assert_eq!(PaymentGenerator::new(1, 90, 0, 1).count(), 1);
     }
 }

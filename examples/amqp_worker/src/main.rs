@@ -44,22 +44,22 @@ enum Command {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let ended = match Cli::parse().command {
+    let result = match Cli::parse().command {
         Command::Consume(args) => consume::run(&args).await,
         Command::Produce(args) => produce::run(&args).await,
         Command::Accounts(args) => accounts::run(&args),
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("amqp_worker: {}", report::told(&error));
-            ExitCode::from(if is_setting(&error) { 2 } else { 1 })
+            eprintln!("amqp_worker: {}", report::format_error(&error));
+            ExitCode::from(if is_configuration_error(&error) { 2 } else { 1 })
         }
     }
 }
 
 /// Whether starting again with the same settings makes no sense: a supervisor should not.
-fn is_setting(error: &anyhow::Error) -> bool {
+fn is_configuration_error(error: &anyhow::Error) -> bool {
     let queues = match error.downcast_ref() {
         Some(AmqpWorkerError::Amqp(error)) => Some(error),
         _ => error.downcast_ref::<AmqpError>(),
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flags_fit_together() {
+    fn command_line_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

@@ -16,9 +16,9 @@ use crate::broker::BrokerArgs;
 /// The header by which an account's payments can be kept in order.
 pub(crate) const ACCOUNT: &str = "account";
 const PERSISTENT: u8 = 2;
-const PATIENCE: Duration = Duration::from_secs(60);
+const BROKER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Messages under way; beyond it the oldest is waited for.
-const UNCONFIRMED: usize = 1_000;
+const MAX_UNCONFIRMED: usize = 1_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -36,16 +36,16 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     let channel = connection.create_channel().await?;
     channel.confirm_select(ConfirmSelectOptions::default()).await?;
 
-    let mut sent = Sent::default();
+    let mut sent = PendingConfirms::default();
     let produced = args.payments.each(async |payment| {
         sent.push(publish(&channel, config.queue(), &payment).await?);
-        if sent.unconfirmed.len() > UNCONFIRMED { sent.confirm_one().await } else { Ok(()) }
+        if sent.unconfirmed.len() > MAX_UNCONFIRMED { sent.confirm_one().await } else { Ok(()) }
     });
     let produced = produced.await?;
     while !sent.unconfirmed.is_empty() {
         sent.confirm_one().await?;
     }
-    let Sent { lost, .. } = sent;
+    let PendingConfirms { lost, .. } = sent;
     let queue = config.queue();
     ensure!(
         lost == 0,
@@ -72,19 +72,19 @@ async fn publish(channel: &Channel, queue: &str, payment: &Payment) -> Result<Pu
 
 /// What was sent, until the broker says that it has it.
 #[derive(Default)]
-struct Sent {
+struct PendingConfirms {
     unconfirmed: VecDeque<PublisherConfirm>,
     lost: u64,
 }
 
-impl Sent {
+impl PendingConfirms {
     fn push(&mut self, confirm: PublisherConfirm) {
         self.unconfirmed.push_back(confirm);
     }
 
     async fn confirm_one(&mut self) -> Result<()> {
         let Some(confirm) = self.unconfirmed.pop_front() else { return Ok(()) };
-        let confirmed = timeout(PATIENCE, confirm).await;
+        let confirmed = timeout(BROKER_TIMEOUT, confirm).await;
         // The client can give a returned message to another one's confirmation: their number is right.
         if confirmed.context("the broker confirms nothing")?? != Confirmation::Ack(None) {
             self.lost += 1;

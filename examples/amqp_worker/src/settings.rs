@@ -6,7 +6,7 @@ use clap::builder::NonEmptyStringValueParser;
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{IdSource, Identify};
 use einmal_amqp::{AmqpConfig, AmqpWorker, OrderKey};
-use einmal_examples::settings::{Books, WorkerArgs};
+use einmal_examples::settings::{Storage, WorkerArgs};
 
 use crate::broker::BrokerArgs;
 use crate::produce::ACCOUNT;
@@ -46,8 +46,8 @@ impl Args {
         Ok(config)
     }
 
-    pub(crate) fn worker(&self, config: AmqpConfig, books: Books) -> Result<AmqpWorker> {
-        let Books { store, ledger } = books;
+    pub(crate) fn worker(&self, config: AmqpConfig, storage: Storage) -> Result<AmqpWorker> {
+        let Storage { store, ledger } = storage;
         let lanes = match self.lanes {
             LanesArg::Queue => Lanes::Partition,
             LanesArg::Key => Lanes::Key,

@@ -10,51 +10,51 @@ use tokio::sync::watch;
 /// The lines of one connection.
 #[derive(Debug)]
 pub(crate) struct Acks {
-    lines: Mutex<Lines>,
+    lines: Mutex<AckState>,
     settled: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Lines {
+struct AckState {
     /// Below it everything is settled.
-    mark: u64,
+    watermark: u64,
     /// From the mark on.
     settled: VecDeque<bool>,
     /// One was counted, now or before.
-    any_used: bool,
+    any_counted: bool,
 }
 
 impl Acks {
     pub(crate) fn new() -> (Arc<Self>, watch::Receiver<u64>) {
-        let (settled, told) = watch::channel(0);
-        (Arc::new(Self { lines: Mutex::default(), settled }), told)
+        let (settled, settled_count) = watch::channel(0);
+        (Arc::new(Self { lines: Mutex::default(), settled }), settled_count)
     }
 
     /// The next line of the connection.
     pub(crate) fn line(self: &Arc<Self>) -> LineAck {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let number = lines.mark + lines.settled.len() as u64;
+        let number = lines.watermark + lines.settled.len() as u64;
         lines.settled.push_back(false);
         LineAck { number, acks: Arc::clone(self) }
     }
 
-    pub(crate) fn any_used(&self) -> bool {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).any_used
+    pub(crate) fn any_counted(&self) -> bool {
+        self.lines.lock().unwrap_or_else(PoisonError::into_inner).any_counted
     }
 
-    fn settle(&self, number: u64, used: bool) {
+    fn settle(&self, number: u64, is_counted: bool) {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let Lines { mark, settled, any_used } = &mut *lines;
-        *any_used |= used;
-        let at = number.checked_sub(*mark).and_then(|at| usize::try_from(at).ok());
-        if let Some(line) = at.and_then(|at| settled.get_mut(at)) {
+        let AckState { watermark, settled, any_counted } = &mut *lines;
+        *any_counted |= is_counted;
+        let index = number.checked_sub(*watermark).and_then(|index| usize::try_from(index).ok());
+        if let Some(line) = index.and_then(|index| settled.get_mut(index)) {
             *line = true;
         }
         while settled.front() == Some(&true) {
             settled.pop_front();
-            *mark += 1;
+            *watermark += 1;
         }
-        self.settled.send_replace(*mark);
+        self.settled.send_replace(*watermark);
     }
 }
 
@@ -80,18 +80,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_is_told_of_no_line_behind_one_that_is_unsettled() {
-        let (acks, told) = Acks::new();
+    fn settled_count_stops_at_the_first_unsettled_line() {
+        let (acks, settled_count) = Acks::new();
         let [first, second, third, fourth] = [(); 4].map(|()| acks.line());
         third.settle();
-        assert_eq!(*told.borrow(), 0);
+        assert_eq!(*settled_count.borrow(), 0);
         first.settle();
-        assert_eq!(*told.borrow(), 1);
+        assert_eq!(*settled_count.borrow(), 1);
         drop(second);
         fourth.settle();
-        assert_eq!(*told.borrow(), 1, "the second may never be");
+        assert_eq!(*settled_count.borrow(), 1, "the second may never be");
         let fifth = acks.line();
         fifth.settle();
-        assert_eq!(*told.borrow(), 1);
+        assert_eq!(*settled_count.borrow(), 1);
     }
 }

@@ -19,10 +19,10 @@ use crate::event;
 use crate::lines::{Line, Lines};
 
 /// The header of a line that was too long to be kept: its length.
-pub(crate) const CUT: &str = "cut-from";
+pub(crate) const TRUNCATED_HEADER: &str = "cut-from";
 
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const LONGEST_PAUSE: Duration = Duration::from_secs(15);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
 /// A device's address.
 #[derive(Clone, Debug)]
@@ -57,33 +57,33 @@ impl Device {
     /// not settled comes again. Hands out what becomes of a file's lines.
     pub(crate) async fn read(&self, to: &Intake) -> Result<Option<Arc<Acks>>> {
         match self {
-            Self::Stdin => once(tokio::io::stdin(), to).await.map(Some),
+            Self::Stdin => read_to_end(tokio::io::stdin(), to).await.map(Some),
             Self::File(path) => {
-                let read = async { once(tokio::fs::File::open(path).await?, to).await };
+                let read = async { read_to_end(tokio::fs::File::open(path).await?, to).await };
                 read.await.map(Some).with_context(|| format!("the file {}", path.display()))
             }
             Self::Tcp(_) | Self::Unix(_) => {
-                self.again_and_again(to).await;
+                self.read_with_reconnect(to).await;
                 Ok(None)
             }
         }
     }
 
-    async fn again_and_again(&self, to: &Intake) {
-        let mut pause = FIRST_PAUSE;
+    async fn read_with_reconnect(&self, to: &Intake) {
+        let mut pause = INITIAL_BACKOFF;
         while !to.is_closed() {
             let ended = match self.connect().await {
                 Ok(stream) => {
                     tracing::info!(device = ?self, "connected");
-                    pause = FIRST_PAUSE;
-                    talk(stream, to).await
+                    pause = INITIAL_BACKOFF;
+                    serve_connection(stream, to).await
                 }
                 Err(error) => Err(error),
             };
             let problem = ended.err().map(|error| format!("{error:#}"));
             tracing::warn!(problem, "the device is gone; connecting again in {pause:?}");
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -97,23 +97,23 @@ impl Device {
 }
 
 /// Nobody is there to be told what is settled.
-async fn once(reader: impl AsyncRead + Unpin, to: &Intake) -> Result<Arc<Acks>> {
+async fn read_to_end(reader: impl AsyncRead + Unpin, to: &Intake) -> Result<Arc<Acks>> {
     let (acks, _) = Acks::new();
-    take_in(Lines::of_file(reader).await?, &acks, to).await?;
+    read_lines(Lines::from_file(reader).await?, &acks, to).await?;
     Ok(acks)
 }
 
 /// Takes lines in and tells what is settled, until the device goes.
-async fn talk(stream: Box<dyn Duplex>, to: &Intake) -> Result<()> {
+async fn serve_connection(stream: Box<dyn Duplex>, to: &Intake) -> Result<()> {
     let (reader, writer) = tokio::io::split(stream);
-    let (acks, told) = Acks::new();
+    let (acks, settled_count) = Acks::new();
     tokio::select! {
-        ended = take_in(Lines::of_socket(reader), &acks, to) => ended,
-        ended = tell(writer, told) => ended,
+        ended = read_lines(Lines::from_socket(reader), &acks, to) => ended,
+        ended = send_acks(writer, settled_count) => ended,
     }
 }
 
-async fn take_in(mut lines: Lines<impl AsyncRead + Unpin>, acks: &Arc<Acks>, to: &Intake) -> Result<()> {
+async fn read_lines(mut lines: Lines<impl AsyncRead + Unpin>, acks: &Arc<Acks>, to: &Intake) -> Result<()> {
     while let Some(line) = lines.next().await? {
         if line.is_blank() {
             acks.line().settle();
@@ -129,15 +129,15 @@ async fn take_in(mut lines: Lines<impl AsyncRead + Unpin>, acks: &Arc<Acks>, to:
 
 fn delivery(line: Line) -> Delivery {
     let sensor = event::sensor_of(&line.bytes).map(Bytes::from);
-    let headers = line.is_cut().then(|| (CUT.into(), Some(Bytes::from(line.len.to_string()))));
+    let headers = line.is_truncated().then(|| (TRUNCATED_HEADER.into(), Some(Bytes::from(line.len.to_string()))));
     let (position, payload) = (Position::in_queue("device"), Some(Bytes::from(line.bytes)));
     Delivery::new(position, payload).with_key(sensor).with_headers(headers.into_iter().collect())
 }
 
 /// The newest number only, whenever the device takes it.
-async fn tell(mut writer: impl AsyncWrite + Unpin, mut told: watch::Receiver<u64>) -> Result<()> {
-    while told.changed().await.is_ok() {
-        let settled = *told.borrow_and_update();
+async fn send_acks(mut writer: impl AsyncWrite + Unpin, mut settled_count: watch::Receiver<u64>) -> Result<()> {
+    while settled_count.changed().await.is_ok() {
+        let settled = *settled_count.borrow_and_update();
         if settled > 0 {
             writer.write_all(format!("{{\"settled\":{settled}}}\n").as_bytes()).await?;
         }

@@ -33,10 +33,10 @@ impl Event {
 /// The sensor of a line, if it has one: its events are taken in their order.
 pub(crate) fn sensor_of(line: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
-    struct Of {
+    struct SensorField {
         sensor: String,
     }
-    let Of { sensor } = serde_json::from_slice(line).ok()?;
+    let SensorField { sensor } = serde_json::from_slice(line).ok()?;
     is_name(&sensor).then_some(sensor)
 }
 

@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::event::Event;
 
-const PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(15);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
 /// The most lines of one sync.
 const BATCH: usize = 256;
 
@@ -43,7 +43,7 @@ impl FromStr for Downstream {
 struct Outgoing {
     key: String,
     line: String,
-    safe: oneshot::Sender<()>,
+    confirm: oneshot::Sender<()>,
 }
 
 /// The way to the one task that writes.
@@ -64,13 +64,13 @@ impl Forward {
     /// Returns when it is safe. Dropped before, it may be there or not, and the next attempt sends it again.
     pub(crate) async fn send(&self, key: String, event: &Event) {
         let line = json!({"key": key, "sensor": event.sensor, "at": event.at, "value": event.value});
-        let (safe, is_safe) = oneshot::channel();
+        let (confirm, confirmed) = oneshot::channel();
         let line = format!("{line}\n");
-        let answered = match self.0.send(Outgoing { key, line, safe }).await {
-            Ok(()) => is_safe.await.is_ok(),
+        let is_confirmed = match self.0.send(Outgoing { key, line, confirm }).await {
+            Ok(()) => confirmed.await.is_ok(),
             Err(_) => false,
         };
-        if !answered {
+        if !is_confirmed {
             // The writing task ends with the process only: the handler is about to be cut off as well.
             std::future::pending::<()>().await;
         }
@@ -86,14 +86,14 @@ async fn append(path: PathBuf, max: u64, mut outgoing: mpsc::Receiver<Outgoing>)
             let (path, text) = (path.clone(), text.clone());
             match tokio::task::spawn_blocking(move || append_synced(&path, text.as_bytes(), max)).await {
                 Ok(Ok(())) => break,
-                Ok(Err(error)) => tracing::warn!(%error, "can't forward; trying again in {PAUSE:?}"),
-                Err(error) => tracing::error!(%error, "can't forward; trying again in {PAUSE:?}"),
+                Ok(Err(error)) => tracing::warn!(%error, "can't forward; trying again in {INITIAL_BACKOFF:?}"),
+                Err(error) => tracing::error!(%error, "can't forward; trying again in {INITIAL_BACKOFF:?}"),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(INITIAL_BACKOFF).await;
         }
-        for Outgoing { safe, .. } in batch.drain(..) {
+        for Outgoing { confirm, .. } in batch.drain(..) {
             // Who no longer waits was cut off.
-            let _ = safe.send(());
+            let _ = confirm.send(());
         }
     }
 }
@@ -136,11 +136,11 @@ pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
 /// Sends, and waits for the peer to say the key again when it has the event. What it has not said, it is sent
 /// again after a reconnect, and knows by its key.
 async fn deliver(address: String, mut outgoing: mpsc::Receiver<Outgoing>) {
-    let (mut waiting, mut pause) = (VecDeque::new(), PAUSE);
+    let (mut waiting, mut pause) = (VecDeque::new(), INITIAL_BACKOFF);
     loop {
         let problem = match TcpStream::connect(&address).await {
             Ok(stream) => {
-                pause = PAUSE;
+                pause = INITIAL_BACKOFF;
                 exchange(stream, &mut waiting, &mut outgoing).await.err()
             }
             Err(error) => Some(error),
@@ -148,7 +148,7 @@ async fn deliver(address: String, mut outgoing: mpsc::Receiver<Outgoing>) {
         let Some(problem) = problem else { return };
         tracing::warn!(%problem, "the downstream is gone; connecting again in {pause:?}");
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -162,7 +162,7 @@ async fn exchange(
     for old in &*waiting {
         writer.write_all(old.line.as_bytes()).await?;
     }
-    let mut said = BufReader::new(reader).lines();
+    let mut confirmations = BufReader::new(reader).lines();
     loop {
         tokio::select! {
             new = outgoing.recv(), if waiting.len() < BATCH => {
@@ -172,12 +172,12 @@ async fn exchange(
                 waiting.push_back(new);
                 writer.write_all(line.as_bytes()).await?;
             }
-            key = said.next_line() => {
+            key = confirmations.next_line() => {
                 let Some(key) = key? else { return Err(io::ErrorKind::UnexpectedEof.into()) };
                 if let Some(at) = waiting.iter().position(|outgoing| outgoing.key == key)
-                    && let Some(Outgoing { safe, .. }) = waiting.remove(at)
+                    && let Some(Outgoing { confirm, .. }) = waiting.remove(at)
                 {
-                    let _ = safe.send(());
+                    let _ = confirm.send(());
                 }
             }
         }

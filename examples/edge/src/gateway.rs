@@ -51,7 +51,7 @@ impl TxHandler<SledStore> for Gateway {
     async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
         let event = Event::read(&context)?;
         let sensor = event.sensor.as_bytes();
-        if !self.sensors.knows(&event.sensor) {
+        if !self.sensors.admit(&event.sensor) {
             return Err(Failure::reject("there are as many sensors already as there may be"));
         }
         let known = tx.get(TOTALS, sensor)?;
@@ -72,11 +72,11 @@ impl TxHandler<SledStore> for Gateway {
 /// for a count in the store is what all transactions of new sensors would fight for.
 struct Sensors {
     names: Mutex<HashSet<String>>,
-    most: usize,
+    max_sensors: usize,
 }
 
 impl Sensors {
-    fn read(store: &SledStore, most: usize) -> Result<Self, StoreError> {
+    fn read(store: &SledStore, max_sensors: usize) -> Result<Self, StoreError> {
         const PAGE: usize = 1000;
         let (view, mut names, mut after) = (store.view(TOTALS)?, HashSet::new(), None);
         loop {
@@ -85,12 +85,12 @@ impl Sensors {
             after = Some(last.clone());
             names.extend(page.iter().map(|(name, _)| String::from_utf8_lossy(name).into_owned()));
         }
-        Ok(Self { names: Mutex::new(names), most })
+        Ok(Self { names: Mutex::new(names), max_sensors })
     }
 
     /// Whether this is one of them, or there is room for it.
-    fn knows(&self, sensor: &str) -> bool {
+    fn admit(&self, sensor: &str) -> bool {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-        names.contains(sensor) || (names.len() < self.most && names.insert(sensor.to_owned()))
+        names.contains(sensor) || (names.len() < self.max_sensors && names.insert(sensor.to_owned()))
     }
 }

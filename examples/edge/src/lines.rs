@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The longest line that is kept.
 pub(crate) const MAX_LINE: usize = 16 * 1024;
-const MARK: &[u8] = "\u{feff}".as_bytes();
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// A line without its end.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -21,13 +21,13 @@ pub(crate) struct Line {
 
 impl Line {
     /// Whether only its beginning was kept.
-    pub(crate) const fn is_cut(&self) -> bool {
+    pub(crate) const fn is_truncated(&self) -> bool {
         self.len > self.bytes.len() as u64
     }
 
     /// Also the Ctrl-Z with which DOS ends a file.
     pub(crate) fn is_blank(&self) -> bool {
-        !self.is_cut() && matches!(self.bytes.trim_ascii(), b"" | b"\x1a")
+        !self.is_truncated() && matches!(self.bytes.trim_ascii(), b"" | b"\x1a")
     }
 
     fn push(&mut self, byte: u8) {
@@ -36,7 +36,7 @@ impl Line {
             self.bytes.push(byte);
         }
         // Files that were put together have one in their middle.
-        if self.bytes == MARK {
+        if self.bytes == BYTE_ORDER_MARK {
             *self = Self::default();
         }
     }
@@ -44,7 +44,7 @@ impl Line {
 
 /// Where events end.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum Framing {
     /// A device counts its lines, so a CR in noise must make none: it ends a line only behind JSON.
     Socket,
     /// At CR and LF.
@@ -58,21 +58,21 @@ pub(crate) struct Lines<R> {
     utf16: Option<Decoder>,
     /// Read, and not yet split. Bytes that are no UTF-8 stay as they are, for the dead letters.
     text: VecDeque<u8>,
-    form: Form,
+    framing: Framing,
     /// The last line has ended at a CR.
-    behind_cr: bool,
+    after_cr: bool,
 }
 
 impl<R: AsyncRead + Unpin> Lines<R> {
     /// Whole lines only: what a device breaks off, it sends again.
-    pub(crate) const fn of_socket(reader: R) -> Self {
-        Self { reader, utf16: None, text: VecDeque::new(), form: Form::Socket, behind_cr: false }
+    pub(crate) const fn from_socket(reader: R) -> Self {
+        Self { reader, utf16: None, text: VecDeque::new(), framing: Framing::Socket, after_cr: false }
     }
 
     /// Finds encoding and form by the file's beginning.
-    pub(crate) async fn of_file(reader: R) -> io::Result<Self> {
-        let mut file = Self::of_socket(reader);
-        while file.text.len() < MARK.len() && file.read().await? {}
+    pub(crate) async fn from_file(reader: R) -> io::Result<Self> {
+        let mut file = Self::from_socket(reader);
+        while file.text.len() < BYTE_ORDER_MARK.len() && file.read().await? {}
         let begin: Vec<u8> = file.text.drain(..).collect();
         file.utf16 = match begin[..] {
             [0xff, 0xfe, ..] | [b'{' | b'[', 0, ..] => Some(UTF_16LE.new_decoder()),
@@ -82,7 +82,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
             }
             _ => None,
         };
-        file.decode(begin.strip_prefix(MARK).unwrap_or(&begin));
+        file.decode(begin.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&begin));
         while file.text.make_contiguous().trim_ascii().len() < 2
             && file.text.len() < MAX_LINE
             && file.read().await?
@@ -94,10 +94,10 @@ impl<R: AsyncRead + Unpin> Lines<R> {
             }
             _ => false,
         };
-        file.form = if has_objects {
-            Form::Objects { depth: 0, in_string: false, escaped: false }
+        file.framing = if has_objects {
+            Framing::Objects { depth: 0, in_string: false, escaped: false }
         } else {
-            Form::Lines
+            Framing::Lines
         };
         Ok(file)
     }
@@ -112,28 +112,28 @@ impl<R: AsyncRead + Unpin> Lines<R> {
                 }
             }
             if !self.read().await? {
-                return Ok((line.len > 0 && self.form != Form::Socket).then_some(line));
+                return Ok((line.len > 0 && self.framing != Framing::Socket).then_some(line));
             }
         }
     }
 
     /// Takes in a byte, and says whether the line is whole.
     fn ends(&mut self, line: &mut Line, byte: u8) -> bool {
-        let behind_cr = std::mem::take(&mut self.behind_cr);
+        let after_cr = std::mem::take(&mut self.after_cr);
         let is_json = |line: &Line| serde_json::from_slice::<serde_json::Map<_, _>>(&line.bytes).is_ok();
-        match (&mut self.form, byte) {
-            (Form::Socket, b'\r' | b'\n') if behind_cr => self.behind_cr = byte == b'\r',
-            (Form::Socket, b'\r') if !line.is_cut() && is_json(line) => {
-                self.behind_cr = true;
+        match (&mut self.framing, byte) {
+            (Framing::Socket, b'\r' | b'\n') if after_cr => self.after_cr = byte == b'\r',
+            (Framing::Socket, b'\r') if !line.is_truncated() && is_json(line) => {
+                self.after_cr = true;
                 return true;
             }
-            (Form::Socket, b'\n')
-            | (Form::Lines, b'\r' | b'\n')
-            | (Form::Objects { depth: 0, in_string: false, .. }, b'[' | b']' | b',' | b'\r' | b'\n') => {
+            (Framing::Socket, b'\n')
+            | (Framing::Lines, b'\r' | b'\n')
+            | (Framing::Objects { depth: 0, in_string: false, .. }, b'[' | b']' | b',' | b'\r' | b'\n') => {
                 return true;
             }
-            (Form::Objects { .. }, b' ' | b'\t') if line.len == 0 => {}
-            (Form::Objects { depth, in_string, escaped }, _) => {
+            (Framing::Objects { .. }, b' ' | b'\t') if line.len == 0 => {}
+            (Framing::Objects { depth, in_string, escaped }, _) => {
                 line.push(byte);
                 match byte {
                     _ if std::mem::take(escaped) => {}
@@ -192,9 +192,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_of_a_device_are_bounded_and_counted_as_it_counts_them() {
+    async fn socket_lines_are_truncated_and_split_as_the_device_counts_them() {
         let lens = async |text: &[u8]| -> Vec<_> {
-            all(Lines::of_socket(text)).await.iter().map(|line| (line.bytes.len(), line.len)).collect()
+            all(Lines::from_socket(text)).await.iter().map(|line| (line.bytes.len(), line.len)).collect()
         };
         assert_eq!(
             lens(b"{}\r\n\n{}\r\r\nno\rise\n{}\r{}\r").await,
@@ -206,13 +206,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_compressed_file_is_refused_whole() {
-        let refused = Lines::of_file(trickle(b"\x1f\x8b\x08\0\n")).await.err().unwrap();
+    async fn compressed_file_is_refused() {
+        let refused = Lines::from_file(trickle(b"\x1f\x8b\x08\0\n")).await.err().unwrap();
         assert!(refused.to_string().contains("gzip"));
     }
 
     #[tokio::test]
-    async fn a_file_has_the_same_events_however_it_was_saved() {
+    async fn file_yields_the_same_events_in_every_encoding_and_layout() {
         let events = [r#"{"id":"Küche 😀"}"#, r#"{"at":{"x":[1,2]},"id":"}\",\\"}"#];
         let [one, two] = events;
         let values = events.map(|event| serde_json::from_str::<serde_json::Value>(event).unwrap());
@@ -226,7 +226,7 @@ mod tests {
         ] {
             let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
             for saved in [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
-                let lines = all(Lines::of_file(trickle(saved)).await.unwrap()).await;
+                let lines = all(Lines::from_file(trickle(saved)).await.unwrap()).await;
                 let read = lines
                     .iter()
                     .filter(|line| !line.is_blank())

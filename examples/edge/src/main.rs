@@ -8,7 +8,7 @@
 //!
 //! In reading order: `event` (a line of the device), `gateway` (the handler: totals, forwarding), `run` (the
 //! worker around it), `device` (where lines come from), `acks` (what the device is told), `lines` (one line,
-//! however long), `forward` (where events go), `letters` (where what can't be used goes), `settings`, `signals`,
+//! however long), `forward` (where events go), `dead_letters` (where what can't be used goes), `settings`, `signals`,
 //! `totals`.
 
 mod acks;
@@ -16,7 +16,7 @@ mod device;
 mod event;
 mod forward;
 mod gateway;
-mod letters;
+mod dead_letters;
 mod lines;
 mod run;
 mod settings;
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flags_fit_together() {
+    fn command_line_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

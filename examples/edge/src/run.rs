@@ -11,7 +11,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::forward::Forward;
 use crate::gateway::Gateway;
-use crate::letters::{self, LetterFile};
+use crate::dead_letters::{self, DeadLetterFile};
 use crate::settings::Args;
 use crate::signals;
 
@@ -27,9 +27,9 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         .parse_lossy(std::env::var("RUST_LOG").unwrap_or_else(|_| "info,sled=warn".into()));
     tracing_subscriber::fmt().with_env_filter(levels).with_writer(std::io::stderr).with_ansi(false).init();
 
-    let (store, letters) = (args.data.join("store"), args.data.join("dead-letters.jsonl"));
+    let (store, dead_letters) = (args.data.join("store"), args.data.join("dead-letters.jsonl"));
     std::fs::create_dir_all(&args.data).with_context(|| format!("the directory {}", args.data.display()))?;
-    letters::check(&letters).with_context(|| format!("the dead letters {}", letters.display()))?;
+    dead_letters::check(&dead_letters).with_context(|| format!("the dead letters {}", dead_letters.display()))?;
     let keys = usize::try_from(args.max_ids)?;
     let config =
         SledConfig::builder(store).cache_bytes(CACHE).max_keys(keys).max_keys_per_scope(keys).build()?;
@@ -46,7 +46,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     let settings = Settings::new(Scope::new("edge")?)
         .identify(Identify::new([IdSource::json_pointer("/id")]))
         .policy(policy)
-        .dead_letters(LetterFile::new(letters.clone(), args.max_letters << 20));
+        .dead_letters(DeadLetterFile::new(dead_letters.clone(), args.max_letters << 20));
     let forward = Forward::start(args.to, args.max_file << 20);
     let gateway = Gateway::new(&store, forward, usize::try_from(args.max_sensors)?)?;
     let gateway = Idempotent::in_tx(store, gateway, settings)?;
@@ -73,9 +73,9 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     {
         ensure!(summary.received > 0, "nothing was used: there was no event");
         ensure!(
-            file.any_used(),
+            file.any_counted(),
             "nothing was used: {} says why, of each of {} lines",
-            letters.display(),
+            dead_letters.display(),
             summary.received
         );
     }

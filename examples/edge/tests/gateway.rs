@@ -67,7 +67,7 @@ fn totals(data: &Path) -> BTreeMap<String, Value> {
     String::from_utf8(output.stdout).unwrap().lines().map(line).collect()
 }
 
-fn letters(data: &Path) -> Vec<Value> {
+fn dead_letters(data: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(data.join("dead-letters.jsonl")).unwrap();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -94,7 +94,7 @@ fn size(path: &Path) -> u64 {
 
 /// Killed with work in flight and connected to anew, from a device that repeats itself each time.
 #[test]
-fn killed_again_and_again_each_event_counts_once_and_is_forwarded_under_one_key() {
+fn repeatedly_killed_gateway_counts_each_event_once_and_forwards_it_under_one_key() {
     const EVENTS: usize = 6_000;
     const KILLS: usize = 25;
     let dir = tempfile::tempdir().unwrap();
@@ -137,14 +137,14 @@ fn killed_again_and_again_each_event_counts_once_and_is_forwarded_under_one_key(
     );
     let on_disk = size(dir.path());
     assert!(on_disk <= 32 << 20, "{on_disk} bytes");
-    assert!(letters(dir.path()).is_empty(), "nobody is given up for having been killed");
+    assert!(dead_letters(dir.path()).is_empty(), "nobody is given up for having been killed");
     assert!(device.repeated() > 0);
     println!("{} lines were repeated, {} forwarded twice", device.repeated(), downstream.repeated());
 }
 
 /// What is no event is put aside as it came, and holds up nothing.
 #[test]
-fn garbage_becomes_dead_letters_with_its_bytes_within_a_bound() {
+fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
     let dir = tempfile::tempdir().unwrap();
     let mut lines: Vec<Vec<u8>> = vec![
         b"no json".to_vec(),
@@ -166,17 +166,17 @@ fn garbage_becomes_dead_letters_with_its_bytes_within_a_bound() {
         assert_eq!(totals(&data), expected(10), "run {run}");
         assert_eq!(std::fs::read_to_string(&out).unwrap().lines().count(), 10);
     }
-    let letters = letters(&data);
+    let dead_letters = dead_letters(&data);
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let of = |bytes: &[u8]| letters.iter().filter(|letter| letter["hex"] == hex(bytes)).collect::<Vec<_>>();
+    let with_payload = |bytes: &[u8]| dead_letters.iter().filter(|dead_letter| dead_letter["hex"] == hex(bytes)).collect::<Vec<_>>();
     for line in &lines[..garbage - 1] {
-        assert!(!of(line).is_empty(), "{line:?}");
+        assert!(!with_payload(line).is_empty(), "{line:?}");
     }
     // A rejected event has an id: its second arrival is answered. What has none is put aside again.
-    assert_eq!(of(&lines[3]).len(), 1);
-    assert_eq!(of(&lines[3])[0]["reason"], "rejected");
-    assert_eq!(of(&lines[0])[0]["reason"], "bad_id");
-    let cut = of(&[b'x'; 16 * 1024]);
+    assert_eq!(with_payload(&lines[3]).len(), 1);
+    assert_eq!(with_payload(&lines[3])[0]["reason"], "rejected");
+    assert_eq!(with_payload(&lines[0])[0]["reason"], "bad_id");
+    let cut = with_payload(&[b'x'; 16 * 1024]);
     assert_eq!(cut[0]["cut_from"], "100000");
 
     // Sensors are bounded too.
@@ -200,7 +200,7 @@ fn garbage_becomes_dead_letters_with_its_bytes_within_a_bound() {
 
 /// A full file holds the device up; taken away, all goes on, and nothing is lost or doubled.
 #[test]
-fn a_full_file_downstream_holds_up_and_loses_nothing() {
+fn full_output_file_applies_backpressure_and_loses_nothing() {
     const EVENTS: usize = 2_000;
     let dir = tempfile::tempdir().unwrap();
     let long =
@@ -233,24 +233,24 @@ fn a_full_file_downstream_holds_up_and_loses_nothing() {
 }
 
 #[test]
-fn a_file_of_which_nothing_is_used_is_an_error_each_time() {
-    let place = tempfile::tempdir().unwrap();
+fn file_without_a_usable_event_fails_on_every_run() {
+    let dir = tempfile::tempdir().unwrap();
     let (bad, good) = ("id;value\n \n{\"id\":\"1\"}\n", format!("\u{feff}[{},\r\n7]", event(0)));
-    for (text, code, words) in [
+    for (text, code, expected_text) in [
         (bad, 1, "put_aside=2"),
         (bad, 1, "dead-letters.jsonl says why"),
         ("\n", 1, "no event"),
         (&good, 0, "new=1 repeats=0 put_aside=1"),
         (&good, 0, "new=0 repeats=1 put_aside=1"),
     ] {
-        std::fs::write(place.path().join("in"), text).unwrap();
+        std::fs::write(dir.path().join("in"), text).unwrap();
         let mut command = Command::new(PROGRAM);
         command
             .args(["run", "--from", "file:in", "--to", "file:out"])
-            .current_dir(&place)
+            .current_dir(&dir)
             .env_remove("RUST_LOG");
         let ended = command.output().unwrap();
-        let said = String::from_utf8_lossy(&ended.stderr);
-        assert!(ended.status.code() == Some(code) && said.contains(words), "{text:?}: {said}");
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        assert!(ended.status.code() == Some(code) && stderr.contains(expected_text), "{text:?}: {stderr}");
     }
 }

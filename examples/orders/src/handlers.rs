@@ -39,10 +39,10 @@ impl BatchTxHandler<PostgresStore> for Book {
             cents.push(order.payment.cents);
             Ok(Reply::none())
         };
-        let answers = batch.iter().map(book).collect();
+        let results = batch.iter().map(book).collect();
         let orders = "INSERT INTO shop.orders SELECT * FROM unnest($1::text[], $2::int8[], $3::int8[])";
         tx.execute(orders, &[&ids, &accounts, &cents]).await?;
-        Ok(answers)
+        Ok(results)
     }
 }
 
@@ -59,10 +59,10 @@ impl BatchTxHandler<PostgresStore> for Ship {
             cents.push(order.payment.cents);
             Ok(Reply::none())
         };
-        let answers = batch.iter().map(ship).collect();
+        let results = batch.iter().map(ship).collect();
         let shipments = "INSERT INTO shop.shipments SELECT * FROM unnest($1::text[], $2::int8[])";
         tx.execute(shipments, &[&ids, &cents]).await?;
-        Ok(answers)
+        Ok(results)
     }
 }
 

@@ -87,7 +87,7 @@ async fn main() -> ExitCode {
     match run(&Cli::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("orders: {}", report::told(&error));
+            eprintln!("orders: {}", report::format_error(&error));
             ExitCode::FAILURE
         }
     }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flags_fit_together() {
+    fn command_line_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

@@ -13,12 +13,12 @@ const COUNTS: &str = "SELECT
 
 pub(crate) async fn run(client: &Client) -> Result<()> {
     let row = client.query_one(COUNTS, &[]).await?;
-    let [orders, different, cents, shipments, shipped, astray] =
+    let [orders, distinct_orders, cents, shipments, shipped, orphans] =
         [0, 1, 2, 3, 4, 5].map(|n| row.get::<_, i64>(n));
     println!("{orders} orders, {cents} cents in all; {shipments} shipments");
-    ensure!(orders == different, "{} orders are there twice", orders - different);
+    ensure!(orders == distinct_orders, "{} orders are there twice", orders - distinct_orders);
     ensure!(shipments == shipped, "{} orders were shipped twice", shipments - shipped);
-    ensure!(astray == 0, "{astray} shipments have no order");
+    ensure!(orphans == 0, "{orphans} shipments have no order");
     println!("nothing is there twice");
     Ok(())
 }

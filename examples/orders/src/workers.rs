@@ -25,9 +25,9 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) -> Result<()> {
     let admin: AdminClient<_> = client(cli).create()?;
     // Mostly they are there already. While one is missing, the log says so.
-    let letters = format!("{topic}.dead-letter");
-    let [orders, letters] = [topic, &letters].map(|name| NewTopic::new(name, 6, TopicReplication::Fixed(-1)));
-    let new = [orders, letters.set("max.message.bytes", "2097152")];
+    let dead_letters = format!("{topic}.dead-letter");
+    let [orders, dead_letters] = [topic, &dead_letters].map(|name| NewTopic::new(name, 6, TopicReplication::Fixed(-1)));
+    let new = [orders, dead_letters.set("max.message.bytes", "2097152")];
     let _ = admin.create_topics(&new, &AdminOptions::new()).await;
     drop(admin);
 
@@ -37,7 +37,7 @@ pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) ->
         .build_batch_in_tx(store.clone(), Book)?;
     let orders = KafkaDestination::builder(client(cli), topic).policy(delivery(cli)).build()?;
     let relay = Relay::builder(store).destination("orders", orders).build()?;
-    let summary = beside(relay, |stop| worker.run(stop)).await?;
+    let summary = run_with_relay(relay, |stop| worker.run(stop)).await?;
     println!("{} booked, {} repeats", summary.ran_ok, summary.duplicate);
     Ok(())
 }
@@ -48,7 +48,7 @@ pub(crate) async fn ship(cli: &Cli, name: &str) -> Result<()> {
         in_order(cli, kafka(cli, name, name)?, "shipments")?.build_batch_in_tx(store.clone(), Ship)?;
     let shipments = AmqpDestination::queue(&cli.amqp, name).policy(delivery(cli)).build()?;
     let relay = Relay::builder(store).destination("shipments", shipments).build()?;
-    println!("{} shipped", beside(relay, |stop| worker.run(stop)).await?.ran_ok);
+    println!("{} shipped", run_with_relay(relay, |stop| worker.run(stop)).await?.ran_ok);
     Ok(())
 }
 
@@ -58,7 +58,7 @@ pub(crate) async fn notify(cli: &Cli, folder: &Path, queue: &str) -> Result<()> 
     let config = config.order_key(OrderKey::Header("account".to_owned())).build()?;
     let worker = in_order(cli, AmqpWorker::builder(config), "notices")?.build_in_tx(store.clone(), Notify)?;
     let relay = Relay::builder(store).destination("notices", Print).build()?;
-    println!("{} notified", beside(relay, |stop| worker.run(stop)).await?.ran_ok);
+    println!("{} notified", run_with_relay(relay, |stop| worker.run(stop)).await?.ran_ok);
     Ok(())
 }
 
@@ -71,7 +71,7 @@ fn in_order<A: Adapter>(cli: &Cli, builder: WorkerBuilder<A>, sends_to: &str) ->
 }
 
 /// Runs both until a signal comes, or one of them fails.
-async fn beside<W, E>(relay: Relay, worker: impl FnOnce(CancellationToken) -> W) -> Result<Summary>
+async fn run_with_relay<W, E>(relay: Relay, worker: impl FnOnce(CancellationToken) -> W) -> Result<Summary>
 where
     W: Future<Output = Result<Summary, E>>,
     E: Into<Error>,

@@ -41,9 +41,9 @@ struct Shop {
 }
 
 /// A worker that does not outlive a test that fails.
-struct Started(Child);
+struct WorkerProcess(Child);
 
-impl Drop for Started {
+impl Drop for WorkerProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -63,10 +63,10 @@ impl Shop {
         orders
     }
 
-    fn start(&self, command: &str) -> Started {
+    fn start(&self, command: &str) -> WorkerProcess {
         let notices = || File::options().create(true).append(true).open(self.folder.path().join("notices"));
         let output = if command == "notify" { notices().unwrap().into() } else { Stdio::null() };
-        Started(self.orders(command).stdout(output).spawn().unwrap())
+        WorkerProcess(self.orders(command).stdout(output).spawn().unwrap())
     }
 
     /// How many notices there are, without repeats of an id. Each account's are numbered from 1, as its payments came.
@@ -91,9 +91,9 @@ impl Shop {
     /// Orders and shipments, as `verify` says them.
     fn verified(&self) -> (u64, u64) {
         let output = self.orders("verify").output().unwrap();
-        let said = String::from_utf8(output.stdout).unwrap();
-        assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-        let numbers: Vec<u64> = said.split(' ').filter_map(|word| word.parse().ok()).collect();
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+        let numbers: Vec<u64> = stdout.split(' ').filter_map(|word| word.parse().ok()).collect();
         (numbers[0], numbers[2])
     }
 }
@@ -107,8 +107,8 @@ async fn workers_that_are_killed_book_ship_and_notify_once_and_in_order() {
     let (client, connection) = tokio_postgres::connect(&server, NoTls).await.unwrap();
     tokio::spawn(connection);
     client.batch_execute(&format!("CREATE DATABASE {name}")).await.unwrap();
-    let (place, _) = server.rsplit_once('/').unwrap();
-    let (database, folder) = (format!("{place}/{name}"), TempDir::new().unwrap());
+    let (server_url, _) = server.rsplit_once('/').unwrap();
+    let (database, folder) = (format!("{server_url}/{name}"), TempDir::new().unwrap());
     let shop = Shop { brokers, database, topic: name.clone(), amqp, folder };
 
     let mut produce = example("kafka_worker");

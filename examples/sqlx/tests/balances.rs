@@ -24,12 +24,12 @@ fn each_payment_is_added_once() {
     let Some(server) = address_or_skip(Service::Postgres, "each_payment_is_added_once") else { return };
     let (runtime, name) =
         (tokio::runtime::Runtime::new().unwrap(), format!("sqlx_{:08x}", rand::random::<u32>()));
-    let ask = |address: &str, sql: &str| {
+    let query = |address: &str, sql: &str| {
         runtime.block_on(async {
             sqlx::query_scalar::<_, i64>(sql).fetch_optional(&PgPool::connect(address).await?).await
         })
     };
-    ask(&server, &format!("CREATE DATABASE {name}")).unwrap();
+    query(&server, &format!("CREATE DATABASE {name}")).unwrap();
     let database = format!("{}/{name}", server.rsplit_once('/').unwrap().0);
     let mut produce = program(std::path::Path::new(EXAMPLE).with_file_name("kafka_worker").to_str().unwrap());
     produce.args(["produce", "--create", "--brokers", &brokers, "--topic", &name, "--json"]);
@@ -38,10 +38,10 @@ fn each_payment_is_added_once() {
     let settings = [("EINMAL_KAFKA_BROKERS", &brokers), ("EINMAL_POSTGRES_URL", &database)];
     let mut example = program(EXAMPLE).arg(&name).envs(settings).spawn().unwrap();
     until("all outcomes", || {
-        ask(&database, "SELECT count(*) FROM einmal.records WHERE state = 4").ok() == Some(bookings)
+        query(&database, "SELECT count(*) FROM einmal.records WHERE state = 4").ok() == Some(bookings)
     });
     kill_process(Pid::from_child(&example), Signal::INT).unwrap();
     assert!(example.wait().unwrap().success());
-    assert_eq!(ask(&database, "SELECT sum(payments)::int8 FROM public.balances").unwrap(), bookings);
-    ask(&server, &format!("DROP DATABASE {name} WITH (FORCE)")).unwrap();
+    assert_eq!(query(&database, "SELECT sum(payments)::int8 FROM public.balances").unwrap(), bookings);
+    query(&server, &format!("DROP DATABASE {name} WITH (FORCE)")).unwrap();
 }

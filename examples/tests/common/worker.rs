@@ -16,14 +16,14 @@ const TICK: Duration = Duration::from_millis(10);
 /// No test waits longer than this for one condition; none expects anything to be faster.
 const TICKS: usize = 12_000;
 
-pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(crate) fn until(description: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..TICKS {
         if condition() {
             return;
         }
         std::thread::sleep(TICK);
     }
-    panic!("never came: {what}");
+    panic!("never came: {description}");
 }
 
 /// A program without what the environment of a test says.
@@ -67,8 +67,8 @@ impl Worker {
         Self { child, log, reading: Some(reading) }
     }
 
-    pub(crate) fn says(&self, words: &str) -> bool {
-        self.log.lock().unwrap().contains(words)
+    pub(crate) fn logged(&self, text: &str) -> bool {
+        self.log.lock().unwrap().contains(text)
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -76,10 +76,10 @@ impl Worker {
     }
 
     /// Waits for a condition while it runs.
-    pub(crate) fn until(&mut self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
-        until(what, || {
+    pub(crate) fn until(&mut self, description: &str, mut condition: impl FnMut(&Self) -> bool) {
+        until(description, || {
             let ended = self.child.try_wait().unwrap();
-            assert!(ended.is_none(), "the worker ended by itself before {what}: {ended:?}");
+            assert!(ended.is_none(), "the worker ended by itself before {description}: {ended:?}");
             condition(self)
         });
     }
@@ -109,9 +109,9 @@ impl Worker {
         let address = log.split("metrics at http://").nth(1)?.split("/metrics").next()?;
         let mut stream = TcpStream::connect(address).ok()?;
         write!(stream, "GET {page} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     }
 
@@ -148,7 +148,7 @@ impl Metrics {
     }
 
     /// Rule 12, when nothing is in flight: on the page, and between the page and the counts at the end.
-    pub(crate) fn add_up_to(&self, counts: &Value) {
+    pub(crate) fn assert_matches_counts(&self, counts: &Value) {
         assert_eq!((self.received(), self.sum("einmal_in_flight", "")), (self.answered(), 0), "{}", self.0);
         assert_eq!(counts["in_flight"], 0, "{counts}");
         for (name, count) in counts.as_object().unwrap() {

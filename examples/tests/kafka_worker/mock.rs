@@ -6,25 +6,25 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{Group, PARTITIONS, Worker, ledger, produce, program, ran, start};
+use crate::support::{Group, PARTITIONS, Worker, ledger, produce, program, run_program, start};
 
 const TOPIC: &str = "payments";
 
-struct Place {
+struct Fixture {
     _cluster: MockCluster<'static, DefaultProducerContext>,
     brokers: String,
     group: Group,
     folder: TempDir,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let cluster = MockCluster::new(1).unwrap();
         for topic in [TOPIC, "payments.dead-letter"] {
             cluster.create_topic(topic, PARTITIONS, 1).unwrap();
         }
         let brokers = cluster.bootstrap_servers();
-        let group = Group::of(&brokers, TOPIC);
+        let group = Group::new(&brokers, TOPIC);
         Self { _cluster: cluster, brokers, group, folder: tempfile::tempdir().unwrap() }
     }
 
@@ -32,8 +32,8 @@ impl Place {
         self.folder.path().join(name).to_str().unwrap().to_owned()
     }
 
-    fn start(&self, more: &[&str]) -> Worker {
-        start(&self.brokers, TOPIC, self.folder.path(), more)
+    fn start(&self, extra_args: &[&str]) -> Worker {
+        start(&self.brokers, TOPIC, self.folder.path(), extra_args)
     }
 
     fn until_committed(&self, worker: &mut Worker, messages: usize) {
@@ -42,24 +42,24 @@ impl Place {
 }
 
 #[test]
-fn each_payment_is_booked_once_and_what_fails_is_told() {
-    let place = Place::new();
-    let produced = produce(&place.brokers, TOPIC, &["--count", "2000", "--bad", "2", "--seed", "5"]);
+fn each_payment_is_booked_once_and_rejections_are_counted() {
+    let fixture = Fixture::new();
+    let produced = produce(&fixture.brokers, TOPIC, &["--count", "2000", "--bad", "2", "--seed", "5"]);
     let bookings = produced["bookings"].as_u64().unwrap();
     assert!(bookings < 1400, "some are refused: {produced}");
-    let ledger_file = place.path("ledger");
-    let more = ["--ledger", &ledger_file, "--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"];
-    let mut worker = place.start(&more);
-    place.until_committed(&mut worker, 2000);
+    let ledger_file = fixture.path("ledger");
+    let extra_args = ["--ledger", &ledger_file, "--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"];
+    let mut worker = fixture.start(&extra_args);
+    fixture.until_committed(&mut worker, 2000);
     worker.until("a quiet page", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
-    worker.until("a line of counters", |worker| worker.says("received 2000 | "));
+    worker.until("a line of counters", |worker| worker.logged("received 2000 | "));
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
     assert!(page.sum("einmal_runs_total", "") > 1400, "none failed:\n{}", page.0);
     assert_eq!(page.sum("einmal_dead_lettered_total", "reason=\"rejected\""), 1400 - bookings);
 
     let counts = worker.drain(Signal::TERM);
-    page.add_up_to(&counts);
+    page.assert_matches_counts(&counts);
     assert_eq!((&counts["received"], &counts["ran_ok"]), (&2000.into(), &bookings.into()), "{counts}");
     let (ids, cents) = ledger(ledger_file.as_ref());
     assert!(ids.values().all(|times| *times == 1), "{ids:?}");
@@ -67,10 +67,10 @@ fn each_payment_is_booked_once_and_what_fails_is_told() {
 }
 
 #[test]
-fn the_inbox_doubles_nothing_when_it_is_killed() {
-    let place = Place::new();
-    let produced = produce(&place.brokers, TOPIC, &["--count", "2000"]);
-    let mut worker = place.start(&["--inbox", "--slow", "5ms"]);
+fn killed_inbox_worker_books_each_payment_once() {
+    let fixture = Fixture::new();
+    let produced = produce(&fixture.brokers, TOPIC, &["--count", "2000"]);
+    let mut worker = fixture.start(&["--inbox", "--slow", "5ms"]);
     worker.until("work in flight", |worker| {
         let page = worker.metrics();
         page.answered() > 200 && page.received() > page.answered()
@@ -78,19 +78,19 @@ fn the_inbox_doubles_nothing_when_it_is_killed() {
     worker.signal(Signal::KILL);
     assert_eq!(worker.end().0, None);
 
-    let mut worker = place.start(&["--inbox"]);
-    place.until_committed(&mut worker, 2000);
-    let store = place.path("store");
-    let running = ran(&["accounts", "--store", &store]);
+    let mut worker = fixture.start(&["--inbox"]);
+    fixture.until_committed(&mut worker, 2000);
+    let store = fixture.path("store");
+    let running = run_program(&["accounts", "--store", &store]);
     assert_eq!(running.status.code(), Some(1), "one process at a time has the store");
-    let says = String::from_utf8(running.stderr).unwrap();
-    assert!(says.contains("is open elsewhere; stop the other one first\n"), "{says}");
+    let stderr = String::from_utf8(running.stderr).unwrap();
+    assert!(stderr.contains("is open elsewhere; stop the other one first\n"), "{stderr}");
     worker.drain(Signal::INT);
     // Nobody reads it, as behind `head`.
     let (unread, stdout) = std::io::pipe().unwrap();
     drop(unread);
     assert!(program().args(["accounts", "--store", &store]).stdout(stdout).status().unwrap().success());
-    let output = ran(&["accounts", "--store", &store]);
+    let output = run_program(&["accounts", "--store", &store]);
     let lines = String::from_utf8(output.stdout).unwrap();
     let lines: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let sum = |name| lines.iter().map(|line| line[name].as_i64().unwrap()).sum::<i64>();
@@ -99,22 +99,22 @@ fn the_inbox_doubles_nothing_when_it_is_killed() {
 }
 
 #[test]
-fn a_second_signal_ends_at_once() {
-    let place = Place::new();
-    produce(&place.brokers, TOPIC, &["--count", "10"]);
-    let mut worker = place.start(&["--slow", "1h", "--drain", "1h"]);
+fn second_signal_exits_immediately() {
+    let fixture = Fixture::new();
+    produce(&fixture.brokers, TOPIC, &["--count", "10"]);
+    let mut worker = fixture.start(&["--slow", "1h", "--drain", "1h"]);
     worker.until("a handler", |worker| worker.metrics().sum("einmal_runs_total", "") > 0);
     worker.signal(Signal::INT);
     // As `timeout` does it: to the process, and to its group.
     worker.signal(Signal::INT);
-    worker.until("the first to be told", |worker| worker.says("another signal would end it at once"));
+    worker.until("the first to be told", |worker| worker.logged("another signal would end it at once"));
     worker.signal(Signal::TERM);
     assert_eq!(worker.end().0, Some(130));
 }
 
 /// Nobody listens there. So it is not ready, but alive: the client tries again.
 #[test]
-fn secrets_are_shown_nowhere_and_a_missing_broker_is_no_reason_to_restart() {
+fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let properties = folder.path().join("client.properties");
     let secrets = "security.protocol=sasl_plaintext\nsasl.mechanism=PLAIN\nsasl.password=hunter2\n";
@@ -124,7 +124,7 @@ fn secrets_are_shown_nowhere_and_a_missing_broker_is_no_reason_to_restart() {
     command.args(["--report-every", "1s", "--set", "sasl.username=hunter2"]);
     command.arg("--store").arg(folder.path().join("store")).arg("--properties").arg(&properties);
     let mut worker = Worker::spawn(command.env("RUST_LOG", "debug"));
-    worker.until("the settings in the log", |worker| worker.says("sasl.password"));
+    worker.until("the settings in the log", |worker| worker.logged("sasl.password"));
     let mut last = String::new();
     worker.until("the broker to be missed", |worker| {
         last = format!("{:?}", worker.get("/health"));
@@ -146,14 +146,14 @@ fn secrets_are_shown_nowhere_and_a_missing_broker_is_no_reason_to_restart() {
 }
 
 #[test]
-fn settings_that_can_not_be_used_are_another_exit_code_than_failures() {
+fn invalid_settings_exit_with_2_and_other_failures_with_1() {
     let folder = tempfile::tempdir().unwrap();
     let store = folder.path().join("store").to_str().unwrap().to_owned();
-    let consume = |more: &[&str]| {
-        let output = ran(&[&["consume", "--brokers", "127.0.0.1:1", "--store", &store], more].concat());
+    let consume = |extra_args: &[&str]| {
+        let output = run_program(&[&["consume", "--brokers", "127.0.0.1:1", "--store", &store], extra_args].concat());
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
-    for (more, words) in [
+    for (extra_args, text) in [
         (["--set", "enable.auto.commit=true"], "enable.auto.commit"),
         (["--set", "sasl.pasword=hunter2"], "`sasl.pasword`"),
         (["--set", "hunter2"], "--set number 1"),
@@ -162,9 +162,9 @@ fn settings_that_can_not_be_used_are_another_exit_code_than_failures() {
         (["--slow", "1"], "time unit needed"),
         (["--fail-rate", "101"], "0..=100"),
     ] {
-        let (code, told) = consume(&more);
-        assert!(code == Some(2) && told.contains(words) && !told.contains("hunter2"), "{more:?}: {told}");
+        let (code, stderr) = consume(&extra_args);
+        assert!(code == Some(2) && stderr.contains(text) && !stderr.contains("hunter2"), "{extra_args:?}: {stderr}");
     }
-    let (code, told) = consume(&["--ledger", "/nowhere/ledger"]);
-    assert!(code == Some(1) && told.contains("the ledger /nowhere/ledger"), "{told}");
+    let (code, stderr) = consume(&["--ledger", "/nowhere/ledger"]);
+    assert!(code == Some(1) && stderr.contains("the ledger /nowhere/ledger"), "{stderr}");
 }

@@ -9,8 +9,8 @@ const MESSAGES: usize = 10_000;
 
 /// Stopped by SIGTERM and SIGINT with work in flight, started again, until all is committed.
 #[test]
-fn stopped_in_the_middle_again_and_again_each_payment_is_booked_once() {
-    let test = "stopped_in_the_middle_again_and_again_each_payment_is_booked_once";
+fn repeated_graceful_shutdowns_book_each_payment_once() {
+    let test = "repeated_graceful_shutdowns_book_each_payment_once";
     let Some(brokers) = address_or_skip(Service::Kafka, test) else { return };
     let topic = format!("kafka-worker-{:016x}", rand::random::<u64>());
     let produced =
@@ -18,12 +18,12 @@ fn stopped_in_the_middle_again_and_again_each_payment_is_booked_once() {
     let bookings = produced["bookings"].as_u64().unwrap();
     assert_eq!((&produced["messages"], bookings), (&MESSAGES.into(), 7_000));
 
-    let group = Group::of(&brokers, &topic);
+    let group = Group::new(&brokers, &topic);
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("ledger");
-    let start = |more: &[&str]| {
-        let more = [&["--ledger", file.to_str().unwrap()], more].concat();
-        start(&brokers, &topic, folder.path(), &more)
+    let start = |extra_args: &[&str]| {
+        let extra_args = [&["--ledger", file.to_str().unwrap()], extra_args].concat();
+        start(&brokers, &topic, folder.path(), &extra_args)
     };
     let mut handled = 0;
     let mut add = |counts: &serde_json::Value| {
@@ -50,14 +50,14 @@ fn stopped_in_the_middle_again_and_again_each_payment_is_booked_once() {
     let mut worker = start(&[]);
     worker.until("the commit of everything", |_| group.committed() == MESSAGES);
     assert!(
-        !worker.says("WARN einmal_kafka::client::topics"),
+        !worker.logged("WARN einmal_kafka::client::topics"),
         "`produce --create` makes what `consume` asks for"
     );
     worker.until("a quiet page", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
     let counts = worker.drain(Signal::TERM);
-    page.add_up_to(&counts);
+    page.assert_matches_counts(&counts);
     assert_eq!(add(&counts), bookings, "something ran again");
     let (ids, cents) = ledger(&file);
     assert_eq!((ids.len() as u64, ids.values().max()), (bookings, Some(&1)));

@@ -16,24 +16,24 @@ pub(crate) fn program() -> Command {
     crate::worker::program(env!("CARGO_BIN_EXE_kafka_worker"))
 }
 
-pub(crate) fn ran(args: &[&str]) -> Output {
+pub(crate) fn run_program(args: &[&str]) -> Output {
     program().args(args).output().unwrap()
 }
 
 /// Produces, and says what a worker must come to.
-pub(crate) fn produce(brokers: &str, topic: &str, more: &[&str]) -> Value {
+pub(crate) fn produce(brokers: &str, topic: &str, extra_args: &[&str]) -> Value {
     let args = ["produce", "--brokers", brokers, "--topic", topic, "--json"];
-    crate::worker::produced(program().args(args).args(more))
+    crate::worker::produced(program().args(args).args(extra_args))
 }
 
 /// `consume` with `folder` for its store, and members that are missed after seconds.
-pub(crate) fn start(brokers: &str, topic: &str, folder: &Path, more: &[&str]) -> Worker {
+pub(crate) fn start(brokers: &str, topic: &str, folder: &Path, extra_args: &[&str]) -> Worker {
     let store = folder.join("store");
     let mut command = program();
     command.args(["consume", "--brokers", brokers, "--topic", topic, "--group", topic, "--json"]);
     command.args(["--metrics", "127.0.0.1:0", "--revoke-drain", "2s", "--report-every", "1s"]);
     command.args(["--set", "session.timeout.ms=6000", "--set", "heartbeat.interval.ms=500"]);
-    command.arg("--store").arg(store).args(more);
+    command.arg("--store").arg(store).args(extra_args);
     Worker::spawn(&mut command)
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(crate) fn of(brokers: &str, topic: &str) -> Self {
+    pub(crate) fn new(brokers: &str, topic: &str) -> Self {
         let mut client = ClientConfig::new();
         client.set("bootstrap.servers", brokers).set("group.id", topic);
         Self { observer: client.create().unwrap(), topic: topic.to_owned() }

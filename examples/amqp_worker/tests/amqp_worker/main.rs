@@ -7,7 +7,7 @@
     reason = "a test says what is wrong by failing"
 )]
 
-mod alone;
+mod without_broker;
 mod real;
 mod support;
 #[path = "../../../tests/common/worker.rs"]

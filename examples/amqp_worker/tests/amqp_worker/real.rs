@@ -6,56 +6,56 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope, SledConfig, SledStore};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Place, TYPES, program};
+use crate::support::{Fixture, TYPES, program};
 use crate::worker::{ledger, lines};
 
 #[test]
-fn each_payment_is_booked_once_and_produced_again_none_is() {
+fn each_payment_is_booked_once_even_if_all_are_produced_again() {
     for queue_type in TYPES {
-        let test = "each_payment_is_booked_once_and_produced_again_none_is";
-        let Some(place) = Place::new(test, queue_type) else { return };
+        let test = "each_payment_is_booked_once_even_if_all_are_produced_again";
+        let Some(fixture) = Fixture::new(test, queue_type) else { return };
         let stream = ["--count", "3000", "--bad", "2", "--seed", "5"];
-        let produced = place.produce(&stream);
+        let produced = fixture.produce(&stream);
         let bookings = produced["bookings"].as_u64().unwrap();
         let refused = 2100 - bookings;
         assert!(refused > 0, "none are refused: {produced}");
-        let mut worker = place.start(&["--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"]);
-        place.until_done(&mut worker);
+        let mut worker = fixture.start(&["--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"]);
+        fixture.until_done(&mut worker);
         assert_eq!(worker.get("/health").unwrap().0, 200);
         let page = worker.metrics();
         assert!(page.sum("einmal_runs_total", "") > 2100, "none failed:\n{}", page.0);
         assert_eq!(page.sum("einmal_dead_lettered_total", "reason=\"rejected\""), refused);
         let counts = worker.drain(Signal::TERM);
-        page.add_up_to(&counts);
+        page.assert_matches_counts(&counts);
         assert_eq!((&counts["received"], &counts["ran_ok"]), (&3000.into(), &bookings.into()), "{counts}");
-        let letters = format!("{}.dead-letter", place.queue);
-        assert_eq!((place.waiting(&place.queue).0, u64::from(place.waiting(&letters).0)), (0, refused));
-        booked_once(&place, &produced);
+        let dead_letter_queue = format!("{}.dead-letter", fixture.queue);
+        assert_eq!((fixture.waiting(&fixture.queue).0, u64::from(fixture.waiting(&dead_letter_queue).0)), (0, refused));
+        booked_once(&fixture, &produced);
 
-        assert_eq!(place.produce(&stream), produced);
-        let mut worker = place.start(&[]);
-        place.until_done(&mut worker);
+        assert_eq!(fixture.produce(&stream), produced);
+        let mut worker = fixture.start(&[]);
+        fixture.until_done(&mut worker);
         let counts = worker.drain(Signal::TERM);
         assert_eq!((&counts["received"], &counts["duplicate"]), (&3000.into(), &3000.into()), "{counts}");
-        booked_once(&place, &produced);
+        booked_once(&fixture, &produced);
     }
 }
 
-fn booked_once(place: &Place, produced: &Value) {
-    let (ids, cents) = ledger(place.path("ledger").as_ref());
+fn booked_once(fixture: &Fixture, produced: &Value) {
+    let (ids, cents) = ledger(fixture.path("ledger").as_ref());
     assert_eq!((&produced["bookings"], &produced["cents"]), (&ids.len().into(), &cents.into()));
     assert!(ids.values().all(|times| *times == 1), "{ids:?}");
 }
 
 #[test]
-fn killed_in_the_middle_nothing_is_lost_and_only_what_was_in_flight_repeats() {
+fn killed_worker_loses_nothing_and_repeats_only_messages_in_flight() {
     const PREFETCH: usize = 64;
     for queue_type in TYPES {
-        let test = "killed_in_the_middle_nothing_is_lost_and_only_what_was_in_flight_repeats";
-        let Some(place) = Place::new(test, queue_type) else { return };
-        let produced = place.produce(&["--count", "3000"]);
-        let file = place.path("ledger");
-        let mut worker = place.start(&["--slow", "100ms", "--prefetch", &PREFETCH.to_string()]);
+        let test = "killed_worker_loses_nothing_and_repeats_only_messages_in_flight";
+        let Some(fixture) = Fixture::new(test, queue_type) else { return };
+        let produced = fixture.produce(&["--count", "3000"]);
+        let file = fixture.path("ledger");
+        let mut worker = fixture.start(&["--slow", "100ms", "--prefetch", &PREFETCH.to_string()]);
         worker.until("work in flight", |worker| {
             let page = worker.metrics();
             lines(file.as_ref()) > 500 && page.received() > page.answered()
@@ -64,10 +64,10 @@ fn killed_in_the_middle_nothing_is_lost_and_only_what_was_in_flight_repeats() {
         assert_eq!(worker.end().0, None);
         let before = ledger(file.as_ref()).0;
         assert!(before.len() < 2100, "nothing was left to do");
-        let completed = completed(&place, &before);
+        let completed = completed(&fixture, &before);
 
-        let mut worker = place.start(&[]);
-        place.until_done(&mut worker);
+        let mut worker = fixture.start(&[]);
+        fixture.until_done(&mut worker);
         worker.drain(Signal::TERM);
         let (ids, _) = ledger(file.as_ref());
         assert_eq!(produced["bookings"], ids.len(), "something is lost");
@@ -78,10 +78,10 @@ fn killed_in_the_middle_nothing_is_lost_and_only_what_was_in_flight_repeats() {
 }
 
 /// Whether the store has the outcome of each of these.
-fn completed(place: &Place, ids: &HashMap<String, usize>) -> HashMap<String, bool> {
+fn completed(fixture: &Fixture, ids: &HashMap<String, usize>) -> HashMap<String, bool> {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let store = SledStore::open(SledConfig::new(place.path("store")).unwrap()).await.unwrap();
-        let scope = Scope::new(&place.queue).unwrap();
+        let store = SledStore::open(SledConfig::new(fixture.path("store")).unwrap()).await.unwrap();
+        let scope = Scope::new(&fixture.queue).unwrap();
         let mut completed = HashMap::new();
         for id in ids.keys() {
             let key = DedupKey::new(scope.clone(), MessageId::new(id).unwrap());
@@ -94,14 +94,14 @@ fn completed(place: &Place, ids: &HashMap<String, usize>) -> HashMap<String, boo
 }
 
 #[test]
-fn stopped_by_ctrl_c_again_and_again_each_payment_is_booked_once() {
-    let test = "stopped_by_ctrl_c_again_and_again_each_payment_is_booked_once";
-    let Some(place) = Place::new(test, "quorum") else { return };
-    let produced = place.produce(&["--count", "5000"]);
-    let file = place.path("ledger");
+fn repeated_ctrl_c_books_each_payment_once() {
+    let test = "repeated_ctrl_c_books_each_payment_once";
+    let Some(fixture) = Fixture::new(test, "quorum") else { return };
+    let produced = fixture.produce(&["--count", "5000"]);
+    let file = fixture.path("ledger");
     let mut handled = 0;
     for enough in [300, 1_000, 2_000] {
-        let mut worker = place.start(&["--slow", "100ms", "--lanes", "key"]);
+        let mut worker = fixture.start(&["--slow", "100ms", "--lanes", "key"]);
         worker.until("work in flight", |worker| {
             let page = worker.metrics();
             lines(file.as_ref()) >= enough && page.received() > page.answered()
@@ -112,19 +112,19 @@ fn stopped_by_ctrl_c_again_and_again_each_payment_is_booked_once() {
         handled += counts["ran_ok"].as_u64().unwrap();
         assert_eq!((handled, &counts["in_flight"]), (lines(file.as_ref()) as u64, &0.into()), "{counts}");
     }
-    let mut worker = place.start(&["--lanes", "key"]);
-    place.until_done(&mut worker);
+    let mut worker = fixture.start(&["--lanes", "key"]);
+    fixture.until_done(&mut worker);
     let counts = worker.drain(Signal::INT);
     handled += counts["ran_ok"].as_u64().unwrap();
     assert_eq!(produced["bookings"], handled, "something ran again");
-    booked_once(&place, &produced);
+    booked_once(&fixture, &produced);
 }
 
 #[test]
-fn the_inbox_doubles_nothing_when_it_is_killed() {
-    let Some(place) = Place::new("the_inbox_doubles_nothing_when_it_is_killed", "quorum") else { return };
-    let produced = place.produce(&["--count", "2000"]);
-    let mut worker = place.start(&["--inbox", "--slow", "100ms"]);
+fn killed_inbox_worker_books_each_payment_once() {
+    let Some(fixture) = Fixture::new("killed_inbox_worker_books_each_payment_once", "quorum") else { return };
+    let produced = fixture.produce(&["--count", "2000"]);
+    let mut worker = fixture.start(&["--inbox", "--slow", "100ms"]);
     worker.until("work in flight", |worker| {
         let page = worker.metrics();
         page.answered() > 200 && page.received() > page.answered()
@@ -132,10 +132,10 @@ fn the_inbox_doubles_nothing_when_it_is_killed() {
     worker.signal(Signal::KILL);
     assert_eq!(worker.end().0, None);
 
-    let mut worker = place.start(&["--inbox"]);
-    place.until_done(&mut worker);
+    let mut worker = fixture.start(&["--inbox"]);
+    fixture.until_done(&mut worker);
     worker.drain(Signal::INT);
-    let output = program().args(["accounts", "--store", &place.path("store")]).output().unwrap();
+    let output = program().args(["accounts", "--store", &fixture.path("store")]).output().unwrap();
     let lines = String::from_utf8(output.stdout).unwrap();
     let lines: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let sum = |name| lines.iter().map(|line| line[name].as_i64().unwrap()).sum::<i64>();
@@ -143,20 +143,20 @@ fn the_inbox_doubles_nothing_when_it_is_killed() {
 }
 
 #[test]
-fn a_queue_that_is_missing_or_of_another_type_is_told() {
-    let Some(place) = Place::new("a_queue_that_is_missing_or_of_another_type_is_told", "classic") else {
+fn missing_queue_or_wrong_queue_type_is_reported() {
+    let Some(fixture) = Fixture::new("missing_queue_or_wrong_queue_type_is_reported", "classic") else {
         return;
     };
-    let run = |command: &str, more: &[&str]| {
-        let output = place.told(command).env_remove("EINMAL_DECLARE").args(more).output().unwrap();
+    let run = |command: &str, extra_args: &[&str]| {
+        let output = fixture.command(command).env_remove("EINMAL_DECLARE").args(extra_args).output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
-    let (code, told) = run("produce", &["--count", "20"]);
-    assert!(code == Some(1) && told.contains("did not keep 20 of 20 messages"), "{told}");
-    place.produce(&["--count", "1"]);
-    let store = place.path("store");
-    for (command, more) in [("produce", &[][..]), ("consume", &["--store", &store])] {
-        let (code, told) = run(command, &[&["--declare", "quorum"], more].concat());
-        assert!(code == Some(2) && told.contains("is there, and not as it was to be made"), "{told}");
+    let (code, stderr) = run("produce", &["--count", "20"]);
+    assert!(code == Some(1) && stderr.contains("did not keep 20 of 20 messages"), "{stderr}");
+    fixture.produce(&["--count", "1"]);
+    let store = fixture.path("store");
+    for (command, extra_args) in [("produce", &[][..]), ("consume", &["--store", &store])] {
+        let (code, stderr) = run(command, &[&["--declare", "quorum"], extra_args].concat());
+        assert!(code == Some(2) && stderr.contains("is there, and not as it was to be made"), "{stderr}");
     }
 }

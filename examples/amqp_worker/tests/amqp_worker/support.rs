@@ -20,18 +20,18 @@ pub(crate) fn program() -> Command {
 }
 
 /// A queue, and a folder for its worker's store.
-pub(crate) struct Place {
+pub(crate) struct Fixture {
     url: String,
     pub(crate) queue: String,
     queue_type: &'static str,
     pub(crate) folder: TempDir,
     /// How many messages the last worker was started for.
-    waited: Cell<u64>,
+    expected_messages: Cell<u64>,
     runtime: Runtime,
     connection: Connection,
 }
 
-impl Place {
+impl Fixture {
     /// `None` when there is no broker, and the test is skipped. `produce` makes the queue.
     pub(crate) fn new(test: &str, queue_type: &'static str) -> Option<Self> {
         let url = address_or_skip(Service::RabbitMq, test)?;
@@ -39,34 +39,34 @@ impl Place {
         let runtime = Runtime::new().unwrap();
         let connection = runtime.block_on(Connection::connect(&url, ConnectionProperties::default()));
         let (connection, folder) = (connection.unwrap(), tempfile::tempdir().unwrap());
-        Some(Self { url, queue, queue_type, folder, waited: Cell::new(0), runtime, connection })
+        Some(Self { url, queue, queue_type, folder, expected_messages: Cell::new(0), runtime, connection })
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
         self.folder.path().join(name).to_str().unwrap().to_owned()
     }
 
-    pub(crate) fn told(&self, command: &str) -> Command {
+    pub(crate) fn command(&self, command: &str) -> Command {
         let mut program = program();
         program.env("EINMAL_AMQP_URL", &self.url).env("EINMAL_DECLARE", self.queue_type);
         program.args([command, "--json", "--queue", &self.queue]);
         program
     }
 
-    pub(crate) fn produce(&self, more: &[&str]) -> Value {
-        produced(self.told("produce").args(more))
+    pub(crate) fn produce(&self, extra_args: &[&str]) -> Value {
+        produced(self.command("produce").args(extra_args))
     }
 
     /// `consume`, with a ledger.
-    pub(crate) fn start(&self, more: &[&str]) -> Worker {
-        self.until_left();
-        self.waited.set(self.waiting(&self.queue).0.into());
-        let mut command = self.told("consume");
+    pub(crate) fn start(&self, extra_args: &[&str]) -> Worker {
+        self.until_no_consumer();
+        self.expected_messages.set(self.waiting(&self.queue).0.into());
+        let mut command = self.command("consume");
         command.args(["--metrics", "127.0.0.1:0", "--report-every", "1s", "--store", &self.path("store")]);
-        if !more.contains(&"--inbox") {
+        if !extra_args.contains(&"--inbox") {
             command.args(["--ledger", &self.path("ledger")]);
         }
-        Worker::spawn(command.args(more))
+        Worker::spawn(command.args(extra_args))
     }
 
     /// Waits until nothing waits in the queue, and the worker has nothing either. What is on its way from one to the
@@ -74,7 +74,7 @@ impl Place {
     pub(crate) fn until_done(&self, worker: &mut Worker) {
         worker.until("the end of the queue", |worker| {
             let page = worker.metrics();
-            page.answered() >= self.waited.get()
+            page.answered() >= self.expected_messages.get()
                 && self.waiting(&self.queue).0 == 0
                 && page.sum("einmal_in_flight", "") == 0
                 && page.received() == page.answered()
@@ -82,19 +82,19 @@ impl Place {
     }
 
     /// Waits until the broker has back what a killed worker had.
-    fn until_left(&self) {
+    fn until_no_consumer(&self) {
         until("the broker to miss the worker", || self.waiting(&self.queue).1 == 0);
     }
 
     /// How many messages of a queue are with no consumer, and how many consumers it has.
     pub(crate) fn waiting(&self, queue: &str) -> (u32, u32) {
-        let look = async {
+        let inspect = async {
             let channel = self.connection.create_channel().await?;
             let options = QueueDeclareOptions::default().passive();
             let queue = channel.queue_declare(queue.into(), options, FieldTable::default()).await?;
             channel.close(200, "done".into()).await?;
             lapin::Result::Ok((queue.message_count(), queue.consumer_count()))
         };
-        self.runtime.block_on(look).unwrap()
+        self.runtime.block_on(inspect).unwrap()
     }
 }

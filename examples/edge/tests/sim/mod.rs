@@ -40,8 +40,8 @@ impl Gateway {
 
     /// Told to stop, it drains.
     pub(crate) fn terminate(&mut self) {
-        let told = Command::new("kill").arg(self.id().to_string()).status().unwrap();
-        assert!(told.success());
+        let ack_reader = Command::new("kill").arg(self.id().to_string()).status().unwrap();
+        assert!(ack_reader.success());
         self.end();
     }
 
@@ -65,10 +65,10 @@ impl Drop for Gateway {
 /// not settled, and some of what was.
 pub(crate) struct Device {
     address: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<DeviceState>,
 }
 
-struct Shared {
+struct DeviceState {
     events: Vec<String>,
     settled: AtomicUsize,
     sent: AtomicUsize,
@@ -76,23 +76,23 @@ struct Shared {
 }
 
 /// How many settled lines it repeats.
-const AGAIN: usize = 50;
+const RESENT_LINES: usize = 50;
 /// After so many lines it hangs up.
-const HANG_UP: usize = 700;
+const LINES_PER_CONNECTION: usize = 700;
 /// So many lines it keeps until they are settled; then it measures nothing more.
-const KEEPS: usize = 300;
+const MAX_UNSETTLED: usize = 300;
 
 impl Device {
     pub(crate) fn start(events: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let zero = || AtomicUsize::new(0);
-        let shared = Arc::new(Shared { events, settled: zero(), sent: zero(), repeated: zero() });
-        let ours = Arc::clone(&shared);
+        let shared = Arc::new(DeviceState { events, settled: zero(), sent: zero(), repeated: zero() });
+        let shared_clone = Arc::clone(&shared);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 // A gateway that is killed is an error of the stream.
-                let _ = ours.serve(stream.unwrap());
+                let _ = shared_clone.serve(stream.unwrap());
             }
         });
         Self { address, shared }
@@ -112,32 +112,32 @@ impl Device {
     }
 }
 
-impl Shared {
+impl DeviceState {
     fn serve(self: &Arc<Self>, mut stream: TcpStream) -> std::io::Result<()> {
-        let first = self.settled.load(Ordering::SeqCst).saturating_sub(AGAIN);
+        let first = self.settled.load(Ordering::SeqCst).saturating_sub(RESENT_LINES);
         let sent = self.sent.load(Ordering::SeqCst);
         self.repeated.fetch_add(sent.saturating_sub(first), Ordering::SeqCst);
-        let (ours, answers) = (Arc::clone(self), stream.try_clone()?);
-        let told = std::thread::spawn(move || {
-            for line in BufReader::new(answers).lines() {
+        let (shared_clone, acks) = (Arc::clone(self), stream.try_clone()?);
+        let ack_reader = std::thread::spawn(move || {
+            for line in BufReader::new(acks).lines() {
                 let Ok(line) = line else { return };
                 // A line that a kill cut short says nothing.
                 let Ok(line) = serde_json::from_str::<Value>(&line) else { return };
                 let settled = first + usize::try_from(line["settled"].as_u64().unwrap()).unwrap();
-                ours.settled.fetch_max(settled, Ordering::SeqCst);
+                shared_clone.settled.fetch_max(settled, Ordering::SeqCst);
             }
         });
-        for (lines, at) in (first..self.events.len()).enumerate() {
-            while at >= self.settled.load(Ordering::SeqCst) + KEEPS {
-                if told.is_finished() {
+        for (lines, index) in (first..self.events.len()).enumerate() {
+            while index >= self.settled.load(Ordering::SeqCst) + MAX_UNSETTLED {
+                if ack_reader.is_finished() {
                     return Ok(());
                 }
                 std::thread::sleep(Duration::from_millis(1));
             }
-            stream.write_all(self.events[at].as_bytes())?;
+            stream.write_all(self.events[index].as_bytes())?;
             stream.write_all(b"\n")?;
-            self.sent.fetch_max(at + 1, Ordering::SeqCst);
-            let hang_up = lines == HANG_UP;
+            self.sent.fetch_max(index + 1, Ordering::SeqCst);
+            let hang_up = lines == LINES_PER_CONNECTION;
             if hang_up {
                 stream.write_all(br#"{"id":"half"#)?;
                 stream.shutdown(std::net::Shutdown::Both)?;
@@ -145,7 +145,7 @@ impl Shared {
             }
         }
         // Until the gateway goes, or the connection is gone.
-        told.join().unwrap();
+        ack_reader.join().unwrap();
         Ok(())
     }
 }
@@ -162,10 +162,10 @@ impl Downstream {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (seen, repeated) = (Arc::<Mutex<HashMap<_, _>>>::default(), Arc::<AtomicUsize>::default());
-        let (ours, again) = (Arc::clone(&seen), Arc::clone(&repeated));
+        let (shared_clone, repeated_clone) = (Arc::clone(&seen), Arc::clone(&repeated));
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let _ = serve(stream.unwrap(), &ours, &again);
+                let _ = serve(stream.unwrap(), &shared_clone, &repeated_clone);
             }
         });
         Self { address, seen, repeated }

@@ -55,9 +55,9 @@ impl fmt::Debug for Property {
 }
 
 impl Property {
-    fn put(&self, client: &mut ClientConfig, place: &str) -> Result<(), BadProperty> {
+    fn apply(&self, client: &mut ClientConfig, location: &str) -> Result<(), BadProperty> {
         let Some((name, value)) = &self.0 else {
-            return Err(BadProperty(format!("{place} is not NAME=VALUE")));
+            return Err(BadProperty(format!("{location} is not NAME=VALUE")));
         };
         let flag = match name.as_str() {
             "bootstrap.servers" | "metadata.broker.list" => "--brokers",
@@ -67,7 +67,7 @@ impl Property {
                 return Ok(());
             }
         };
-        Err(BadProperty(format!("{place} sets {name}: use {flag}")))
+        Err(BadProperty(format!("{location} sets {name}: use {flag}")))
     }
 }
 
@@ -79,7 +79,7 @@ impl ClientArgs {
             read(path, &mut client)?;
         }
         for (number, property) in self.set.iter().enumerate() {
-            property.put(&mut client, &format!("--set number {}", number + 1))?;
+            property.apply(&mut client, &format!("--set number {}", number + 1))?;
         }
         client.set("bootstrap.servers", &self.brokers);
         einmal_kafka::tidy(&mut client)?;
@@ -96,7 +96,7 @@ fn read(path: &Path, client: &mut ClientConfig) -> Result<()> {
             continue;
         }
         let Ok(property) = line.parse::<Property>();
-        property.put(client, &format!("line {} of {shown}", number + 1))?;
+        property.apply(client, &format!("line {} of {shown}", number + 1))?;
     }
     Ok(())
 }
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_go_before_the_file() {
+    fn flags_override_the_properties_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "# ours\n\nsasl.password = a=b \nacks=1\n").unwrap();
         let client = args(&["acks=all"], Some(file.path())).config().unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_used_is_told_without_its_text() {
+    fn invalid_property_is_reported_without_its_value() {
         let refused = |args: &ClientArgs| {
             let error = args.config().unwrap_err();
             assert!(error.is::<BadProperty>());

@@ -17,12 +17,12 @@ use rdkafka::producer::{BaseRecord, DeliveryResult, Producer, ProducerContext, T
 
 use crate::client::{ClientArgs, without_values};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const REACH: Duration = Duration::from_secs(10);
+const BROKER_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const BROKERS_DEFAULT: i32 = -1;
 /// More than a topic takes by default, for a dead letter has headers of its own.
-const OF_LETTERS: &str = "2097152";
-const QUEUE_FULL: Duration = Duration::from_millis(10);
+const DEAD_LETTER_MAX_BYTES: &str = "2097152";
+const QUEUE_FULL_BACKOFF: Duration = Duration::from_millis(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -46,28 +46,28 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args) -> Result<()> {
     let config = args.client.config()?;
-    reach(&config).await?;
+    check_connection(&config).await?;
     if args.create {
         create(&config, args).await?;
     }
-    let failures = Failures::default();
+    let failures = FailureCounter::default();
     let failed = Arc::clone(&failures.0);
     let mut idempotent = config.clone();
     if idempotent.get("enable.idempotence").is_none() {
         // Its own retries make no repeats: only those that were asked for.
         idempotent.set("enable.idempotence", "true");
     }
-    let producer: ThreadedProducer<Failures> =
+    let producer: ThreadedProducer<FailureCounter> =
         idempotent.create_with_context(failures).map_err(without_values).context("the producer")?;
     let produced = args.payments.each(async |payment| send(&producer, args, &payment).await).await?;
-    let flushed = producer.flush(PATIENCE);
+    let flushed = producer.flush(BROKER_TIMEOUT);
     let lost = failed.load(Ordering::SeqCst);
     ensure!(lost == 0, "the broker did not take {lost} of {} messages", produced.messages);
     flushed.with_context(|| format!("{} messages are not confirmed", producer.in_flight_count()))?;
     args.payments.print(&produced)
 }
 
-async fn send(producer: &ThreadedProducer<Failures>, args: &Args, payment: &Payment) -> Result<()> {
+async fn send(producer: &ThreadedProducer<FailureCounter>, args: &Args, payment: &Payment) -> Result<()> {
     let payload = serde_json::to_vec(payment)?;
     // The account orders its payments; the id is another thing.
     let key = payment.account.to_string();
@@ -76,9 +76,9 @@ async fn send(producer: &ThreadedProducer<Failures>, args: &Args, payment: &Paym
     loop {
         match producer.send(record) {
             Ok(()) => return Ok(()),
-            Err((error, back)) if error.rdkafka_error_code() == Some(RDKafkaErrorCode::QueueFull) => {
-                record = back;
-                tokio::time::sleep(QUEUE_FULL).await;
+            Err((error, returned)) if error.rdkafka_error_code() == Some(RDKafkaErrorCode::QueueFull) => {
+                record = returned;
+                tokio::time::sleep(QUEUE_FULL_BACKOFF).await;
             }
             Err((error, _)) => return Err(error).context("a message could not be sent"),
         }
@@ -86,20 +86,20 @@ async fn send(producer: &ThreadedProducer<Failures>, args: &Args, payment: &Paym
 }
 
 /// Says soon that no broker answers: the producer would wait for a minute before it does.
-async fn reach(config: &ClientConfig) -> Result<()> {
+async fn check_connection(config: &ClientConfig) -> Result<()> {
     let client: AdminClient<DefaultClientContext> =
         config.create().map_err(without_values).context("the client")?;
-    let asked = move || client.inner().fetch_metadata(None, REACH).map(drop);
-    tokio::task::spawn_blocking(asked).await?.context("no broker answers")
+    let fetch_metadata = move || client.inner().fetch_metadata(None, CONNECT_TIMEOUT).map(drop);
+    tokio::task::spawn_blocking(fetch_metadata).await?.context("no broker answers")
 }
 
 async fn create(config: &ClientConfig, args: &Args) -> Result<()> {
     let admin: AdminClient<DefaultClientContext> =
         config.create().map_err(without_values).context("the admin's client")?;
-    let letters = format!("{}.dead-letter", args.topic);
+    let dead_letters = format!("{}.dead-letter", args.topic);
     let new = |name| NewTopic::new(name, args.partitions, TopicReplication::Fixed(BROKERS_DEFAULT));
-    let topics = [new(&args.topic), new(&letters).set("max.message.bytes", OF_LETTERS)];
-    let options = AdminOptions::new().request_timeout(Some(PATIENCE)).operation_timeout(Some(PATIENCE));
+    let topics = [new(&args.topic), new(&dead_letters).set("max.message.bytes", DEAD_LETTER_MAX_BYTES)];
+    let options = AdminOptions::new().request_timeout(Some(BROKER_TIMEOUT)).operation_timeout(Some(BROKER_TIMEOUT));
     for made in admin.create_topics(&topics, &options).await.context("topics could not be made")? {
         match made {
             Ok(topic) => eprintln!("topic {topic} is made"),
@@ -112,11 +112,11 @@ async fn create(config: &ClientConfig, args: &Args) -> Result<()> {
 
 /// Counts what the broker did not take.
 #[derive(Default)]
-struct Failures(Arc<AtomicU64>);
+struct FailureCounter(Arc<AtomicU64>);
 
-impl ClientContext for Failures {}
+impl ClientContext for FailureCounter {}
 
-impl ProducerContext for Failures {
+impl ProducerContext for FailureCounter {
     type DeliveryOpaque = ();
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use clap::builder::NonEmptyStringValueParser;
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{IdSource, Identify};
-use einmal_examples::settings::{Books, WorkerArgs};
+use einmal_examples::settings::{Storage, WorkerArgs};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaWorker};
 
 use crate::client::ClientArgs;
@@ -55,20 +55,20 @@ impl Args {
         Ok(config)
     }
 
-    pub(crate) fn worker(&self, config: KafkaConfig, books: Books) -> Result<KafkaWorker> {
-        let Books { store, ledger } = books;
+    pub(crate) fn worker(&self, config: KafkaConfig, storage: Storage) -> Result<KafkaWorker> {
+        let Storage { store, ledger } = storage;
         let lanes = match self.lanes {
             LanesArg::Partition => Lanes::Partition,
             LanesArg::Key => Lanes::Key,
             LanesArg::None => Lanes::None,
         };
-        let letters = self.dead_letters.clone().map_or_else(DeadLetterTopic::default, DeadLetterTopic::Fixed);
+        let dead_letters = self.dead_letters.clone().map_or_else(DeadLetterTopic::default, DeadLetterTopic::Fixed);
         let id_header = IdSource::header(self.id_header.as_str());
         let builder = KafkaWorker::builder(config)
             .identify(Identify::new([id_header, IdSource::json_pointer("/id")]))
             .policy(self.common.policy()?)
             .worker(WorkerConfig { lanes, drain: self.common.drain, ..WorkerConfig::default() })
-            .dead_letters(Some(letters));
+            .dead_letters(Some(dead_letters));
         Ok(match self.common.inbox {
             true => builder.build_in_tx(store, self.common.book_in_tx())?,
             false => builder.build(store, self.common.book(ledger))?,

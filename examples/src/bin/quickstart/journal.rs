@@ -45,7 +45,7 @@ pub(crate) const DELIVERIES: &str = "deliveries.log";
 
 /// What the two files say.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct JournalCounts {
     /// Handler runs.
     pub(crate) starts: usize,
     /// Runs that were repeated under the same claim, because what their transaction had read had changed.
@@ -58,21 +58,21 @@ pub(crate) struct Seen {
     pub(crate) redelivered: usize,
 }
 
-impl Seen {
+impl JournalCounts {
     pub(crate) fn read(directory: &Path) -> Result<Self> {
-        let mut seen = Self::default();
+        let mut journal_counts = Self::default();
         let mut claims: HashSet<String> = HashSet::new();
         for line in lines(&directory.join(STARTS))? {
-            let mut words = line.split(' ');
+            let mut message = line.split(' ');
             let (Some(id), Some(_attempt), Some(pid), Some(fence)) =
-                (words.next(), words.next(), words.next(), words.next())
+                (message.next(), message.next(), message.next(), message.next())
             else {
                 continue;
             };
-            seen.starts += 1;
-            seen.started.entry(pid.to_owned()).or_default().insert(id.to_owned());
+            journal_counts.starts += 1;
+            journal_counts.started.entry(pid.to_owned()).or_default().insert(id.to_owned());
             if !claims.insert(format!("{id} {pid} {fence}")) {
-                seen.mismatch_reruns += 1;
+                journal_counts.mismatch_reruns += 1;
             }
         }
         let mut processes: HashMap<String, HashSet<String>> = HashMap::new();
@@ -80,15 +80,15 @@ impl Seen {
             let Some((position, pid)) = line.split_once(' ') else { continue };
             let given_to = processes.entry(position.to_owned()).or_default();
             if given_to.insert(pid.to_owned()) {
-                seen.deliveries += 1;
-                seen.redelivered += usize::from(given_to.len() > 1);
+                journal_counts.deliveries += 1;
+                journal_counts.redelivered += usize::from(given_to.len() > 1);
             }
         }
-        Ok(seen)
+        Ok(journal_counts)
     }
 }
 
-impl Seen {
+impl JournalCounts {
     /// The messages that this process started.
     pub(crate) fn started_by(&self, pid: u32) -> HashSet<String> {
         self.started.get(&pid.to_string()).cloned().unwrap_or_default()
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_counted() {
+    fn journal_counts_runs_reruns_and_redeliveries() {
         let directory = tempfile::tempdir().unwrap();
         let journal = Journal::open(directory.path()).unwrap();
         journal.start("a", 1, 7).unwrap();
@@ -122,9 +122,9 @@ mod tests {
             .open(directory.path().join(DELIVERIES))
             .and_then(|mut file| file.write_all(b"t[1]@2 0\n"))
             .unwrap();
-        let seen = Seen::read(directory.path()).unwrap();
-        assert_eq!((seen.starts, seen.mismatch_reruns, seen.started.len()), (3, 1, 1));
-        assert_eq!(seen.started_by(std::process::id()).len(), 1);
-        assert_eq!((seen.deliveries, seen.redelivered), (2, 1));
+        let journal_counts = JournalCounts::read(directory.path()).unwrap();
+        assert_eq!((journal_counts.starts, journal_counts.mismatch_reruns, journal_counts.started.len()), (3, 1, 1));
+        assert_eq!(journal_counts.started_by(std::process::id()).len(), 1);
+        assert_eq!((journal_counts.deliveries, journal_counts.redelivered), (2, 1));
     }
 }

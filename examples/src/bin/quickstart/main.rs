@@ -9,7 +9,7 @@ mod interrupt;
 mod journal;
 mod ledger;
 mod parent;
-mod place;
+mod work_dir;
 mod plan;
 mod report;
 mod status;

@@ -18,18 +18,18 @@ use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer, ThreadedPr
 
 use crate::Args;
 use crate::interrupt::Interrupt;
-use crate::journal::Seen;
+use crate::journal::JournalCounts;
 use crate::ledger::Ledger;
-use crate::place::Place;
+use crate::work_dir::WorkDir;
 use crate::plan::{PARTITIONS, Plan};
 use crate::report::Report;
-use crate::status::{Latest, Status};
+use crate::status::{LatestStatus, Status};
 use crate::worker::{DEAD_LETTERS, GROUP, ID_HEADER, TOPIC};
 
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A killed member blocks its group for about two session timeouts: far longer than that, and nothing moves.
-const PATIENCE: Duration = Duration::from_secs(90);
+const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     ensure!(
@@ -42,13 +42,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let plan = Plan::new(args.messages, usize::from(args.duplicates), args.seed)?;
     // Before there is anything to be left behind.
     let interrupt = Interrupt::catch()?;
-    let mut place = Place::new(args)?;
+    let mut work_dir = WorkDir::new(args)?;
     println!(
         "producing {} payment events with {} different ids (seed {}); the store is in {}",
         plan.records.len(),
         plan.ids.len(),
         args.seed,
-        place.path.display()
+        work_dir.path.display()
     );
     let cluster = MockCluster::new(1).context("could not start the mock cluster")?;
     for topic in [TOPIC, DEAD_LETTERS] {
@@ -60,27 +60,27 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     produce(&brokers, &plan)?;
     interrupt.check()?;
 
-    let mut show = Show::new(args.messages as u64);
-    let ran = Course::run(args, &place.path, &brokers, &plan, &interrupt, &mut show);
-    show.bar.finish_and_clear();
-    let report = count(args, &place.path, &plan, &ran?)?;
-    let broken = report.broken_promises(args.kills);
+    let mut progress = Progress::new(args.messages as u64);
+    let ran = RunTotals::run(args, &work_dir.path, &brokers, &plan, &interrupt, &mut progress);
+    progress.bar.finish_and_clear();
+    let report = count(args, &work_dir.path, &plan, &ran?)?;
+    let violations = report.violations(args.kills);
     // What there is to look into.
-    place.keep |= !broken.is_empty();
+    work_dir.keep |= !violations.is_empty();
     if !args.json {
         print!("{}", report.table());
-        if broken.is_empty() {
+        if violations.is_empty() {
             println!("nothing was lost, and no effect happened twice");
         }
     }
-    broken.iter().for_each(|words| eprintln!("NOT AS PROMISED: {words}"));
-    if place.keep {
-        println!("the store and the journal are kept in {}", place.path.display());
+    violations.iter().for_each(|message| eprintln!("NOT AS PROMISED: {message}"));
+    if work_dir.keep {
+        println!("the store and the journal are kept in {}", work_dir.path.display());
     }
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
     }
-    Ok(if broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn produce(brokers: &str, plan: &Plan) -> Result<()> {
@@ -125,13 +125,13 @@ fn committed(observer: &BaseConsumer) -> Result<u64> {
 }
 
 /// A bar on a terminal, plain lines elsewhere.
-struct Show {
+struct Progress {
     bar: ProgressBar,
     plain: bool,
     last: String,
 }
 
-impl Show {
+impl Progress {
     fn new(total: u64) -> Self {
         let plain = !std::io::stderr().is_terminal();
         let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
@@ -141,22 +141,22 @@ impl Show {
         Self { bar, plain, last: String::new() }
     }
 
-    fn say(&mut self, settled: u64, words: &str) {
+    fn update(&mut self, settled: u64, message: &str) {
         if self.plain {
-            if self.last != words {
-                eprintln!("{settled} settled: {words}");
+            if self.last != message {
+                eprintln!("{settled} settled: {message}");
             }
         } else {
             self.bar.set_position(settled);
-            self.bar.set_message(words.to_owned());
+            self.bar.set_message(message.to_owned());
         }
-        words.clone_into(&mut self.last);
+        message.clone_into(&mut self.last);
     }
 }
 
 /// What the workers went through.
 #[derive(Default)]
-struct Course {
+struct RunTotals {
     kills: usize,
     in_flight_at_kills: usize,
     duplicates: u64,
@@ -164,39 +164,39 @@ struct Course {
     active_ms: u64,
 }
 
-impl Course {
+impl RunTotals {
     fn run(
         args: &Args,
         store: &Path,
         brokers: &str,
         plan: &Plan,
         interrupt: &Interrupt,
-        show: &mut Show,
+        progress: &mut Progress,
     ) -> Result<Self> {
         let observer = observer(brokers)?;
         let total = plan.records.len() as u64;
-        let mut course = Self::default();
+        let mut totals = Self::default();
         let mut kill_at = total / (args.kills as u64 + 1);
         loop {
             let before = committed(&observer)?;
-            let kill_at_now = (course.kills < args.kills).then_some(kill_at);
+            let kill_at_now = (totals.kills < args.kills).then_some(kill_at);
             let mut worker = WorkerProcess::start(store, brokers)?;
-            let killed = worker.watch(&observer, before, total, kill_at_now, interrupt, show)?;
-            course.add(worker.latest.get());
+            let killed = worker.watch(&observer, before, total, kill_at_now, interrupt, progress)?;
+            totals.add(worker.latest.get());
             if !killed {
-                return Ok(course);
+                return Ok(totals);
             }
             // The killed worker's lock is gone with it: what it left can be counted.
-            let cut_off = cut_off(store, worker.child.id())?;
-            if cut_off > 0 {
-                course.kills += 1;
-                course.in_flight_at_kills += cut_off;
-                kill_at = total * (course.kills as u64 + 1) / (args.kills as u64 + 1);
+            let interrupted = count_interrupted(store, worker.child.id())?;
+            if interrupted > 0 {
+                totals.kills += 1;
+                totals.in_flight_at_kills += interrupted;
+                kill_at = total * (totals.kills as u64 + 1) / (args.kills as u64 + 1);
             } else {
                 kill_at += total / 50;
             }
             let settled = committed(&observer)?;
-            show.say(settled, &format!("worker killed in the middle of {cut_off} handlers"));
+            progress.update(settled, &format!("worker killed in the middle of {interrupted} handlers"));
         }
     }
 
@@ -208,16 +208,16 @@ impl Course {
 }
 
 /// Handlers that this process started and that left no row.
-fn cut_off(store: &Path, pid: u32) -> Result<usize> {
-    let seen = Seen::read(store)?;
+fn count_interrupted(store: &Path, pid: u32) -> Result<usize> {
+    let journal_counts = JournalCounts::read(store)?;
     let ledger = Ledger::read(store)?;
     let done: HashSet<&str> = ledger.rows.iter().map(|row| row.id.as_str()).collect();
-    Ok(seen.started_by(pid).iter().filter(|id| !done.contains(id.as_str())).count())
+    Ok(journal_counts.started_by(pid).iter().filter(|id| !done.contains(id.as_str())).count())
 }
 
 struct WorkerProcess {
     child: Child,
-    latest: Latest,
+    latest: LatestStatus,
 }
 
 impl WorkerProcess {
@@ -229,7 +229,7 @@ impl WorkerProcess {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().context("could not start the worker")?;
         let pipe = child.stdout.take().context("the worker has no standard output")?;
-        let (latest, _) = Latest::follow(pipe);
+        let (latest, _) = LatestStatus::follow(pipe);
         Ok(Self { child, latest })
     }
 
@@ -241,11 +241,11 @@ impl WorkerProcess {
         total: u64,
         kill_at: Option<u64>,
         interrupt: &Interrupt,
-        show: &mut Show,
+        progress: &mut Progress,
     ) -> Result<bool> {
-        let mut still = Still::default();
+        let mut stall_detector = StallDetector::default();
         loop {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
             interrupt.check()?;
             let status = self.latest.get();
             let settled = before + status.settled;
@@ -256,7 +256,7 @@ impl WorkerProcess {
             }
             let joining = status.settled == 0 && status.in_flight == 0;
             let waiting = "waiting for the group (about 3 s, and about 7 s after a kill, until it has missed the killed one)";
-            show.say(settled.min(total), if joining { waiting } else { "working" });
+            progress.update(settled.min(total), if joining { waiting } else { "working" });
             if kill_at.is_some_and(|at| settled >= at) && status.in_flight > 0 {
                 return self.kill().map(|()| true);
             }
@@ -264,7 +264,7 @@ impl WorkerProcess {
             if settled >= total && committed(observer)? == total {
                 return self.stop().map(|()| false);
             }
-            still.check(status)?;
+            stall_detector.check(status)?;
         }
     }
 
@@ -293,40 +293,40 @@ impl Drop for WorkerProcess {
 
 /// Notices when nothing moves any more.
 #[derive(Default)]
-struct Still {
+struct StallDetector {
     settled: u64,
-    looks: u32,
+    idle_polls: u32,
 }
 
-impl Still {
+impl StallDetector {
     fn check(&mut self, status: Status) -> Result<()> {
-        self.looks = if status.settled == self.settled { self.looks + 1 } else { 0 };
+        self.idle_polls = if status.settled == self.settled { self.idle_polls + 1 } else { 0 };
         self.settled = status.settled;
-        ensure!(LOOK_EVERY * self.looks < PATIENCE, "nothing was settled for {PATIENCE:?}");
+        ensure!(POLL_INTERVAL * self.idle_polls < STALL_TIMEOUT, "nothing was settled for {STALL_TIMEOUT:?}");
         Ok(())
     }
 }
 
-fn count(args: &Args, store: &Path, plan: &Plan, course: &Course) -> Result<Report> {
-    let seen = Seen::read(store)?;
+fn count(args: &Args, store: &Path, plan: &Plan, totals: &RunTotals) -> Result<Report> {
+    let journal_counts = JournalCounts::read(store)?;
     let ledger = Ledger::read(store)?;
     let rows: HashSet<&str> = ledger.rows.iter().map(|row| row.id.as_str()).collect();
-    let strangers = rows.iter().filter(|id| !plan.ids.contains(**id)).count();
-    ensure!(strangers == 0, "the ledger has {strangers} ids that were never produced");
-    let seconds = course.active_ms.max(1);
+    let unknown_ids = rows.iter().filter(|id| !plan.ids.contains(**id)).count();
+    ensure!(unknown_ids == 0, "the ledger has {unknown_ids} ids that were never produced");
+    let seconds = totals.active_ms.max(1);
     Ok(Report {
-        deliveries: seen.deliveries,
+        deliveries: journal_counts.deliveries,
         distinct: plan.ids.len(),
-        handled: seen.starts,
+        handled: journal_counts.starts,
         effects: ledger.rows.len(),
-        duplicates: course.duplicates,
-        redelivered: seen.redelivered,
-        kills: course.kills,
+        duplicates: totals.duplicates,
+        redelivered: journal_counts.redelivered,
+        kills: totals.kills,
         lost: plan.ids.len() - rows.len(),
         doubled: ledger.rows.len() - rows.len(),
-        msgs_per_s: course.settled * 1000 / seconds,
-        mismatch_reruns: seen.mismatch_reruns,
-        in_flight_at_kills: course.in_flight_at_kills,
+        msgs_per_s: totals.settled * 1000 / seconds,
+        mismatch_reruns: journal_counts.mismatch_reruns,
+        in_flight_at_kills: totals.in_flight_at_kills,
         wrong_balances: ledger.wrong_balances(),
         seed: args.seed,
     })

@@ -43,21 +43,21 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// `messages` records, of which `repeat_percent` in a hundred repeat an earlier id: right behind it, far
+    /// `messages` records, of which `duplicate_percent` in a hundred repeat an earlier id: right behind it, far
     /// behind it, or at once on another partition.
-    pub(crate) fn new(messages: usize, repeat_percent: usize, seed: u64) -> Result<Self> {
+    pub(crate) fn new(messages: usize, duplicate_percent: usize, seed: u64) -> Result<Self> {
         let mut random = StdRng::seed_from_u64(seed);
-        let repeats = messages * repeat_percent / 100;
-        let distinct = messages - repeats;
+        let duplicates = messages * duplicate_percent / 100;
+        let distinct = messages - duplicates;
         ensure!(distinct > 0, "--messages and --duplicates leave no message that is not a repeat");
         let mut records: Vec<Record> = Vec::with_capacity(messages);
         let (mut fresh, mut repeated) = (0, 0);
         while records.len() < messages {
-            let repeat = fresh > 0
-                && repeated < repeats
-                && (fresh == distinct || random.random_range(0..messages) < repeats);
-            if !repeat {
-                records.push(first(&mut random, seed, fresh));
+            let is_duplicate = fresh > 0
+                && repeated < duplicates
+                && (fresh == distinct || random.random_range(0..messages) < duplicates);
+            if !is_duplicate {
+                records.push(new_record(&mut random, seed, fresh));
                 fresh += 1;
                 continue;
             }
@@ -66,11 +66,11 @@ impl Plan {
                 0 | 1 => 1,
                 _ => random.random_range(1..=records.len()),
             };
-            let Some(mut copy) = records.get(records.len() - behind).cloned() else { continue };
+            let Some(mut duplicate) = records.get(records.len() - behind).cloned() else { continue };
             if random.random_bool(0.33) {
-                copy.partition = (copy.partition + 1) % PARTITIONS;
+                duplicate.partition = (duplicate.partition + 1) % PARTITIONS;
             }
-            records.push(copy);
+            records.push(duplicate);
         }
         let plan = Self { ids: records.iter().map(|record| record.id.clone()).collect(), records };
         plan.check_size()?;
@@ -79,8 +79,8 @@ impl Plan {
 
     fn check_size(&self) -> Result<()> {
         for partition in 0..PARTITIONS {
-            let here = self.records.iter().filter(|record| record.partition == partition);
-            let bytes: usize = here.map(|record| record.id.len() + RECORD_OVERHEAD + 40).sum();
+            let records = self.records.iter().filter(|record| record.partition == partition);
+            let bytes: usize = records.map(|record| record.id.len() + RECORD_OVERHEAD + 40).sum();
             ensure!(
                 bytes <= MAX_PARTITION_BYTES,
                 "--messages {} is too many: the broker that this example brings along keeps {} MiB a partition; \
@@ -97,7 +97,7 @@ impl Plan {
     pub(crate) fn ends(&self) -> Vec<i64> {
         let mut ends = vec![0; usize::try_from(PARTITIONS).unwrap_or_default()];
         for record in &self.records {
-            if let Some(end) = usize::try_from(record.partition).ok().and_then(|at| ends.get_mut(at)) {
+            if let Some(end) = usize::try_from(record.partition).ok().and_then(|index| ends.get_mut(index)) {
                 *end += 1;
             }
         }
@@ -105,7 +105,7 @@ impl Plan {
     }
 }
 
-fn first(random: &mut StdRng, seed: u64, number: usize) -> Record {
+fn new_record(random: &mut StdRng, seed: u64, number: usize) -> Record {
     let account = random.random_range(0..ACCOUNTS);
     Record {
         id: format!("evt-{seed:x}-{number:06}"),
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_makes_the_same_plan_and_the_share_is_kept() {
+    fn plan_is_deterministic_and_has_the_exact_duplicate_share() {
         let plan = Plan::new(20_000, 30, 7).unwrap();
         assert_eq!((plan.records.len(), plan.ids.len()), (20_000, 14_000));
         assert_eq!(plan.ends().iter().sum::<i64>(), 20_000);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_with_the_bound() {
+    fn oversized_plan_is_refused_with_the_limit() {
         let error = Plan::new(1_000_000, 30, 7).unwrap_err().to_string();
         assert!(error.contains("4 MiB") && error.contains("at most about"), "{error}");
         assert!(Plan::new(10, 100, 1).is_err());

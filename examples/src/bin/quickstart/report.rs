@@ -36,17 +36,17 @@ pub(crate) struct Report {
 
 impl Report {
     /// What is not as promised, each in one sentence.
-    pub(crate) fn broken_promises(&self, kills_asked: usize) -> Vec<String> {
+    pub(crate) fn violations(&self, requested_kills: usize) -> Vec<String> {
         let runs_to_explain = self.handled.saturating_sub(self.distinct + self.mismatch_reruns);
         let checks = [
             (self.lost == 0, format!("{} messages left no effect", self.lost)),
             (self.doubled == 0, format!("{} effects happened twice", self.doubled)),
             (self.wrong_balances == 0, format!("{} balances are wrong", self.wrong_balances)),
             (
-                self.kills >= kills_asked,
-                format!("only {} of {kills_asked} kills had work in flight", self.kills),
+                self.kills >= requested_kills,
+                format!("only {} of {requested_kills} kills had work in flight", self.kills),
             ),
-            (kills_asked == 0 || self.redelivered > 0, "nothing was redelivered after the kills".to_owned()),
+            (requested_kills == 0 || self.redelivered > 0, "nothing was redelivered after the kills".to_owned()),
             (
                 runs_to_explain <= self.in_flight_at_kills,
                 format!(
@@ -55,7 +55,7 @@ impl Report {
                 ),
             ),
         ];
-        checks.into_iter().filter(|(kept, _)| !kept).map(|(_, words)| words).collect()
+        checks.into_iter().filter(|(holds, _)| !holds).map(|(_, message)| message).collect()
     }
 
     /// The table for people.
@@ -102,13 +102,13 @@ mod tests {
     }
 
     #[test]
-    fn each_broken_promise_is_told() {
-        assert!(clean().broken_promises(2).is_empty());
-        assert_eq!(Report { lost: 1, ..clean() }.broken_promises(2).len(), 1);
-        assert_eq!(Report { doubled: 1, ..clean() }.broken_promises(2).len(), 1);
-        assert_eq!(Report { kills: 1, ..clean() }.broken_promises(2).len(), 1);
-        assert_eq!(Report { redelivered: 0, ..clean() }.broken_promises(2).len(), 1);
-        assert_eq!(Report { handled: 23, ..clean() }.broken_promises(2).len(), 1);
-        assert_eq!(Report { wrong_balances: 1, ..clean() }.broken_promises(2).len(), 1);
+    fn each_violated_guarantee_is_reported() {
+        assert!(clean().violations(2).is_empty());
+        assert_eq!(Report { lost: 1, ..clean() }.violations(2).len(), 1);
+        assert_eq!(Report { doubled: 1, ..clean() }.violations(2).len(), 1);
+        assert_eq!(Report { kills: 1, ..clean() }.violations(2).len(), 1);
+        assert_eq!(Report { redelivered: 0, ..clean() }.violations(2).len(), 1);
+        assert_eq!(Report { handled: 23, ..clean() }.violations(2).len(), 1);
+        assert_eq!(Report { wrong_balances: 1, ..clean() }.violations(2).len(), 1);
     }
 }

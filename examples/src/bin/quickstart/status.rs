@@ -17,9 +17,9 @@ pub(crate) struct Status {
 
 /// The last status of a worker, read on a thread of its own.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Latest(Arc<Mutex<Status>>);
+pub(crate) struct LatestStatus(Arc<Mutex<Status>>);
 
-impl Latest {
+impl LatestStatus {
     pub(crate) fn get(&self) -> Status {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -67,7 +67,7 @@ async fn work(brokers: &str, directory: &Path) -> Result<()> {
     let config = KafkaConfig::builder(client).topics([TOPIC]).drain(Duration::from_secs(2)).build()?;
 
     let worker = KafkaWorker::builder(config)
-        .identify(Identify::new([noted(journal.clone()), IdSource::header(ID_HEADER)]))
+        .identify(Identify::new([journal_delivery(journal.clone()), IdSource::header(ID_HEADER)]))
         // The payments of an account in their order, those of different accounts at once.
         .worker(WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() })
         .build_in_tx(store.clone(), Book { journal })?;
@@ -75,11 +75,11 @@ async fn work(brokers: &str, directory: &Path) -> Result<()> {
     let shutdown = CancellationToken::new();
     let watch = watch_parent(shutdown.clone());
     let first_delivery = OnceLock::new();
-    let told = tell(&worker, &first_delivery);
+    let status_reports = report_status(&worker, &first_delivery);
     let summary = tokio::select! {
         summary = worker.run(shutdown) => summary?,
         () = watch => anyhow::bail!("the worker went on though it was told to stop"),
-        () = told => anyhow::bail!("nobody listens any more"),
+        () = status_reports => anyhow::bail!("nobody listens any more"),
     };
     println!("{}", serde_json::to_string(&status(&summary, first_delivery.get()))?);
     store.close().await?;
@@ -87,7 +87,7 @@ async fn work(brokers: &str, directory: &Path) -> Result<()> {
 }
 
 /// Finds no id, but writes down that a message was delivered.
-fn noted(journal: Journal) -> IdSource {
+fn journal_delivery(journal: Journal) -> IdSource {
     IdSource::custom(move |delivery| {
         if let Err(error) = journal.delivery(delivery.position()) {
             eprintln!("a delivery could not be written down: {error}");
@@ -98,15 +98,15 @@ fn noted(journal: Journal) -> IdSource {
 
 /// Stops the worker when the parent closes its end, or is gone. Never ends itself.
 async fn watch_parent(shutdown: CancellationToken) {
-    let mut nothing = [0];
+    let mut buffer = [0];
     // An error means that there is no parent either.
-    let _ = tokio::io::stdin().read(&mut nothing).await;
+    let _ = tokio::io::stdin().read(&mut buffer).await;
     shutdown.cancel();
     std::future::pending().await
 }
 
 /// Says every few milliseconds how far the worker is.
-async fn tell(worker: &KafkaWorker, first_delivery: &OnceLock<Instant>) {
+async fn report_status(worker: &KafkaWorker, first_delivery: &OnceLock<Instant>) {
     loop {
         tokio::time::sleep(Duration::from_millis(10)).await;
         let summary = worker.summary();

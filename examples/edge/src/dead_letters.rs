@@ -10,25 +10,25 @@ use async_trait::async_trait;
 use einmal::{DeadLetter, DeadLetterError, DeadLetters};
 use serde_json::json;
 
-use crate::device::CUT;
+use crate::device::TRUNCATED_HEADER;
 use crate::forward::sync_directory_of;
 use crate::lines::MAX_LINE;
 
 #[derive(Debug)]
-pub(crate) struct LetterFile {
+pub(crate) struct DeadLetterFile {
     path: PathBuf,
     /// Of both files together.
     max: u64,
-    one_at_a_time: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
-impl LetterFile {
+impl DeadLetterFile {
     pub(crate) fn new(path: PathBuf, max: u64) -> Self {
-        Self { path, max, one_at_a_time: Mutex::default() }
+        Self { path, max, write_lock: Mutex::default() }
     }
 
     fn append(&self, line: &str) -> io::Result<()> {
-        let _one = self.one_at_a_time.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut len = fs::metadata(&self.path).map_or(0, |file| file.len());
         if len > 0 && len + line.len() as u64 > self.max / 2 {
             let older = older(&self.path);
@@ -50,17 +50,17 @@ fn older(path: &Path) -> PathBuf {
 }
 
 #[async_trait]
-impl DeadLetters for LetterFile {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        let payload = letter.delivery.payload().map(AsRef::as_ref).unwrap_or_default();
-        let cut_from = letter.delivery.header(CUT).flatten().next();
+impl DeadLetters for DeadLetterFile {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        let payload = dead_letter.delivery.payload().map(AsRef::as_ref).unwrap_or_default();
+        let cut_from = dead_letter.delivery.header(TRUNCATED_HEADER).flatten().next();
         let too_long = cut_from.map(|_| format!("the line is longer than {MAX_LINE} bytes"));
         let line = json!({
-            "letter": letter.id,
-            "reason": letter.reason.code(),
-            "detail": too_long.as_deref().or(letter.reason.detail()),
-            "at": letter.last_at.as_micros(),
-            "attempts": letter.attempts,
+            "letter": dead_letter.id,
+            "reason": dead_letter.reason.code(),
+            "detail": too_long.as_deref().or(dead_letter.reason.detail()),
+            "at": dead_letter.last_at.as_micros(),
+            "attempts": dead_letter.attempts,
             // Bytes that are no text can't be told otherwise.
             "hex": hex(payload),
             "cut_from": cut_from.map(|len| String::from_utf8_lossy(len)),
@@ -90,13 +90,13 @@ mod tests {
 
     #[test]
     #[allow(clippy::unwrap_used, reason = "a test")]
-    fn both_files_together_stay_within_their_bound_and_the_newest_line_is_there() {
+    fn rotation_respects_the_size_limit_and_retains_the_newest_lines() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("letters");
-        let letters = LetterFile::new(path.clone(), 1000);
+        let dead_letters = DeadLetterFile::new(path.clone(), 1000);
         for number in 0..100 {
             let line = format!("{number:048}\n");
-            letters.append(&line).unwrap();
+            dead_letters.append(&line).unwrap();
             let (new, old) = (fs::read_to_string(&path).unwrap(), fs::read_to_string(older(&path)));
             let old = old.unwrap_or_default();
             assert!(new.len() + old.len() <= 1000);

@@ -13,9 +13,9 @@ use crate::ledger::STORE;
 /// Says that the files beside it are those of a run that has not ended.
 const UNFINISHED: &str = "quickstart.unfinished";
 /// All that a run makes. Nothing else is ever removed.
-const OURS: [&str; 4] = [STORE, STARTS, DELIVERIES, UNFINISHED];
+const RUN_FILES: [&str; 4] = [STORE, STARTS, DELIVERIES, UNFINISHED];
 
-pub(crate) struct Place {
+pub(crate) struct WorkDir {
     pub(crate) path: PathBuf,
     /// Made for this run, and removed with its files. A directory that was named is emptied only.
     temporary: bool,
@@ -23,35 +23,35 @@ pub(crate) struct Place {
     _lock: File,
 }
 
-impl Place {
+impl WorkDir {
     pub(crate) fn new(args: &Args) -> Result<Self> {
         let path = match &args.store {
             Some(path) => path.clone(),
             None => tempfile::tempdir().context("could not make a temporary directory")?.keep(),
         };
-        let named = path.display();
-        fs::create_dir_all(&path).with_context(|| format!("could not make {named}"))?;
+        let shown = path.display();
+        fs::create_dir_all(&path).with_context(|| format!("could not make {shown}"))?;
         let lock = File::open(&path)?;
         ensure!(
             !matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)),
-            "--store {named} is used by another run"
+            "--store {shown} is used by another run"
         );
         if path.join(UNFINISHED).exists() {
-            remove(&path, &OURS)?;
+            remove(&path, &RUN_FILES)?;
         }
         let used = fs::read_dir(&path)?.next().is_some();
-        ensure!(!used, "--store {named} is not empty: its outcomes would answer this run's events");
-        File::create(path.join(UNFINISHED)).with_context(|| format!("could not write in {named}"))?;
+        ensure!(!used, "--store {shown} is not empty: its outcomes would answer this run's events");
+        File::create(path.join(UNFINISHED)).with_context(|| format!("could not write in {shown}"))?;
         Ok(Self { path, temporary: args.store.is_none(), keep: args.keep, _lock: lock })
     }
 }
 
-impl Drop for Place {
+impl Drop for WorkDir {
     fn drop(&mut self) {
         let removed = match (self.keep, self.temporary) {
             (true, _) => remove(&self.path, &[UNFINISHED]),
             (false, true) => fs::remove_dir_all(&self.path),
-            (false, false) => remove(&self.path, &OURS),
+            (false, false) => remove(&self.path, &RUN_FILES),
         };
         if let Err(error) = removed {
             eprintln!("could not remove what is in {}: {error}", self.path.display());
@@ -60,6 +60,6 @@ impl Drop for Place {
 }
 
 fn remove(directory: &Path, names: &[&str]) -> io::Result<()> {
-    let mut there = names.iter().map(|name| directory.join(name)).filter(|path| path.exists());
-    there.try_for_each(|path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
+    let mut existing = names.iter().map(|name| directory.join(name)).filter(|path| path.exists());
+    existing.try_for_each(|path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }

@@ -9,49 +9,49 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 use tracing_subscriber::EnvFilter;
 
-const ON_A_TERMINAL: Duration = Duration::from_millis(500);
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where the line is shown: on the standard error.
 #[derive(Clone, Debug)]
-pub struct Live {
+pub struct ProgressLine {
     bar: ProgressBar,
     plain: bool,
-    every: Duration,
+    interval: Duration,
 }
 
-impl Live {
-    /// `every` is for where there is no terminal; zero means never.
-    pub fn new(every: Duration) -> Self {
+impl ProgressLine {
+    /// `interval` is for where there is no terminal; zero means never.
+    pub fn new(interval: Duration) -> Self {
         let plain = !io::stderr().is_terminal();
         let target = if plain { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
         let bar = ProgressBar::with_draw_target(None, target);
         if let Ok(style) = ProgressStyle::with_template("{spinner} {wide_msg}") {
             bar.set_style(style);
         }
-        Self { bar, plain, every: if plain { every } else { ON_A_TERMINAL } }
+        Self { bar, plain, interval: if plain { interval } else { TERMINAL_INTERVAL } }
     }
 
     /// Sends logs to the standard error, above the line.
     pub fn start_logs(&self) {
-        let live = self.clone();
+        let progress = self.clone();
         // sled tells contents at its trace level, and lapin calls every refusal of the broker an error, also those that
         // Einmal asks for.
         let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info,sled=warn,lapin=off".into());
         tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_ansi(!self.plain)
-            .with_writer(move || live.clone())
+            .with_writer(move || progress.clone())
             .init();
     }
 
     /// Shows how far the worker is, until the future is dropped.
     pub async fn show(&self, health: &HealthCell, summary: impl Fn() -> Summary) -> Infallible {
-        if self.every.is_zero() {
+        if self.interval.is_zero() {
             std::future::pending::<()>().await;
         }
         let mut before = (Instant::now(), summary());
         loop {
-            tokio::time::sleep(self.every).await;
+            tokio::time::sleep(self.interval).await;
             let now = (Instant::now(), summary());
             let seconds = now.0.duration_since(before.0).as_secs_f64();
             let line = line(&now.1, rate(&before.1, &now.1, seconds), &health.read());
@@ -71,7 +71,7 @@ impl Live {
 }
 
 /// For logs: the bar must not be where they are written.
-impl Write for Live {
+impl Write for ProgressLine {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bar.suspend(|| io::stderr().write(bytes))
     }
