@@ -1,4 +1,4 @@
-//! What the inbox writes: a balance for each account.
+//! The account balances that the inbox handler writes, and the `accounts` command that prints them.
 
 use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use einmal::{SledConfig, SledStore};
 use serde::Serialize;
 
-/// The user's tree in the store.
+/// The name of the store's tree that holds the accounts.
 pub const ACCOUNTS: &str = "accounts";
 const PAGE: usize = 1_000;
 
@@ -18,14 +18,14 @@ pub struct Args {
     store: PathBuf,
 }
 
-/// An account as it is stored: 16 bytes.
+/// An account, which is stored as 16 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Account {
     cents: i64,
     bookings: u64,
 }
 
-/// What is stored is no account, or would be none.
+/// The stored bytes are not a valid account, or a booking would overflow the balance.
 #[derive(Debug)]
 pub struct InvalidAccount(&'static str);
 
@@ -40,7 +40,7 @@ impl std::error::Error for InvalidAccount {}
 impl Account {
     pub fn decode(bytes: &[u8]) -> Result<Self, InvalidAccount> {
         let halves = bytes.split_first_chunk().and_then(|(cents, rest)| Some((cents, rest.try_into().ok()?)));
-        let (cents, bookings) = halves.ok_or(InvalidAccount("an account has 16 bytes"))?;
+        let (cents, bookings) = halves.ok_or(InvalidAccount("a stored account must have 16 bytes"))?;
         Ok(Self { cents: i64::from_be_bytes(*cents), bookings: u64::from_be_bytes(bookings) })
     }
 
@@ -63,22 +63,22 @@ struct Line {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    // Opening would make one.
+    // Check first, because opening would create an empty store.
     let exists = args.store.is_dir();
     anyhow::ensure!(exists, "there is no store in {}", args.store.display());
     let config = SledConfig::new(&args.store)?;
     let store =
-        SledStore::open_blocking(config).with_context(|| format!("the store in {}", args.store.display()))?;
+        SledStore::open_blocking(config).with_context(|| format!("could not open the store in {}", args.store.display()))?;
     let view = store.view(ACCOUNTS)?;
     let mut after = None;
     loop {
         let page = view.scan(after.as_deref(), PAGE)?;
         for (key, value) in &page {
-            let account = u64::from_be_bytes(key.as_ref().try_into().context("a key of an account")?);
+            let account = u64::from_be_bytes(key.as_ref().try_into().context("an account's key must have 8 bytes")?);
             let Account { cents, bookings } = Account::decode(value)?;
             let line = serde_json::to_string(&Line { account, cents, bookings })?;
             match writeln!(std::io::stdout(), "{line}") {
-                // Whoever reads has enough, as `head` has.
+                // The reader has closed the pipe, as `head` does.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
                 written => written?,
             }

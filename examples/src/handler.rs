@@ -1,4 +1,4 @@
-//! The effect: a payment is booked. Once as a line of a file, and once in the transaction of its outcome.
+//! The handlers that book a payment, either as a line in a file or in the outcome's transaction.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::accounts::{ACCOUNTS, Account};
 use crate::ledger::Ledger;
 
-/// A message's payload. Its id stands in the header too, where it is found without reading the payload.
+/// A message's payload. The ID is also sent in a header, where it can be read without parsing the payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payment {
     pub id: String,
@@ -18,7 +18,7 @@ pub struct Payment {
     pub cents: i64,
 }
 
-/// Reads a payment. What can't be one is a dead letter: trying again would not help.
+/// Parses a payment. An invalid payment is rejected and dead-lettered, because a retry would not help.
 fn read(context: &Context) -> Result<Payment, Failure> {
     let payment: Payment = context.json()?;
     if payment.cents <= 0 {
@@ -30,9 +30,9 @@ fn read(context: &Context) -> Result<Payment, Failure> {
 /// A line of the ledger.
 #[derive(Debug, Serialize)]
 struct Booking<'a> {
-    /// The message id, by which Einmal knew it.
+    /// The message ID by which Einmal deduplicated the payment.
     id: &'a str,
-    /// The same on every attempt of this payment: what another service would know the call by.
+    /// A key that is the same on every attempt. A downstream service would deduplicate the call by it.
     key: String,
     account: u64,
     cents: i64,
@@ -40,8 +40,8 @@ struct Booking<'a> {
     worker: u32,
 }
 
-/// Books payments in a file, level *dedup*: after a `kill -9` between the line and its outcome, the line is
-/// written a second time, under the same key.
+/// Books payments in a file, at the guarantee level *dedup*. If the process is killed after writing a line but before
+/// storing the outcome, the line is written again with the same key.
 #[derive(Debug)]
 pub struct Book {
     pub ledger: Option<Ledger>,
@@ -62,15 +62,15 @@ impl Handler for Book {
                 attempt: context.attempt(),
                 worker: std::process::id(),
             };
-            // Back only when it is on the disk: once the outcome is stored, nobody books it again.
+            // Return only when the line is on disk. Once the outcome is stored, the payment is never booked again.
             ledger.append(&booking).await?;
         }
         Ok(Reply::none())
     }
 }
 
-/// Books payments in the store, level *inbox*: balance and outcome are one transaction, and not even a `kill -9`
-/// doubles a booking.
+/// Books payments in the store, at the guarantee level *inbox*. The balance and the outcome are written in one
+/// transaction, so even `kill -9` cannot duplicate a booking.
 #[derive(Debug)]
 pub struct BookInTx {
     pub faults: FaultInjection,
@@ -92,11 +92,11 @@ impl TxHandler<SledStore> for BookInTx {
     }
 }
 
-/// What goes wrong on purpose, before the effect.
+/// Artificial delays and failures, which are injected before the effect.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultInjection {
     pub slow: Duration,
-    /// Of a hundred attempts.
+    /// The percentage of attempts that fail.
     pub fail_rate: u8,
 }
 
@@ -106,7 +106,7 @@ impl FaultInjection {
             tokio::time::sleep(self.slow).await;
         }
         if rand::rng().random_range(0..100) < self.fail_rate {
-            return Err(Failure::retry("this attempt fails, as --fail-rate asks"));
+            return Err(Failure::retry("injected failure (--fail-rate)"));
         }
         Ok(())
     }

@@ -1,14 +1,18 @@
-//! Starts an example that has a package of its own, so that the quickstart does not wait for its build.
+//! Launches an example that lives in a separate package.
+//!
+//! Version 0.1.0 documented `cargo run -p einmal-examples --bin amqp_worker` and `--bin orders`. Building those
+//! examples in this package would add their dependencies to the quickstart's build.
 
 use std::env;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-/// Becomes the program of `package`, with the same arguments, profile and `feature`. Returns only if that fails.
+/// Replaces this process with the program of `package`, using the same arguments, profile and `feature`. Returns only
+/// on failure.
 pub fn launch(package: &str, feature: Option<&str>) -> ExitCode {
-    let beside = env::current_exe().ok().map(|own| own.with_file_name(package)).filter(|path| path.is_file());
-    // Under `cargo run` the one beside this may be older than its sources.
-    let mut command = match (env::var_os("CARGO"), beside) {
+    let sibling = env::current_exe().ok().map(|own| own.with_file_name(package)).filter(|path| path.is_file());
+    // Under `cargo run`, go through cargo, because an existing binary may be older than its sources.
+    let mut command = match (env::var_os("CARGO"), sibling) {
         (None, Some(built)) => Command::new(built),
         (cargo, _) => {
             let mut cargo = Command::new(cargo.unwrap_or_else(|| "cargo".into()));

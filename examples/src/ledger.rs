@@ -1,4 +1,4 @@
-//! A file of JSON lines. A line that was acknowledged is on the disk; one sync serves all that wait for it.
+//! A durable file of JSON lines. An append returns when its line is on disk, and concurrent appends share one fsync.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -9,7 +9,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Lines that wait for the disk; beyond it handlers wait to hand theirs over.
+/// The maximum number of lines that wait for the disk. At the limit, handlers wait to enqueue their lines.
 const QUEUE_CAPACITY: usize = 1_024;
 
 struct WriteRequest {
@@ -17,7 +17,7 @@ struct WriteRequest {
     done: oneshot::Sender<()>,
 }
 
-/// Appends lines to a file, on a thread of its own.
+/// Appends lines to a file from a dedicated thread.
 #[derive(Clone, Debug)]
 pub struct Ledger {
     jobs: mpsc::Sender<WriteRequest>,
@@ -25,17 +25,17 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Opens the file, and makes it if it isn't there.
+    /// Opens the file, and creates it if it does not exist.
     pub fn open(path: &Path) -> Result<Self> {
         let open = || {
             let mut file = OpenOptions::new().read(true).append(true).create(true).open(path)?;
             terminate_last_line(&mut file)?;
-            // A new file's name is on the disk only when its directory is.
+            // A new file's directory entry is durable only after the directory is synced.
             let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
             File::open(folder.unwrap_or(Path::new(".")))?.sync_all()?;
             Ok::<_, io::Error>(file)
         };
-        let mut file = open().with_context(|| format!("the ledger {}", path.display()))?;
+        let mut file = open().with_context(|| format!("could not open the ledger {}", path.display()))?;
         let (jobs, mut waiting) = mpsc::channel(QUEUE_CAPACITY);
         let broken = CancellationToken::new();
         let on_failure = broken.clone();
@@ -58,13 +58,15 @@ impl Ledger {
         written.await.map_err(broken)
     }
 
-    /// Cancelled when a write has failed. What the disk has after that nobody knows, so nothing more is booked.
+    /// Returns a token that is cancelled when a write has failed. The file's state is then unknown, so nothing more
+    /// is booked.
     pub fn broken(&self) -> &CancellationToken {
         &self.broken
     }
 }
 
-/// Dropping a job, or the channel, tells those who wait that it failed.
+/// Writes and syncs lines in batches. On an error, the dropped requests and channel signal the failure to the
+/// callers.
 fn write_all(file: &mut File, waiting: &mut mpsc::Receiver<WriteRequest>) -> io::Result<()> {
     let mut jobs = Vec::new();
     while waiting.blocking_recv_many(&mut jobs, QUEUE_CAPACITY) > 0 {
@@ -72,14 +74,14 @@ fn write_all(file: &mut File, waiting: &mut mpsc::Receiver<WriteRequest>) -> io:
         file.write_all(&lines)?;
         file.sync_data()?;
         for job in jobs.drain(..) {
-            // Nobody there: the handler was cancelled, and its line stands all the same.
+            // The receiver is gone if its handler was cancelled. The line remains in the file.
             let _ = job.done.send(());
         }
     }
     Ok(())
 }
 
-/// A power loss can leave half a line, which must not spoil the next one.
+/// Appends a newline if a power loss left an incomplete last line, so that it does not corrupt the next line.
 fn terminate_last_line(file: &mut File) -> io::Result<()> {
     if file.metadata()?.len() == 0 {
         return Ok(());
@@ -110,7 +112,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn appends_fail_after_a_failed_write() {
-        // A disk that is always full.
+        // Every write to `/dev/full` fails as if the disk were full.
         let mut file = OpenOptions::new().write(true).open("/dev/full").unwrap();
         let (jobs, mut waiting) = mpsc::channel(QUEUE_CAPACITY);
         let ledger = Ledger { jobs, broken: CancellationToken::new() };

@@ -1,8 +1,9 @@
-//! What the example workers share, whatever their broker. The programs are in `src/bin`, `amqp_worker` and `orders`.
+//! The broker-independent code that the example workers share. The programs are in `src/bin`, `amqp_worker` and
+//! `orders`.
 //!
-//! In reading order: `handler` (the effect), `settings` and `session` (the worker's surroundings), `ledger` (a file that
-//! is durable before a handler returns), `metrics`, `signals`, `progress` and `report` (what people see), `produce` and
-//! `stream` (the payments), `accounts` (what the inbox left).
+//! - `handler` books payments, in a `ledger` file or in the `accounts` of the store. Start reading there.
+//! - `settings` and `session` configure and run a worker, with `metrics`, `signals`, `progress` and `report`.
+//! - `produce` and `stream` generate the payments.
 //!
 //! The code in the README and in the pages under `docs` is compiled here too, as doc tests.
 #![allow(
@@ -10,7 +11,7 @@
     missing_debug_implementations,
     clippy::missing_errors_doc,
     clippy::must_use_candidate,
-    reason = "for the programs beside it, and nobody else"
+    reason = "only the example programs use this library"
 )]
 
 pub mod accounts;
@@ -23,10 +24,11 @@ pub mod produce;
 pub mod report;
 pub mod session;
 pub mod settings;
+#[path = "../edge/src/signals.rs"]
 pub mod signals;
 pub mod stream;
 
-/// Compiles the code of pages.
+/// Compiles the code blocks of Markdown pages as doc tests.
 #[cfg(doctest)]
 macro_rules! pages {
     ($($name:ident: $path:literal,)*) => {

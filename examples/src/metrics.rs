@@ -1,4 +1,4 @@
-//! What a supervisor asks by HTTP: `/metrics` for Prometheus, `/health` and `/live` for who restarts it.
+//! The monitoring endpoint: `/metrics` for Prometheus, `/health` for readiness and `/live` for liveness.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,21 +16,21 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use serde_json::json;
 use tokio::net::TcpListener;
 
-/// Seconds: from a handler that only looks something up to one that runs for `max_run`.
+/// Histogram buckets in seconds, from a handler that does a quick look-up to one that runs for `max_run`.
 const BUCKETS: [f64; 12] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0, 300.0];
-/// Histograms are kept sample by sample until they are tidied up.
+/// The recorder retains every histogram sample until its upkeep runs.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Listens, and does not answer yet.
+/// An endpoint that is bound to its address, but does not serve requests yet.
 pub struct Endpoint {
     recorder: PrometheusHandle,
     listener: TcpListener,
 }
 
 impl Endpoint {
-    /// Takes the address, and has all metrics of this process recorded from now on.
+    /// Binds the address, and installs the metrics recorder for this process.
     pub async fn start(address: SocketAddr) -> Result<Self> {
-        let listener = TcpListener::bind(address).await.with_context(|| format!("--metrics {address}"))?;
+        let listener = TcpListener::bind(address).await.with_context(|| format!("could not listen on --metrics {address}"))?;
         let seconds = Matcher::Suffix("_seconds".to_owned());
         let builder = PrometheusBuilder::new().set_buckets_for_metric(seconds, &BUCKETS)?;
         let recorder = builder.install_recorder()?;
@@ -39,7 +39,7 @@ impl Endpoint {
         Ok(Self { recorder, listener })
     }
 
-    /// Answers, until the future is dropped.
+    /// Serves requests until the future is dropped.
     pub async fn serve(self, health: HealthCell) -> Result<()> {
         let Self { recorder, listener } = self;
         let upkeep_handle = recorder.clone();
@@ -55,9 +55,10 @@ impl Endpoint {
         };
         let router = Router::new()
             .route("/metrics", get(render))
-            // Not ready while the broker, the store or the dead letters fail: it goes on by itself.
+            // Readiness fails while the broker, the store or the dead-letter queue fails. The worker recovers by
+            // itself.
             .route("/health", get(ready))
-            // Not alive: only a restart helps.
+            // Liveness fails only if the process needs a restart.
             .route("/live", get(live));
         let upkeep = async {
             loop {
@@ -66,7 +67,7 @@ impl Endpoint {
             }
         };
         tokio::select! {
-            served = async { axum::serve(listener, router).await } => served.context("the metrics endpoint"),
+            served = async { axum::serve(listener, router).await } => served.context("the metrics endpoint failed"),
             () = upkeep => Ok(()),
         }
     }
@@ -78,31 +79,31 @@ fn health_response(health: &Health, is_ok: bool) -> impl IntoResponse + use<> {
     (status, [(CONTENT_TYPE, "application/json")], body.to_string())
 }
 
-/// Says what each metric is. The names are Einmal's; an adapter has some of its own.
+/// Registers the descriptions of Einmal's core metrics. Each adapter has additional metrics.
 fn describe() {
     for (name, description) in [
-        (names::RECEIVED, "Deliveries taken in"),
-        (names::ANSWERED, "Deliveries that came to their final answer"),
+        (names::RECEIVED, "Deliveries received"),
+        (names::ANSWERED, "Deliveries that reached their final result"),
         (names::RUNS, "Handler runs started"),
-        (names::TAKEN_OVER, "Claims of keys that another holder had let lapse"),
+        (names::TAKEN_OVER, "Claims taken over after another owner's lease expired"),
         (names::LEASE_LOST, "Leases lost while the handler ran or its outcome was stored"),
-        (names::WAIT_TIMED_OUT, "Copies whose longest wait was over"),
+        (names::WAIT_TIMED_OUT, "Duplicates that timed out waiting for the original"),
         (names::DEAD_LETTERED, "Dead letters published"),
         (names::DEAD_LETTER_ERRORS, "Dead letters that were not confirmed"),
         (names::STORE_ERRORS, "Store calls that failed"),
-        (names::REFUSED, "Settles that were refused"),
-        (names::TX_CONFLICTS, "Transactions run again because something they read had changed"),
-        (names::PURGED, "Expired records taken away"),
+        (names::REFUSED, "Writes that the store refused"),
+        (names::TX_CONFLICTS, "Transactions retried because data that they read had changed"),
+        (names::PURGED, "Expired records purged"),
     ] {
         describe_counter!(name, Unit::Count, description);
     }
     for (name, unit, description) in [
-        (names::IN_FLIGHT, Unit::Count, "Deliveries taken in and not answered yet, looked at every second"),
+        (names::IN_FLIGHT, Unit::Count, "Deliveries received and not yet finished, sampled every second"),
         (names::IN_FLIGHT_BYTES, Unit::Bytes, "Bytes of the deliveries in flight"),
-        (names::WAITING, Unit::Count, "Deliveries that wait for a copy that runs, or for their back-off"),
-        (names::LIVE_KEYS, Unit::Count, "Records in the store, looked at every second"),
-        (names::BYTES_ON_DISK, Unit::Bytes, "Bytes of the store on disk, looked at every second"),
-        (names::MODE, Unit::Count, "0 is off, 1 observes, 2 enforces"),
+        (names::WAITING, Unit::Count, "Deliveries that wait for a running duplicate or for their backoff"),
+        (names::LIVE_KEYS, Unit::Count, "Records in the store, sampled every second"),
+        (names::BYTES_ON_DISK, Unit::Bytes, "Bytes of the store on disk, sampled every second"),
+        (names::MODE, Unit::Count, "The mode: 0 is Off, 1 is Observe, 2 is Enforce"),
     ] {
         describe_gauge!(name, unit, description);
     }

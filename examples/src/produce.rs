@@ -1,4 +1,4 @@
-//! What `produce` can be told whatever the broker, and what it says at the end.
+//! The broker-independent part of the `produce` command: its options, its pacing and its summary.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use crate::stream::PaymentGenerator;
 
 #[derive(Debug, clap::Args)]
 pub struct PaymentArgs {
-    /// Messages to produce, repeats included.
+    /// The number of messages to produce, including duplicates.
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     count: u64,
-    /// How many in a hundred messages repeat an earlier id.
+    /// The percentage of messages that are duplicates of an earlier message.
     #[arg(long, value_name = "PCT", default_value_t = 30, value_parser = clap::value_parser!(u8).range(0..=90))]
     repeats: u8,
-    /// How many in a hundred ids have an amount that is refused, and become dead letters.
+    /// The percentage of payments that have an invalid amount, and will be dead-lettered.
     #[arg(long, value_name = "PCT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     bad: u8,
-    /// What payments are drawn from. With the same seed a second run repeats all ids of the first.
+    /// The random seed. A second run with the same seed produces only duplicates of the first run.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Messages a second at the most; 0 for as fast as the broker takes them.
+    /// The maximum number of messages per second, or 0 for no limit.
     #[arg(long, value_name = "N", default_value_t = 0)]
     rate: u32,
     /// Print one JSON object instead of a sentence.
@@ -31,19 +31,19 @@ pub struct PaymentArgs {
     json: bool,
 }
 
-/// What was produced. Bookings and their sum are what a worker must come to.
+/// A summary of the produced messages. A worker's bookings and their sum must match it.
 #[derive(Debug, Default, Serialize)]
 pub struct Produced {
     pub messages: u64,
     repeats: u64,
-    /// Different ids whose amount is not refused.
+    /// The number of distinct payments with a valid amount.
     bookings: u64,
-    /// The sum of these, each counted once.
+    /// The sum of those payments.
     cents: i64,
 }
 
 impl PaymentArgs {
-    /// Hands payment after payment to `send`, no faster than it is wanted.
+    /// Calls `send` for each payment, at no more than the configured rate.
     pub async fn each(&self, mut send: impl AsyncFnMut(Payment) -> Result<()>) -> Result<Produced> {
         let mut produced = Produced::default();
         let begun = Instant::now();
@@ -64,7 +64,7 @@ impl PaymentArgs {
         Ok(produced)
     }
 
-    /// Says it as it is wanted.
+    /// Prints the summary as text or as JSON.
     pub fn print(&self, produced: &Produced) -> Result<()> {
         if self.json {
             println!("{}", serde_json::to_string(produced)?);
@@ -72,7 +72,7 @@ impl PaymentArgs {
         }
         let Produced { messages, repeats, bookings, cents } = produced;
         println!(
-            "{messages} messages, {repeats} of them repeats; {bookings} payments to book, {cents} cents in all"
+            "{messages} messages, {repeats} of them duplicates; {bookings} payments to book, {cents} cents in all"
         );
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! A line of counters: alive on a terminal, a plain one every few seconds elsewhere.
+//! Shows the worker's counters in one line, which is updated in place on a terminal and printed periodically
+//! otherwise.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal, Write};
@@ -11,7 +12,7 @@ use tracing_subscriber::EnvFilter;
 
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Where the line is shown: on the standard error.
+/// The progress line, which is written to standard error.
 #[derive(Clone, Debug)]
 pub struct ProgressLine {
     bar: ProgressBar,
@@ -20,7 +21,7 @@ pub struct ProgressLine {
 }
 
 impl ProgressLine {
-    /// `interval` is for where there is no terminal; zero means never.
+    /// Creates the line. Without a terminal, it is printed at every `interval`, or never if `interval` is zero.
     pub fn new(interval: Duration) -> Self {
         let plain = !io::stderr().is_terminal();
         let target = if plain { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
@@ -31,11 +32,11 @@ impl ProgressLine {
         Self { bar, plain, interval: if plain { interval } else { TERMINAL_INTERVAL } }
     }
 
-    /// Sends logs to the standard error, above the line.
+    /// Installs a log subscriber that writes to standard error, above the progress line.
     pub fn start_logs(&self) {
         let progress = self.clone();
-        // sled tells contents at its trace level, and lapin calls every refusal of the broker an error, also those that
-        // Einmal asks for.
+        // sled logs stored data at its trace level. lapin logs every refusal by the broker as an error, including the
+        // refusals that Einmal expects.
         let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info,sled=warn,lapin=off".into());
         tracing_subscriber::fmt()
             .with_env_filter(filter)
@@ -44,7 +45,7 @@ impl ProgressLine {
             .init();
     }
 
-    /// Shows how far the worker is, until the future is dropped.
+    /// Shows the worker's progress until the future is dropped.
     pub async fn show(&self, health: &HealthCell, summary: impl Fn() -> Summary) -> Infallible {
         if self.interval.is_zero() {
             std::future::pending::<()>().await;
@@ -70,7 +71,7 @@ impl ProgressLine {
     }
 }
 
-/// For logs: the bar must not be where they are written.
+/// Writes log output, and hides the progress line meanwhile.
 impl Write for ProgressLine {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bar.suspend(|| io::stderr().write(bytes))
@@ -81,8 +82,8 @@ impl Write for ProgressLine {
     }
 }
 
-/// Deliveries answered for good, a second.
-#[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+/// Returns the deliveries settled per second.
+#[allow(clippy::cast_precision_loss, reason = "the rate is only displayed")]
 fn rate(before: &Summary, now: &Summary, seconds: f64) -> f64 {
     settled(now).saturating_sub(settled(before)) as f64 / seconds.max(f64::MIN_POSITIVE)
 }
@@ -102,9 +103,9 @@ fn line(now: &Summary, rate: f64, health: &Health) -> String {
         issues if health.ready => format!("degraded: {issues}"),
         issues => issues,
     };
-    // What matters most comes first: a narrow terminal cuts the end.
+    // The most important information comes first, because a narrow terminal truncates the line.
     format!(
-        "{state} | {rate:.0}/s | received {} | handled {} | repeats {} | dead letters {dead_letters} | in flight {} \
+        "{state} | {rate:.0}/s | received {} | handled {} | duplicates {} | dead letters {dead_letters} | in flight {} \
          | unsettled {}",
         now.received, now.ran_ok, now.duplicate, now.in_flight, now.unsettled
     )

@@ -1,9 +1,9 @@
-//! What a worker has done, and what went wrong, for people and for programs.
+//! Formats a worker's final counts as a table or as JSON, and formats errors.
 
 use einmal::worker::Summary;
 use serde::Serialize;
 
-/// The last line of `consume --json`. `received` is the sum of all others once nothing is in flight.
+/// The last line of `consume --json`. Once nothing is in flight, `received` is the sum of all other fields.
 #[derive(Debug, Serialize)]
 pub struct Report {
     received: u64,
@@ -42,25 +42,25 @@ impl From<Summary> for Report {
 }
 
 impl Report {
-    /// The table for people.
+    /// Formats the counts as a human-readable table.
     pub fn table(&self) -> String {
         let rows = [
             ("received", self.received),
             ("  handled", self.ran_ok),
-            ("  repeats, answered by the stored outcome", self.duplicate),
-            ("  given up: a dead letter now", self.ran_failed + self.parked),
-            ("  dead letters without a run", self.dead_lettered_without_run),
-            ("  without a usable id: dead letters", self.rejected_before_claim),
-            ("  same id, other content: dead letters", self.conflict),
+            ("  duplicates of a stored outcome", self.duplicate),
+            ("  dead-lettered: failed or parked", self.ran_failed + self.parked),
+            ("  dead-lettered without a run", self.dead_lettered_without_run),
+            ("  dead-lettered: no usable ID", self.rejected_before_claim),
+            ("  dead-lettered: same ID, other content", self.conflict),
             ("  ignored by the handler", self.ignored),
-            ("  given back to the broker for later", self.in_progress + self.not_yet),
-            ("  left unsettled: delivered again", self.unsettled),
+            ("  requeued for later delivery", self.in_progress + self.not_yet),
+            ("  left unsettled, to be redelivered", self.unsettled),
         ];
         rows.iter().map(|(name, count)| format!("{name:<44}{count:>12}\n")).collect()
     }
 }
 
-/// An error with its causes. What a cause says that was said before it is left out.
+/// Formats an error with its causes. A cause is left out if the text already contains it.
 pub fn format_error(error: &anyhow::Error) -> String {
     error.chain().map(ToString::to_string).fold(String::new(), |text, cause| match text {
         text if text.contains(&cause) => text,

@@ -1,4 +1,4 @@
-//! Around a worker: logs, signals and the endpoint before it; its counts, and the way out, after it.
+//! Runs a worker as a service. It sets up logs, signals and the monitoring endpoint, and prints the final counts.
 
 use std::error::Error;
 
@@ -21,7 +21,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Before the worker is made, which begins to count then.
+    /// Starts the session. Call this before building the worker, so that the metrics recorder is installed first.
     pub async fn begin(args: &WorkerArgs) -> Result<Self> {
         let progress = ProgressLine::new(args.report_every);
         progress.start_logs();
@@ -34,7 +34,7 @@ impl Session {
         Ok(Self { progress, endpoint, shutdown, json: args.json })
     }
 
-    /// Shows what the worker does while it `run`s, and at its end what it has done.
+    /// Shows the worker's progress until `run` completes, then prints the counts and closes the store.
     pub async fn supervise<E: Error + Send + Sync + 'static>(
         self,
         storage: Storage,
@@ -55,13 +55,13 @@ impl Session {
         let ran = tokio::select! {
             ran = run => ran,
             never = progress.show(health, &summary) => match never {},
-            () = stop => bail!("the worker went on though it was told to stop"),
+            () = stop => bail!("the task that watches the ledger ended unexpectedly"),
         };
         progress.finish();
         if let Some(served) = served {
             served.abort();
         }
-        // Also after a failure: what was done until then.
+        // Print the counts after a failure too.
         let report = Report::from(summary());
         if json {
             println!("{}", serde_json::to_string(&report)?);

@@ -1,4 +1,4 @@
-//! What `consume` can be told whatever the broker, and what that is for Einmal.
+//! The broker-independent options of `consume`, and the store, policy and handlers that are built from them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,49 +13,51 @@ use crate::ledger::Ledger;
 
 #[derive(Debug, clap::Args)]
 pub struct WorkerArgs {
-    /// The store's directory, on a local disk. One process at a time can have it.
+    /// The store's directory, on a local disk. Only one process can open it at a time.
     #[arg(long, env = "EINMAL_STORE", value_name = "DIR", default_value = "payments.sled")]
     store: PathBuf,
-    /// What an outcome survives: a power loss (fsync), or the death of the process only (flush).
+    /// Whether an outcome survives a power loss (fsync), or only a crash of the process (flush).
     #[arg(long, env = "EINMAL_DURABILITY", value_enum, default_value_t = DurabilityArg::Fsync)]
     durability: DurabilityArg,
-    /// The most ids in the store; beyond it intake stops. 500 to 1,000 bytes each.
+    /// The maximum number of IDs in the store, each of which takes 500 to 1,000 bytes. At the limit, consumption
+    /// pauses.
     #[arg(long, env = "EINMAL_MAX_KEYS", value_name = "N", default_value_t = 1_000_000)]
     max_keys: usize,
-    /// How long an outcome answers repeats. Longer than the broker may deliver a message again: a topic of Kafka keeps
-    /// its messages for 7 days by default.
+    /// How long an outcome is retained to recognise duplicates. It must be longer than the broker may redeliver a
+    /// message: a Kafka topic retains messages for 7 days by default.
     #[arg(long, env = "EINMAL_RETENTION", value_name = "TIME", default_value = "8d", value_parser = humantime::parse_duration)]
     retention: Duration,
-    /// How long a claim lives without renewal; it is renewed every third of it.
+    /// How long a claim lasts without renewal. It is renewed after each third of this time.
     #[arg(long, env = "EINMAL_LEASE", value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     lease: Duration,
-    /// Attempts at which a payment is given up, and becomes a dead letter.
+    /// The number of failed attempts after which a payment is dead-lettered.
     #[arg(long, env = "EINMAL_ATTEMPTS", value_name = "N", default_value_t = 5)]
     attempts: u32,
-    /// The longest wait after a first failure; doubled after each, up to 5m.
+    /// The maximum backoff after the first failure. It doubles after each further failure, up to 5m.
     #[arg(long, env = "EINMAL_BACKOFF", value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
     backoff: Duration,
-    /// How long what runs may go on after a signal.
+    /// How long running handlers may continue after a shutdown signal.
     #[arg(long, env = "EINMAL_DRAIN", value_name = "TIME", default_value = "20s", value_parser = humantime::parse_duration)]
     pub drain: Duration,
 
-    /// Book each payment as a JSON line of this file.
+    /// Book each payment as a JSON line in this file.
     #[arg(long, env = "EINMAL_LEDGER", value_name = "FILE")]
     ledger: Option<PathBuf>,
-    /// Book in the store instead, in the transaction of the outcome. `accounts` prints what came of it.
+    /// Book payments in the store instead, in the outcome's transaction. The `accounts` command prints the balances.
     #[arg(long, env = "EINMAL_INBOX", conflicts_with = "ledger")]
     pub inbox: bool,
-    /// How many in a hundred attempts fail, to see retries and dead letters.
+    /// The percentage of attempts that fail on purpose, to demonstrate retries and dead letters.
     #[arg(long, value_name = "PCT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     fail_rate: u8,
-    /// How long each attempt takes at least.
+    /// The minimum duration of each attempt.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     slow: Duration,
 
-    /// Answer /metrics (Prometheus), /health (200 or 503) and /live (503: restart it) at this address.
+    /// Serve /metrics (Prometheus), /health (readiness) and /live (liveness) at this address. A failed check returns
+    /// 503.
     #[arg(long, env = "EINMAL_METRICS", value_name = "ADDRESS:PORT")]
     pub(crate) metrics: Option<SocketAddr>,
-    /// Where there is no terminal, print the counters this often; 0s for never.
+    /// How often to print the counters if there is no terminal, or 0s for never.
     #[arg(long, env = "EINMAL_REPORT_EVERY", value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     pub(crate) report_every: Duration,
     /// Print the counts at the end as one JSON object instead of a table.
@@ -69,7 +71,7 @@ enum DurabilityArg {
     Flush,
 }
 
-/// Where outcomes are kept, and bookings.
+/// The store for the outcomes, and the optional ledger file for the bookings.
 #[derive(Clone, Debug)]
 pub struct Storage {
     pub store: SledStore,
@@ -86,7 +88,7 @@ impl WorkerArgs {
         let config = config.max_keys(self.max_keys).max_keys_per_scope(self.max_keys).build()?;
         let store = SledStore::open(config)
             .await
-            .with_context(|| format!("the store in {}", self.store.display()))?;
+            .with_context(|| format!("could not open the store in {}", self.store.display()))?;
         let ledger = self.ledger.as_deref().map(Ledger::open).transpose()?;
         Ok(Storage { store, ledger })
     }
@@ -101,7 +103,7 @@ impl WorkerArgs {
         Book { ledger, faults: self.faults() }
     }
 
-    /// For `--inbox`.
+    /// Returns the handler for `--inbox`.
     pub fn book_in_tx(&self) -> BookInTx {
         BookInTx { faults: self.faults() }
     }

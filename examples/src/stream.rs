@@ -1,4 +1,4 @@
-//! The payments to produce, from a seed: the same seed makes the same ones, so that a second run repeats all.
+//! Generates payments from a seed. The same seed yields the same payments, so a second run produces only duplicates.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -7,27 +7,27 @@ use crate::handler::Payment;
 
 const ACCOUNTS: u64 = 500;
 
-/// Payments, of which exactly the wanted share repeats an earlier one.
+/// An iterator over payments with an exact share of duplicates.
 #[derive(Debug)]
 pub struct PaymentGenerator {
     seed: u64,
     bad: u8,
     random: StdRng,
-    /// How many different ones were made.
+    /// The number of distinct payments generated so far.
     distinct: u64,
     left: u64,
     duplicates_left: u64,
 }
 
 impl PaymentGenerator {
-    /// `duplicates` and `bad` are percentages: of the messages those that repeat an earlier id, and of the ids those
-    /// whose amount no handler takes.
+    /// Creates a generator. `duplicates` is the percentage of messages that are duplicates, and `bad` is the
+    /// percentage of distinct payments with an invalid amount.
     pub fn new(messages: u64, duplicates: u8, bad: u8, seed: u64) -> Self {
         let duplicates_left = messages / 100 * u64::from(duplicates) + messages % 100 * u64::from(duplicates) / 100;
         Self { seed, bad, random: StdRng::seed_from_u64(seed), distinct: 0, left: messages, duplicates_left }
     }
 
-    /// A payment is a function of seed and number, so that none must be kept to be repeated.
+    /// Derives a payment from the seed and its number, so that duplicates need no stored payments.
     fn payment(&self, number: u64) -> Payment {
         let mut random = StdRng::seed_from_u64(self.seed.rotate_left(32) ^ number);
         let account = random.random_range(0..ACCOUNTS);
@@ -44,7 +44,7 @@ impl PaymentGenerator {
 impl Iterator for PaymentGenerator {
     type Item = (Payment, bool);
 
-    /// The next payment, and whether it repeats an earlier one.
+    /// Returns the next payment, and whether it is a duplicate.
     fn next(&mut self) -> Option<Self::Item> {
         if self.left == 0 {
             return None;
@@ -56,7 +56,8 @@ impl Iterator for PaymentGenerator {
             return Some((self.payment(self.distinct - 1), false));
         }
         self.duplicates_left -= 1;
-        // Half of them at once, as a producer that timed out does; the others from any time before.
+        // Half of the duplicates follow immediately, as after a producer's timeout. The others repeat any earlier
+        // payment.
         let number =
             if self.random.random_bool(0.5) { self.distinct - 1 } else { self.random.random_range(0..self.distinct) };
         Some((self.payment(number), true))

@@ -1,6 +1,6 @@
-//! The README's first command, smaller.
+//! End-to-end tests of the quickstart, which is the README's first command, with fewer messages.
 
-#![allow(clippy::unwrap_used, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -50,28 +50,28 @@ fn ctrl_c_leaves_nothing_behind() {
     interrupted(dir.path(), &["--store", dir.path().to_str().unwrap()]);
 }
 
-/// A run whose store is in `dir`, or in a directory that it made there.
+/// Starts a run, and waits until its store exists in `dir` or in a subdirectory.
 fn started(dir: &Path, args: &[&str]) -> Child {
     let here = || std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut command = Command::new(env!("CARGO_BIN_EXE_quickstart"));
     command.args(args).env("TMPDIR", dir).stdout(Stdio::null()).stderr(Stdio::null());
-    // A group of its own, since a terminal tells all of the group.
+    // Use a separate process group, because a terminal sends Ctrl-C to the whole group.
     let mut child = command.process_group(0).spawn().unwrap();
     while !dir.join("store").exists() && !here().any(|made| made.join("store").exists()) {
-        assert!(child.try_wait().unwrap().is_none(), "it ended by itself");
+        assert!(child.try_wait().unwrap().is_none(), "the quickstart exited unexpectedly");
         std::thread::sleep(Duration::from_millis(5));
     }
     child
 }
 
-/// Ends such a run. `dir` must be left, and empty.
+/// Interrupts a run, and checks that it leaves `dir` empty and no process running.
 fn interrupted(dir: &Path, args: &[&str]) {
     let mut child = started(dir, args);
     let group = Pid::from_child(&child);
     kill_process_group(group, Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130));
     assert_eq!(std::fs::read_dir(dir).unwrap().count(), 0, "{args:?}");
-    assert!(test_kill_process_group(group).is_err(), "a worker is left");
+    assert!(test_kill_process_group(group).is_err(), "a worker is still running");
 }
 
 #[test]
@@ -84,10 +84,10 @@ fn killed_run_does_not_block_the_next_run() {
     kill_process_group(Pid::from_child(&child), Signal::KILL).unwrap();
     child.wait().unwrap();
     std::fs::write(dir.path().join("mine"), "").unwrap();
-    assert!(!short(&[]).status.success(), "what others have put there is not removed");
+    assert!(!short(&[]).status.success(), "a foreign file must not be deleted");
     std::fs::remove_file(dir.path().join("mine")).unwrap();
     assert!(short(&["--keep"]).status.success());
-    assert!(!short(&[]).status.success(), "nor what was kept");
+    assert!(!short(&[]).status.success(), "the files of a run with --keep must not be deleted");
 }
 
 #[test]

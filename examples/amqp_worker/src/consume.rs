@@ -1,4 +1,4 @@
-//! The worker, on its queue.
+//! The `consume` command, which runs the worker on its queue.
 
 use anyhow::Result;
 use einmal_amqp::names;
@@ -17,21 +17,21 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     session.supervise(storage, run, worker.health(), || worker.summary()).await
 }
 
-/// Says what each metric of the adapter is.
+/// Registers the descriptions of the RabbitMQ adapter's metrics.
 fn describe() {
     for (name, description) in [
-        (names::RECONNECTS, "Times that the consumer lost its channel and began anew"),
-        (names::ACKS, "Acknowledgements written, each for one message or many"),
-        (names::STALE_SETTLES, "Messages settled after their channel had ended"),
+        (names::RECONNECTS, "Times that the consumer lost its channel and reconnected"),
+        (names::ACKS, "Acknowledgements written, each for one or more messages"),
+        (names::STALE_SETTLES, "Messages settled after their channel had closed"),
         (names::REPLIES, "Replies to requests"),
-        (names::RETURNS, "Messages given back for later"),
-        (names::UNREADABLE, "Messages that the client can't read, put aside"),
+        (names::RETURNS, "Messages requeued for later delivery"),
+        (names::UNREADABLE, "Messages that the client could not decode"),
     ] {
         describe_counter!(name, Unit::Count, description);
     }
     for (name, description) in [
-        (names::CONSUMING, "1 while the consumer has its queue"),
-        (names::READY, "Messages in the queue that are with no consumer, looked at every 5 seconds"),
+        (names::CONSUMING, "1 while the consumer is subscribed to its queue"),
+        (names::READY, "Messages that are ready for delivery, polled every 5 seconds"),
     ] {
         describe_gauge!(name, Unit::Count, description);
     }

@@ -1,13 +1,14 @@
-//! A worker for payments on a RabbitMQ of yours, and a producer that repeats itself: to try Einmal with, and to copy
-//! from.
+//! An example RabbitMQ worker that books payments, and a producer that sends duplicates. Use it to try Einmal on your
+//! own broker, or as a template.
 //!
 //! ```text
 //! cargo run -p einmal-amqp-worker -- produce --declare quorum --count 10000 --repeats 30
 //! cargo run -p einmal-amqp-worker -- consume --declare quorum --ledger bookings.jsonl
 //! ```
 //!
-//! In reading order: `consume` and `settings` (the worker), `broker` (the address, and its secrets; the queues),
-//! `produce`. What is not RabbitMQ's is in the library beside: the handler, the ledger, metrics, signals.
+//! Start reading at `consume` and `settings`, which build the worker. `broker` has the address and the queues, and
+//! `produce` is the producer. The handler, the ledger, metrics and signal handling do not depend on the broker, and
+//! are in the library `einmal-examples`.
 
 mod broker;
 mod consume;
@@ -21,11 +22,11 @@ use einmal::InvalidSetting;
 use einmal_amqp::{AmqpError, AmqpErrorKind, AmqpWorkerError};
 use einmal_examples::{accounts, report};
 
-/// Books payments from a queue of RabbitMQ, each once.
+/// Books each payment from a RabbitMQ queue once.
 #[derive(Parser)]
 #[command(
-    after_help = "Exit codes: 0 done, or stopped by a signal and drained; 1 failed; 2 a setting can't be \
-                        used; 130 a second signal ended it at once."
+    after_help = "Exit codes: 0 finished, or shut down gracefully; 1 failed; 2 a setting is invalid; \
+                  130 a second signal forced an immediate exit."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -34,11 +35,12 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Consume payments and book each once. Ctrl-C or SIGTERM drains: what runs may end, and is acknowledged.
+    /// Consume payments, and book each once. On Ctrl-C or SIGTERM, running handlers finish and their messages are
+    /// acknowledged.
     Consume(Box<settings::Args>),
-    /// Produce payments of which some repeat an earlier id.
+    /// Produce payments, some of which are duplicates of earlier payments.
     Produce(produce::Args),
-    /// Print the balances that `consume --inbox` keeps in its store. The worker must not be running.
+    /// Print the balances that `consume --inbox` has stored. The worker must not be running.
     Accounts(accounts::Args),
 }
 
@@ -58,7 +60,7 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Whether starting again with the same settings makes no sense: a supervisor should not.
+/// Returns whether a restart with the same settings would fail again, so that a supervisor should not restart.
 fn is_configuration_error(error: &anyhow::Error) -> bool {
     let queues = match error.downcast_ref() {
         Some(AmqpWorkerError::Amqp(error)) => Some(error),

@@ -1,4 +1,4 @@
-//! Produces payments, some of them more than once.
+//! The `produce` command, which publishes payments with duplicates to a queue.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use tokio::time::timeout;
 
 use crate::broker::BrokerArgs;
 
-/// The header by which an account's payments can be kept in order.
+/// The header by which the worker can process each account's payments in order.
 pub(crate) const ACCOUNT: &str = "account";
 const PERSISTENT: u8 = 2;
 const BROKER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Messages under way; beyond it the oldest is waited for.
+/// The maximum number of unconfirmed messages. At the limit, the producer waits for the oldest confirmation.
 const MAX_UNCONFIRMED: usize = 1_000;
 
 #[derive(clap::Args)]
@@ -29,7 +29,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<()> {
-    // Its settings are checked also where nothing is to be made.
+    // Building the configuration validates the settings, even if no queue is declared.
     let config = args.broker.config()?.build()?;
     config.declare_queues(Some(&args.broker.dead_letters())).await?;
     let connection = config.connect().await?;
@@ -49,7 +49,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     let queue = config.queue();
     ensure!(
         lost == 0,
-        "the broker did not keep {lost} of {} messages; is there a queue {queue:?}? --declare makes one",
+        "the broker did not store {lost} of {} messages; if the queue {queue:?} does not exist, pass --declare",
         produced.messages
     );
     connection.close(200, "done".into()).await?;
@@ -65,12 +65,12 @@ async fn publish(channel: &Channel, queue: &str, payment: &Payment) -> Result<Pu
         .with_content_type("application/json".into())
         .with_delivery_mode(PERSISTENT)
         .with_headers(headers);
-    // Mandatory: without a queue the broker would drop it, and confirm that.
+    // Without `mandatory`, the broker would drop and still confirm a message for a queue that does not exist.
     let options = BasicPublishOptions { mandatory: true, immediate: false };
     Ok(channel.basic_publish("".into(), queue.into(), options, &payload, properties).await?)
 }
 
-/// What was sent, until the broker says that it has it.
+/// The published messages that the broker has not confirmed yet, and the number that it did not store.
 #[derive(Default)]
 struct PendingConfirms {
     unconfirmed: VecDeque<PublisherConfirm>,
@@ -85,8 +85,8 @@ impl PendingConfirms {
     async fn confirm_one(&mut self) -> Result<()> {
         let Some(confirm) = self.unconfirmed.pop_front() else { return Ok(()) };
         let confirmed = timeout(BROKER_TIMEOUT, confirm).await;
-        // The client can give a returned message to another one's confirmation: their number is right.
-        if confirmed.context("the broker confirms nothing")?? != Confirmation::Ack(None) {
+        // The client can attach a returned message to the confirmation of another message, but the count is correct.
+        if confirmed.context("timed out waiting for the broker's confirmation")?? != Confirmation::Ack(None) {
             self.lost += 1;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! What `consume` can be told of RabbitMQ, and what that is for Einmal.
+//! The RabbitMQ-specific options of `consume`, and the worker that is built from them.
 
 use anyhow::Result;
 use clap::ValueEnum;
@@ -15,15 +15,15 @@ use crate::produce::ACCOUNT;
 pub(crate) struct Args {
     #[command(flatten)]
     broker: BrokerArgs,
-    /// The header that bears the message id; `message-id` is the property of that name. Where it is missing, the
-    /// member `id` of the JSON payload is it.
+    /// The header that carries the message ID. `message-id` means the AMQP property of that name. If it is missing,
+    /// the field `id` of the JSON payload is used.
     #[arg(long, env = "EINMAL_ID_HEADER", value_name = "NAME", default_value = "message-id", value_parser = NonEmptyStringValueParser::new())]
     id_header: String,
-    /// Messages that the broker hands out before one is acknowledged. They are in memory.
+    /// The maximum number of unacknowledged messages that the broker delivers. They are held in memory.
     #[arg(long, env = "EINMAL_PREFETCH", value_name = "N", default_value_t = 256)]
     prefetch: u16,
-    /// What is handled in order: the queue, the payments of an account (key), or nothing. Other consumers of the queue
-    /// know nothing of it.
+    /// Which messages are handled in order: the whole queue, the payments of each account (key), or none. The order
+    /// does not extend to other consumers of the queue.
     #[arg(long, env = "EINMAL_LANES", value_enum, default_value_t = LanesArg::None)]
     lanes: LanesArg,
     #[command(flatten)]
@@ -41,7 +41,7 @@ impl Args {
     pub(crate) fn amqp(&self) -> Result<AmqpConfig> {
         let config = self.broker.config()?.prefetch(self.prefetch);
         let config = config.order_key(OrderKey::Header(ACCOUNT.to_owned())).build()?;
-        // Without the password.
+        // The `Debug` output hides the password.
         tracing::debug!(?config, "the consumer's settings");
         Ok(config)
     }

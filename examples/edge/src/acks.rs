@@ -1,4 +1,4 @@
-//! What a device is told: how many of its lines, from the first on, are settled.
+//! Tracks how many of a connection's lines are settled without a gap. That count is the device's acknowledgement.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,7 +7,7 @@ use einmal::Settled;
 use einmal::worker::Ack;
 use tokio::sync::watch;
 
-/// The lines of one connection.
+/// The settlement state of one connection's lines.
 #[derive(Debug)]
 pub(crate) struct Acks {
     lines: Mutex<AckState>,
@@ -16,11 +16,11 @@ pub(crate) struct Acks {
 
 #[derive(Debug, Default)]
 struct AckState {
-    /// Below it everything is settled.
+    /// All lines below this number are settled.
     watermark: u64,
-    /// From the mark on.
+    /// Whether each line from the watermark on is settled.
     settled: VecDeque<bool>,
-    /// One was counted, now or before.
+    /// Whether any line was counted as an event, in this run or as a duplicate of an earlier run.
     any_counted: bool,
 }
 
@@ -30,7 +30,7 @@ impl Acks {
         (Arc::new(Self { lines: Mutex::default(), settled }), settled_count)
     }
 
-    /// The next line of the connection.
+    /// Registers the connection's next line.
     pub(crate) fn line(self: &Arc<Self>) -> LineAck {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         let number = lines.watermark + lines.settled.len() as u64;
@@ -58,7 +58,7 @@ impl Acks {
     }
 }
 
-/// The right to settle one line. Dropped, the line stays unsettled: the device is told of none behind it.
+/// A handle that settles one line. If it is dropped, the line stays unsettled, and no later line is acknowledged.
 #[derive(Debug)]
 pub(crate) struct LineAck {
     number: u64,
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(*settled_count.borrow(), 1);
         drop(second);
         fourth.settle();
-        assert_eq!(*settled_count.borrow(), 1, "the second may never be");
+        assert_eq!(*settled_count.borrow(), 1, "the second line is unsettled");
         let fifth = acks.line();
         fifth.settle();
         assert_eq!(*settled_count.borrow(), 1);

@@ -1,5 +1,6 @@
-//! Where lines go that can't be used: a file and one older file, so that a device that talks nonsense for years
-//! does not fill the disk.
+//! Writes unusable lines to a dead-letter file.
+//!
+//! The file is rotated, and only one older file is retained, so that a faulty device cannot fill the disk.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -17,7 +18,7 @@ use crate::lines::MAX_LINE;
 #[derive(Debug)]
 pub(crate) struct DeadLetterFile {
     path: PathBuf,
-    /// Of both files together.
+    /// The size limit for both files together, in bytes.
     max: u64,
     write_lock: Mutex<()>,
 }
@@ -28,11 +29,11 @@ impl DeadLetterFile {
     }
 
     fn append(&self, line: &str) -> io::Result<()> {
-        let _one = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut len = fs::metadata(&self.path).map_or(0, |file| file.len());
         if len > 0 && len + line.len() as u64 > self.max / 2 {
             let older = older(&self.path);
-            tracing::warn!(older = %older.display(), "the file of dead letters is full: what is older is dropped");
+            tracing::warn!(older = %older.display(), "the dead-letter file is full and is rotated; the previous rotated file is deleted");
             fs::rename(&self.path, older)?;
             len = 0;
         }
@@ -61,12 +62,12 @@ impl DeadLetters for DeadLetterFile {
             "detail": too_long.as_deref().or(dead_letter.reason.detail()),
             "at": dead_letter.last_at.as_micros(),
             "attempts": dead_letter.attempts,
-            // Bytes that are no text can't be told otherwise.
+            // The payload is hex-encoded, because it may not be valid text.
             "hex": hex(payload),
             "cut_from": cut_from.map(|len| String::from_utf8_lossy(len)),
         });
         let appended = tokio::task::block_in_place(|| self.append(&format!("{line}\n")));
-        appended.map_err(|error| DeadLetterError::new("the file can't be written").with_source(error))
+        appended.map_err(|error| DeadLetterError::new("could not write the dead-letter file").with_source(error))
     }
 }
 
@@ -79,7 +80,7 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Whether the file can be written: better known at the start.
+/// Checks that the file is writable, so that a wrong path is reported at start-up.
 pub(crate) fn check(path: &Path) -> io::Result<()> {
     OpenOptions::new().create(true).append(true).open(path).map(drop::<File>)
 }
@@ -92,7 +93,7 @@ mod tests {
     #[allow(clippy::unwrap_used, reason = "a test")]
     fn rotation_respects_the_size_limit_and_retains_the_newest_lines() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("letters");
+        let path = dir.path().join("dead-letters");
         let dead_letters = DeadLetterFile::new(path.clone(), 1000);
         for number in 0..100 {
             let line = format!("{number:048}\n");

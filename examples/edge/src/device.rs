@@ -1,5 +1,7 @@
-//! Where lines come from. A file or standard input is read once; a device on a socket is connected to again and
-//! again, and repeats then what it was not told to be settled, or simply its last lines.
+//! Reads lines from the input, and passes them to the worker.
+//!
+//! A file or standard input is read once. A socket is reconnected whenever it closes. The device then resends its
+//! unacknowledged lines, or simply its most recent lines.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -18,7 +20,7 @@ use crate::acks::{Acks, LineAck};
 use crate::event;
 use crate::lines::{Line, Lines};
 
-/// The header of a line that was too long to be kept: its length.
+/// The header that marks a truncated line. Its value is the original length.
 pub(crate) const TRUNCATED_HEADER: &str = "cut-from";
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
@@ -53,14 +55,16 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 type Intake = mpsc::Sender<Incoming<LineAck>>;
 
 impl Device {
-    /// Reads lines into `to` until there are no more, which on a socket is never. Dropping it loses none: what was
-    /// not settled comes again. Hands out what becomes of a file's lines.
+    /// Sends lines to `to` until the input ends, which a socket never does. For a file or standard input, returns the
+    /// settlement state of its lines.
+    ///
+    /// Dropping the future loses nothing, because unsettled lines are sent again.
     pub(crate) async fn read(&self, to: &Intake) -> Result<Option<Arc<Acks>>> {
         match self {
             Self::Stdin => read_to_end(tokio::io::stdin(), to).await.map(Some),
             Self::File(path) => {
                 let read = async { read_to_end(tokio::fs::File::open(path).await?, to).await };
-                read.await.map(Some).with_context(|| format!("the file {}", path.display()))
+                read.await.map(Some).with_context(|| format!("could not read the file {}", path.display()))
             }
             Self::Tcp(_) | Self::Unix(_) => {
                 self.read_with_reconnect(to).await;
@@ -81,7 +85,7 @@ impl Device {
                 Err(error) => Err(error),
             };
             let problem = ended.err().map(|error| format!("{error:#}"));
-            tracing::warn!(problem, "the device is gone; connecting again in {pause:?}");
+            tracing::warn!(problem, "the device is disconnected; reconnecting in {pause:?}");
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(MAX_BACKOFF);
         }
@@ -91,19 +95,19 @@ impl Device {
         Ok(match self {
             Self::Unix(path) => Box::new(UnixStream::connect(path).await?),
             Self::Tcp(address) => Box::new(TcpStream::connect(address).await?),
-            Self::Stdin | Self::File(_) => bail!("no socket"),
+            Self::Stdin | Self::File(_) => bail!("the device is not a socket"),
         })
     }
 }
 
-/// Nobody is there to be told what is settled.
+/// Reads a file or standard input, where no acknowledgements can be sent.
 async fn read_to_end(reader: impl AsyncRead + Unpin, to: &Intake) -> Result<Arc<Acks>> {
     let (acks, _) = Acks::new();
     read_lines(Lines::from_file(reader).await?, &acks, to).await?;
     Ok(acks)
 }
 
-/// Takes lines in and tells what is settled, until the device goes.
+/// Reads lines and sends acknowledgements until the device disconnects.
 async fn serve_connection(stream: Box<dyn Duplex>, to: &Intake) -> Result<()> {
     let (reader, writer) = tokio::io::split(stream);
     let (acks, settled_count) = Acks::new();
@@ -119,10 +123,10 @@ async fn read_lines(mut lines: Lines<impl AsyncRead + Unpin>, acks: &Arc<Acks>, 
             acks.line().settle();
             continue;
         }
-        // Here it waits while the worker is at a bound, and the device with it.
+        // `send` waits while the worker is at a limit, which applies backpressure to the device.
         let incoming =
             Incoming { delivery: delivery(line), assignment: Assignment::default(), ack: acks.line() };
-        to.send(incoming).await.context("the worker has ended")?;
+        to.send(incoming).await.context("the worker has stopped")?;
     }
     Ok(())
 }
@@ -134,7 +138,7 @@ fn delivery(line: Line) -> Delivery {
     Delivery::new(position, payload).with_key(sensor).with_headers(headers.into_iter().collect())
 }
 
-/// The newest number only, whenever the device takes it.
+/// Sends the settled count whenever it changes. If the device reads slowly, intermediate counts are skipped.
 async fn send_acks(mut writer: impl AsyncWrite + Unpin, mut settled_count: watch::Receiver<u64>) -> Result<()> {
     while settled_count.changed().await.is_ok() {
         let settled = *settled_count.borrow_and_update();

@@ -1,36 +1,38 @@
-//! A line of the device.
+//! Parses and validates a sensor event, which is one JSON line from the device.
 
 use einmal::{Context, Failure};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The longest name of a sensor, in bytes: it is a key of the totals.
+/// The maximum length of a sensor's name in bytes. The name is a key in the totals.
 const MAX_SENSOR: usize = 64;
 
-/// What a sensor measured. Its id is found by Einmal, and is no concern of what follows.
+/// A measurement. The event's `id` is not a field here, because only Einmal reads it.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Event {
-    /// Who measured.
+    /// The name of the sensor.
     pub(crate) sensor: String,
-    /// When, in the device's own words.
+    /// The time of the measurement, in any format that the device uses.
     pub(crate) at: Value,
-    /// What.
+    /// The measured value.
     pub(crate) value: f64,
 }
 
 impl Event {
+    /// Parses the event in a message's payload.
+    ///
     /// # Errors
-    /// A rejection: such a line will never be an event. The reason shows nothing of its content.
+    /// Rejects an invalid line, because a retry would not help. The reason does not include the line's content.
     pub(crate) fn read(context: &Context) -> Result<Self, Failure> {
         let event: Self = context.json()?;
         if !is_name(&event.sensor) {
-            return Err(Failure::reject(format!("a sensor's name has 1 to {MAX_SENSOR} bytes")));
+            return Err(Failure::reject(format!("a sensor's name must have 1 to {MAX_SENSOR} bytes")));
         }
         Ok(event)
     }
 }
 
-/// The sensor of a line, if it has one: its events are taken in their order.
+/// Returns the sensor that a line names, if any. It is the key by which events are ordered.
 pub(crate) fn sensor_of(line: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     struct SensorField {

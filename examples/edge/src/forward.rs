@@ -1,5 +1,7 @@
-//! Where events go on to: a file, or a peer that knows by their keys what it has. Either way `send` returns when
-//! the event is safe there, and waits for as long as that takes; meanwhile nothing more is taken in.
+//! Forwards events to a file, or to a TCP peer that deduplicates them by key.
+//!
+//! `send` returns only when the destination has stored the event, however long that takes. Meanwhile the worker
+//! applies backpressure.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,10 +20,10 @@ use crate::event::Event;
 
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
-/// The most lines of one sync.
+/// The maximum number of lines per fsync, or of unconfirmed lines on a connection.
 const BATCH: usize = 256;
 
-/// A downstream's address.
+/// The destination of forwarded events.
 #[derive(Clone, Debug)]
 pub(crate) enum Downstream {
     File(PathBuf),
@@ -46,12 +48,12 @@ struct Outgoing {
     confirm: oneshot::Sender<()>,
 }
 
-/// The way to the one task that writes.
+/// A handle to the single task that writes to the destination.
 #[derive(Clone)]
 pub(crate) struct Forward(mpsc::Sender<Outgoing>);
 
 impl Forward {
-    /// A file never grows beyond `max_file` bytes: who takes it away makes room.
+    /// Starts the writer task. If a file would grow beyond `max_file` bytes, forwarding waits until it is moved away.
     pub(crate) fn start(to: Downstream, max_file: u64) -> Self {
         let (sender, outgoing) = mpsc::channel(BATCH);
         match to {
@@ -61,7 +63,8 @@ impl Forward {
         Self(sender)
     }
 
-    /// Returns when it is safe. Dropped before, it may be there or not, and the next attempt sends it again.
+    /// Returns when the destination has stored the event. If the future is dropped earlier, the event may or may not
+    /// arrive, and the next attempt sends it again.
     pub(crate) async fn send(&self, key: String, event: &Event) {
         let line = json!({"key": key, "sensor": event.sensor, "at": event.at, "value": event.value});
         let (confirm, confirmed) = oneshot::channel();
@@ -71,13 +74,13 @@ impl Forward {
             Err(_) => false,
         };
         if !is_confirmed {
-            // The writing task ends with the process only: the handler is about to be cut off as well.
+            // The writer task ends only with the process, so this handler is about to be cancelled too.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Appends batches, each synced once.
+/// Appends events to the file in batches, with one fsync per batch.
 async fn append(path: PathBuf, max: u64, mut outgoing: mpsc::Receiver<Outgoing>) {
     let mut batch = Vec::new();
     while outgoing.recv_many(&mut batch, BATCH).await > 0 {
@@ -86,27 +89,27 @@ async fn append(path: PathBuf, max: u64, mut outgoing: mpsc::Receiver<Outgoing>)
             let (path, text) = (path.clone(), text.clone());
             match tokio::task::spawn_blocking(move || append_synced(&path, text.as_bytes(), max)).await {
                 Ok(Ok(())) => break,
-                Ok(Err(error)) => tracing::warn!(%error, "can't forward; trying again in {INITIAL_BACKOFF:?}"),
-                Err(error) => tracing::error!(%error, "can't forward; trying again in {INITIAL_BACKOFF:?}"),
+                Ok(Err(error)) => tracing::warn!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}"),
+                Err(error) => tracing::error!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}"),
             }
             tokio::time::sleep(INITIAL_BACKOFF).await;
         }
         for Outgoing { confirm, .. } in batch.drain(..) {
-            // Who no longer waits was cut off.
+            // The receiver is gone if its handler was cancelled.
             let _ = confirm.send(());
         }
     }
 }
 
-/// Opened anew each time, so that the file can be taken away while this runs.
+/// Appends and syncs `text`. The file is reopened each time, so that it can be moved away while the gateway runs.
 fn append_synced(path: &Path, text: &[u8], max: u64) -> io::Result<()> {
     use std::io::Write;
     let mut file = std::fs::OpenOptions::new().create(true).append(true).open(path)?;
     let len = file.metadata()?.len();
     if len > 0 && len + text.len() as u64 > max {
-        return Err(io::Error::other("the file is full: take it away"));
+        return Err(io::Error::other("the output file has reached --max-file: move it away to continue"));
     }
-    // A write that was cut off by a crash must not run into the next line.
+    // A line that a crash left incomplete must not merge with the next line.
     if len > 0 && !ends_with_newline(path)? {
         file.write_all(b"\n")?;
     }
@@ -127,14 +130,14 @@ fn ends_with_newline(path: &Path) -> io::Result<bool> {
     Ok(last == [b'\n'])
 }
 
-/// So that a new file's name survives a power cut too.
+/// Syncs a file's directory, so that a new file's directory entry also survives a power loss.
 pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     std::fs::File::open(directory.unwrap_or_else(|| Path::new(".")))?.sync_all()
 }
 
-/// Sends, and waits for the peer to say the key again when it has the event. What it has not said, it is sent
-/// again after a reconnect, and knows by its key.
+/// Sends events to a TCP peer, which confirms each event by echoing its key. Unconfirmed events are resent after a
+/// reconnect, and the peer deduplicates them by key.
 async fn deliver(address: String, mut outgoing: mpsc::Receiver<Outgoing>) {
     let (mut waiting, mut pause) = (VecDeque::new(), INITIAL_BACKOFF);
     loop {
@@ -146,13 +149,13 @@ async fn deliver(address: String, mut outgoing: mpsc::Receiver<Outgoing>) {
             Err(error) => Some(error),
         };
         let Some(problem) = problem else { return };
-        tracing::warn!(%problem, "the downstream is gone; connecting again in {pause:?}");
+        tracing::warn!(%problem, "the downstream is disconnected; reconnecting in {pause:?}");
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(MAX_BACKOFF);
     }
 }
 
-/// Ends well when nothing more will be sent.
+/// Sends events and reads confirmations on one connection. Returns `Ok` when there are no more events to send.
 async fn exchange(
     stream: TcpStream,
     waiting: &mut VecDeque<Outgoing>,
@@ -167,15 +170,15 @@ async fn exchange(
         tokio::select! {
             new = outgoing.recv(), if waiting.len() < BATCH => {
                 let Some(new) = new else { return Ok(()) };
-                // First remembered, then sent: a connection that breaks in between must not lose it.
+                // Record the event before sending it, so that a broken connection cannot lose it.
                 let line = new.line.clone();
                 waiting.push_back(new);
                 writer.write_all(line.as_bytes()).await?;
             }
             key = confirmations.next_line() => {
                 let Some(key) = key? else { return Err(io::ErrorKind::UnexpectedEof.into()) };
-                if let Some(at) = waiting.iter().position(|outgoing| outgoing.key == key)
-                    && let Some(Outgoing { confirm, .. }) = waiting.remove(at)
+                if let Some(index) = waiting.iter().position(|outgoing| outgoing.key == key)
+                    && let Some(Outgoing { confirm, .. }) = waiting.remove(index)
                 {
                     let _ = confirm.send(());
                 }

@@ -1,4 +1,4 @@
-//! What is done with an event: its sensor's totals, in the transaction of its outcome, and a copy downstream.
+//! The event handler. It updates the sensor's totals in the outcome's transaction, and forwards the event.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use crate::event::Event;
 use crate::forward::Forward;
 
-/// The tree of the totals, by sensor.
+/// The name of the tree that stores the totals, keyed by sensor.
 pub(crate) const TOTALS: &str = "totals";
 
-/// What is known of a sensor's events.
+/// The running totals of one sensor's events.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Totals {
     count: u64,
@@ -52,24 +52,24 @@ impl TxHandler<SledStore> for Gateway {
         let event = Event::read(&context)?;
         let sensor = event.sensor.as_bytes();
         if !self.sensors.admit(&event.sensor) {
-            return Err(Failure::reject("there are as many sensors already as there may be"));
+            return Err(Failure::reject("the number of sensors has reached --max-sensors"));
         }
         let known = tx.get(TOTALS, sensor)?;
         let totals =
             known.map_or(Ok(Totals::NONE), |known| serde_json::from_slice(&known))?.with(event.value);
         if !totals.sum.is_finite() {
-            return Err(Failure::reject("the sum of this sensor can't be told any more"));
+            return Err(Failure::reject("the sum of this sensor's values would overflow"));
         }
         tx.put(TOTALS, sensor, serde_json::to_vec(&totals)?)?;
-        // Before the outcome: cut off in between it is sent again, under the same key.
+        // Forward before the outcome is stored. After a crash in between, the event is resent with the same key.
         let key = context.downstream_key("forward", 32)?;
         self.forward.send(key, &event).await;
         Ok(Reply::none())
     }
 }
 
-/// The sensors that there are. They are bounded: a device that makes names up must not fill the disk. Kept in memory,
-/// for a count in the store is what all transactions of new sensors would fight for.
+/// The set of known sensors. It has a limit, so that a device that invents names cannot fill the disk. The set is
+/// cached in memory, because a counter in the store would make the transactions of all new sensors conflict.
 struct Sensors {
     names: Mutex<HashSet<String>>,
     max_sensors: usize,
@@ -88,7 +88,7 @@ impl Sensors {
         Ok(Self { names: Mutex::new(names), max_sensors })
     }
 
-    /// Whether this is one of them, or there is room for it.
+    /// Returns whether the sensor is known, after adding it if the limit allows.
     fn admit(&self, sensor: &str) -> bool {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
         names.contains(sensor) || (names.len() < self.max_sensors && names.insert(sensor.to_owned()))

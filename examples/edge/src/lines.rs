@@ -1,4 +1,5 @@
-//! One event at a time, however long it is, and however its file was saved.
+//! Splits the input into one line per event, with a length limit. Files may be UTF-8 or UTF-16, with any line ending,
+//! and may contain a JSON array or pretty-printed objects.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,26 +7,26 @@ use std::io;
 use encoding_rs::{Decoder, UTF_16BE, UTF_16LE};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// The longest line that is kept.
+/// The maximum line length in bytes. Longer lines are truncated.
 pub(crate) const MAX_LINE: usize = 16 * 1024;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// A line without its end.
+/// A line without its terminator.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Line {
-    /// Its bytes, at most [`MAX_LINE`] of them.
+    /// The line's first [`MAX_LINE`] bytes.
     pub(crate) bytes: Vec<u8>,
-    /// How long it was.
+    /// The original length.
     pub(crate) len: u64,
 }
 
 impl Line {
-    /// Whether only its beginning was kept.
+    /// Returns whether the line was longer than the limit.
     pub(crate) const fn is_truncated(&self) -> bool {
         self.len > self.bytes.len() as u64
     }
 
-    /// Also the Ctrl-Z with which DOS ends a file.
+    /// Returns whether the line has only whitespace, or the Ctrl-Z with which DOS ends a file.
     pub(crate) fn is_blank(&self) -> bool {
         !self.is_truncated() && matches!(self.bytes.trim_ascii(), b"" | b"\x1a")
     }
@@ -35,41 +36,43 @@ impl Line {
         if self.bytes.len() < MAX_LINE {
             self.bytes.push(byte);
         }
-        // Files that were put together have one in their middle.
+        // Concatenated files have a byte order mark in the middle.
         if self.bytes == BYTE_ORDER_MARK {
             *self = Self::default();
         }
     }
 }
 
-/// Where events end.
+/// How the end of an event is detected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Framing {
-    /// A device counts its lines, so a CR in noise must make none: it ends a line only behind JSON.
+    /// An event ends at LF, or at a CR that follows a complete JSON object. The device counts its lines, so a CR
+    /// within line noise must not start a new line.
     Socket,
-    /// At CR and LF.
+    /// An event ends at CR or LF.
     Lines,
-    /// At their closing braces: in an array, or printed over several lines.
+    /// An event ends at its closing brace. This is for arrays and for objects that span several lines.
     Objects { depth: usize, in_string: bool, escaped: bool },
 }
 
 pub(crate) struct Lines<R> {
     reader: R,
     utf16: Option<Decoder>,
-    /// Read, and not yet split. Bytes that are no UTF-8 stay as they are, for the dead letters.
+    /// Input that was read but not yet split. Invalid UTF-8 is left unchanged, so that dead letters have the original
+    /// bytes.
     text: VecDeque<u8>,
     framing: Framing,
-    /// The last line has ended at a CR.
+    /// Whether the previous line ended at a CR.
     after_cr: bool,
 }
 
 impl<R: AsyncRead + Unpin> Lines<R> {
-    /// Whole lines only: what a device breaks off, it sends again.
+    /// Creates a reader that drops an incomplete last line, because the device sends that line again.
     pub(crate) const fn from_socket(reader: R) -> Self {
         Self { reader, utf16: None, text: VecDeque::new(), framing: Framing::Socket, after_cr: false }
     }
 
-    /// Finds encoding and form by the file's beginning.
+    /// Creates a reader, and detects the encoding and the framing from the start of the file.
     pub(crate) async fn from_file(reader: R) -> io::Result<Self> {
         let mut file = Self::from_socket(reader);
         while file.text.len() < BYTE_ORDER_MARK.len() && file.read().await? {}
@@ -102,7 +105,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         Ok(file)
     }
 
-    /// The next line; `None` at the end.
+    /// Returns the next line, or `None` at the end of the input.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Line>> {
         let mut line = Line::default();
         loop {
@@ -117,7 +120,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         }
     }
 
-    /// Takes in a byte, and says whether the line is whole.
+    /// Consumes one byte, and returns whether the line is complete.
     fn ends(&mut self, line: &mut Line, byte: u8) -> bool {
         let after_cr = std::mem::take(&mut self.after_cr);
         let is_json = |line: &Line| serde_json::from_slice::<serde_json::Map<_, _>>(&line.bytes).is_ok();
@@ -139,7 +142,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
                     _ if std::mem::take(escaped) => {}
                     b'\\' => *escaped = *in_string,
                     b'"' => *in_string = !*in_string,
-                    // A missing quote spoils one event, and not all behind it.
+                    // A missing quote corrupts only one event, not all later events.
                     b'\n' => *in_string = false,
                     b'{' if !*in_string => *depth += 1,
                     b'}' if !*in_string => {
@@ -154,7 +157,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         false
     }
 
-    /// Whether there was more.
+    /// Reads more input, and returns `false` at its end.
     async fn read(&mut self) -> io::Result<bool> {
         let mut bytes = Vec::with_capacity(8 * 1024);
         self.reader.read_buf(&mut bytes).await?;
@@ -176,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    /// Byte by byte.
+    /// Returns a stream that yields `text` one byte at a time.
     fn trickle(text: impl Into<Vec<u8>>) -> DuplexStream {
         let ((reader, mut writer), text) = (tokio::io::duplex(1), text.into());
         tokio::spawn(async move { writer.write_all(&text).await });
@@ -200,7 +203,7 @@ mod tests {
             lens(b"{}\r\n\n{}\r\r\nno\rise\n{}\r{}\r").await,
             [2, 0, 2, 6, 2, 2].map(|len| (len, len as u64))
         );
-        assert_eq!(lens(b"one\nhalf a li").await, [(3, 3)], "the rest comes again");
+        assert_eq!(lens(b"one\nhalf a li").await, [(3, 3)], "an incomplete line is dropped");
         let long = [vec![b'x'; 3 * MAX_LINE], b"\nnext\n".to_vec()].concat();
         assert_eq!(lens(&long).await, [(MAX_LINE, 3 * MAX_LINE as u64), (4, 4)]);
     }

@@ -1,15 +1,13 @@
-//! A sensor gateway: it takes events from a device that repeats itself, keeps totals of each sensor and forwards
-//! each event, all of it once, on a small machine that loses its power when it likes.
+//! An example sensor gateway for a small machine that can lose power at any time. It receives events from a device
+//! that sends duplicates, adds each event to its sensor's totals once, and forwards it.
 //!
 //! ```text
 //! einmal-edge run --from tcp:127.0.0.1:7001 --to file:forwarded.jsonl --data ./edge
 //! einmal-edge totals --data ./edge
 //! ```
 //!
-//! In reading order: `event` (a line of the device), `gateway` (the handler: totals, forwarding), `run` (the
-//! worker around it), `device` (where lines come from), `acks` (what the device is told), `lines` (one line,
-//! however long), `forward` (where events go), `dead_letters` (where what can't be used goes), `settings`, `signals`,
-//! `totals`.
+//! Start reading at `event` (the input format), `gateway` (the handler) and `run` (the worker). `device`, `lines` and
+//! `acks` read and acknowledge the input. `forward` and `dead_letters` write the output.
 
 mod acks;
 mod device;
@@ -20,6 +18,7 @@ mod dead_letters;
 mod lines;
 mod run;
 mod settings;
+#[expect(unreachable_pub, reason = "`einmal-examples` exports the same file")]
 mod signals;
 mod totals;
 
@@ -27,17 +26,16 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Takes newline-delimited JSON events of a device, each once: keeps running totals, and forwards.
+/// Deduplicates newline-delimited JSON events from a device, maintains running totals, and forwards the events.
 ///
-/// An event is a line {"id": "…", "sensor": "…", "at": …, "value": 1.5}. A device may send what it has sent
-/// before, after each reconnect: an event with a known id is answered and not counted again. To a device on a
-/// socket the gateway writes lines {"settled": N}: of this connection's lines the first N are on the disk, and
-/// need not be repeated.
+/// An event is a line {"id": "…", "sensor": "…", "at": …, "value": 1.5}. A device may resend events after a
+/// reconnect: an event with a known ID is acknowledged, but not counted again. On a socket, the gateway replies with
+/// lines {"settled": N}, which mean that the first N lines of this connection are on disk and need not be resent.
 #[derive(Debug, Parser)]
 #[command(
     name = "einmal-edge",
-    after_help = "Exit codes: 0 done, or stopped by a signal and drained; 1 failed; 130 a second signal ended it \
-                  at once."
+    after_help = "Exit codes: 0 finished, or shut down gracefully; 1 failed; 130 a second signal forced an \
+                  immediate exit."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -46,14 +44,14 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the gateway. Ctrl-C or SIGTERM drains: what runs may end, and is stored.
+    /// Run the gateway. On Ctrl-C or SIGTERM, running handlers finish and their outcomes are stored.
     Run(Box<settings::Args>),
-    /// Print the totals, a line of JSON for each sensor. The gateway must not be running.
+    /// Print the totals as one JSON line per sensor. The gateway must not be running.
     Totals(totals::Args),
 }
 
 fn main() -> ExitCode {
-    // One thread is enough for a device.
+    // One worker thread is enough for one device.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let ended = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
         let ended = runtime.block_on(async {
@@ -62,7 +60,7 @@ fn main() -> ExitCode {
                 Command::Totals(args) => totals::run(&args).await,
             }
         });
-        // Not waited for: standard input may be read, and never end.
+        // Do not wait for background tasks, because a read of standard input may block forever.
         runtime.shutdown_background();
         ended
     });

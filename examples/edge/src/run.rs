@@ -1,4 +1,4 @@
-//! The worker around the handler.
+//! The `run` command, which opens the store, builds the worker around the handler, and runs it.
 
 use std::time::Duration;
 
@@ -16,20 +16,20 @@ use crate::settings::Args;
 use crate::signals;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// A megabyte is enough where most events are new and one of each sensor's totals is read.
+/// A small cache is enough, because most events are new, and each reads only its sensor's totals.
 const CACHE: u64 = 2 << 20;
-/// What is taken in and not answered, and what of it runs.
+/// Limits the messages in flight and the concurrent handlers, to keep memory usage low.
 const LIMITS: Limits = Limits { deliveries: 256, bytes: 2 << 20, handlers: 32, waiting: 192 };
 
 pub(crate) async fn run(args: Args) -> Result<()> {
-    // sled tells keys and values at its trace level.
+    // sled logs keys and values at its trace level, so its logs are restricted.
     let levels = EnvFilter::builder()
         .parse_lossy(std::env::var("RUST_LOG").unwrap_or_else(|_| "info,sled=warn".into()));
     tracing_subscriber::fmt().with_env_filter(levels).with_writer(std::io::stderr).with_ansi(false).init();
 
     let (store, dead_letters) = (args.data.join("store"), args.data.join("dead-letters.jsonl"));
-    std::fs::create_dir_all(&args.data).with_context(|| format!("the directory {}", args.data.display()))?;
-    dead_letters::check(&dead_letters).with_context(|| format!("the dead letters {}", dead_letters.display()))?;
+    std::fs::create_dir_all(&args.data).with_context(|| format!("could not create the directory {}", args.data.display()))?;
+    dead_letters::check(&dead_letters).with_context(|| format!("could not open the dead-letter file {}", dead_letters.display()))?;
     let keys = usize::try_from(args.max_ids)?;
     let config =
         SledConfig::builder(store).cache_bytes(CACHE).max_keys(keys).max_keys_per_scope(keys).build()?;
@@ -37,10 +37,10 @@ pub(crate) async fn run(args: Args) -> Result<()> {
 
     let policy = Policy::builder()
         .retention(HOUR * args.remember)
-        // A downstream that is away for a day is no fault of the events that wait for it.
+        // Generous limits keep events from being dead-lettered while the downstream is unavailable for a day.
         .max_run(12 * HOUR)
         .max_failures(1000)
-        // One after the other: each event of a sensor reads what the one before it wrote.
+        // No pipelining, because each event of a sensor reads the totals that the previous event wrote.
         .pipeline(1)
         .build()?;
     let settings = Settings::new(Scope::new("edge")?)
@@ -71,10 +71,10 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     if !shutdown.is_cancelled()
         && let Some(file) = reader.await??
     {
-        ensure!(summary.received > 0, "nothing was used: there was no event");
+        ensure!(summary.received > 0, "the input contains no events");
         ensure!(
             file.any_counted(),
-            "nothing was used: {} says why, of each of {} lines",
+            "the input contains no usable events: {} has the reason for each of its {} lines",
             dead_letters.display(),
             summary.received
         );

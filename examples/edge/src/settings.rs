@@ -1,4 +1,4 @@
-//! What can be set, and what it bounds.
+//! The command-line options of `run`, including the limits on disk usage.
 
 use std::path::PathBuf;
 
@@ -9,30 +9,30 @@ use crate::forward::Downstream;
 
 #[derive(Clone, Debug, ClapArgs)]
 pub(crate) struct Args {
-    /// Where events come from: - (standard input), file:PATH, tcp:HOST:PORT or unix:PATH of a device that listens.
+    /// The source of events: - (standard input), file:PATH, or tcp:HOST:PORT or unix:PATH of a listening device.
     #[arg(long, value_name = "DEVICE")]
     pub(crate) from: Device,
-    /// Where each event goes on to: file:PATH, or tcp:HOST:PORT of a peer that answers each line with its key once
-    /// it has it, and knows a key that it has seen.
+    /// The destination of forwarded events: file:PATH or tcp:HOST:PORT. A TCP peer must deduplicate events by key,
+    /// and confirm each line by replying with its key.
     #[arg(long, value_name = "DOWNSTREAM")]
     pub(crate) to: Downstream,
-    /// The directory of the store and of the dead letters.
+    /// The directory for the store and the dead letters.
     #[arg(long, value_name = "DIR", default_value = "edge-data")]
     pub(crate) data: PathBuf,
-    /// How long an event's id is remembered, in hours: longer than the device goes on repeating it.
+    /// How long an event's ID is retained, in hours. It must be longer than the device may resend the event.
     #[arg(long, value_name = "HOURS", default_value_t = 24, value_parser = clap::value_parser!(u32).range(1..=24 * 365))]
     pub(crate) remember: u32,
-    /// The most ids that are remembered, about 1 KiB on the disk each. At this bound the device has to wait until
-    /// some have expired.
+    /// The maximum number of retained IDs, each of which takes about 1 KiB on disk. At the limit, the device has to
+    /// wait until some IDs have expired.
     #[arg(long, value_name = "IDS", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1_000..))]
     pub(crate) max_ids: u32,
-    /// The most sensors. Events of others become dead letters.
+    /// The maximum number of sensors. Events from further sensors are dead-lettered.
     #[arg(long, value_name = "SENSORS", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) max_sensors: u32,
-    /// The largest size of a file that events go on to, in MiB: it is full then until somebody takes it away.
+    /// The maximum size of the output file in MiB. At the limit, forwarding waits until the file is moved away.
     #[arg(long, value_name = "MIB", default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub(crate) max_file: u64,
-    /// The room for dead letters, in MiB: beyond it the oldest are dropped.
+    /// The disk space for dead letters in MiB. At the limit, the oldest dead letters are deleted.
     #[arg(long, value_name = "MIB", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub(crate) max_letters: u64,
 }

@@ -1,25 +1,40 @@
-//! Ctrl-C and SIGTERM: the first drains, a second ends at once.
+//! Handles Ctrl-C and SIGTERM: the first signal starts a graceful shutdown, and a second exits immediately.
+//!
+//! `einmal-examples` includes this file for the broker examples. It lives here because the gateway must not depend
+//! on that package, which builds C code.
+
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// What a shell says of a program that Ctrl-C ended.
+/// The exit code that shells report for a program that Ctrl-C has ended.
 const INTERRUPTED: i32 = 130;
 
-/// Cancels `shutdown` on the first signal, and ends the process on the second.
+/// Signals within this time count as one. Tools such as `timeout` signal a process and then its process group.
+const DEBOUNCE: Duration = Duration::from_millis(500);
+
+/// Cancels `shutdown` on the first signal, and exits the process on the second.
 ///
-/// To end at once is safe, as a `kill -9` is: what is not settled comes again.
-pub(crate) fn watch(shutdown: CancellationToken) -> Result<()> {
-    let listen = |kind| signal(kind).context("signals can't be caught");
+/// Exiting immediately is as safe as `kill -9`: every unsettled message is redelivered.
+pub fn watch(shutdown: CancellationToken) -> Result<()> {
+    let listen = |kind| signal(kind).context("could not install the signal handlers");
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     tokio::spawn(async move {
         next(&mut interrupt, &mut terminate).await;
-        tracing::info!("stopping: what runs may end, and is stored; a second signal ends at once");
+        tracing::info!("shutting down: running handlers may finish, and their messages are settled");
         shutdown.cancel();
+        let ignore_signals = async {
+            loop {
+                next(&mut interrupt, &mut terminate).await;
+            }
+        };
+        let _: Result<(), _> = tokio::time::timeout(DEBOUNCE, ignore_signals).await;
+        tracing::info!("send another signal to exit immediately");
         next(&mut interrupt, &mut terminate).await;
-        tracing::warn!("ended at once: what was running comes again");
+        tracing::warn!("exiting immediately: the messages in flight will be redelivered");
         std::process::exit(INTERRUPTED)
     });
     Ok(())

@@ -1,4 +1,4 @@
-//! What the gateway counted.
+//! The `totals` command, which prints each sensor's totals from the store.
 
 use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use crate::gateway::{TOTALS, Totals};
 
 #[derive(Clone, Debug, ClapArgs)]
 pub(crate) struct Args {
-    /// The directory of the gateway.
+    /// The gateway's data directory.
     #[arg(long, value_name = "DIR", default_value = "edge-data")]
     data: PathBuf,
 }
@@ -32,7 +32,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
                 serde_json::from_slice(&totals).context("a sensor's totals can't be read")?;
             let line = json!({"sensor": String::from_utf8_lossy(&sensor), "totals": totals});
             match writeln!(std::io::stdout(), "{line}") {
-                // `head` has seen enough.
+                // The reader has closed the pipe, as `head` does.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => break,
                 written => written?,
             }

@@ -1,10 +1,10 @@
-//! A device that disconnects and repeats itself, a downstream that knows keys, and a gateway that is killed.
+//! End-to-end tests of the gateway, with kills, a device that disconnects and resends, and invalid input.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 mod sim;
@@ -22,7 +22,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_einmal-edge");
 const SENSORS: usize = 20;
 const MAX_SENSORS: usize = 30;
 
-/// A quarter of a whole number: sums of them are exact.
+/// Returns a multiple of 0.25, so that floating-point sums are exact.
 fn value_of(number: usize) -> f64 {
     f64::from(u32::try_from(number * 7919 % 4001).unwrap()) / 4.0 - 500.0
 }
@@ -32,7 +32,7 @@ fn event(number: usize) -> String {
     json!({"id": format!("e{number}"), "sensor": sensor, "at": number, "value": value_of(number)}).to_string()
 }
 
-/// What the totals of the first so many events are, by sensor.
+/// Returns the expected totals of the first `events` events, keyed by sensor.
 fn expected(events: usize) -> BTreeMap<String, Value> {
     let mut totals = BTreeMap::new();
     for sensor in 0..SENSORS.min(events) {
@@ -72,7 +72,7 @@ fn dead_letters(data: &Path) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Resident memory of a process at its highest, in KiB.
+/// Returns a process's peak resident memory in KiB.
 #[cfg(target_os = "linux")]
 fn peak(child: &Gateway) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
@@ -92,7 +92,7 @@ fn size(path: &Path) -> u64 {
     std::fs::read_dir(path).unwrap().map(entry).sum()
 }
 
-/// Killed with work in flight and connected to anew, from a device that repeats itself each time.
+/// The gateway is killed with events in flight, and the device resends events after every reconnect.
 #[test]
 fn repeatedly_killed_gateway_counts_each_event_once_and_forwards_it_under_one_key() {
     const EVENTS: usize = 6_000;
@@ -106,16 +106,16 @@ fn repeatedly_killed_gateway_counts_each_event_once_and_forwards_it_under_one_ke
         let before = downstream.count();
         let mut child = gateway(dir.path(), &from, &to);
         let more = random.random_range(1..120);
-        until("work", || downstream.count() >= before + more);
+        until("more forwarded events", || downstream.count() >= before + more);
         child.kill();
         let (seen, settled) = (downstream.count(), device.settled());
-        assert!(settled <= seen, "settled before it was forwarded");
-        assert!(settled < EVENTS, "all was done before kill {kill}");
+        assert!(settled <= seen, "an event was settled before it was forwarded");
+        assert!(settled < EVENTS, "all events were settled before kill {kill}");
         in_flight += usize::from(settled < seen);
     }
     assert!(in_flight > KILLS / 2, "work was in flight at {in_flight} kills only");
     let mut child = gateway(dir.path(), &from, &to);
-    until("everything", || device.settled() == EVENTS);
+    until("all events to be settled", || device.settled() == EVENTS);
     #[cfg(target_os = "linux")]
     {
         let peak = peak(&child);
@@ -133,16 +133,16 @@ fn repeatedly_killed_gateway_counts_each_event_once_and_forwards_it_under_one_ke
     }
     assert!(
         (0..EVENTS).all(|number| keys.get(&number).is_some_and(|keys| keys.len() == 1)),
-        "one key an event"
+        "every event must have exactly one key"
     );
     let on_disk = size(dir.path());
     assert!(on_disk <= 32 << 20, "{on_disk} bytes");
-    assert!(dead_letters(dir.path()).is_empty(), "nobody is given up for having been killed");
+    assert!(dead_letters(dir.path()).is_empty(), "a kill must not dead-letter an event");
     assert!(device.repeated() > 0);
     println!("{} lines were repeated, {} forwarded twice", device.repeated(), downstream.repeated());
 }
 
-/// What is no event is put aside as it came, and holds up nothing.
+/// An invalid line is dead-lettered unchanged, and does not block later lines.
 #[test]
 fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
     let dir = tempfile::tempdir().unwrap();
@@ -172,14 +172,14 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
     for line in &lines[..garbage - 1] {
         assert!(!with_payload(line).is_empty(), "{line:?}");
     }
-    // A rejected event has an id: its second arrival is answered. What has none is put aside again.
+    // A rejected event has an ID, so its second delivery is a duplicate. A line without an ID is dead-lettered again.
     assert_eq!(with_payload(&lines[3]).len(), 1);
     assert_eq!(with_payload(&lines[3])[0]["reason"], "rejected");
     assert_eq!(with_payload(&lines[0])[0]["reason"], "bad_id");
     let cut = with_payload(&[b'x'; 16 * 1024]);
     assert_eq!(cut[0]["cut_from"], "100000");
 
-    // Sensors are bounded too.
+    // The number of sensors is limited too.
     let names: String = (0..50)
         .map(|number| format!("{{\"id\":\"n{number}\",\"sensor\":\"new{number}\",\"at\":0,\"value\":1}}\n"))
         .collect();
@@ -187,10 +187,10 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
     gateway(&data, &from, &to).end();
     assert_eq!(totals(&data).len(), MAX_SENSORS);
 
-    // A device that has gone mad: megabytes of nonsense.
+    // A faulty device sends megabytes of invalid lines.
     let nonsense: String = (0..3_000).map(|line| format!("{line}{}\n", "?".repeat(1_000))).collect();
     std::fs::write(&input, nonsense).unwrap();
-    assert_eq!(gateway(&data, &from, &to).exit_code(), Some(1), "nothing was used");
+    assert_eq!(gateway(&data, &from, &to).exit_code(), Some(1), "input without a usable event must fail");
     let on_disk: u64 = ["dead-letters.jsonl", "dead-letters.jsonl.1"]
         .map(|name| std::fs::metadata(data.join(name)).unwrap().len())
         .iter()
@@ -198,7 +198,8 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
     assert!(on_disk <= 1 << 20, "{on_disk} bytes of dead letters");
 }
 
-/// A full file holds the device up; taken away, all goes on, and nothing is lost or doubled.
+/// A full output file blocks the device. After the file is moved away, forwarding resumes without losses or
+/// duplicates.
 #[test]
 fn full_output_file_applies_backpressure_and_loses_nothing() {
     const EVENTS: usize = 2_000;
@@ -210,12 +211,12 @@ fn full_output_file_applies_backpressure_and_loses_nothing() {
     let (from, to) = (format!("tcp:{}", device.address()), format!("file:{}", out.display()));
     let mut child = gateway(&data, &from, &to);
     let (mut taken, mut last, mut quiet) = (0, 0, 0);
-    until("everything", || {
+    until("all events to be settled", || {
         let len = std::fs::metadata(&out).map_or(0, |file| file.len());
         assert!(len <= 1 << 20, "{len} bytes");
         quiet = if len == last { quiet + 1 } else { 0 };
         last = len;
-        // Taken away only when nothing goes on, as far as that can be seen.
+        // Move the file away only when it has stopped growing for a while.
         if len > 0 && quiet > 40 {
             std::fs::rename(&out, dir.path().join(format!("taken {taken}"))).unwrap();
             taken += 1;
@@ -224,11 +225,11 @@ fn full_output_file_applies_backpressure_and_loses_nothing() {
     });
     child.terminate();
     assert!(taken > 0);
-    // Read only now: what had been opened before it was taken away may be written after.
+    // Read the files only now, because the gateway may still write to a file that it opened before the move.
     let files = (0..taken).map(|number| dir.path().join(format!("taken {number}"))).chain([out]);
     let forwarded: String = files.map(|file| std::fs::read_to_string(file).unwrap_or_default()).collect();
     let forwarded: Vec<_> = forwarded.lines().collect();
-    assert_eq!(forwarded.len(), EVENTS, "each once: nothing was killed");
+    assert_eq!(forwarded.len(), EVENTS, "without kills, each event is forwarded once");
     assert_eq!(totals(&data), expected(EVENTS));
 }
 
@@ -238,8 +239,8 @@ fn file_without_a_usable_event_fails_on_every_run() {
     let (bad, good) = ("id;value\n \n{\"id\":\"1\"}\n", format!("\u{feff}[{},\r\n7]", event(0)));
     for (text, code, expected_text) in [
         (bad, 1, "put_aside=2"),
-        (bad, 1, "dead-letters.jsonl says why"),
-        ("\n", 1, "no event"),
+        (bad, 1, "dead-letters.jsonl has the reason"),
+        ("\n", 1, "contains no events"),
         (&good, 0, "new=1 repeats=0 put_aside=1"),
         (&good, 0, "new=0 repeats=1 put_aside=1"),
     ] {

@@ -1,4 +1,4 @@
-//! What the three workers do. Each writes, and sends the next message, in the transaction of its outcome.
+//! The handlers of the three workers. Each writes its data and sends the next message in the outcome's transaction.
 
 use std::io::Write;
 
@@ -13,18 +13,20 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 struct Order {
     payment: Payment,
-    /// Where its payment stood in the topic. It rises within an account, so that the notices show the order.
+    /// The payment's Kafka offset. It increases within an account, so the notices show whether the order was
+    /// preserved.
     offset: Option<i64>,
 }
 
 impl Order {
     fn to(&self, destination: &'static str) -> Result<Message, Failure> {
         let account = self.payment.account.to_string();
-        // RabbitMQ has no key: its worker keeps the order of this header.
+        // RabbitMQ messages have no key, so that worker orders them by this header.
         Ok(Message::to(destination).in_order_of(&account).header("account", &account).json(self)?)
     }
 }
 
+/// Inserts an order for each payment, and sends the order on to be shipped.
 pub(crate) struct Book;
 
 #[async_trait]
@@ -46,6 +48,7 @@ impl BatchTxHandler<PostgresStore> for Book {
     }
 }
 
+/// Inserts a shipment for each order, and sends the order on to be notified.
 pub(crate) struct Ship;
 
 #[async_trait]
@@ -66,7 +69,7 @@ impl BatchTxHandler<PostgresStore> for Ship {
     }
 }
 
-/// Numbers each account's parcels.
+/// Numbers each account's parcels, and sends a notice for each parcel.
 pub(crate) struct Notify;
 
 #[async_trait]
@@ -84,7 +87,7 @@ impl TxHandler<SledStore> for Notify {
     }
 }
 
-/// Stands for a mail server. After a kill a notice can come twice, under the same id.
+/// Prints notices, as a stand-in for a mail server. After a kill, a notice can be delivered again with the same ID.
 pub(crate) struct Print;
 
 #[async_trait]

@@ -4,8 +4,8 @@
 //! Kafka -> book (PostgreSQL) -> Kafka -> ship (PostgreSQL) -> RabbitMQ -> notify (sled) -> a line of output
 //! ```
 //!
-//! Start as many of `book` and `ship` as you like, and one `notify`. Kill them as you like: each effect happens once, and in
-//! the order of its account.
+//! Start any number of `book` and `ship` workers, and one `notify`. You can kill them at any time: each effect still
+//! happens once, in the order of its account.
 //!
 //! ```text
 //! eval "$(cargo xtask services up --only kafka,rabbitmq,postgres)"
@@ -16,7 +16,7 @@
 //! cargo run -p einmal-orders -- verify
 //! ```
 //!
-//! `handlers` has what the three do, `workers` how they are built, `verify` is an audit of the tables.
+//! `handlers` has the business logic, `workers` builds the workers and relays, and `verify` audits the tables.
 
 mod handlers;
 mod verify;
@@ -33,21 +33,21 @@ use einmal_examples::report;
 use tokio_postgres::NoTls;
 use tracing_subscriber::EnvFilter;
 
-/// Orders from payments: each booked once, shipped once, and told to its customer.
+/// Turns payments into orders. Each order is booked once and shipped once, and its customer is notified.
 #[derive(Debug, Parser)]
 struct Cli {
-    /// The server, as in `postgres://user:password@host/database`.
+    /// The PostgreSQL server, as in `postgres://user:password@host/database`.
     #[arg(long, env = "EINMAL_POSTGRES_URL", value_name = "URL", hide_env_values = true)]
     database: String,
-    /// The Kafka cluster.
+    /// The Kafka brokers.
     #[arg(long, global = true, env = "EINMAL_KAFKA_BROKERS", value_name = "HOST:PORT")]
     #[arg(default_value = "127.0.0.1:9092")]
     brokers: String,
-    /// RabbitMQ, as in `amqp://user:password@host/vhost`.
+    /// The RabbitMQ broker, as in `amqp://user:password@host/vhost`.
     #[arg(long, global = true, env = "EINMAL_AMQP_URL", value_name = "URL", hide_env_values = true)]
     #[arg(default_value = "amqp://127.0.0.1")]
     amqp: String,
-    /// How long the work of a worker that was killed waits for another.
+    /// How long a killed worker's claims last before another worker can take them over.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     lease: Duration,
     #[command(subcommand)]
@@ -56,24 +56,24 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Book payments of a Kafka topic as orders.
+    /// Book the payments in a Kafka topic as orders.
     Book {
-        /// The payments.
+        /// The topic with the payments.
         #[arg(long, default_value = "payments")]
         topic: String,
-        /// Its members share the topic.
+        /// The consumer group.
         #[arg(long, default_value = "orders")]
         group: String,
     },
-    /// Ship what is booked.
+    /// Ship the booked orders.
     Ship,
-    /// Print a notice of each shipment.
+    /// Print a notice for each shipment.
     Notify {
-        /// The folder of its store.
+        /// The directory of this worker's store.
         #[arg(long, value_name = "DIR", default_value = "orders-store")]
         store: PathBuf,
     },
-    /// Say what there is. It fails when an order or a shipment is there twice, or a shipment has no order.
+    /// Print the totals. Fails if an order or a shipment is duplicated, or if a shipment has no order.
     Verify,
 }
 
@@ -95,10 +95,11 @@ async fn main() -> ExitCode {
 
 async fn run(cli: &Cli) -> Result<()> {
     let (client, connection) =
-        tokio_postgres::connect(&cli.database, NoTls).await.context("no PostgreSQL")?;
+        tokio_postgres::connect(&cli.database, NoTls).await.context("could not connect to PostgreSQL")?;
     tokio::spawn(connection);
-    client.batch_execute(TABLES).await.context("the tables could not be made")?;
-    // The topic and the queue between the workers. Shops on other databases can share the brokers.
+    client.batch_execute(TABLES).await.context("could not create the tables")?;
+    // This names the topic and the queue between the workers. It includes the database's name, so that shops on
+    // different databases can share the brokers.
     let name = "SELECT 'orders.' || regexp_replace(current_database(), '[^A-Za-z0-9_-]', '-', 'g')";
     let name: String = client.query_one(name, &[]).await?.get(0);
     match &cli.command {
@@ -109,7 +110,8 @@ async fn run(cli: &Cli) -> Result<()> {
     }
 }
 
-/// No id is unique here, on purpose: what is done twice shows. Under a lock, for two at once would both find no table.
+/// The tables have no unique constraints on purpose, so that a duplicate effect would be visible. The lock prevents
+/// two workers that start concurrently from both creating the tables.
 const TABLES: &str = "BEGIN;
     SELECT pg_advisory_xact_lock(hashtext('orders of einmal'));
     CREATE SCHEMA IF NOT EXISTS shop;

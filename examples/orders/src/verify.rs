@@ -1,4 +1,4 @@
-//! The audit: what is there, and that nothing is there twice.
+//! The `verify` command, which counts the orders and shipments, and checks that none is duplicated.
 
 use anyhow::{Result, ensure};
 use tokio_postgres::Client;
@@ -16,7 +16,7 @@ pub(crate) async fn run(client: &Client) -> Result<()> {
     let [orders, distinct_orders, cents, shipments, shipped, orphans] =
         [0, 1, 2, 3, 4, 5].map(|n| row.get::<_, i64>(n));
     println!("{orders} orders, {cents} cents in all; {shipments} shipments");
-    ensure!(orders == distinct_orders, "{} orders are there twice", orders - distinct_orders);
+    ensure!(orders == distinct_orders, "{} orders are duplicated", orders - distinct_orders);
     ensure!(shipments == shipped, "{} orders were shipped twice", shipments - shipped);
     ensure!(orphans == 0, "{orphans} shipments have no order");
     println!("nothing is there twice");

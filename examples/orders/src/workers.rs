@@ -1,4 +1,4 @@
-//! How the three workers are built. Each has a relay beside it, which delivers what it sends.
+//! Builds the three workers. Each runs together with a relay, which delivers the messages that its handler sends.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) -> Result<()> {
     let admin: AdminClient<_> = client(cli).create()?;
-    // Mostly they are there already. While one is missing, the log says so.
+    // The result is ignored, because the topics usually exist already. A missing topic is reported in the log.
     let dead_letters = format!("{topic}.dead-letter");
     let [orders, dead_letters] = [topic, &dead_letters].map(|name| NewTopic::new(name, 6, TopicReplication::Fixed(-1)));
     let new = [orders, dead_letters.set("max.message.bytes", "2097152")];
@@ -38,7 +38,7 @@ pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) ->
     let orders = KafkaDestination::builder(client(cli), topic).policy(delivery(cli)).build()?;
     let relay = Relay::builder(store).destination("orders", orders).build()?;
     let summary = run_with_relay(relay, |stop| worker.run(stop)).await?;
-    println!("{} booked, {} repeats", summary.ran_ok, summary.duplicate);
+    println!("{} booked, {} duplicates", summary.ran_ok, summary.duplicate);
     Ok(())
 }
 
@@ -62,15 +62,15 @@ pub(crate) async fn notify(cli: &Cli, folder: &Path, queue: &str) -> Result<()> 
     Ok(())
 }
 
-/// An account's messages one after the other, those of different accounts at once.
+/// Configures a worker to handle each account's messages in order, and different accounts concurrently.
 fn in_order<A: Adapter>(cli: &Cli, builder: WorkerBuilder<A>, sends_to: &str) -> Result<WorkerBuilder<A>> {
-    // Longer than a topic keeps its messages, which is 7 days unless it was told otherwise.
+    // The retention must exceed that of the topic, which is 7 days by default.
     let policy = Policy::builder().lease(cli.lease).retention(8 * 86_400 * SECOND).build()?;
     let worker = WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() };
     Ok(builder.policy(policy).worker(worker).outbox(Outbox::new([sends_to])))
 }
 
-/// Runs both until a signal comes, or one of them fails.
+/// Runs a worker and a relay until a signal arrives or one of them fails.
 async fn run_with_relay<W, E>(relay: Relay, worker: impl FnOnce(CancellationToken) -> W) -> Result<Summary>
 where
     W: Future<Output = Result<Summary, E>>,
@@ -82,7 +82,7 @@ where
     Ok(tokio::try_join!(worker.err_into::<Error>(), relay.err_into())?.0)
 }
 
-/// A relay's lease is three times its time limit.
+/// Returns a delivery policy that makes the relay's lease match `--lease`. That lease is three times the time limit.
 fn delivery(cli: &Cli) -> DeliveryPolicy {
     DeliveryPolicy { time_limit: (cli.lease / 3).clamp(2 * SECOND, 60 * SECOND), ..DeliveryPolicy::default() }
 }
@@ -93,13 +93,13 @@ fn client(cli: &Cli) -> ClientConfig {
 
 fn kafka(cli: &Cli, topic: &str, group: &str) -> Result<KafkaWorkerBuilder> {
     let mut client = client(cli);
-    // After this time without a sign of life a worker's partitions are another's.
+    // After this time without a heartbeat, a worker's partitions are reassigned.
     client.set("group.id", group).set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "1000");
     Ok(KafkaWorker::builder(KafkaConfig::builder(client).topics([topic]).drain(3 * SECOND).build()?))
 }
 
 async fn postgres(cli: &Cli) -> Result<PostgresStore> {
-    // All workers together must fit into the server's `max_connections`, 100 as a rule.
+    // The connections of all workers must fit within the server's `max_connections`, which is 100 by default.
     let config = PostgresConfig::builder(&cli.database).tx_connections(8).build()?;
     migrate(&config).await?;
     Ok(PostgresStore::connect(config).await?)

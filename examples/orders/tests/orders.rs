@@ -1,11 +1,11 @@
-//! `orders` as a user runs it: workers of all three kinds, killed in the middle.
+//! End-to-end test of `orders`, in which one worker of each kind is killed while it has work.
 
 #![allow(
     dead_code,
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 #[path = "../../tests/common/worker.rs"]
@@ -23,7 +23,8 @@ use worker::{produced, program, until};
 
 const TEST: &str = "workers_that_are_killed_book_ship_and_notify_once_and_in_order";
 
-/// A program of `einmal-examples`. Its `orders` starts this package's, and so both are tested.
+/// Returns a command for a program of `einmal-examples`. Its `orders` launches this package's program, so both are
+/// tested.
 fn example(name: &str) -> Command {
     let path = std::path::Path::new(env!("CARGO_BIN_EXE_einmal-orders")).with_file_name(name);
     assert!(path.is_file(), "{name} is not built: test with --workspace");
@@ -40,7 +41,7 @@ struct Shop {
     folder: TempDir,
 }
 
-/// A worker that does not outlive a test that fails.
+/// A worker process that is killed on drop, so that it does not outlive a failed test.
 struct WorkerProcess(Child);
 
 impl Drop for WorkerProcess {
@@ -69,7 +70,8 @@ impl Shop {
         WorkerProcess(self.orders(command).stdout(output).spawn().unwrap())
     }
 
-    /// How many notices there are, without repeats of an id. Each account's are numbered from 1, as its payments came.
+    /// Returns the number of distinct notices. Checks that each account's notices are numbered from 1, in payment
+    /// order.
     fn notices(&self) -> u64 {
         let text = std::fs::read_to_string(self.folder.path().join("notices")).unwrap();
         let (mut ids, mut last) = (HashSet::new(), HashMap::new());
@@ -88,7 +90,7 @@ impl Shop {
         ids.len() as u64
     }
 
-    /// Orders and shipments, as `verify` says them.
+    /// Returns the numbers of orders and shipments that `verify` prints.
     fn verified(&self) -> (u64, u64) {
         let output = self.orders("verify").output().unwrap();
         let stdout = String::from_utf8(output.stdout).unwrap();
@@ -119,7 +121,7 @@ async fn workers_that_are_killed_book_ship_and_notify_once_and_in_order() {
 
     let mut workers =
         ["book", "ship", "notify", "book", "ship"].map(|command| (command, shop.start(command)));
-    // Each kind is killed while it has work.
+    // Kill one worker of each kind while it has work.
     let done = |command| match command {
         "book" => shop.verified().0,
         "ship" => shop.verified().1,
@@ -129,10 +131,10 @@ async fn workers_that_are_killed_book_ship_and_notify_once_and_in_order() {
         until(command, || done(*command) >= 500);
         worker.0.kill().unwrap();
         worker.0.wait().unwrap();
-        assert!(done(*command) < bookings, "nothing was left to {command}");
+        assert!(done(*command) < bookings, "`{command}` finished before it was killed");
         *worker = shop.start(command);
     }
-    until("everything", || {
+    until("all notices", || {
         std::thread::sleep(std::time::Duration::from_millis(100));
         shop.notices() >= bookings
     });

@@ -1,9 +1,10 @@
-//! Adds the payments of a Kafka topic to balances, each once. It writes with sqlx, through the service's own pool.
+//! An example Kafka worker that adds each payment to a balance once. It writes with sqlx, through the service's own
+//! connection pool.
 //!
 //! ```text
 //! eval "$(cargo xtask services up --only kafka,postgres)"
 //! cargo run -p einmal-examples --bin kafka_worker -- produce --create --count 10000 --repeats 30
-//! cargo run -p einmal-sqlx-example    # takes another topic than `payments` as its argument; Ctrl-C stops it
+//! cargo run -p einmal-sqlx-example    # an argument replaces the topic `payments`; Ctrl-C stops it
 //! ```
 
 use anyhow::{Context as _, Result};
@@ -59,6 +60,6 @@ async fn main() -> Result<()> {
     let stop = shutdown.clone();
     tokio::spawn(async move { tokio::signal::ctrl_c().await.map(|()| stop.cancel()) });
     let summary = worker.run(shutdown).await?;
-    println!("{} added, {} repeats", summary.ran_ok, summary.duplicate);
+    println!("{} added, {} duplicates", summary.ran_ok, summary.duplicate);
     Ok(())
 }

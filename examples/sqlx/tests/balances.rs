@@ -1,11 +1,11 @@
-//! The example as a user runs it.
+//! End-to-end test of the sqlx example against real Kafka and PostgreSQL servers.
 
 #![allow(
     dead_code,
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 #[path = "../../tests/common/worker.rs"]

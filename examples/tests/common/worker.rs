@@ -1,4 +1,5 @@
-//! A program as a child process, and what it leaves: for the tests of every worker.
+//! Runs an example worker as a child process, and reads its logs, metrics and ledger. The tests of all broker
+//! examples share this file.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,24 +10,16 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use einmal_services::wait::until_blocking;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-const TICK: Duration = Duration::from_millis(10);
-/// No test waits longer than this for one condition; none expects anything to be faster.
-const TICKS: usize = 12_000;
-
-pub(crate) fn until(description: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..TICKS {
-        if condition() {
-            return;
-        }
-        std::thread::sleep(TICK);
-    }
-    panic!("never came: {description}");
+/// Waits for a condition, with the timeout of these tests.
+pub(crate) fn until(description: &str, condition: impl FnMut() -> bool) {
+    until_blocking(description, Duration::from_secs(120), condition);
 }
 
-/// A program without what the environment of a test says.
+/// Returns a command that does not inherit the test's `EINMAL_*` and `RUST_LOG` variables.
 pub(crate) fn program(path: &str) -> Command {
     let mut command = Command::new(path);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("EINMAL_")) {
@@ -36,17 +29,17 @@ pub(crate) fn program(path: &str) -> Command {
     command
 }
 
-/// What `produce --json` says that a worker must come to.
+/// Runs `produce --json`, and returns its summary, which a worker's bookings must match.
 pub(crate) fn produced(produce: &mut Command) -> Value {
     let output = produce.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// `consume`, running.
+/// A running `consume` process, which is killed on drop.
 pub(crate) struct Worker {
     child: Child,
-    /// All that it said on its standard error.
+    /// The process's standard error so far.
     pub(crate) log: Arc<Mutex<String>>,
     reading: Option<JoinHandle<()>>,
 }
@@ -59,7 +52,7 @@ impl Worker {
         let lines = Arc::clone(&log);
         let reading = std::thread::spawn(move || {
             for line in pipe.lines().map_while(Result::ok) {
-                // Shown for a failed test only.
+                // The test runner shows this output only if the test fails.
                 println!("{line}");
                 lines.lock().unwrap().push_str(&(line + "\n"));
             }
@@ -75,35 +68,36 @@ impl Worker {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Waits for a condition while it runs.
+    /// Waits for a condition, and fails if the worker exits first.
     pub(crate) fn until(&mut self, description: &str, mut condition: impl FnMut(&Self) -> bool) {
         until(description, || {
             let ended = self.child.try_wait().unwrap();
-            assert!(ended.is_none(), "the worker ended by itself before {description}: {ended:?}");
+            assert!(ended.is_none(), "the worker exited while the test waited for {description}: {ended:?}");
             condition(self)
         });
     }
 
-    /// Waits for its end: exit code, none after a signal, and standard output.
+    /// Waits for the process to exit. Returns its exit code, which is `None` after a fatal signal, and its standard
+    /// output.
     pub(crate) fn end(mut self) -> (Option<i32>, String) {
-        until("the end of the worker", || self.child.try_wait().unwrap().is_some());
+        until("the worker to exit", || self.child.try_wait().unwrap().is_some());
         let mut out = String::new();
         self.child.stdout.take().unwrap().read_to_string(&mut out).unwrap();
         self.reading.take().unwrap().join().unwrap();
         (self.child.wait().unwrap().code(), out)
     }
 
-    /// Stops it with a signal, and reads the counts of its last line.
+    /// Shuts the worker down gracefully with a signal, and returns the counts from its last line.
     pub(crate) fn drain(self, signal: Signal) -> Value {
         let log = Arc::clone(&self.log);
         self.signal(signal);
         let (code, out) = self.end();
         assert_eq!(code, Some(0), "{out}");
-        assert!(!log.lock().unwrap().contains(" ERROR "), "nothing went wrong");
+        assert!(!log.lock().unwrap().contains(" ERROR "), "the worker logged an error");
         serde_json::from_str(out.lines().last().unwrap()).unwrap()
     }
 
-    /// Status and body of a page of its endpoint; `None` while there is none.
+    /// Returns the status and body of a page of the monitoring endpoint, or `None` if the endpoint is not up yet.
     pub(crate) fn get(&self, page: &str) -> Option<(u16, String)> {
         let log = self.log.lock().unwrap().clone();
         let address = log.split("metrics at http://").nth(1)?.split("/metrics").next()?;
@@ -122,17 +116,17 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // Errors mean that it has ended already.
+        // An error means that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A page of metrics.
+/// The body of the `/metrics` page.
 pub(crate) struct Metrics(pub(crate) String);
 
 impl Metrics {
-    /// The sum over all labels that hold `label`.
+    /// Returns the sum of a metric's samples whose labels contain `label`.
     pub(crate) fn sum(&self, name: &str, label: &str) -> u64 {
         let samples = self.0.lines().filter_map(|line| line.strip_prefix(name));
         let samples = samples.filter(|rest| rest.starts_with(['{', ' ']) && rest.contains(label));
@@ -147,7 +141,8 @@ impl Metrics {
         self.sum("einmal_answered_total", "")
     }
 
-    /// Rule 12, when nothing is in flight: on the page, and between the page and the counts at the end.
+    /// Asserts that nothing is in flight, that every delivery has exactly one result, and that the metrics match the
+    /// worker's final counts.
     pub(crate) fn assert_matches_counts(&self, counts: &Value) {
         assert_eq!((self.received(), self.sum("einmal_in_flight", "")), (self.answered(), 0), "{}", self.0);
         assert_eq!(counts["in_flight"], 0, "{counts}");
@@ -162,7 +157,7 @@ impl Metrics {
     }
 }
 
-/// How often each id stands in the ledger, and the sum of its cents. Every line must be whole.
+/// Returns how often each ID occurs in the ledger, and the sum of all amounts. Every line must be complete.
 pub(crate) fn ledger(path: &Path) -> (HashMap<String, usize>, i64) {
     let (mut ids, mut cents) = (HashMap::new(), 0);
     for line in std::fs::read_to_string(path).unwrap_or_default().lines() {
@@ -173,7 +168,7 @@ pub(crate) fn ledger(path: &Path) -> (HashMap<String, usize>, i64) {
     (ids, cents)
 }
 
-/// Lines of the ledger, while it is written.
+/// Returns the number of complete lines in a ledger that may still be written to.
 pub(crate) fn lines(path: &Path) -> usize {
     std::fs::read(path).unwrap_or_default().iter().filter(|byte| **byte == b'\n').count()
 }

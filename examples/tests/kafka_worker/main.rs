@@ -1,10 +1,10 @@
-//! `kafka_worker` as a user runs it: by its flags, its signals, its files and its endpoint.
+//! End-to-end tests of `kafka_worker`, through its flags, signals, files and HTTP endpoint.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 mod mock;

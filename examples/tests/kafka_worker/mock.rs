@@ -1,4 +1,4 @@
-//! On librdkafka's mock cluster.
+//! Tests of `kafka_worker` against librdkafka's mock cluster, or without a broker.
 
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
@@ -37,7 +37,7 @@ impl Fixture {
     }
 
     fn until_committed(&self, worker: &mut Worker, messages: usize) {
-        worker.until("the commit of everything", |_| self.group.committed() == messages);
+        worker.until("all offsets to be committed", |_| self.group.committed() == messages);
     }
 }
 
@@ -46,16 +46,16 @@ fn each_payment_is_booked_once_and_rejections_are_counted() {
     let fixture = Fixture::new();
     let produced = produce(&fixture.brokers, TOPIC, &["--count", "2000", "--bad", "2", "--seed", "5"]);
     let bookings = produced["bookings"].as_u64().unwrap();
-    assert!(bookings < 1400, "some are refused: {produced}");
+    assert!(bookings < 1400, "no payment is invalid: {produced}");
     let ledger_file = fixture.path("ledger");
     let extra_args = ["--ledger", &ledger_file, "--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"];
     let mut worker = fixture.start(&extra_args);
     fixture.until_committed(&mut worker, 2000);
-    worker.until("a quiet page", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
-    worker.until("a line of counters", |worker| worker.logged("received 2000 | "));
+    worker.until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
+    worker.until("a progress line with all messages", |worker| worker.logged("received 2000 | "));
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
-    assert!(page.sum("einmal_runs_total", "") > 1400, "none failed:\n{}", page.0);
+    assert!(page.sum("einmal_runs_total", "") > 1400, "no attempt failed:\n{}", page.0);
     assert_eq!(page.sum("einmal_dead_lettered_total", "reason=\"rejected\""), 1400 - bookings);
 
     let counts = worker.drain(Signal::TERM);
@@ -82,11 +82,11 @@ fn killed_inbox_worker_books_each_payment_once() {
     fixture.until_committed(&mut worker, 2000);
     let store = fixture.path("store");
     let running = run_program(&["accounts", "--store", &store]);
-    assert_eq!(running.status.code(), Some(1), "one process at a time has the store");
+    assert_eq!(running.status.code(), Some(1), "only one process can open the store");
     let stderr = String::from_utf8(running.stderr).unwrap();
     assert!(stderr.contains("is open elsewhere; stop the other one first\n"), "{stderr}");
     worker.drain(Signal::INT);
-    // Nobody reads it, as behind `head`.
+    // A closed pipe, as after `| head`, is not an error.
     let (unread, stdout) = std::io::pipe().unwrap();
     drop(unread);
     assert!(program().args(["accounts", "--store", &store]).stdout(stdout).status().unwrap().success());
@@ -103,16 +103,16 @@ fn second_signal_exits_immediately() {
     let fixture = Fixture::new();
     produce(&fixture.brokers, TOPIC, &["--count", "10"]);
     let mut worker = fixture.start(&["--slow", "1h", "--drain", "1h"]);
-    worker.until("a handler", |worker| worker.metrics().sum("einmal_runs_total", "") > 0);
+    worker.until("a handler to start", |worker| worker.metrics().sum("einmal_runs_total", "") > 0);
     worker.signal(Signal::INT);
-    // As `timeout` does it: to the process, and to its group.
+    // `timeout` sends its signal twice: to the process, and to its process group. That counts as one signal.
     worker.signal(Signal::INT);
-    worker.until("the first to be told", |worker| worker.logged("another signal would end it at once"));
+    worker.until("the first signal to be logged", |worker| worker.logged("send another signal to exit immediately"));
     worker.signal(Signal::TERM);
     assert_eq!(worker.end().0, Some(130));
 }
 
-/// Nobody listens there. So it is not ready, but alive: the client tries again.
+/// Nothing listens at the address. The worker is not ready, but it is live, because the client keeps retrying.
 #[test]
 fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     let folder = tempfile::tempdir().unwrap();
@@ -126,13 +126,13 @@ fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     let mut worker = Worker::spawn(command.env("RUST_LOG", "debug"));
     worker.until("the settings in the log", |worker| worker.logged("sasl.password"));
     let mut last = String::new();
-    worker.until("the broker to be missed", |worker| {
+    worker.until("the readiness check to fail", |worker| {
         last = format!("{:?}", worker.get("/health"));
         last.starts_with("Some((503")
     });
     assert!(last.contains("Kafka"), "{last}");
     assert_eq!(worker.get("/live").unwrap().0, 200);
-    worker.until("a line that says so", |worker| {
+    worker.until("the progress line to report the issue", |worker| {
         let log = worker.log.lock().unwrap();
         log.lines()
             .any(|line| line.starts_with("the Kafka client reports") && line.contains("| received 0 |"))

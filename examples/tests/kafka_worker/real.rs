@@ -1,4 +1,4 @@
-//! On the real Kafka.
+//! Tests of `kafka_worker` against a real Kafka broker.
 
 use einmal_services::{Service, address_or_skip};
 use rustix::process::Signal;
@@ -7,7 +7,8 @@ use crate::support::{Group, ledger, lines, produce, start};
 
 const MESSAGES: usize = 10_000;
 
-/// Stopped by SIGTERM and SIGINT with work in flight, started again, until all is committed.
+/// The worker is stopped by SIGTERM and SIGINT with messages in flight, and restarted until all offsets are
+/// committed.
 #[test]
 fn repeated_graceful_shutdowns_book_each_payment_once() {
     let test = "repeated_graceful_shutdowns_book_each_payment_once";
@@ -40,25 +41,25 @@ fn repeated_graceful_shutdowns_book_each_payment_once() {
         });
         let before = group.committed();
         let counts = worker.drain(signal);
-        assert!(lines(&file) < 7_000, "nothing was left to do: {counts}");
-        // What was handled has its outcome, and is committed as far as nothing before it is left.
+        assert!(lines(&file) < 7_000, "the worker finished before it was stopped: {counts}");
+        // Every payment in the ledger has a stored outcome, and the committed offsets never go backwards.
         assert_eq!(add(&counts), lines(&file) as u64, "{counts}");
         assert!(group.committed() >= before, "{counts}");
         assert_eq!(counts["in_flight"], 0, "{counts}");
     }
 
     let mut worker = start(&[]);
-    worker.until("the commit of everything", |_| group.committed() == MESSAGES);
+    worker.until("all offsets to be committed", |_| group.committed() == MESSAGES);
     assert!(
         !worker.logged("WARN einmal_kafka::client::topics"),
-        "`produce --create` makes what `consume` asks for"
+        "`produce --create` must create the topics that `consume` expects"
     );
-    worker.until("a quiet page", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
+    worker.until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
     let counts = worker.drain(Signal::TERM);
     page.assert_matches_counts(&counts);
-    assert_eq!(add(&counts), bookings, "something ran again");
+    assert_eq!(add(&counts), bookings, "a handler ran again");
     let (ids, cents) = ledger(&file);
     assert_eq!((ids.len() as u64, ids.values().max()), (bookings, Some(&1)));
     assert_eq!(produced["cents"], cents);

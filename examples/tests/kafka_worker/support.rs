@@ -1,4 +1,4 @@
-//! `kafka_worker` as a child process, and its group.
+//! Runs `kafka_worker` as a child process, and reads its consumer group's offsets.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -20,13 +20,13 @@ pub(crate) fn run_program(args: &[&str]) -> Output {
     program().args(args).output().unwrap()
 }
 
-/// Produces, and says what a worker must come to.
+/// Runs `produce`, and returns its summary, which a worker's bookings must match.
 pub(crate) fn produce(brokers: &str, topic: &str, extra_args: &[&str]) -> Value {
     let args = ["produce", "--brokers", brokers, "--topic", topic, "--json"];
     crate::worker::produced(program().args(args).args(extra_args))
 }
 
-/// `consume` with `folder` for its store, and members that are missed after seconds.
+/// Starts `consume` with its store in `folder`. Short timeouts let the group notice a killed member within seconds.
 pub(crate) fn start(brokers: &str, topic: &str, folder: &Path, extra_args: &[&str]) -> Worker {
     let store = folder.join("store");
     let mut command = program();
@@ -37,7 +37,7 @@ pub(crate) fn start(brokers: &str, topic: &str, folder: &Path, extra_args: &[&st
     Worker::spawn(&mut command)
 }
 
-/// Looks at the group of a topic's name, without being a member of it.
+/// Observes the consumer group that is named after a topic, without joining it.
 pub(crate) struct Group {
     observer: BaseConsumer,
     topic: String,
@@ -50,7 +50,7 @@ impl Group {
         Self { observer: client.create().unwrap(), topic: topic.to_owned() }
     }
 
-    /// The sum of what is committed in all partitions.
+    /// Returns the sum of the committed offsets of all partitions.
     pub(crate) fn committed(&self) -> usize {
         let mut list = TopicPartitionList::new();
         list.add_partition_range(&self.topic, 0, PARTITIONS - 1);

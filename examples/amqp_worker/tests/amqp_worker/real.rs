@@ -1,4 +1,4 @@
-//! On the real RabbitMQ.
+//! Tests of `amqp_worker` against a real RabbitMQ broker, with kills and graceful shutdowns.
 
 use std::collections::HashMap;
 
@@ -18,12 +18,12 @@ fn each_payment_is_booked_once_even_if_all_are_produced_again() {
         let produced = fixture.produce(&stream);
         let bookings = produced["bookings"].as_u64().unwrap();
         let refused = 2100 - bookings;
-        assert!(refused > 0, "none are refused: {produced}");
+        assert!(refused > 0, "no payment is invalid: {produced}");
         let mut worker = fixture.start(&["--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"]);
         fixture.until_done(&mut worker);
         assert_eq!(worker.get("/health").unwrap().0, 200);
         let page = worker.metrics();
-        assert!(page.sum("einmal_runs_total", "") > 2100, "none failed:\n{}", page.0);
+        assert!(page.sum("einmal_runs_total", "") > 2100, "no attempt failed:\n{}", page.0);
         assert_eq!(page.sum("einmal_dead_lettered_total", "reason=\"rejected\""), refused);
         let counts = worker.drain(Signal::TERM);
         page.assert_matches_counts(&counts);
@@ -63,21 +63,21 @@ fn killed_worker_loses_nothing_and_repeats_only_messages_in_flight() {
         worker.signal(Signal::KILL);
         assert_eq!(worker.end().0, None);
         let before = ledger(file.as_ref()).0;
-        assert!(before.len() < 2100, "nothing was left to do");
+        assert!(before.len() < 2100, "the worker finished before it was stopped");
         let completed = completed(&fixture, &before);
 
         let mut worker = fixture.start(&[]);
         fixture.until_done(&mut worker);
         worker.drain(Signal::TERM);
         let (ids, _) = ledger(file.as_ref());
-        assert_eq!(produced["bookings"], ids.len(), "something is lost");
+        assert_eq!(produced["bookings"], ids.len(), "a payment was lost");
         let again: Vec<_> = ids.iter().filter(|(_, times)| **times > 1).map(|(id, _)| id).collect();
         assert!(again.len() <= PREFETCH, "{again:?}");
         assert!(again.iter().all(|id| completed.get(*id) == Some(&false)), "{again:?} of {completed:?}");
     }
 }
 
-/// Whether the store has the outcome of each of these.
+/// Returns, for each ID, whether the store has its outcome.
 fn completed(fixture: &Fixture, ids: &HashMap<String, usize>) -> HashMap<String, bool> {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let store = SledStore::open(SledConfig::new(fixture.path("store")).unwrap()).await.unwrap();
@@ -107,8 +107,8 @@ fn repeated_ctrl_c_books_each_payment_once() {
             lines(file.as_ref()) >= enough && page.received() > page.answered()
         });
         let counts = worker.drain(Signal::INT);
-        assert!(lines(file.as_ref()) < 3_500, "nothing was left to do: {counts}");
-        // What was handled has its outcome.
+        assert!(lines(file.as_ref()) < 3_500, "the worker finished before it was stopped: {counts}");
+        // Every payment in the ledger has a stored outcome.
         handled += counts["ran_ok"].as_u64().unwrap();
         assert_eq!((handled, &counts["in_flight"]), (lines(file.as_ref()) as u64, &0.into()), "{counts}");
     }
@@ -116,7 +116,7 @@ fn repeated_ctrl_c_books_each_payment_once() {
     fixture.until_done(&mut worker);
     let counts = worker.drain(Signal::INT);
     handled += counts["ran_ok"].as_u64().unwrap();
-    assert_eq!(produced["bookings"], handled, "something ran again");
+    assert_eq!(produced["bookings"], handled, "a handler ran again");
     booked_once(&fixture, &produced);
 }
 
@@ -152,7 +152,7 @@ fn missing_queue_or_wrong_queue_type_is_reported() {
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     let (code, stderr) = run("produce", &["--count", "20"]);
-    assert!(code == Some(1) && stderr.contains("did not keep 20 of 20 messages"), "{stderr}");
+    assert!(code == Some(1) && stderr.contains("did not store 20 of 20 messages"), "{stderr}");
     fixture.produce(&["--count", "1"]);
     let store = fixture.path("store");
     for (command, extra_args) in [("produce", &[][..]), ("consume", &["--store", &store])] {

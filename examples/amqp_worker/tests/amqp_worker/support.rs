@@ -1,4 +1,4 @@
-//! `amqp_worker` as a child process, and a queue of its own on the real RabbitMQ.
+//! Runs `amqp_worker` as a child process, with a dedicated queue on a real RabbitMQ broker.
 
 use std::cell::Cell;
 use std::process::Command;
@@ -19,20 +19,20 @@ pub(crate) fn program() -> Command {
     crate::worker::program(env!("CARGO_BIN_EXE_einmal-amqp-worker"))
 }
 
-/// A queue, and a folder for its worker's store.
+/// A queue, and a directory for its worker's store.
 pub(crate) struct Fixture {
     url: String,
     pub(crate) queue: String,
     queue_type: &'static str,
     pub(crate) folder: TempDir,
-    /// How many messages the last worker was started for.
+    /// The number of messages in the queue when the last worker was started.
     expected_messages: Cell<u64>,
     runtime: Runtime,
     connection: Connection,
 }
 
 impl Fixture {
-    /// `None` when there is no broker, and the test is skipped. `produce` makes the queue.
+    /// Returns `None` and skips the test if there is no broker. `produce` declares the queue.
     pub(crate) fn new(test: &str, queue_type: &'static str) -> Option<Self> {
         let url = address_or_skip(Service::RabbitMq, test)?;
         let queue = format!("amqp-worker-{:016x}", rand::random::<u64>());
@@ -57,7 +57,7 @@ impl Fixture {
         produced(self.command("produce").args(extra_args))
     }
 
-    /// `consume`, with a ledger.
+    /// Starts `consume`. It writes a ledger unless `--inbox` is passed.
     pub(crate) fn start(&self, extra_args: &[&str]) -> Worker {
         self.until_no_consumer();
         self.expected_messages.set(self.waiting(&self.queue).0.into());
@@ -69,10 +69,10 @@ impl Fixture {
         Worker::spawn(command.args(extra_args))
     }
 
-    /// Waits until nothing waits in the queue, and the worker has nothing either. What is on its way from one to the
-    /// other shows in neither: so the worker must have answered as many as there were.
+    /// Waits until the queue is empty and the worker has nothing in flight. A message in transit is visible in
+    /// neither, so the worker must also have finished as many messages as the queue had.
     pub(crate) fn until_done(&self, worker: &mut Worker) {
-        worker.until("the end of the queue", |worker| {
+        worker.until("the queue to be consumed", |worker| {
             let page = worker.metrics();
             page.answered() >= self.expected_messages.get()
                 && self.waiting(&self.queue).0 == 0
@@ -81,12 +81,12 @@ impl Fixture {
         });
     }
 
-    /// Waits until the broker has back what a killed worker had.
+    /// Waits until the broker has noticed that a killed worker is gone, and has requeued its messages.
     fn until_no_consumer(&self) {
-        until("the broker to miss the worker", || self.waiting(&self.queue).1 == 0);
+        until("the broker to drop the previous consumer", || self.waiting(&self.queue).1 == 0);
     }
 
-    /// How many messages of a queue are with no consumer, and how many consumers it has.
+    /// Returns a queue's numbers of ready messages and of consumers.
     pub(crate) fn waiting(&self, queue: &str) -> (u32, u32) {
         let inspect = async {
             let channel = self.connection.create_channel().await?;

@@ -1,11 +1,11 @@
-//! Without a broker.
+//! Tests of `amqp_worker` that need no broker: health checks, secrets in logs, and exit codes.
 
 use rustix::process::Signal;
 
 use crate::support::program;
 use crate::worker::Worker;
 
-/// Nobody listens there. So it is not ready, but alive: the client tries again.
+/// Nothing listens at the address. The worker is not ready, but it is live, because the client keeps retrying.
 #[test]
 fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     let folder = tempfile::tempdir().unwrap();
@@ -17,13 +17,13 @@ fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     let mut worker = Worker::spawn(command.env("RUST_LOG", "debug"));
     worker.until("the settings in the log", |worker| worker.logged("amqp://127.0.0.1:1"));
     let mut last = String::new();
-    worker.until("the broker to be missed", |worker| {
+    worker.until("the health check to report the refused connection", |worker| {
         last = format!("{:?}", worker.get("/health"));
         last.contains("Connection refused")
     });
     assert!(last.starts_with("Some((503"), "{last}");
     assert_eq!(worker.get("/live").unwrap().0, 200);
-    worker.until("a line that says so", |worker| worker.logged("not consuming \"payments\""));
+    worker.until("the progress line to report the issue", |worker| worker.logged("not consuming \"payments\""));
     let log = worker.log.clone();
     worker.signal(Signal::TERM);
     let (code, out) = worker.end();

@@ -1,4 +1,4 @@
-//! Both ends of the gateway, as threads of the test.
+//! Simulates the gateway's device and its downstream peer on test threads, and runs the gateway as a child process.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
@@ -8,20 +8,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use einmal_services::wait::until_blocking;
 use serde_json::Value;
 
-/// Waits for a condition, and not for ever.
-pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..30_000 {
-        if condition() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    panic!("never came: {what}");
+/// Waits for a condition, with the timeout of these tests.
+pub(crate) fn until(description: &str, condition: impl FnMut() -> bool) {
+    until_blocking(description, Duration::from_secs(150), condition);
 }
 
-/// A gateway that does not outlive its test.
+/// A gateway process, which is killed on drop.
 pub(crate) struct Gateway(Child);
 
 impl Gateway {
@@ -38,10 +33,10 @@ impl Gateway {
         self.0.wait().unwrap();
     }
 
-    /// Told to stop, it drains.
+    /// Sends SIGTERM, and waits for a graceful shutdown.
     pub(crate) fn terminate(&mut self) {
-        let ack_reader = Command::new("kill").arg(self.id().to_string()).status().unwrap();
-        assert!(ack_reader.success());
+        let status = Command::new("kill").arg(self.id().to_string()).status().unwrap();
+        assert!(status.success());
         self.end();
     }
 
@@ -61,8 +56,8 @@ impl Drop for Gateway {
     }
 }
 
-/// A device that listens, sends its events in order, hangs up now and then, and repeats after each reconnect what was
-/// not settled, and some of what was.
+/// A listening device that sends its events in order, and disconnects periodically. After each reconnect, it resends
+/// all unsettled events and some settled ones.
 pub(crate) struct Device {
     address: SocketAddr,
     shared: Arc<DeviceState>,
@@ -75,11 +70,11 @@ struct DeviceState {
     repeated: AtomicUsize,
 }
 
-/// How many settled lines it repeats.
+/// The number of settled lines that the device resends after a reconnect.
 const RESENT_LINES: usize = 50;
-/// After so many lines it hangs up.
+/// The device disconnects after this many lines.
 const LINES_PER_CONNECTION: usize = 700;
-/// So many lines it keeps until they are settled; then it measures nothing more.
+/// The device stops sending while this many lines are unsettled.
 const MAX_UNSETTLED: usize = 300;
 
 impl Device {
@@ -91,7 +86,7 @@ impl Device {
         let shared_clone = Arc::clone(&shared);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                // A gateway that is killed is an error of the stream.
+                // A killed gateway causes an I/O error, after which the device accepts the next connection.
                 let _ = shared_clone.serve(stream.unwrap());
             }
         });
@@ -102,7 +97,7 @@ impl Device {
         self.address
     }
 
-    /// How many of its events, from the first on, the gateway said to be settled.
+    /// Returns the number of leading events that the gateway has acknowledged.
     pub(crate) fn settled(&self) -> usize {
         self.shared.settled.load(Ordering::SeqCst)
     }
@@ -121,7 +116,7 @@ impl DeviceState {
         let ack_reader = std::thread::spawn(move || {
             for line in BufReader::new(acks).lines() {
                 let Ok(line) = line else { return };
-                // A line that a kill cut short says nothing.
+                // Ignore a line that a kill has truncated.
                 let Ok(line) = serde_json::from_str::<Value>(&line) else { return };
                 let settled = first + usize::try_from(line["settled"].as_u64().unwrap()).unwrap();
                 shared_clone.settled.fetch_max(settled, Ordering::SeqCst);
@@ -144,13 +139,13 @@ impl DeviceState {
                 break;
             }
         }
-        // Until the gateway goes, or the connection is gone.
+        // Wait until the gateway exits or the connection closes.
         ack_reader.join().unwrap();
         Ok(())
     }
 }
 
-/// A peer that knows by its key what it has, and answers with the key.
+/// A peer that deduplicates events by key, and confirms each event by echoing its key.
 pub(crate) struct Downstream {
     address: SocketAddr,
     seen: Arc<Mutex<HashMap<String, Value>>>,
@@ -199,7 +194,7 @@ fn serve(
         let key = event["key"].take().as_str().unwrap().to_owned();
         let before = seen.lock().unwrap().insert(key.clone(), event.clone());
         if let Some(before) = before {
-            assert_eq!(before, event, "one key, one event");
+            assert_eq!(before, event, "a key must always carry the same event");
             repeated.fetch_add(1, Ordering::SeqCst);
         }
         stream.write_all(format!("{key}\n").as_bytes())?;

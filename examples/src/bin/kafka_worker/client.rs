@@ -1,4 +1,4 @@
-//! Settings of librdkafka, from flags and from a file. Their values can be secrets, and are shown nowhere.
+//! Reads librdkafka settings from flags and from a file. Their values are never shown, because they can be secrets.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,19 +10,19 @@ use rdkafka::error::KafkaError;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClientArgs {
-    /// Addresses of brokers, between commas.
+    /// A comma-separated list of broker addresses.
     #[arg(long, env = "EINMAL_KAFKA_BROKERS", value_name = "HOST:PORT", default_value = "localhost:9092")]
     brokers: String,
-    /// A further setting of librdkafka, as often as needed. Other users of the machine can see it: put passwords
-    /// into a file, see --properties. TLS needs a build with `--features tls`.
+    /// An additional librdkafka setting. This flag can be repeated. Other users of the machine can see command-line
+    /// flags, so pass passwords with --properties. TLS needs a build with `--features tls`.
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<Property>,
-    /// A file of such settings, one a line; `#` begins a comment. --set goes before it.
+    /// A file with one librdkafka setting per line. Lines that start with `#` are comments. --set takes precedence.
     #[arg(long, env = "EINMAL_KAFKA_PROPERTIES", value_name = "FILE")]
     properties: Option<PathBuf>,
 }
 
-/// A setting that can't be used. It tells where it stands, and not what it says.
+/// An invalid setting. The message gives the setting's location, but not its value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BadProperty(String);
 
@@ -34,7 +34,8 @@ impl fmt::Display for BadProperty {
 
 impl std::error::Error for BadProperty {}
 
-/// A name and its value; or neither, which is told later: clap would repeat the text, and it can be a password.
+/// A name and a value, or `None` if the text is malformed. That error is reported later, because clap would echo the
+/// text, which can be a password.
 #[derive(Clone, PartialEq, Eq)]
 struct Property(Option<(String, String)>);
 
@@ -72,7 +73,7 @@ impl Property {
 }
 
 impl ClientArgs {
-    /// The settings of a client, without a group.
+    /// Returns the client settings, without a consumer group.
     pub(crate) fn config(&self) -> Result<ClientConfig> {
         let mut client = ClientConfig::new();
         if let Some(path) = &self.properties {
@@ -89,7 +90,7 @@ impl ClientArgs {
 
 fn read(path: &Path, client: &mut ClientConfig) -> Result<()> {
     let shown = path.display();
-    let text = std::fs::read_to_string(path).with_context(|| format!("the properties in {shown}"))?;
+    let text = std::fs::read_to_string(path).with_context(|| format!("could not read the properties in {shown}"))?;
     for (number, line) in text.lines().enumerate() {
         let line = einmal::connect::trimmed(line);
         if line.is_empty() || line.starts_with('#') {
@@ -101,7 +102,7 @@ fn read(path: &Path, client: &mut ClientConfig) -> Result<()> {
     Ok(())
 }
 
-/// An error of making a client, without the value that the client's own text shows.
+/// Converts an error from creating a client, and removes the setting's value, which rdkafka's message includes.
 pub(crate) fn without_values(error: KafkaError) -> anyhow::Error {
     match error {
         KafkaError::ClientConfig(_, _, name, _) => {

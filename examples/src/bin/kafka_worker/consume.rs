@@ -1,4 +1,4 @@
-//! The worker, on its topic.
+//! The `consume` command, which runs the worker on its topic.
 
 use anyhow::Result;
 use einmal_examples::session::Session;
@@ -17,16 +17,16 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     session.supervise(storage, run, worker.health(), || worker.summary()).await
 }
 
-/// Says what each metric of the adapter is.
+/// Registers the descriptions of the Kafka adapter's metrics.
 fn describe() {
     for (name, description) in [
         (names::COMMITS, "Commits of a partition's offset"),
         (names::REBALANCES, "Rebalances of the group"),
-        (names::CLIENT_ERRORS, "Errors that the client reported and goes on after"),
-        (names::STALE_SETTLES, "Messages settled after their partition was gone"),
-        (names::UNOWNED, "Messages given out after their partition was gone"),
+        (names::CLIENT_ERRORS, "Non-fatal errors that the client reported"),
+        (names::STALE_SETTLES, "Messages settled after their partition was revoked"),
+        (names::UNOWNED, "Messages delivered after their partition was revoked"),
     ] {
         describe_counter!(name, Unit::Count, description);
     }
-    describe_gauge!(names::ASSIGNED, Unit::Count, "Partitions assigned now");
+    describe_gauge!(names::ASSIGNED, Unit::Count, "Partitions currently assigned");
 }

@@ -1,4 +1,4 @@
-//! What `consume` can be told of Kafka, and what that is for Einmal.
+//! The Kafka-specific options of `consume`, and the worker that is built from them.
 
 use std::time::Duration;
 
@@ -19,19 +19,20 @@ pub(crate) struct Args {
     /// The topic.
     #[arg(long, env = "EINMAL_TOPIC", default_value = "payments")]
     topic: String,
-    /// The consumer group. It is the scope too: other groups book the same payments for themselves.
+    /// The consumer group. It is also the deduplication scope, so other groups book the same payments independently.
     #[arg(long, env = "EINMAL_GROUP", default_value = "payments-worker")]
     group: String,
-    /// Where dead letters go; make it first. By default the topic's name with `.dead-letter` behind it.
+    /// The dead-letter topic, which must exist. The default is the topic's name followed by `.dead-letter`.
     #[arg(long, env = "EINMAL_DEAD_LETTERS", value_name = "TOPIC")]
     dead_letters: Option<String>,
-    /// The header that bears the message id. Where it is missing, the member `id` of the JSON payload is it.
+    /// The header that carries the message ID. If it is missing, the field `id` of the JSON payload is used.
     #[arg(long, env = "EINMAL_ID_HEADER", value_name = "NAME", default_value = "event-id", value_parser = NonEmptyStringValueParser::new())]
     id_header: String,
-    /// What is handled in order: a partition, the payments of an account (key), or nothing.
+    /// Which messages are handled in order: each partition, the payments of each account (key), or none.
     #[arg(long, env = "EINMAL_LANES", value_enum, default_value_t = LanesArg::Key)]
     lanes: LanesArg,
-    /// How long what runs may go on where its partition is taken away. Below session.timeout.ms (by default 45s).
+    /// How long running handlers may continue after their partition is revoked. It must be below session.timeout.ms
+    /// (45s by default).
     #[arg(long, env = "EINMAL_REVOKE_DRAIN", value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     revoke_drain: Duration,
     #[command(flatten)]
@@ -50,7 +51,7 @@ impl Args {
         let mut client = self.client.config()?;
         client.set("group.id", &self.group);
         let config = KafkaConfig::builder(client).topics([&self.topic]).drain(self.revoke_drain).build()?;
-        // Without passwords, keys and tokens.
+        // The `Debug` output hides passwords, keys and tokens.
         tracing::debug!(?config, "the consumer's settings");
         Ok(config)
     }

@@ -1,4 +1,6 @@
-//! Ctrl-C: nothing is left behind, neither the worker nor the temporary directory.
+//! Catches Ctrl-C in the parent process, so that it can stop the worker and remove the temporary directory.
+//!
+//! The parent has no async runtime, so it polls a flag instead of using `einmal_examples::signals`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
 
-/// What a shell says of a program that Ctrl-C ended.
+/// The exit code that shells report for a program that Ctrl-C has ended.
 pub(crate) const CODE: u8 = 130;
 
-/// Raised by a signal. A second signal ends the process at once, and leaves what it finds.
+/// A flag that the first signal sets. A second signal exits immediately, without cleaning up.
 #[derive(Clone, Debug)]
 pub(crate) struct Interrupt(Arc<AtomicBool>);
 
@@ -27,19 +29,20 @@ impl std::fmt::Display for Interrupted {
 impl std::error::Error for Interrupted {}
 
 impl Interrupt {
-    /// From here on a signal only raises this flag.
+    /// Installs the signal handlers.
     pub(crate) fn catch() -> Result<Self> {
         let raised = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM, SIGHUP] {
-            // In this order: the first signal finds the flag down.
+            // The order matters: the exit handler must run first, so that it finds the flag unset on the first
+            // signal.
             flag::register_conditional_shutdown(signal, i32::from(CODE), Arc::clone(&raised))
                 .and_then(|_| flag::register(signal, Arc::clone(&raised)))
-                .context("signals can't be caught")?;
+                .context("could not install the signal handlers")?;
         }
         Ok(Self(raised))
     }
 
-    /// Fails once the flag is raised.
+    /// Fails with [`Interrupted`] if a signal has arrived.
     pub(crate) fn check(&self) -> Result<()> {
         ensure!(!self.0.load(Ordering::SeqCst), Interrupted);
         Ok(())

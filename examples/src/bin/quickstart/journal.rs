@@ -1,5 +1,6 @@
-//! What the worker writes down outside its store, so that the parent can count without trusting it: each
-//! delivery and each start of the handler is one line, appended before anything else happens.
+//! A record of the worker's activity outside its store, so that the parent can count without trusting the store.
+//!
+//! Each delivery and each start of the handler appends one line before anything else happens.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use einmal::Position;
 
-/// Two append-only files. A line is one `write`, so a kill cuts none in half that was counted on.
+/// Two append-only files. Each line is a single `write`, so a kill does not leave a partial line.
 #[derive(Clone, Debug)]
 pub(crate) struct Journal {
     starts: Arc<File>,
@@ -28,13 +29,13 @@ impl Journal {
         Ok(Self { starts, deliveries: append_to(&directory.join(DELIVERIES))? })
     }
 
-    /// A handler starts: which message, which attempt, in which process, under which fence.
+    /// Records the start of a handler, with the message ID, the attempt, the process ID and the fencing token.
     pub(crate) fn start(&self, id: &str, attempt: u32, fence: u64) -> std::io::Result<()> {
         let line = format!("{id} {attempt} {} {fence}\n", std::process::id());
         (&*self.starts).write_all(line.as_bytes())
     }
 
-    /// A message was delivered.
+    /// Records the delivery of a message.
     pub(crate) fn delivery(&self, position: &Position) -> std::io::Result<()> {
         (&*self.deliveries).write_all(format!("{position} {}\n", std::process::id()).as_bytes())
     }
@@ -43,18 +44,18 @@ impl Journal {
 pub(crate) const STARTS: &str = "starts.log";
 pub(crate) const DELIVERIES: &str = "deliveries.log";
 
-/// What the two files say.
+/// The counts that are derived from the two files.
 #[derive(Debug, Default)]
 pub(crate) struct JournalCounts {
-    /// Handler runs.
+    /// The number of handler runs.
     pub(crate) starts: usize,
-    /// Runs that were repeated under the same claim, because what their transaction had read had changed.
+    /// The runs that were repeated under the same claim, because data that their transaction had read had changed.
     pub(crate) mismatch_reruns: usize,
-    /// The messages that each process started.
+    /// The IDs of the messages whose handler started, keyed by process ID.
     pub(crate) started: HashMap<String, HashSet<String>>,
-    /// Deliveries, each once a process.
+    /// The number of deliveries. A position counts once per process.
     pub(crate) deliveries: usize,
-    /// Deliveries of a position that an earlier process had been given already.
+    /// The deliveries of a position that an earlier process had already received.
     pub(crate) redelivered: usize,
 }
 
@@ -89,7 +90,7 @@ impl JournalCounts {
 }
 
 impl JournalCounts {
-    /// The messages that this process started.
+    /// Returns the IDs of the messages whose handler started in this process.
     pub(crate) fn started_by(&self, pid: u32) -> HashSet<String> {
         self.started.get(&pid.to_string()).cloned().unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! The effects, as the store's own transactions left them.
+//! Reads the handler's effects from the store: the ledger rows and the account balances.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -8,13 +8,13 @@ use bytes::Bytes;
 use einmal::{SledConfig, SledStore, SledView};
 use serde::{Deserialize, Serialize};
 
-/// The user's trees.
+/// The names of the trees that the handler writes.
 pub(crate) const LEDGER: &str = "ledger";
 pub(crate) const BALANCES: &str = "balances";
-/// Where the store lies in the worker's directory.
+/// The name of the store's directory within the working directory.
 pub(crate) const STORE: &str = "store";
 
-/// A row: appended under a fresh number each time, so that a second effect would be a second row.
+/// A ledger row. Each row is appended under a new number, so a duplicate effect would show as a second row.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) id: String,
@@ -40,7 +40,7 @@ impl Ledger {
         Ok(Self { rows, balances })
     }
 
-    /// Accounts whose balance is not the sum of their rows.
+    /// Returns the number of accounts whose balance is not the sum of their rows.
     pub(crate) fn wrong_balances(&self) -> usize {
         let mut sums = self.balances.clone();
         for row in &self.rows {
@@ -66,7 +66,7 @@ fn account(key: &[u8]) -> Option<u64> {
     key.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// A balance as it is stored.
+/// Decodes a stored balance.
 pub(crate) fn cents(value: &[u8]) -> Option<i64> {
     value.try_into().ok().map(i64::from_be_bytes)
 }

@@ -1,9 +1,9 @@
-//! The main job, with everything on board: a Kafka stream with repeats, a worker on a durable store, and
-//! somebody who kills the worker in the middle.
+//! A self-contained demonstration: a worker consumes a Kafka topic with duplicates, and is killed while it works.
 //!
-//! The parent process keeps librdkafka's mock cluster, produces payment events of which some repeat, starts
-//! the worker as a child, kills it with SIGKILL while it works, and starts it again. At the end it counts, in
-//! what the worker could not make up: the rows of the ledger, and lines appended before each start.
+//! The parent process runs librdkafka's mock cluster, and produces payment events with duplicates. It starts the
+//! worker as a child process, kills it with SIGKILL, and restarts it. At the end it checks the result against two
+//! independent records: the ledger rows, and a journal of every handler start. `worker.rs` has the code that a user
+//! of Einmal would write.
 
 mod interrupt;
 mod journal;
@@ -21,31 +21,32 @@ use std::process::ExitCode;
 use clap::Parser;
 use clap::builder::RangedU64ValueParser;
 
-/// Consumes a redelivered stream of payments, is killed in the middle, and shows what came of it.
+/// Consumes payments with duplicates, kills the worker while it works, and checks that each payment was booked once.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Messages to produce, repeats included. At most about 145,000 fit into the broker on board.
+    /// The number of messages to produce, including duplicates. About 145,000 fit into the built-in mock broker.
     #[arg(long, default_value_t = 20_000, value_parser = RangedU64ValueParser::<usize>::new().range(1..=1_000_000))]
     messages: usize,
-    /// How many in a hundred of them repeat an id that was produced before.
+    /// The percentage of messages that are duplicates of an earlier message.
     #[arg(long, value_name = "PCT", default_value_t = 30, value_parser = clap::value_parser!(u8).range(0..=90))]
     duplicates: u8,
-    /// How often the worker is killed while it works.
+    /// How many times the worker is killed while it works.
     #[arg(long, default_value_t = 2)]
     kills: usize,
-    /// Where the store and the journal lie; a temporary directory by default. Must be empty or absent.
+    /// The directory for the store and the journal, which must be empty or absent. The default is a temporary
+    /// directory.
     #[arg(long, value_name = "DIR")]
     store: Option<PathBuf>,
-    /// What the events, and the places of the repeats, are drawn from.
+    /// The random seed for the events and the positions of the duplicates.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Leave the store and the journal where they are.
+    /// Do not delete the store and the journal at the end.
     #[arg(long)]
     keep: bool,
     /// Print one JSON object on the last line instead of the table.
     #[arg(long)]
     json: bool,
-    /// Be the worker. For the parent process only.
+    /// Run as the worker. Only the parent process passes this flag.
     #[arg(long, hide = true, value_name = "BROKERS")]
     worker: Option<String>,
 }

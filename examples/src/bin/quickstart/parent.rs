@@ -1,4 +1,4 @@
-//! The one who produces, kills and counts.
+//! The parent process, which produces the events, starts and kills the worker, and checks the result.
 
 use std::collections::HashSet;
 use std::io::IsTerminal;
@@ -28,23 +28,24 @@ use crate::worker::{DEAD_LETTERS, GROUP, ID_HEADER, TOPIC};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A killed member blocks its group for about two session timeouts: far longer than that, and nothing moves.
+/// The run fails after this long without progress. A killed member blocks its group for about two session timeouts,
+/// which is far shorter.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     ensure!(
         args.kills == 0 || args.messages >= 2000 * (args.kills + 1),
-        "--messages {} is too few to catch a worker at work {} times; at least {} are needed",
+        "--messages {} is too few to kill a busy worker {} times; at least {} are needed",
         args.messages,
         args.kills,
         2000 * (args.kills + 1)
     );
     let plan = Plan::new(args.messages, usize::from(args.duplicates), args.seed)?;
-    // Before there is anything to be left behind.
+    // Catch signals before creating anything that needs cleaning up.
     let interrupt = Interrupt::catch()?;
     let mut work_dir = WorkDir::new(args)?;
     println!(
-        "producing {} payment events with {} different ids (seed {}); the store is in {}",
+        "producing {} payment events with {} distinct IDs (seed {}); the store is in {}",
         plan.records.len(),
         plan.ids.len(),
         args.seed,
@@ -54,7 +55,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     for topic in [TOPIC, DEAD_LETTERS] {
         cluster
             .create_topic(topic, PARTITIONS, 1)
-            .with_context(|| format!("could not make topic {topic}"))?;
+            .with_context(|| format!("could not create topic {topic}"))?;
     }
     let brokers = cluster.bootstrap_servers();
     produce(&brokers, &plan)?;
@@ -65,7 +66,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     progress.bar.finish_and_clear();
     let report = count(args, &work_dir.path, &plan, &ran?)?;
     let violations = report.violations(args.kills);
-    // What there is to look into.
+    // Retain the files after a violation, so that it can be investigated.
     work_dir.keep |= !violations.is_empty();
     if !args.json {
         print!("{}", report.table());
@@ -73,7 +74,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             println!("nothing was lost, and no effect happened twice");
         }
     }
-    violations.iter().for_each(|message| eprintln!("NOT AS PROMISED: {message}"));
+    violations.iter().for_each(|message| eprintln!("GUARANTEE VIOLATED: {message}"));
     if work_dir.keep {
         println!("the store and the journal are kept in {}", work_dir.path.display());
     }
@@ -97,7 +98,7 @@ fn produce(brokers: &str, plan: &Plan) -> Result<()> {
         let to_send = BaseRecord::to(TOPIC).partition(record.partition).key(&key).payload(&payload);
         producer.send(to_send.headers(headers)).map_err(|(error, _)| error).context("could not produce")?;
     }
-    producer.flush(Duration::from_secs(60)).context("the mock cluster did not take all events")?;
+    producer.flush(Duration::from_secs(60)).context("the mock cluster did not accept all events")?;
     let reader = observer(brokers)?;
     for (partition, end) in (0..).zip(plan.ends()) {
         let (low, high) = reader.fetch_watermarks(TOPIC, partition, BROKER_TIMEOUT)?;
@@ -106,7 +107,7 @@ fn produce(brokers: &str, plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Reads what the group has committed, without being a member of it.
+/// Returns a client that reads the group's committed offsets without joining the group.
 fn observer(brokers: &str) -> Result<BaseConsumer> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", brokers).set("group.id", GROUP).set("enable.auto.commit", "false");
@@ -124,7 +125,7 @@ fn committed(observer: &BaseConsumer) -> Result<u64> {
     Ok(offsets.elements().into_iter().map(offset).sum())
 }
 
-/// A bar on a terminal, plain lines elsewhere.
+/// Shows a progress bar on a terminal, and plain lines otherwise.
 struct Progress {
     bar: ProgressBar,
     plain: bool,
@@ -154,7 +155,7 @@ impl Progress {
     }
 }
 
-/// What the workers went through.
+/// The totals over all worker processes.
 #[derive(Default)]
 struct RunTotals {
     kills: usize,
@@ -186,7 +187,7 @@ impl RunTotals {
             if !killed {
                 return Ok(totals);
             }
-            // The killed worker's lock is gone with it: what it left can be counted.
+            // The kill released the store's lock, so the store can be read now.
             let interrupted = count_interrupted(store, worker.child.id())?;
             if interrupted > 0 {
                 totals.kills += 1;
@@ -207,7 +208,7 @@ impl RunTotals {
     }
 }
 
-/// Handlers that this process started and that left no row.
+/// Returns the number of handlers that started in this process but wrote no ledger row.
 fn count_interrupted(store: &Path, pid: u32) -> Result<usize> {
     let journal_counts = JournalCounts::read(store)?;
     let ledger = Ledger::read(store)?;
@@ -225,7 +226,7 @@ impl WorkerProcess {
         let program = std::env::current_exe().context("could not find this program's file")?;
         let mut command = Command::new(program);
         command.arg("--worker").arg(brokers).arg("--store").arg(store);
-        // The worker ends when its standard input does, so that it never outlives its parent.
+        // The worker stops when its standard input closes, so it never outlives its parent.
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().context("could not start the worker")?;
         let pipe = child.stdout.take().context("the worker has no standard output")?;
@@ -233,7 +234,7 @@ impl WorkerProcess {
         Ok(Self { child, latest })
     }
 
-    /// Watches the worker until all is settled (`false`) or it has been killed (`true`).
+    /// Watches the worker until all messages are settled or it is killed. Returns whether it was killed.
     fn watch(
         &mut self,
         observer: &BaseConsumer,
@@ -250,17 +251,17 @@ impl WorkerProcess {
             let status = self.latest.get();
             let settled = before + status.settled;
             if let Some(ended) = self.child.try_wait()? {
-                // Ctrl-C on a terminal ends the worker too.
+                // Ctrl-C in a terminal also ends the worker.
                 interrupt.check()?;
-                bail!("the worker ended by itself: {ended}");
+                bail!("the worker exited unexpectedly: {ended}");
             }
             let joining = status.settled == 0 && status.in_flight == 0;
-            let waiting = "waiting for the group (about 3 s, and about 7 s after a kill, until it has missed the killed one)";
+            let waiting = "joining the consumer group (about 3 s, or about 7 s after a kill, until the old session expires)";
             progress.update(settled.min(total), if joining { waiting } else { "working" });
-            if kill_at.is_some_and(|at| settled >= at) && status.in_flight > 0 {
+            if kill_at.is_some_and(|threshold| settled >= threshold) && status.in_flight > 0 {
                 return self.kill().map(|()| true);
             }
-            // Everything was delivered at least once, so only the committed offsets say that it is done.
+            // The settled count includes redeliveries, so only the committed offsets prove that the worker is done.
             if settled >= total && committed(observer)? == total {
                 return self.stop().map(|()| false);
             }
@@ -278,20 +279,20 @@ impl WorkerProcess {
     fn stop(&mut self) -> Result<()> {
         drop(self.child.stdin.take());
         let ended = self.child.wait()?;
-        ensure!(ended.success(), "the worker did not end well: {ended}");
+        ensure!(ended.success(), "the worker failed during its shutdown: {ended}");
         Ok(())
     }
 }
 
 impl Drop for WorkerProcess {
     fn drop(&mut self) {
-        // Errors mean that it has ended already.
+        // An error means that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Notices when nothing moves any more.
+/// Detects that the worker has stopped settling messages.
 #[derive(Default)]
 struct StallDetector {
     settled: u64,
@@ -312,7 +313,7 @@ fn count(args: &Args, store: &Path, plan: &Plan, totals: &RunTotals) -> Result<R
     let ledger = Ledger::read(store)?;
     let rows: HashSet<&str> = ledger.rows.iter().map(|row| row.id.as_str()).collect();
     let unknown_ids = rows.iter().filter(|id| !plan.ids.contains(**id)).count();
-    ensure!(unknown_ids == 0, "the ledger has {unknown_ids} ids that were never produced");
+    ensure!(unknown_ids == 0, "the ledger has {unknown_ids} IDs that were never produced");
     let seconds = totals.active_ms.max(1);
     Ok(Report {
         deliveries: journal_counts.deliveries,

@@ -1,4 +1,4 @@
-//! What is produced: payment events from a seed, some of them more than once.
+//! Generates the payment events from a seed, including their duplicates.
 
 use std::collections::HashSet;
 
@@ -8,13 +8,13 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const PARTITIONS: i32 = 6;
-/// The mock cluster silently drops what a partition holds beyond 5 MiB.
+/// The mock cluster silently drops data once a partition exceeds 5 MiB.
 const MAX_PARTITION_BYTES: usize = 4 * 1024 * 1024;
-/// What a record takes in the log besides its payload, generously.
+/// A generous estimate of a record's size in the log, excluding its payload.
 const RECORD_OVERHEAD: usize = 120;
 const ACCOUNTS: u64 = 500;
 
-/// A payment, as it stands in the payload.
+/// The payload of an event.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Payment {
     pub(crate) account: u64,
@@ -43,13 +43,13 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// `messages` records, of which `duplicate_percent` in a hundred repeat an earlier id: right behind it, far
-    /// behind it, or at once on another partition.
+    /// Generates `messages` records, of which `duplicate_percent` percent are duplicates. A duplicate follows its
+    /// original immediately or much later, and some duplicates go to another partition.
     pub(crate) fn new(messages: usize, duplicate_percent: usize, seed: u64) -> Result<Self> {
         let mut random = StdRng::seed_from_u64(seed);
         let duplicates = messages * duplicate_percent / 100;
         let distinct = messages - duplicates;
-        ensure!(distinct > 0, "--messages and --duplicates leave no message that is not a repeat");
+        ensure!(distinct > 0, "--messages and --duplicates leave no original message");
         let mut records: Vec<Record> = Vec::with_capacity(messages);
         let (mut fresh, mut repeated) = (0, 0);
         while records.len() < messages {
@@ -83,7 +83,7 @@ impl Plan {
             let bytes: usize = records.map(|record| record.id.len() + RECORD_OVERHEAD + 40).sum();
             ensure!(
                 bytes <= MAX_PARTITION_BYTES,
-                "--messages {} is too many: the broker that this example brings along keeps {} MiB a partition; \
+                "--messages {} is too many: the built-in mock broker holds {} MiB per partition; \
                  at most about {} messages fit",
                 self.records.len(),
                 MAX_PARTITION_BYTES / 1024 / 1024,
@@ -93,7 +93,7 @@ impl Plan {
         Ok(())
     }
 
-    /// How many records each partition holds.
+    /// Returns the number of records in each partition.
     pub(crate) fn ends(&self) -> Vec<i64> {
         let mut ends = vec![0; usize::try_from(PARTITIONS).unwrap_or_default()];
         for record in &self.records {

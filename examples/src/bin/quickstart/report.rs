@@ -1,33 +1,33 @@
-//! What was seen, and whether it is what was promised.
+//! The result of a run, and the check of that result against Einmal's guarantees.
 
 use serde::Serialize;
 
-/// The numbers of a run. The names are those of `--json`.
+/// The counts of a run. The field names are the keys of the `--json` output.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Report {
-    /// Times that a message was given to a worker process.
+    /// Deliveries of a message to a worker process.
     pub(crate) deliveries: usize,
-    /// Different ids that were produced.
+    /// Distinct IDs that were produced.
     pub(crate) distinct: usize,
     /// Handler runs.
     pub(crate) handled: usize,
     /// Rows of the ledger.
     pub(crate) effects: usize,
-    /// Deliveries answered by a stored outcome, as far as the killed workers could tell.
+    /// Deliveries that were recognised as duplicates. A killed worker may not have reported its last duplicates.
     pub(crate) duplicates: u64,
-    /// Deliveries that an earlier process had been given already.
+    /// Deliveries of a message that an earlier process had already received.
     pub(crate) redelivered: usize,
     /// Workers killed with work in flight.
     pub(crate) kills: usize,
-    /// Ids without a row.
+    /// IDs without a ledger row.
     pub(crate) lost: usize,
-    /// Rows beyond an id's first.
+    /// Ledger rows beyond the first for an ID.
     pub(crate) doubled: usize,
-    /// Messages settled a second, without the waits for the group.
+    /// Messages settled per second, excluding the time to join the group.
     pub(crate) msgs_per_s: u64,
-    /// Runs repeated under one claim, because what their transaction had read had changed.
+    /// Runs that were repeated under one claim, because data that their transaction had read had changed.
     pub(crate) mismatch_reruns: usize,
-    /// Handlers that had started and left no row when their process was killed.
+    /// Handlers that had started but written no row when their process was killed.
     pub(crate) in_flight_at_kills: usize,
     /// Accounts whose balance is not the sum of their rows.
     pub(crate) wrong_balances: usize,
@@ -35,7 +35,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// What is not as promised, each in one sentence.
+    /// Returns one message for each violated guarantee or expectation.
     pub(crate) fn violations(&self, requested_kills: usize) -> Vec<String> {
         let runs_to_explain = self.handled.saturating_sub(self.distinct + self.mismatch_reruns);
         let checks = [
@@ -50,7 +50,7 @@ impl Report {
             (
                 runs_to_explain <= self.in_flight_at_kills,
                 format!(
-                    "{runs_to_explain} handler runs too many, but only {} were cut off by the kills",
+                    "{runs_to_explain} handler runs too many, but only {} were interrupted by the kills",
                     self.in_flight_at_kills
                 ),
             ),
@@ -58,21 +58,21 @@ impl Report {
         checks.into_iter().filter(|(holds, _)| !holds).map(|(_, message)| message).collect()
     }
 
-    /// The table for people.
+    /// Formats the report as a human-readable table.
     pub(crate) fn table(&self) -> String {
         let rows: [(&str, String); 12] = [
             ("deliveries", self.deliveries.to_string()),
-            ("distinct ids", self.distinct.to_string()),
+            ("distinct IDs", self.distinct.to_string()),
             ("handler runs", self.handled.to_string()),
-            ("  of these cut off by a kill", self.in_flight_at_kills.to_string()),
-            ("  of these rolled back, rerun", self.mismatch_reruns.to_string()),
+            ("  interrupted by a kill", self.in_flight_at_kills.to_string()),
+            ("  rolled back and rerun", self.mismatch_reruns.to_string()),
             ("ledger rows", self.effects.to_string()),
-            ("duplicates answered", format!("{} or more", self.duplicates)),
+            ("duplicates recognised", format!("{} or more", self.duplicates)),
             ("redelivered after the kills", self.redelivered.to_string()),
-            ("workers killed at work", self.kills.to_string()),
+            ("workers killed while busy", self.kills.to_string()),
             ("lost", self.lost.to_string()),
             ("doubled", self.doubled.to_string()),
-            ("msg/s without the waits", self.msgs_per_s.to_string()),
+            ("msg/s, excluding group joins", self.msgs_per_s.to_string()),
         ];
         rows.iter().map(|(name, value)| format!("  {name:<30}{value:>12}\n")).collect()
     }

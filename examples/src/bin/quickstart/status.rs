@@ -1,21 +1,21 @@
-//! How the worker tells its parent how far it is: one JSON line every few milliseconds.
+//! The worker's progress reports to its parent, which are one JSON line every few milliseconds.
 
 use std::io::{BufRead, BufReader, Read};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-/// What a worker process has done so far.
+/// The progress of one worker process.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) settled: u64,
     pub(crate) in_flight: u64,
     pub(crate) duplicate: u64,
-    /// Since its first delivery.
+    /// The time since the process's first delivery.
     pub(crate) active_ms: u64,
 }
 
-/// The last status of a worker, read on a thread of its own.
+/// The most recent status of a worker, which a background thread updates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LatestStatus(Arc<Mutex<Status>>);
 
@@ -24,7 +24,7 @@ impl LatestStatus {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads until the pipe ends.
+    /// Starts a thread that reads status lines until the pipe closes.
     pub(crate) fn follow(pipe: impl Read + Send + 'static) -> (Self, std::thread::JoinHandle<()>) {
         let latest = Self::default();
         let writer = latest.clone();

@@ -1,4 +1,4 @@
-//! Where the worker's files lie. They go with the run; after a kill, with the next one.
+//! The directory for the worker's files. They are deleted at the end of the run, or by the next run after a kill.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,14 +10,14 @@ use crate::Args;
 use crate::journal::{DELIVERIES, STARTS};
 use crate::ledger::STORE;
 
-/// Says that the files beside it are those of a run that has not ended.
+/// A marker file, which shows that the other files belong to a run that has not finished.
 const UNFINISHED: &str = "quickstart.unfinished";
-/// All that a run makes. Nothing else is ever removed.
+/// All files that a run creates. No other file is ever deleted.
 const RUN_FILES: [&str; 4] = [STORE, STARTS, DELIVERIES, UNFINISHED];
 
 pub(crate) struct WorkDir {
     pub(crate) path: PathBuf,
-    /// Made for this run, and removed with its files. A directory that was named is emptied only.
+    /// Whether the directory was created for this run, and is deleted with it. A `--store` directory is only emptied.
     temporary: bool,
     pub(crate) keep: bool,
     _lock: File,
@@ -27,10 +27,10 @@ impl WorkDir {
     pub(crate) fn new(args: &Args) -> Result<Self> {
         let path = match &args.store {
             Some(path) => path.clone(),
-            None => tempfile::tempdir().context("could not make a temporary directory")?.keep(),
+            None => tempfile::tempdir().context("could not create a temporary directory")?.keep(),
         };
         let shown = path.display();
-        fs::create_dir_all(&path).with_context(|| format!("could not make {shown}"))?;
+        fs::create_dir_all(&path).with_context(|| format!("could not create {shown}"))?;
         let lock = File::open(&path)?;
         ensure!(
             !matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)),
@@ -40,7 +40,7 @@ impl WorkDir {
             remove(&path, &RUN_FILES)?;
         }
         let used = fs::read_dir(&path)?.next().is_some();
-        ensure!(!used, "--store {shown} is not empty: its outcomes would answer this run's events");
+        ensure!(!used, "--store {shown} is not empty: its stored outcomes would turn this run's events into duplicates");
         File::create(path.join(UNFINISHED)).with_context(|| format!("could not write in {shown}"))?;
         Ok(Self { path, temporary: args.store.is_none(), keep: args.keep, _lock: lock })
     }
@@ -54,7 +54,7 @@ impl Drop for WorkDir {
             (false, false) => remove(&self.path, &RUN_FILES),
         };
         if let Err(error) = removed {
-            eprintln!("could not remove what is in {}: {error}", self.path.display());
+            eprintln!("could not remove the files in {}: {error}", self.path.display());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The worker: what a user of Einmal writes.
+//! The worker process. This is the code that a user of Einmal writes.
 
 use std::io::Write;
 use std::path::Path;
@@ -25,7 +25,7 @@ pub(crate) const DEAD_LETTERS: &str = "payments.dead-letter";
 pub(crate) const GROUP: &str = "ledger";
 pub(crate) const ID_HEADER: &str = "event-id";
 
-/// Books a payment: reads and writes the account's balance and appends a row, all in the transaction of the
+/// Books a payment. It updates the account's balance and appends a ledger row, both in the same transaction as the
 /// message's outcome.
 struct Book {
     journal: Journal,
@@ -57,18 +57,18 @@ pub(crate) fn run(brokers: &str, directory: &Path) -> Result<ExitCode> {
 }
 
 async fn work(brokers: &str, directory: &Path) -> Result<()> {
-    let store = SledStore::open(SledConfig::new(directory.join(STORE))?).await.context("the store")?;
+    let store = SledStore::open(SledConfig::new(directory.join(STORE))?).await.context("could not open the store")?;
     let journal = Journal::open(directory)?;
 
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", brokers).set("group.id", GROUP);
-    // So that a killed member is missed after seconds. A real broker deserves the defaults.
+    // Short timeouts let the group notice a killed member within seconds. Use the defaults with a real broker.
     client.set("session.timeout.ms", "3500").set("heartbeat.interval.ms", "900");
     let config = KafkaConfig::builder(client).topics([TOPIC]).drain(Duration::from_secs(2)).build()?;
 
     let worker = KafkaWorker::builder(config)
         .identify(Identify::new([journal_delivery(journal.clone()), IdSource::header(ID_HEADER)]))
-        // The payments of an account in their order, those of different accounts at once.
+        // Handle each account's payments in order, and different accounts concurrently.
         .worker(WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() })
         .build_in_tx(store.clone(), Book { journal })?;
 
@@ -78,34 +78,34 @@ async fn work(brokers: &str, directory: &Path) -> Result<()> {
     let status_reports = report_status(&worker, &first_delivery);
     let summary = tokio::select! {
         summary = worker.run(shutdown) => summary?,
-        () = watch => anyhow::bail!("the worker went on though it was told to stop"),
-        () = status_reports => anyhow::bail!("nobody listens any more"),
+        () = watch => anyhow::bail!("the task that watches the parent ended unexpectedly"),
+        () = status_reports => anyhow::bail!("the parent no longer reads the worker's status"),
     };
     println!("{}", serde_json::to_string(&status(&summary, first_delivery.get()))?);
     store.close().await?;
     Ok(())
 }
 
-/// Finds no id, but writes down that a message was delivered.
+/// Returns an ID source that finds no ID, and only records each delivery in the journal.
 fn journal_delivery(journal: Journal) -> IdSource {
     IdSource::custom(move |delivery| {
         if let Err(error) = journal.delivery(delivery.position()) {
-            eprintln!("a delivery could not be written down: {error}");
+            eprintln!("could not record a delivery in the journal: {error}");
         }
         None
     })
 }
 
-/// Stops the worker when the parent closes its end, or is gone. Never ends itself.
+/// Shuts the worker down when the parent closes the standard input or exits. The future never completes.
 async fn watch_parent(shutdown: CancellationToken) {
     let mut buffer = [0];
-    // An error means that there is no parent either.
+    // A read error also means that the parent is gone.
     let _ = tokio::io::stdin().read(&mut buffer).await;
     shutdown.cancel();
     std::future::pending().await
 }
 
-/// Says every few milliseconds how far the worker is.
+/// Prints the worker's status every few milliseconds. Returns when the standard output is closed.
 async fn report_status(worker: &KafkaWorker, first_delivery: &OnceLock<Instant>) {
     loop {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -130,7 +130,7 @@ fn status(summary: &Summary, first_delivery: Option<&Instant>) -> Status {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "a figure for people, of real time")]
+#[allow(clippy::disallowed_methods, reason = "the report shows real time")]
 fn now() -> Instant {
     Instant::now()
 }
