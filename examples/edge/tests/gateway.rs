@@ -106,7 +106,7 @@ fn repeatedly_killed_gateway_counts_each_event_once_and_forwards_it_under_one_ke
         let before = downstream.count();
         let mut child = gateway(dir.path(), &from, &to);
         let more = random.random_range(1..120);
-        until("more forwarded events", || downstream.count() >= before + more);
+        downstream.wait_for_count(before + more);
         child.kill();
         let (seen, settled) = (downstream.count(), device.settled());
         assert!(settled <= seen, "an event was settled before it was forwarded");

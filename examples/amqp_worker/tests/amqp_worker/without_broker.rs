@@ -55,7 +55,7 @@ fn invalid_settings_exit_with_2_and_other_failures_with_1() {
         assert!(code == Some(2) && stderr.contains(text), "{extra_args:?}: {stderr}");
     }
     let (code, stderr) = consume(&["--ledger", "/nowhere/ledger"]);
-    assert!(code == Some(1) && stderr.contains("the ledger /nowhere/ledger"), "{told}");
+    assert!(code == Some(1) && stderr.contains("the ledger /nowhere/ledger"), "{stderr}");
     let (code, stderr) = consume(&["--url-file", "/nowhere/url"]);
     assert!(code == Some(1) && stderr.contains("the address in /nowhere/url"), "{stderr}");
     assert_eq!(consume(&["--help"]).0, Some(0));

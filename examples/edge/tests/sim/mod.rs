@@ -5,15 +5,17 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use einmal_services::wait::until_blocking;
 use serde_json::Value;
 
+const TIMEOUT: Duration = Duration::from_secs(150);
+
 /// Waits for a condition, with the timeout of these tests.
 pub(crate) fn until(description: &str, condition: impl FnMut() -> bool) {
-    until_blocking(description, Duration::from_secs(150), condition);
+    until_blocking(description, TIMEOUT, condition);
 }
 
 /// A gateway process, which is killed on drop.
@@ -150,6 +152,7 @@ pub(crate) struct Downstream {
     address: SocketAddr,
     seen: Arc<Mutex<HashMap<String, Value>>>,
     repeated: Arc<AtomicUsize>,
+    arrived: Arc<Condvar>,
 }
 
 impl Downstream {
@@ -157,13 +160,15 @@ impl Downstream {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (seen, repeated) = (Arc::<Mutex<HashMap<_, _>>>::default(), Arc::<AtomicUsize>::default());
-        let (shared_clone, repeated_clone) = (Arc::clone(&seen), Arc::clone(&repeated));
+        let (seen_clone, repeated_clone) = (Arc::clone(&seen), Arc::clone(&repeated));
+        let downstream = Self { address, seen, repeated, arrived: Arc::default() };
+        let arrived = Arc::clone(&downstream.arrived);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let _ = serve(stream.unwrap(), &shared_clone, &repeated_clone);
+                let _ = serve(stream.unwrap(), &seen_clone, &repeated_clone, &arrived);
             }
         });
-        Self { address, seen, repeated }
+        downstream
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -172,6 +177,12 @@ impl Downstream {
 
     pub(crate) fn seen(&self) -> HashMap<String, Value> {
         self.seen.lock().unwrap().clone()
+    }
+
+    /// Waits for `count` distinct events. It does not poll, so that a kill follows before many more events arrive.
+    pub(crate) fn wait_for_count(&self, count: usize) {
+        let waited = self.arrived.wait_timeout_while(self.seen.lock().unwrap(), TIMEOUT, |seen| seen.len() < count);
+        assert!(!waited.unwrap().1.timed_out(), "timed out waiting for {count} forwarded events");
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -187,12 +198,14 @@ fn serve(
     mut stream: TcpStream,
     seen: &Mutex<HashMap<String, Value>>,
     repeated: &AtomicUsize,
+    arrived: &Condvar,
 ) -> std::io::Result<()> {
     let reader = BufReader::new(stream.try_clone()?);
     for line in reader.lines() {
         let Ok(mut event) = serde_json::from_str::<Value>(&line?) else { continue };
         let key = event["key"].take().as_str().unwrap().to_owned();
         let before = seen.lock().unwrap().insert(key.clone(), event.clone());
+        arrived.notify_all();
         if let Some(before) = before {
             assert_eq!(before, event, "a key must always carry the same event");
             repeated.fetch_add(1, Ordering::SeqCst);
