@@ -25,8 +25,8 @@ impl Server {
     /// Starts a server with its data in a new directory below `dir`.
     pub fn start(dir: &Path) -> Result<Self> {
         let data_dir = tempfile::tempdir_in(dir)?;
-        let cluster =
-            Cluster::make(data_dir.path())?.context("PostgreSQL is not installed: install the package `postgresql`")?;
+        let cluster = Cluster::make(data_dir.path())?
+            .context("PostgreSQL is not installed: install the package `postgresql`")?;
         cluster.start(&SETTINGS)?;
         Ok(Self { cluster, data_dir })
     }
@@ -53,9 +53,9 @@ impl Server {
             let stat = std::fs::read_to_string(process.path().join("stat")).ok()?;
             // Counting from after the process name, field 2 is the parent's PID, and fields 12 to 15 are CPU times.
             let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-            let times = fields
-                .get(11..15)
-                .filter(|_| process.file_name() == postmaster_pid || fields.get(1) == Some(&postmaster_pid))?;
+            let times = fields.get(11..15).filter(|_| {
+                process.file_name() == postmaster_pid || fields.get(1) == Some(&postmaster_pid)
+            })?;
             Some(times.iter().flat_map(|time| time.parse::<f64>()).sum::<f64>())
         };
         Ok(std::fs::read_dir("/proc")?.flatten().filter_map(ticks).sum::<f64>() / 100.0)
@@ -68,8 +68,6 @@ impl Server {
         let row = self.client().await?.query_one(sql, &[]).await?;
         let [version, fsync, commit] = [0, 1, 2].map(|column| row.get::<_, String>(column));
         let settings = SETTINGS.join(", ");
-        Ok(format!(
-            "PostgreSQL {version}, fsync {fsync}, synchronous_commit {commit}, {settings}"
-        ))
+        Ok(format!("PostgreSQL {version}, fsync {fsync}, synchronous_commit {commit}, {settings}"))
     }
 }

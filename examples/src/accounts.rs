@@ -67,14 +67,15 @@ pub fn run(args: &Args) -> Result<()> {
     let exists = args.store.is_dir();
     anyhow::ensure!(exists, "there is no store in {}", args.store.display());
     let config = SledConfig::new(&args.store)?;
-    let store =
-        SledStore::open_blocking(config).with_context(|| format!("could not open the store in {}", args.store.display()))?;
+    let store = SledStore::open_blocking(config)
+        .with_context(|| format!("could not open the store in {}", args.store.display()))?;
     let view = store.view(ACCOUNTS)?;
     let mut after = None;
     loop {
         let page = view.scan(after.as_deref(), PAGE)?;
         for (key, value) in &page {
-            let account = u64::from_be_bytes(key.as_ref().try_into().context("an account's key must have 8 bytes")?);
+            let account =
+                u64::from_be_bytes(key.as_ref().try_into().context("an account's key must have 8 bytes")?);
             let Account { cents, bookings } = Account::decode(value)?;
             let line = serde_json::to_string(&Line { account, cents, bookings })?;
             match writeln!(std::io::stdout(), "{line}") {

@@ -10,7 +10,8 @@ use std::process::{Command, ExitCode};
 /// Replaces this process with the program of `package`, using the same arguments, profile and `feature`. Returns only
 /// on failure.
 pub fn launch(package: &str, feature: Option<&str>) -> ExitCode {
-    let sibling = env::current_exe().ok().map(|own| own.with_file_name(package)).filter(|path| path.is_file());
+    let sibling =
+        env::current_exe().ok().map(|own| own.with_file_name(package)).filter(|path| path.is_file());
     // Under `cargo run`, go through cargo, because an existing binary may be older than its sources.
     let mut command = match (env::var_os("CARGO"), sibling) {
         (None, Some(built)) => Command::new(built),

@@ -54,7 +54,10 @@ impl Ledger {
         line.push(b'\n');
         let (done, written) = oneshot::channel();
         let broken = |_| io::Error::other("the ledger can't be written");
-        self.jobs.send(WriteRequest { line, done }).await.map_err(|_| io::Error::other("the ledger is closed"))?;
+        self.jobs
+            .send(WriteRequest { line, done })
+            .await
+            .map_err(|_| io::Error::other("the ledger is closed"))?;
         written.await.map_err(broken)
     }
 

@@ -30,7 +30,9 @@ pub struct Endpoint {
 impl Endpoint {
     /// Binds the address, and installs the metrics recorder for this process.
     pub async fn start(address: SocketAddr) -> Result<Self> {
-        let listener = TcpListener::bind(address).await.with_context(|| format!("could not listen on --metrics {address}"))?;
+        let listener = TcpListener::bind(address)
+            .await
+            .with_context(|| format!("could not listen on --metrics {address}"))?;
         let seconds = Matcher::Suffix("_seconds".to_owned());
         let builder = PrometheusBuilder::new().set_buckets_for_metric(seconds, &BUCKETS)?;
         let recorder = builder.install_recorder()?;

@@ -6,8 +6,8 @@ use anyhow::{Context, Result, bail};
 use einmal::worker::{HealthCell, Summary};
 use tokio_util::sync::CancellationToken;
 
-use crate::progress::ProgressLine;
 use crate::metrics::Endpoint;
+use crate::progress::ProgressLine;
 use crate::report::Report;
 use crate::settings::{Storage, WorkerArgs};
 use crate::signals;

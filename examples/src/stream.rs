@@ -23,7 +23,8 @@ impl PaymentGenerator {
     /// Creates a generator. `duplicates` is the percentage of messages that are duplicates, and `bad` is the
     /// percentage of distinct payments with an invalid amount.
     pub fn new(messages: u64, duplicates: u8, bad: u8, seed: u64) -> Self {
-        let duplicates_left = messages / 100 * u64::from(duplicates) + messages % 100 * u64::from(duplicates) / 100;
+        let duplicates_left =
+            messages / 100 * u64::from(duplicates) + messages % 100 * u64::from(duplicates) / 100;
         Self { seed, bad, random: StdRng::seed_from_u64(seed), distinct: 0, left: messages, duplicates_left }
     }
 
@@ -58,8 +59,11 @@ impl Iterator for PaymentGenerator {
         self.duplicates_left -= 1;
         // Half of the duplicates follow immediately, as after a producer's timeout. The others repeat any earlier
         // payment.
-        let number =
-            if self.random.random_bool(0.5) { self.distinct - 1 } else { self.random.random_range(0..self.distinct) };
+        let number = if self.random.random_bool(0.5) {
+            self.distinct - 1
+        } else {
+            self.random.random_range(0..self.distinct)
+        };
         Some((self.payment(number), true))
     }
 }

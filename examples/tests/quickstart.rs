@@ -78,7 +78,9 @@ fn interrupted(dir: &Path, args: &[&str]) {
 fn killed_run_does_not_block_the_next_run() {
     let dir = tempfile::tempdir().unwrap();
     let store = ["--store", dir.path().to_str().unwrap()];
-    let short = |extra_args: &[&str]| quickstart(&[&store, extra_args, &["--messages", "100", "--kills", "0"]].concat());
+    let short = |extra_args: &[&str]| {
+        quickstart(&[&store, extra_args, &["--messages", "100", "--kills", "0"]].concat())
+    };
     let mut child = started(dir.path(), &store);
     assert!(String::from_utf8_lossy(&short(&[]).stderr).contains("another run"));
     kill_process_group(Pid::from_child(&child), Signal::KILL).unwrap();
@@ -95,5 +97,8 @@ fn launcher_runs_the_example_from_its_own_package() {
     let mut old = Command::new(env!("CARGO_BIN_EXE_amqp_worker"));
     let output_text = old.env("CARGO", "echo").args(["consume", "--help"]).output().unwrap().stdout;
     let output_text = String::from_utf8(output_text).unwrap();
-    assert!(output_text.contains("-p einmal-amqp-worker") && output_text.ends_with("-- consume --help\n"), "{output_text}");
+    assert!(
+        output_text.contains("-p einmal-amqp-worker") && output_text.ends_with("-- consume --help\n"),
+        "{output_text}"
+    );
 }

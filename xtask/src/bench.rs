@@ -68,7 +68,13 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
 }
 
 /// Builds a benchmark, starts the services whose address is not set in the environment, and runs the benchmark.
-fn run_benchmark(root: &Path, name: &str, features: &[&str], services: &[Service], args: &[String]) -> Result<()> {
+fn run_benchmark(
+    root: &Path,
+    name: &str,
+    features: &[&str],
+    services: &[Service],
+    args: &[String],
+) -> Result<()> {
     run_command(cargo_bench(root, "build").args(RELEASE).args(features).args(["--bin", name]))?;
     let mut session = Session::begin(root, services, Provider::Any)?;
     let mut command = cargo_bench(root, "run");
@@ -107,7 +113,9 @@ fn build_revision(root: &Path, revision: &str) -> Result<PathBuf> {
     let checkout = target.join("bench-against").join(commit);
     let (archive, programs) = (checkout.join("sources.tar"), checkout.join("programs"));
     fs::create_dir_all(&programs).with_context(|| programs.display().to_string())?;
-    run_command(Command::new("git").current_dir(root).args(["archive", "--output"]).arg(&archive).arg(commit))?;
+    run_command(
+        Command::new("git").current_dir(root).args(["archive", "--output"]).arg(&archive).arg(commit),
+    )?;
     run_command(Command::new("tar").current_dir(&checkout).arg("-xf").arg(&archive))?;
 
     // Both builds use the same cargo settings and target directory, so they share their third-party dependencies.

@@ -23,7 +23,8 @@ pub(crate) fn cargo(root: &Path) -> Command {
 /// variables, and would run again on every switch between `cargo` and `cargo xtask`.
 pub(crate) fn outside_xtask(program: &Path, root: &Path) -> Command {
     let mut command = Command::new(program);
-    let is_package_variable = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    let is_package_variable =
+        |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_package_variable)) {
         command.env_remove(name);
     }

@@ -25,7 +25,7 @@ use crate::consent;
 pub(crate) use install::is_root;
 use process::Process;
 pub(crate) use programs::{has_kafka_jars, missing as missing_packages};
-pub(crate) use report::{RunningService, Availability, Report, required};
+pub(crate) use report::{Availability, Report, RunningService, required};
 pub(crate) use session::Session;
 use state::{Entry, Host, Lock, ServiceRegistry};
 
@@ -87,7 +87,8 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Up(up) => {
             let services = chosen(&up.only);
             let UpArgs { from, no_install, in_memory, .. } = *up;
-            let options = StartOptions { services: &services, from, install: !no_install, in_memory, owner: None };
+            let options =
+                StartOptions { services: &services, from, install: !no_install, in_memory, owner: None };
             let report = bring_up(root, &options)?;
             interrupt::check()?;
             report.print();
@@ -126,7 +127,11 @@ fn down(root: &Path, services: &[Service]) -> Result<()> {
 }
 
 /// Stops the services whose entry is selected. A failure to stop one service does not skip the others.
-fn stop(state: &mut ServiceRegistry, services: &[Service], is_selected: impl Fn(&Entry) -> bool) -> Result<()> {
+fn stop(
+    state: &mut ServiceRegistry,
+    services: &[Service],
+    is_selected: impl Fn(&Entry) -> bool,
+) -> Result<()> {
     let mut failed = Vec::new();
     for service in services.iter().rev() {
         if state.get(*service).is_some_and(&is_selected)
@@ -186,7 +191,8 @@ fn bring_up(root: &Path, options: &StartOptions<'_>) -> Result<Report> {
         }
     }
 
-    let daemon = if to_start.is_empty() || options.from == Provider::Programs { None } else { docker::find() };
+    let daemon =
+        if to_start.is_empty() || options.from == Provider::Programs { None } else { docker::find() };
     match daemon {
         Some(daemon) => start_containers(root, &mut state, options, &daemon, &to_start, &mut report)?,
         None if options.from == Provider::Docker => {
@@ -229,17 +235,27 @@ fn describe(entry: &Entry) -> RunningService {
         Host::Docker => "Docker",
         Host::Programs => "local programs",
     };
-    RunningService { address: entry.address.clone(), version: entry.version.clone(), origin: origin.to_owned() }
+    RunningService {
+        address: entry.address.clone(),
+        version: entry.version.clone(),
+        origin: origin.to_owned(),
+    }
 }
 
 /// Probes an address from the environment. No response is a failure, because starting another service instead would
 /// hide the wrong address.
 fn probe_given_address(service: Service, address: String) -> Availability {
     match probe::ask(service, &address) {
-        Ok(version) => Availability::Available(RunningService { address, version, origin: service.variable().to_owned() }),
+        Ok(version) => Availability::Available(RunningService {
+            address,
+            version,
+            origin: service.variable().to_owned(),
+        }),
         Err(error) => {
             let (variable, address) = (service.variable(), shown(&address));
-            Availability::Failed(format!("{variable}={address}: {error}; unset {variable} to have one started"))
+            Availability::Failed(format!(
+                "{variable}={address}: {error}; unset {variable} to have one started"
+            ))
         }
     }
 }
@@ -356,7 +372,12 @@ fn start_programs(
         };
         let running: Vec<_> = services.iter().map(|service| (*service, start(*service))).collect();
         let join = |(service, thread): (Service, thread::ScopedJoinHandle<'_, Result<()>>)| {
-            (service, thread.join().unwrap_or_else(|_| Err(anyhow!("the thread that started the service panicked"))))
+            (
+                service,
+                thread
+                    .join()
+                    .unwrap_or_else(|_| Err(anyhow!("the thread that started the service panicked"))),
+            )
         };
         running.into_iter().map(join).collect()
     });

@@ -15,7 +15,8 @@ use crate::consent;
 use crate::services::{fetch_kafka, install_packages, interrupt, is_root};
 use needs::{Need, Source};
 
-const NO_INSTALL_HINT: &str = "`cargo xtask test --no-install` runs the tests that this machine can run as it is";
+const NO_INSTALL_HINT: &str =
+    "`cargo xtask test --no-install` runs the tests that this machine can run as it is";
 
 /// Installs the missing programs. If `postgres_18` is given, PostgreSQL 18 is also installed into that directory.
 pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {

@@ -87,9 +87,11 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     interrupt::check()?;
 
     // These two runs mostly compile, on one core. In the background they use the time in which the main tests wait.
-    let without_c = args.is_secure().then(|| workspace_tests(&["--test", "features", "--features", WITHOUT_C]));
+    let without_c =
+        args.is_secure().then(|| workspace_tests(&["--test", "features", "--features", WITHOUT_C]));
     let (main, background) = thread::scope(|scope| {
-        let background = scope.spawn(|| (CapturedRun::run(doc_tests(root, args)), without_c.map(CapturedRun::run)));
+        let background =
+            scope.spawn(|| (CapturedRun::run(doc_tests(root, args)), without_c.map(CapturedRun::run)));
         (timed("tests", || run_command(&mut workspace_tests(args.features()))), background.join())
     });
     let (doc_tests, without_c) = background.ok().context("the thread of the doc tests panicked")?;

@@ -104,7 +104,8 @@ struct Measurement {
 #[tokio::main]
 async fn main() -> Result<()> {
     let args = Args::parse();
-    let address = Service::RabbitMq.address().context("no RabbitMQ broker is set: run `cargo xtask bench amqp`")?;
+    let address =
+        Service::RabbitMq.address().context("no RabbitMQ broker is set: run `cargo xtask bench amqp`")?;
     if let Some(queue) = &args.consume {
         let measurement = consume(&args, &address, queue).await?;
         println!("{}", serde_json::to_string(&measurement)?);
@@ -117,13 +118,11 @@ async fn main() -> Result<()> {
             for prefetch in &args.prefetch {
                 for subject in &args.subjects {
                     let messages = if *prefetch == 1 { args.messages / 20 } else { args.messages };
-                    let measurement = fill_and_consume(&args, &address, (*kind, *prefetch, *subject), messages).await?;
+                    let measurement =
+                        fill_and_consume(&args, &address, (*kind, *prefetch, *subject), messages).await?;
                     let name = format!("round {round}, {kind:?}, prefetch {prefetch}, {}", subject.label());
                     let per_second = rate(messages, measurement.seconds);
-                    eprintln!(
-                        "{name}: {per_second:.0}/s, {:.2} s of CPU",
-                        measurement.cpu_seconds
-                    );
+                    eprintln!("{name}: {per_second:.0}/s, {:.2} s of CPU", measurement.cpu_seconds);
                     figures::record(&format!("amqp {subject:?}"), per_second)?;
                     rates.entry((*kind, *prefetch, *subject)).or_default().push(per_second);
                 }
@@ -135,7 +134,10 @@ async fn main() -> Result<()> {
 }
 
 fn print_table(args: &Args, rates: &BTreeMap<(QueueType, u16, Subject), Vec<f64>>) {
-    println!("{} persistent messages of {} bytes, or a twentieth with a prefetch of 1\n", args.messages, args.size);
+    println!(
+        "{} persistent messages of {} bytes, or a twentieth with a prefetch of 1\n",
+        args.messages, args.size
+    );
     println!("| queue | prefetch | consumer | messages per second | ÷ single acks | ÷ batched acks |");
     println!("|---|---|---|---|---|---|");
     for ((kind, prefetch, subject), subject_rates) in rates {
@@ -225,7 +227,13 @@ fn measurement(args: &Args, tracker: &Tracker) -> Result<Measurement> {
 }
 
 /// Runs a typical hand-written consumer loop, without deduplication.
-async fn bare(args: &Args, address: &str, queue: &str, tracker: &Tracker, ack_batch: u64) -> Result<Measurement> {
+async fn bare(
+    args: &Args,
+    address: &str,
+    queue: &str,
+    tracker: &Tracker,
+    ack_batch: u64,
+) -> Result<Measurement> {
     let connection = Connection::connect(address, ConnectionProperties::default()).await?;
     let channel = connection.create_channel().await?;
     let prefetch = args.prefetch.first().copied().context("--prefetch is empty")?;

@@ -29,7 +29,9 @@ const ORDERING_KEYS: u64 = 10_000;
 const DESTINATION: &str = "out";
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures the throughput and latency of the outbox, from the commit to Kafka's confirmation")]
+#[command(
+    about = "Measures the throughput and latency of the outbox, from the commit to Kafka's confirmation"
+)]
 struct Args {
     /// The number of messages in a throughput measurement.
     #[arg(long, default_value_t = 200_000)]
@@ -64,10 +66,16 @@ enum Store {
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let brokers = Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench outbox`")?;
+    let brokers =
+        Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench outbox`")?;
     let server = Server::start(&args.dir)?;
-    let spec =
-        kafka::TopicSpec { messages: 1, size: 100, partitions: 6, compression: "none", original: |number| number };
+    let spec = kafka::TopicSpec {
+        messages: 1,
+        size: 100,
+        partitions: 6,
+        compression: "none",
+        original: |number| number,
+    };
     let topic = kafka::create_topic(&spec, &brokers)?;
     let result = tokio::runtime::Runtime::new()?.block_on(compare_stores(&args, &server, &brokers, &topic));
     result.and(kafka::delete_topic(&brokers, &topic))
@@ -91,7 +99,8 @@ async fn compare_stores(args: &Args, server: &Server, brokers: &str, topic: &str
                         client.batch_execute("DROP SCHEMA IF EXISTS einmal CASCADE").await?;
                         client.batch_execute("CHECKPOINT").await?;
                         // With separate handles, commits do not wake the relay, as if it ran in another process.
-                        measure(args, figure, [server.store().await?, server.store().await?], destination).await?
+                        measure(args, figure, [server.store().await?, server.store().await?], destination)
+                            .await?
                     }
                 };
                 eprintln!("round {round}, {store:?}, {figure:?}: {value:.0}");
@@ -115,7 +124,8 @@ async fn measure<S: DedupStore>(
 ) -> Result<f64> {
     let unlimited = Bound { messages: u64::MAX, bytes: u64::MAX };
     let outbox = Outbox::new([DESTINATION]).destination(DESTINATION, unlimited).total(unlimited);
-    let writer = Idempotent::without_handler(writer_store, Settings::new(Scope::new("bench")?).outbox(outbox))?;
+    let writer =
+        Idempotent::without_handler(writer_store, Settings::new(Scope::new("bench")?).outbox(outbox))?;
     match figure {
         Figure::Rate => Box::pin(throughput(&writer, relay_store, destination, args.messages)).await,
         Figure::Latency => Box::pin(p99_latency(&writer, relay_store, destination)).await,
@@ -141,7 +151,11 @@ async fn throughput<S: DedupStore>(
 
 /// Returns the p99 of the time from commit to confirmation in milliseconds. It is measured over ten seconds, after
 /// a warm-up of two seconds in which the clients connect.
-async fn p99_latency<S: DedupStore>(writer: &Idempotent<S>, store: S, kafka: KafkaDestination) -> Result<f64> {
+async fn p99_latency<S: DedupStore>(
+    writer: &Idempotent<S>,
+    store: S,
+    kafka: KafkaDestination,
+) -> Result<f64> {
     const WARM_UP: u64 = 2_000;
     const TOTAL: u64 = WARM_UP + 10_000;
     let destination = Arc::new(TimedDestination { kafka, confirmed_at: Mutex::default() });
@@ -150,7 +164,8 @@ async fn p99_latency<S: DedupStore>(writer: &Idempotent<S>, store: S, kafka: Kaf
         for number in 0..TOTAL {
             ticks.tick().await;
             let writer = writer.clone();
-            commits.spawn(async move { anyhow::Ok((number, send(&writer, number..number + 1).await?, now())) });
+            commits
+                .spawn(async move { anyhow::Ok((number, send(&writer, number..number + 1).await?, now())) });
         }
         let commits = commits.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
         wait_until_confirmed(relay, TOTAL).await.map(|_| commits)
@@ -158,7 +173,8 @@ async fn p99_latency<S: DedupStore>(writer: &Idempotent<S>, store: S, kafka: Kaf
     let (commits, mut latencies) = (commits.await?, Vec::new());
     let confirmed_at = destination.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner);
     for (_, ids, committed_at) in commits.iter().filter(|(number, ..)| *number >= WARM_UP) {
-        let confirmed = ids.first().and_then(|id| confirmed_at.get(id)).context("a message was not confirmed")?;
+        let confirmed =
+            ids.first().and_then(|id| confirmed_at.get(id)).context("a message was not confirmed")?;
         latencies.push(confirmed.saturating_duration_since(*committed_at));
     }
     latencies.sort_unstable();
@@ -179,7 +195,11 @@ impl Destination for TimedDestination {
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
         self.kafka.deliver(message).await?;
-        self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner).entry(message.id()).or_insert_with(now);
+        self.confirmed_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(message.id())
+            .or_insert_with(now);
         Ok(())
     }
 }

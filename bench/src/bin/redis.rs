@@ -56,14 +56,16 @@ impl Client {
                 Ok(cmd("GET").arg(id).query_async::<Option<Vec<u8>>>(redis).await?.is_none())
             }
             Self::Bare(redis) => {
-                let is_new = cmd("SET").arg(&id).arg("").arg("NX").arg("EX").arg(30).query_async(redis).await?;
+                let is_new =
+                    cmd("SET").arg(&id).arg("").arg("NX").arg("EX").arg(30).query_async(redis).await?;
                 cmd("SET").arg(&id).arg(RESULT).arg("EX").arg(86_400).exec_async(redis).await?;
                 Ok(is_new)
             }
             Self::Store(store, scope) => {
                 let key = DedupKey::new(scope.clone(), MessageId::new(id)?);
                 let (token, rules) = (Token::random(), Policy::default().rules());
-                let request = ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
+                let request =
+                    ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
                 match store.claim(request).await? {
                     ClaimAnswer::Acquired(claim) => {
                         let response = store.complete(&claim, Some(Bytes::from_static(RESULT))).await?;
@@ -78,7 +80,8 @@ impl Client {
 
     /// Sends new keys, or duplicates of the first `known_keys` keys. Returns the number of keys and their rate.
     async fn run(&self, args: &Args, known_keys: Option<u64>) -> Result<(u64, f64)> {
-        let (next, began, duration) = (Arc::new(AtomicU64::new(0)), now(), Duration::from_secs_f64(args.seconds));
+        let (next, began, duration) =
+            (Arc::new(AtomicU64::new(0)), now(), Duration::from_secs_f64(args.seconds));
         let mut callers = tokio::task::JoinSet::new();
         for _ in 0..args.callers {
             let (mut client, next) = (self.clone(), Arc::clone(&next));
@@ -99,7 +102,8 @@ impl Client {
 
 async fn measure(args: &Args, use_store: bool) -> Result<[f64; 3]> {
     let dir = tempfile::tempdir_in(scratch_dir())?;
-    let program = Flavour::Redis.program().context("Redis is not installed: run `cargo xtask bench redis`")?;
+    let program =
+        Flavour::Redis.program().context("Redis is not installed: run `cargo xtask bench redis`")?;
     // A rewrite of the append-only file would disturb the measurement.
     let mut server = Server::new(&program, dir.path(), &["auto-aof-rewrite-percentage 0"])?;
     server.start()?;
@@ -107,7 +111,10 @@ async fn measure(args: &Args, use_store: bool) -> Result<[f64; 3]> {
     let mut connection =
         redis::Client::open(server.address())?.get_multiplexed_async_connection_with_config(&config).await?;
     let client = if use_store {
-        Client::Store(RedisStore::connect(RedisConfig::new(server.address())?).await?, Scope::new("payments")?)
+        Client::Store(
+            RedisStore::connect(RedisConfig::new(server.address())?).await?,
+            Scope::new("payments")?,
+        )
     } else {
         Client::Bare(connection.clone())
     };
@@ -138,8 +145,8 @@ async fn main() -> Result<()> {
     }
     println!("| median [lowest to highest] | bare client | store | store ÷ bare |\n|---|---|---|---|");
     for (index, label) in ROWS.into_iter().enumerate() {
-        let [bare, store]: [Vec<f64>; 2] =
-            [&bare, &store].map(|rounds| rounds.iter().filter_map(|round| round.get(index).copied()).collect());
+        let [bare, store]: [Vec<f64>; 2] = [&bare, &store]
+            .map(|rounds| rounds.iter().filter_map(|round| round.get(index).copied()).collect());
         let ratio = format_spread(store.iter().zip(&bare).map(|(store, bare)| store / bare), 2);
         println!("| {label} | {} | {} | {ratio} |", format_spread(bare, 0), format_spread(store, 0));
     }

@@ -13,7 +13,9 @@ use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::fjall::Fjall;
 use einmal::store::sled::Sled;
 use einmal::worker::{Ack, Assignment, Incoming, Lanes, Limits, Summary, Worker, WorkerConfig};
-use einmal::{Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify, Position, Scope, Settings};
+use einmal::{
+    Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify, Position, Scope, Settings,
+};
 use einmal_bench::process::cpu_seconds;
 use einmal_bench::tracker::ID_HEADER;
 use einmal_bench::{format_spread, micros_per_message, now, rate};
@@ -52,15 +54,17 @@ async fn main() -> Result<()> {
     }
     println!("| median [lowest to highest] | sled | fjall |\n|---|---|---|");
     for (index, label) in ROWS.into_iter().enumerate() {
-        let column =
-            |rounds: &[[f64; 3]]| format_spread(rounds.iter().filter_map(|round| round.get(index).copied()), 0);
+        let column = |rounds: &[[f64; 3]]| {
+            format_spread(rounds.iter().filter_map(|round| round.get(index).copied()), 0)
+        };
         println!("| {label} | {} | {} |", column(&sled), column(&fjall));
     }
     Ok(())
 }
 
 async fn measure<E: Engine>(args: &Args) -> Result<[f64; 3]> {
-    let (dir, count, keys) = (tempfile::tempdir_in(&args.dir)?, args.messages, usize::try_from(args.messages)?);
+    let (dir, count, keys) =
+        (tempfile::tempdir_in(&args.dir)?, args.messages, usize::try_from(args.messages)?);
     let config = EmbeddedConfig::builder(dir.path().join("store")).max_keys(keys).max_keys_per_scope(keys);
     let store = EmbeddedStore::<E>::open(config.build()?).await?;
 
@@ -99,6 +103,7 @@ async fn consume(store: impl DedupStore, args: &Args) -> Result<Summary> {
     let settings = Settings::new(Scope::new("bench")?).identify(Identify::new([IdSource::header(ID_HEADER)]));
     let idempotent = Idempotent::new(store, |_: Context| async { Ok::<_, Failure>(()) }, settings)?;
     let limits = Limits { deliveries: args.in_flight, ..Limits::default() };
-    let worker = Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, limits, ..WorkerConfig::default() })?;
+    let worker =
+        Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, limits, ..WorkerConfig::default() })?;
     Ok(worker.run(source, CancellationToken::new()).await?)
 }

@@ -107,7 +107,8 @@ async fn measure(args: &Args, store: impl DedupStore) -> Result<f64> {
 }
 
 fn worker(store: impl DedupStore, handler: impl Handler, config: WorkerConfig) -> Result<Worker> {
-    let settings = Settings::new(Scope::new("worker")?).identify(Identify::new([IdSource::header(ID_HEADER)]));
+    let settings =
+        Settings::new(Scope::new("worker")?).identify(Identify::new([IdSource::header(ID_HEADER)]));
     Ok(Worker::new(&Idempotent::new(store, handler, settings)?, config)?)
 }
 
@@ -196,7 +197,9 @@ async fn loop_rate(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
             while source.lock().await.recv_many(&mut arrived, 128).await > 0 {
                 let mut ids = Vec::with_capacity(arrived.len());
                 for Incoming { delivery, .. } in &arrived {
-                    let id = MessageId::from_bytes(delivery.header(ID_HEADER).flatten().next().context("a message has no ID")?)?;
+                    let id = MessageId::from_bytes(
+                        delivery.header(ID_HEADER).flatten().next().context("a message has no ID")?,
+                    )?;
                     ids.push((id, Some(Fingerprint::raw(delivery.payload().map(AsRef::as_ref)))));
                 }
                 claim_and_complete(&store, &scope, ids).await?;

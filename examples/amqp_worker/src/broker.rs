@@ -42,7 +42,10 @@ impl BrokerArgs {
     fn url(&self) -> Result<String> {
         let Some(path) = &self.url_file else { return Ok(self.url.clone()) };
         let url = std::fs::read_to_string(path);
-        Ok(url.with_context(|| format!("could not read the address in {}", path.display()))?.trim().to_owned())
+        Ok(url
+            .with_context(|| format!("could not read the address in {}", path.display()))?
+            .trim()
+            .to_owned())
     }
 
     pub(crate) fn config(&self) -> Result<AmqpConfigBuilder> {

@@ -24,10 +24,8 @@ use einmal_examples::{accounts, report};
 
 /// Books each payment from a RabbitMQ queue once.
 #[derive(Parser)]
-#[command(
-    after_help = "Exit codes: 0 finished, or shut down gracefully; 1 failed; 2 a setting is invalid; \
-                  130 a second signal forced an immediate exit."
-)]
+#[command(after_help = "Exit codes: 0 finished, or shut down gracefully; 1 failed; 2 a setting is invalid; \
+                  130 a second signal forced an immediate exit.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -67,7 +67,8 @@ impl DeadLetters for DeadLetterFile {
             "cut_from": cut_from.map(|len| String::from_utf8_lossy(len)),
         });
         let appended = tokio::task::block_in_place(|| self.append(&format!("{line}\n")));
-        appended.map_err(|error| DeadLetterError::new("could not write the dead-letter file").with_source(error))
+        appended
+            .map_err(|error| DeadLetterError::new("could not write the dead-letter file").with_source(error))
     }
 }
 

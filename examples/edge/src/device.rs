@@ -133,13 +133,17 @@ async fn read_lines(mut lines: Lines<impl AsyncRead + Unpin>, acks: &Arc<Acks>, 
 
 fn delivery(line: Line) -> Delivery {
     let sensor = event::sensor_of(&line.bytes).map(Bytes::from);
-    let headers = line.is_truncated().then(|| (TRUNCATED_HEADER.into(), Some(Bytes::from(line.len.to_string()))));
+    let headers =
+        line.is_truncated().then(|| (TRUNCATED_HEADER.into(), Some(Bytes::from(line.len.to_string()))));
     let (position, payload) = (Position::in_queue("device"), Some(Bytes::from(line.bytes)));
     Delivery::new(position, payload).with_key(sensor).with_headers(headers.into_iter().collect())
 }
 
 /// Sends the settled count whenever it changes. If the device reads slowly, intermediate counts are skipped.
-async fn send_acks(mut writer: impl AsyncWrite + Unpin, mut settled_count: watch::Receiver<u64>) -> Result<()> {
+async fn send_acks(
+    mut writer: impl AsyncWrite + Unpin,
+    mut settled_count: watch::Receiver<u64>,
+) -> Result<()> {
     while settled_count.changed().await.is_ok() {
         let settled = *settled_count.borrow_and_update();
         if settled > 0 {

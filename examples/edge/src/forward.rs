@@ -89,8 +89,12 @@ async fn append(path: PathBuf, max: u64, mut outgoing: mpsc::Receiver<Outgoing>)
             let (path, text) = (path.clone(), text.clone());
             match tokio::task::spawn_blocking(move || append_synced(&path, text.as_bytes(), max)).await {
                 Ok(Ok(())) => break,
-                Ok(Err(error)) => tracing::warn!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}"),
-                Err(error) => tracing::error!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}")
+                }
+                Err(error) => {
+                    tracing::error!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}")
+                }
             }
             tokio::time::sleep(INITIAL_BACKOFF).await;
         }

@@ -10,11 +10,11 @@
 //! `acks` read and acknowledge the input. `forward` and `dead_letters` write the output.
 
 mod acks;
+mod dead_letters;
 mod device;
 mod event;
 mod forward;
 mod gateway;
-mod dead_letters;
 mod lines;
 mod run;
 mod settings;

@@ -9,9 +9,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
+use crate::dead_letters::{self, DeadLetterFile};
 use crate::forward::Forward;
 use crate::gateway::Gateway;
-use crate::dead_letters::{self, DeadLetterFile};
 use crate::settings::Args;
 use crate::signals;
 
@@ -28,8 +28,10 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     tracing_subscriber::fmt().with_env_filter(levels).with_writer(std::io::stderr).with_ansi(false).init();
 
     let (store, dead_letters) = (args.data.join("store"), args.data.join("dead-letters.jsonl"));
-    std::fs::create_dir_all(&args.data).with_context(|| format!("could not create the directory {}", args.data.display()))?;
-    dead_letters::check(&dead_letters).with_context(|| format!("could not open the dead-letter file {}", dead_letters.display()))?;
+    std::fs::create_dir_all(&args.data)
+        .with_context(|| format!("could not create the directory {}", args.data.display()))?;
+    dead_letters::check(&dead_letters)
+        .with_context(|| format!("could not open the dead-letter file {}", dead_letters.display()))?;
     let keys = usize::try_from(args.max_ids)?;
     let config =
         SledConfig::builder(store).cache_bytes(CACHE).max_keys(keys).max_keys_per_scope(keys).build()?;

@@ -168,7 +168,9 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
     }
     let dead_letters = dead_letters(&data);
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let with_payload = |bytes: &[u8]| dead_letters.iter().filter(|dead_letter| dead_letter["hex"] == hex(bytes)).collect::<Vec<_>>();
+    let with_payload = |bytes: &[u8]| {
+        dead_letters.iter().filter(|dead_letter| dead_letter["hex"] == hex(bytes)).collect::<Vec<_>>()
+    };
     for line in &lines[..garbage - 1] {
         assert!(!with_payload(line).is_empty(), "{line:?}");
     }

@@ -26,7 +26,8 @@ pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) ->
     let admin: AdminClient<_> = client(cli).create()?;
     // The result is ignored, because the topics usually exist already. A missing topic is reported in the log.
     let dead_letters = format!("{topic}.dead-letter");
-    let [orders, dead_letters] = [topic, &dead_letters].map(|name| NewTopic::new(name, 6, TopicReplication::Fixed(-1)));
+    let [orders, dead_letters] =
+        [topic, &dead_letters].map(|name| NewTopic::new(name, 6, TopicReplication::Fixed(-1)));
     let new = [orders, dead_letters.set("max.message.bytes", "2097152")];
     let _ = admin.create_topics(&new, &AdminOptions::new()).await;
     drop(admin);

@@ -51,7 +51,8 @@ fn each_payment_is_booked_once_and_rejections_are_counted() {
     let extra_args = ["--ledger", &ledger_file, "--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"];
     let mut worker = fixture.start(&extra_args);
     fixture.until_committed(&mut worker, 2000);
-    worker.until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
+    worker
+        .until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
     worker.until("a progress line with all messages", |worker| worker.logged("received 2000 | "));
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
@@ -107,7 +108,9 @@ fn second_signal_exits_immediately() {
     worker.signal(Signal::INT);
     // `timeout` sends its signal twice: to the process, and to its process group. That counts as one signal.
     worker.signal(Signal::INT);
-    worker.until("the first signal to be logged", |worker| worker.logged("send another signal to exit immediately"));
+    worker.until("the first signal to be logged", |worker| {
+        worker.logged("send another signal to exit immediately")
+    });
     worker.signal(Signal::TERM);
     assert_eq!(worker.end().0, Some(130));
 }
@@ -150,7 +153,8 @@ fn invalid_settings_exit_with_2_and_other_failures_with_1() {
     let folder = tempfile::tempdir().unwrap();
     let store = folder.path().join("store").to_str().unwrap().to_owned();
     let consume = |extra_args: &[&str]| {
-        let output = run_program(&[&["consume", "--brokers", "127.0.0.1:1", "--store", &store], extra_args].concat());
+        let output =
+            run_program(&[&["consume", "--brokers", "127.0.0.1:1", "--store", &store], extra_args].concat());
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     for (extra_args, text) in [
@@ -163,7 +167,10 @@ fn invalid_settings_exit_with_2_and_other_failures_with_1() {
         (["--fail-rate", "101"], "0..=100"),
     ] {
         let (code, stderr) = consume(&extra_args);
-        assert!(code == Some(2) && stderr.contains(text) && !stderr.contains("hunter2"), "{extra_args:?}: {stderr}");
+        assert!(
+            code == Some(2) && stderr.contains(text) && !stderr.contains("hunter2"),
+            "{extra_args:?}: {stderr}"
+        );
     }
     let (code, stderr) = consume(&["--ledger", "/nowhere/ledger"]);
     assert!(code == Some(1) && stderr.contains("the ledger /nowhere/ledger"), "{stderr}");

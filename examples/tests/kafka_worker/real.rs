@@ -54,7 +54,8 @@ fn repeated_graceful_shutdowns_book_each_payment_once() {
         !worker.logged("WARN einmal_kafka::client::topics"),
         "`produce --create` must create the topics that `consume` expects"
     );
-    worker.until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
+    worker
+        .until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
     let counts = worker.drain(Signal::TERM);

@@ -16,7 +16,8 @@ const PACKAGE: &str = "einmal-edge";
 const TARGET: &str = "aarch64-unknown-linux-gnu";
 
 /// Crates that compile C code or search for a C library.
-const C_BUILD_CRATES: &[&str] = &["autotools", "bindgen", "cc", "cmake", "pkg-config", "system-deps", "vcpkg"];
+const C_BUILD_CRATES: &[&str] =
+    &["autotools", "bindgen", "cc", "cmake", "pkg-config", "system-deps", "vcpkg"];
 
 pub(super) fn run(root: &Path) -> Result<()> {
     let tree = capture(cargo(root).args([

@@ -50,7 +50,10 @@ pub(super) fn run(root: &Path) -> Result<()> {
             "{p}",
         ]))?;
         let names = names(&tree);
-        ensure!(names.contains(base_crate), "`cargo tree` did not list {base_crate}; has its output changed?");
+        ensure!(
+            names.contains(base_crate),
+            "`cargo tree` did not list {base_crate}; has its output changed?"
+        );
         let found = c_libraries(&names);
         ensure!(
             found == BTreeSet::from_iter(expected.iter().copied()),

@@ -31,7 +31,11 @@ pub(super) fn run(root: &Path) -> Result<()> {
     for violation in &violations {
         eprintln!("error: core/src/{violation}");
     }
-    ensure!(violations.is_empty(), "the layers of core are violated {} times, as listed above", violations.len());
+    ensure!(
+        violations.is_empty(),
+        "the layers of core are violated {} times, as listed above",
+        violations.len()
+    );
     Ok(())
 }
 
@@ -51,7 +55,8 @@ struct LayerChecker<'a> {
 impl<'a> LayerChecker<'a> {
     /// Checks the file of the module at the path `module`, and the files of all modules that it declares.
     fn check_file(&mut self, file: &str, module: &[&str]) -> Result<()> {
-        let source = fs::read_to_string(self.src.join(file)).with_context(|| format!("cannot read {file}"))?;
+        let source =
+            fs::read_to_string(self.src.join(file)).with_context(|| format!("cannot read {file}"))?;
         let tokens = without_test_code(&lexer::tokenize(&source));
         // The enclosing inline modules, each with the brace depth at which it was declared.
         let mut inline_modules: Vec<(&str, usize)> = Vec::new();
@@ -105,7 +110,9 @@ impl<'a> LayerChecker<'a> {
         let Token { text: name, line } = target;
         let problem = match (self.layer(importer), self.layer(name)) {
             (Some((own_index, own_layer)), Some((index, layer))) if index > own_index => {
-                format!("`{importer}` ({own_layer}) must not use `{name}` ({layer}), which is in a higher layer")
+                format!(
+                    "`{importer}` ({own_layer}) must not use `{name}` ({layer}), which is in a higher layer"
+                )
             }
             (_, Some(_)) => return,
             (_, None) => format!(

@@ -30,7 +30,10 @@ pub(super) fn run(root: &Path) -> Result<()> {
 
     let flags = librdkafka_flags(root, "3")?;
     ensure!(flags.is_empty(), "optimised builds compile librdkafka with `{flags}`");
-    ensure!(!librdkafka_flags(root, "0")?.is_empty(), "test builds compile librdkafka with full optimisation");
+    ensure!(
+        !librdkafka_flags(root, "0")?.is_empty(),
+        "test builds compile librdkafka with full optimisation"
+    );
     Ok(())
 }
 

@@ -46,7 +46,8 @@ fn newer_than_declared(metadata: &Metadata) -> Result<Vec<String>> {
 
     let mut declared = None;
     for member in members {
-        let version = required(member)?.with_context(|| format!("{} declares no rust-version", member.name))?;
+        let version =
+            required(member)?.with_context(|| format!("{} declares no rust-version", member.name))?;
         // The lowest `rust-version` of any member is the one that must hold.
         declared = Some(declared.map_or(version, |lowest: Version| lowest.min(version)));
     }

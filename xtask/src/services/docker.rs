@@ -193,7 +193,10 @@ mod tests {
     #[test]
     fn remote_docker_host_is_ignored() {
         assert_eq!(parse_docker_host("unix:///a/b"), Some(Daemon::Socket(PathBuf::from("/a/b"))));
-        assert_eq!(parse_docker_host("tcp://127.0.0.1:2375/"), Some(Daemon::Port("127.0.0.1:2375".to_owned())));
+        assert_eq!(
+            parse_docker_host("tcp://127.0.0.1:2375/"),
+            Some(Daemon::Port("127.0.0.1:2375".to_owned()))
+        );
         assert_eq!(parse_docker_host("tcp://docker.example:2375"), None);
         assert_eq!(parse_docker_host("ssh://me@host"), None);
     }

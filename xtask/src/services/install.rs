@@ -20,7 +20,8 @@ use super::state::{ServiceRegistry, folder};
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// The path to which an existing policy is moved during the installation.
 const POLICY_BACKUP: &str = "/usr/sbin/policy-rc.d.before-einmal";
-const BLOCKING_POLICY: &str = "#!/bin/sh\n# Of `cargo xtask services`, for the time of an install.\nexit 101\n";
+const BLOCKING_POLICY: &str =
+    "#!/bin/sh\n# Of `cargo xtask services`, for the time of an install.\nexit 101\n";
 
 /// Installs packages with apt.
 pub(super) fn install(root: &Path, state: &mut ServiceRegistry, packages: &[&str]) -> Result<()> {

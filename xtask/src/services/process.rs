@@ -165,8 +165,13 @@ mod tests {
 
     fn sleeper(marker: &Path) -> std::process::Child {
         let mut command = Command::new("sleep");
-        let child =
-            command.arg("1000").env(MARKER_VARIABLE, marker).stdin(Stdio::null()).process_group(0).spawn().unwrap();
+        let child = command
+            .arg("1000")
+            .env(MARKER_VARIABLE, marker)
+            .stdin(Stdio::null())
+            .process_group(0)
+            .spawn()
+            .unwrap();
         // Until the child has called `exec`, it has this process's environment, without the marker.
         let environment = format!("/proc/{}/environ", child.id());
         let marked = |all: Vec<u8>| String::from_utf8_lossy(&all).contains(MARKER_VARIABLE);

@@ -64,7 +64,9 @@ pub(super) fn fetch_kafka(root: &Path) -> Result<()> {
     File::create(&log).with_context(|| log.display().to_string())?;
     let dir = tempfile::tempdir()?;
     let launcher = Launcher { root, dir: dir.path().to_owned(), log, fetch: true, is_for_tests: true };
-    kafka::resolve(&launcher).map(drop).with_context(|| format!("Maven did not fetch Kafka{}", tail(&launcher.log)))
+    kafka::resolve(&launcher)
+        .map(drop)
+        .with_context(|| format!("Maven did not fetch Kafka{}", tail(&launcher.log)))
 }
 
 /// Starts a service, waits until it responds, and records its version. The processes are recorded in the state file
@@ -97,7 +99,8 @@ pub(super) fn start(
             started.children.iter().filter_map(|(name, child)| Process::from_pid(name, child.id())).collect();
         state.save()?;
     }
-    let reported_version = wait_for_service(service, &mut started).map_err(|error| error.context(launcher.failure_message(service)))?;
+    let reported_version = wait_for_service(service, &mut started)
+        .map_err(|error| error.context(launcher.failure_message(service)))?;
     let mut state = lock();
     let entry = state.get_mut(service).context("the service is not in the state file")?;
     entry.version = match started.version {

@@ -31,7 +31,13 @@ impl Session {
     pub(crate) fn for_tests(root: &Path, services: &[Service], install: bool) -> Result<Self> {
         Self::begin_with(
             root,
-            StartOptions { services, from: Provider::Any, install, in_memory: true, owner: Process::current() },
+            StartOptions {
+                services,
+                from: Provider::Any,
+                install,
+                in_memory: true,
+                owner: Process::current(),
+            },
         )
     }
 

@@ -74,8 +74,9 @@ impl ServiceRegistry {
     pub(super) fn load(root: &Path) -> Result<Self> {
         let file = folder(root).join("state.json");
         let mut state = match fs::read(&file) {
-            Ok(text) => serde_json::from_slice(&text)
-                .with_context(|| format!("cannot read {}; was it written by another version of xtask?", file.display()))?,
+            Ok(text) => serde_json::from_slice(&text).with_context(|| {
+                format!("cannot read {}; was it written by another version of xtask?", file.display())
+            })?,
             Err(error) if error.kind() == ErrorKind::NotFound => Self::default(),
             Err(error) => return Err(error).with_context(|| file.display().to_string()),
         };

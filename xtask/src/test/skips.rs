@@ -118,7 +118,9 @@ mod tests {
         let skips = Skips::begin(folder.path(), Exempt::parse("loop-devices"), true).unwrap();
         let passes = |missing| {
             let mut test = Command::new(std::env::current_exe().unwrap());
-            test.arg("test_with_a_missing_requirement").env_remove("EINMAL_REQUIRE_SERVICES").env(INNER, missing);
+            test.arg("test_with_a_missing_requirement")
+                .env_remove("EINMAL_REQUIRE_SERVICES")
+                .env(INNER, missing);
             skips.set_env(&mut test).output().unwrap().status.success()
         };
         assert!(!passes("faketime"));

@@ -69,8 +69,14 @@ impl Clients {
         let seconds = began.elapsed().as_secs_f64();
         let mut times: Vec<u32> = times.into_iter().flatten().collect();
         times.sort_unstable();
-        let percentile = |percent: usize| times.get(times.len() * percent / 100).map_or(0.0, |time| f64::from(*time));
-        Ok(LoadResult { responses: times.len() as u64, seconds, p50_us: percentile(50), p99_us: percentile(99) })
+        let percentile =
+            |percent: usize| times.get(times.len() * percent / 100).map_or(0.0, |time| f64::from(*time));
+        Ok(LoadResult {
+            responses: times.len() as u64,
+            seconds,
+            p50_us: percentile(50),
+            p99_us: percentile(99),
+        })
     }
 }
 
@@ -105,7 +111,10 @@ impl Client {
         while sent - began < time {
             let Some(key) = keys.take() else { break };
             let replayed = self.send(key).await?;
-            ensure!(replayed == keys.expects_replay.unwrap_or(false), "key {key}: unexpected replay status {replayed}");
+            ensure!(
+                replayed == keys.expects_replay.unwrap_or(false),
+                "key {key}: unexpected replay status {replayed}"
+            );
             let received = now();
             times.push(u32::try_from((received - sent).as_micros()).unwrap_or(u32::MAX));
             sent = received;
@@ -117,13 +126,20 @@ impl Client {
     async fn send(&mut self, key: u64) -> Result<bool> {
         let digits = message_id_for(key);
         for offset in self.key_offsets {
-            let offset = self.request.get_mut(offset..offset + digits.len()).context("the key does not fit into the request")?;
+            let offset = self
+                .request
+                .get_mut(offset..offset + digits.len())
+                .context("the key does not fit into the request")?;
             offset.copy_from_slice(digits.as_bytes());
         }
         self.stream.write_all(&self.request).await?;
         let mut len = 0;
         loop {
-            let free = self.response.get_mut(len..).filter(|free| !free.is_empty()).context("the response is too long")?;
+            let free = self
+                .response
+                .get_mut(len..)
+                .filter(|free| !free.is_empty())
+                .context("the response is too long")?;
             let read = self.stream.read(free).await?;
             ensure!(read > 0, "the server has closed the connection");
             len += read;
@@ -141,8 +157,10 @@ pub(crate) async fn get(server: SocketAddr, path: &str) -> Result<Vec<u8>> {
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await?;
-    let end =
-        response.windows(4).position(|window| window == b"\r\n\r\n").context("the response has no end of headers")?;
+    let end = response
+        .windows(4)
+        .position(|window| window == b"\r\n\r\n")
+        .context("the response has no end of headers")?;
     Ok(response.split_off(end + 4))
 }
 

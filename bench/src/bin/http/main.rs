@@ -28,7 +28,9 @@ use server::{ServerStats, Subject};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures an axum handler behind the Idempotency-Key layer, compared with the bare handler")]
+#[command(
+    about = "Measures an axum handler behind the Idempotency-Key layer, compared with the bare handler"
+)]
 struct Args {
     /// The duration of each measurement in seconds, after a warm-up of 250 ms.
     #[arg(long, default_value_t = 2.0)]
@@ -93,8 +95,10 @@ async fn compare_subjects(args: &Args) -> Result<()> {
         for &connections in &args.connections {
             for &kind in &args.keys {
                 for &subject in &subjects {
-                    let name = format!("round {round}, {connections} connections, {kind:?} keys, {subject:?}");
-                    let measurement = measure(args, subject, connections, kind).await.context(name.clone())?;
+                    let name =
+                        format!("round {round}, {connections} connections, {kind:?} keys, {subject:?}");
+                    let measurement =
+                        measure(args, subject, connections, kind).await.context(name.clone())?;
                     eprintln!("{name}: {:.0}/s, p99 {:.0} µs", measurement.rate, measurement.p99_us);
                     figures::record(&format!("http {subject:?}"), measurement.rate)?;
                     results.entry((connections, kind, subject)).or_default().push(measurement);
@@ -164,7 +168,9 @@ impl ServerProcess {
     /// Starts the server, and reads its address from its standard output.
     fn start(subject: Subject, dir: &Path) -> Result<(Self, SocketAddr)> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("--serve").arg(subject.to_possible_value().context("the subject has no name")?.get_name());
+        command
+            .arg("--serve")
+            .arg(subject.to_possible_value().context("the subject has no name")?.get_name());
         let mut server = Self(command.arg("--dir").arg(dir).stdout(Stdio::piped()).spawn()?);
         let mut line = String::new();
         if let Some(stdout) = server.0.stdout.take() {

@@ -61,7 +61,8 @@ pub(crate) async fn serve(subject: Subject, dir: &Path) -> Result<()> {
         Subject::Fjall => with_layer(app, FjallStore::open(FjallConfig::new(path)?).await?)?,
     };
     let stats = get(move || {
-        let stats = ServerStats { handled: tracker.handled(), unique: tracker.unique(), cpu_seconds: cpu_seconds() };
+        let stats =
+            ServerStats { handled: tracker.handled(), unique: tracker.unique(), cpu_seconds: cpu_seconds() };
         std::future::ready(serde_json::to_string(&stats).unwrap_or_default())
     });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;

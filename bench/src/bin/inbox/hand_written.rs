@@ -38,8 +38,7 @@ pub(crate) async fn run(run: &Run<'_>, max_batch: usize) -> Result<Measurement> 
         // The channel is unbounded, so that a slow partition does not block the others.
         let (sender, records) = mpsc::unbounded_channel();
         partitions.push(sender);
-        let (consumer, settled, topic) =
-            (Arc::clone(&consumer), Arc::clone(&settled), run.topic.to_owned());
+        let (consumer, settled, topic) = (Arc::clone(&consumer), Arc::clone(&settled), run.topic.to_owned());
         let done = move |done: &[Record]| {
             consumer.store_offset(&topic, partition, done.last().context("the batch is empty")?.offset)?;
             settled.fetch_add(done.len() as u64, Ordering::Relaxed);
@@ -51,7 +50,10 @@ pub(crate) async fn run(run: &Run<'_>, max_batch: usize) -> Result<Measurement> 
     tasks.spawn(async move {
         loop {
             let message = consumer.recv().await?;
-            let id = message.headers().and_then(|headers| headers.try_get(0)?.value).context("a message has no ID")?;
+            let id = message
+                .headers()
+                .and_then(|headers| headers.try_get(0)?.value)
+                .context("a message has no ID")?;
             let payload = message.payload().unwrap_or_default().to_vec();
             let record = Record { id: String::from_utf8(id.to_vec())?, payload, offset: message.offset() };
             partitions

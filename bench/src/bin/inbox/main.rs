@@ -98,7 +98,8 @@ fn original(number: u64) -> u64 {
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let brokers = Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench inbox`")?;
+    let brokers =
+        Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench inbox`")?;
     let server = Server::start(&args.dir)?;
     let spec = kafka::TopicSpec {
         messages: args.messages,
@@ -108,7 +109,8 @@ fn main() -> Result<()> {
         original,
     };
     let topic = kafka::create_topic(&spec, &brokers)?;
-    let measurement = tokio::runtime::Runtime::new()?.block_on(compare_variants(&args, &server, &brokers, &topic));
+    let measurement =
+        tokio::runtime::Runtime::new()?.block_on(compare_variants(&args, &server, &brokers, &topic));
     measurement.and(kafka::delete_topic(&brokers, &topic))
 }
 
@@ -118,7 +120,12 @@ async fn compare_variants(args: &Args, server: &Server, brokers: &str, topic: &s
     let mut rows = vec![Vec::new(); variants.len()];
     for round in 0..args.rounds {
         for (variant, row) in variants.iter().zip(&mut rows) {
-            let run = Run { server, consumer_config: kafka::consumer_config(brokers, topic), topic, messages: args.messages };
+            let run = Run {
+                server,
+                consumer_config: kafka::consumer_config(brokers, topic),
+                topic,
+                messages: args.messages,
+            };
             let measurement = run.measure_variant(*variant).await?;
             eprintln!("round {round}, {variant:?}: {measurement:.0?}");
             row.push(measurement);
@@ -168,7 +175,10 @@ impl Run<'_> {
         let ids = i64::try_from((0..self.messages).filter(|number| original(*number) == *number).count())?;
         let row = client.query_one("SELECT count(*), count(DISTINCT id) FROM public.booked", &[]).await?;
         let found: (i64, i64) = (row.get(0), row.get(1));
-        ensure!(found == (ids, ids), "{variant:?} wrote {found:?} rows and distinct IDs, but there are {ids} IDs");
+        ensure!(
+            found == (ids, ids),
+            "{variant:?} wrote {found:?} rows and distinct IDs, but there are {ids} IDs"
+        );
         Ok(measurement)
     }
 
@@ -181,7 +191,11 @@ impl Run<'_> {
                 if std::mem::replace(&mut last, progress()) != last {
                     since = now();
                 }
-                ensure!(since.elapsed() < 2 * kafka::REQUEST_TIMEOUT, "the consumer is stalled after {} messages", last.1);
+                ensure!(
+                    since.elapsed() < 2 * kafka::REQUEST_TIMEOUT,
+                    "the consumer is stalled after {} messages",
+                    last.1
+                );
             }
             Ok((now(), process::cpu_seconds(), self.server.cpu_seconds()?))
         };

@@ -32,10 +32,11 @@ impl BatchTxHandler<PostgresStore> for Book {
 
 pub(crate) async fn run(run: &Run<'_>, kind: HandlerKind, lanes: Lanes) -> Result<Measurement> {
     let store = run.server.store().await?;
-    let builder = KafkaWorker::builder(KafkaConfig::builder(run.consumer_config.clone()).topics([run.topic]).build()?)
-        .scope(Scope::new("payments")?)
-        .worker(WorkerConfig { lanes, ..WorkerConfig::default() })
-        .dead_letters(None);
+    let builder =
+        KafkaWorker::builder(KafkaConfig::builder(run.consumer_config.clone()).topics([run.topic]).build()?)
+            .scope(Scope::new("payments")?)
+            .worker(WorkerConfig { lanes, ..WorkerConfig::default() })
+            .dead_letters(None);
     let worker = match kind {
         HandlerKind::Single => builder.build_in_tx(store, Book)?,
         HandlerKind::Shared => {

@@ -87,7 +87,8 @@ impl Run<'_> {
     /// Runs Einmal's worker on a new embedded store.
     async fn embedded<E: Engine>(self) -> Result<Measurement> {
         let (dir, keys) = (tempfile::tempdir_in(&self.args.dir)?, usize::try_from(self.args.messages)?);
-        let config = EmbeddedConfig::builder(dir.path().join("store")).max_keys(keys).max_keys_per_scope(keys);
+        let config =
+            EmbeddedConfig::builder(dir.path().join("store")).max_keys(keys).max_keys_per_scope(keys);
         let store = EmbeddedStore::<E>::open(config.build()?).await?;
         let measurement = self.worker(store.clone()).await?;
         store.close().await?;

@@ -89,7 +89,8 @@ struct Measurement {
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let brokers = Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench kafka`")?;
+    let brokers =
+        Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench kafka`")?;
     std::fs::create_dir_all(&args.dir)?;
     if let (Some(variant), Some(topic)) = (args.variant, &args.topic) {
         println!("{}", serde_json::to_string(&consumers::run(variant, &args, &brokers, topic)?)?);
@@ -103,9 +104,11 @@ fn main() -> Result<()> {
 
 /// Runs all rounds, and prints the table.
 fn compare_variants(args: &Args, topic: &str) -> Result<()> {
-    let is_selected =
-        |variant: &&Variant| **variant == Variant::Bare || args.only.is_empty() || args.only.contains(variant);
-    let variants = Variant::value_variants().iter().filter(is_selected).filter_map(Variant::to_possible_value);
+    let is_selected = |variant: &&Variant| {
+        **variant == Variant::Bare || args.only.is_empty() || args.only.contains(variant)
+    };
+    let variants =
+        Variant::value_variants().iter().filter(is_selected).filter_map(Variant::to_possible_value);
     let mut rows: Vec<_> = variants.map(|variant| (variant, Vec::new(), Vec::new())).collect();
     for round in 0..args.warmup + args.rounds {
         for (variant, rates, cpu_micros) in &mut rows {

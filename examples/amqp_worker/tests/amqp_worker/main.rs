@@ -7,8 +7,8 @@
     reason = "tests report failures by panicking"
 )]
 
-mod without_broker;
 mod real;
 mod support;
+mod without_broker;
 #[path = "../../../tests/common/worker.rs"]
 mod worker;

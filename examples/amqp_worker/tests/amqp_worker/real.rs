@@ -29,7 +29,10 @@ fn each_payment_is_booked_once_even_if_all_are_produced_again() {
         page.assert_matches_counts(&counts);
         assert_eq!((&counts["received"], &counts["ran_ok"]), (&3000.into(), &bookings.into()), "{counts}");
         let dead_letter_queue = format!("{}.dead-letter", fixture.queue);
-        assert_eq!((fixture.waiting(&fixture.queue).0, u64::from(fixture.waiting(&dead_letter_queue).0)), (0, refused));
+        assert_eq!(
+            (fixture.waiting(&fixture.queue).0, u64::from(fixture.waiting(&dead_letter_queue).0)),
+            (0, refused)
+        );
         booked_once(&fixture, &produced);
 
         assert_eq!(fixture.produce(&stream), produced);

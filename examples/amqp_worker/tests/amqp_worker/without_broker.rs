@@ -23,7 +23,8 @@ fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     });
     assert!(last.starts_with("Some((503"), "{last}");
     assert_eq!(worker.get("/live").unwrap().0, 200);
-    worker.until("the progress line to report the issue", |worker| worker.logged("not consuming \"payments\""));
+    worker
+        .until("the progress line to report the issue", |worker| worker.logged("not consuming \"payments\""));
     let log = worker.log.clone();
     worker.signal(Signal::TERM);
     let (code, out) = worker.end();
@@ -37,7 +38,8 @@ fn invalid_settings_exit_with_2_and_other_failures_with_1() {
     let consume = |extra_args: &[&str]| {
         let mut command = program();
         command.args(["consume", "--store"]).arg(folder.path().join("store"));
-        let output = command.env("EINMAL_AMQP_URL", "amqp://bob:hunter2@127.0.0.1:1").args(extra_args).output();
+        let output =
+            command.env("EINMAL_AMQP_URL", "amqp://bob:hunter2@127.0.0.1:1").args(extra_args).output();
         let output = output.unwrap();
         let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(!output_text.contains("hunter2"), "{output_text}");

@@ -181,7 +181,8 @@ impl Downstream {
 
     /// Waits for `count` distinct events. It does not poll, so that a kill follows before many more events arrive.
     pub(crate) fn wait_for_count(&self, count: usize) {
-        let waited = self.arrived.wait_timeout_while(self.seen.lock().unwrap(), TIMEOUT, |seen| seen.len() < count);
+        let waited =
+            self.arrived.wait_timeout_while(self.seen.lock().unwrap(), TIMEOUT, |seen| seen.len() < count);
         assert!(!waited.unwrap().1.timed_out(), "timed out waiting for {count} forwarded events");
     }
 

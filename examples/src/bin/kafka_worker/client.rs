@@ -90,7 +90,8 @@ impl ClientArgs {
 
 fn read(path: &Path, client: &mut ClientConfig) -> Result<()> {
     let shown = path.display();
-    let text = std::fs::read_to_string(path).with_context(|| format!("could not read the properties in {shown}"))?;
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("could not read the properties in {shown}"))?;
     for (number, line) in text.lines().enumerate() {
         let line = einmal::connect::trimmed(line);
         if line.is_empty() || line.starts_with('#') {

@@ -57,8 +57,10 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
         // The producer's own retries must not add duplicates beyond those that `--repeats` requests.
         idempotent.set("enable.idempotence", "true");
     }
-    let producer: ThreadedProducer<FailureCounter> =
-        idempotent.create_with_context(failures).map_err(without_values).context("could not create the producer")?;
+    let producer: ThreadedProducer<FailureCounter> = idempotent
+        .create_with_context(failures)
+        .map_err(without_values)
+        .context("could not create the producer")?;
     let produced = args.payments.each(async |payment| send(&producer, args, &payment).await).await?;
     let flushed = producer.flush(BROKER_TIMEOUT);
     let lost = failed.load(Ordering::SeqCst);
@@ -99,7 +101,8 @@ async fn create(config: &ClientConfig, args: &Args) -> Result<()> {
     let dead_letters = format!("{}.dead-letter", args.topic);
     let new = |name| NewTopic::new(name, args.partitions, TopicReplication::Fixed(BROKERS_DEFAULT));
     let topics = [new(&args.topic), new(&dead_letters).set("max.message.bytes", DEAD_LETTER_MAX_BYTES)];
-    let options = AdminOptions::new().request_timeout(Some(BROKER_TIMEOUT)).operation_timeout(Some(BROKER_TIMEOUT));
+    let options =
+        AdminOptions::new().request_timeout(Some(BROKER_TIMEOUT)).operation_timeout(Some(BROKER_TIMEOUT));
     for result in admin.create_topics(&topics, &options).await.context("could not create the topics")? {
         match result {
             Ok(topic) => eprintln!("created topic {topic}"),

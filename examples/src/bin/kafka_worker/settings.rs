@@ -63,7 +63,8 @@ impl Args {
             LanesArg::Key => Lanes::Key,
             LanesArg::None => Lanes::None,
         };
-        let dead_letters = self.dead_letters.clone().map_or_else(DeadLetterTopic::default, DeadLetterTopic::Fixed);
+        let dead_letters =
+            self.dead_letters.clone().map_or_else(DeadLetterTopic::default, DeadLetterTopic::Fixed);
         let id_header = IdSource::header(self.id_header.as_str());
         let builder = KafkaWorker::builder(config)
             .identify(Identify::new([id_header, IdSource::json_pointer("/id")]))

@@ -124,7 +124,10 @@ mod tests {
             .and_then(|mut file| file.write_all(b"t[1]@2 0\n"))
             .unwrap();
         let journal_counts = JournalCounts::read(directory.path()).unwrap();
-        assert_eq!((journal_counts.starts, journal_counts.mismatch_reruns, journal_counts.started.len()), (3, 1, 1));
+        assert_eq!(
+            (journal_counts.starts, journal_counts.mismatch_reruns, journal_counts.started.len()),
+            (3, 1, 1)
+        );
         assert_eq!(journal_counts.started_by(std::process::id()).len(), 1);
         assert_eq!((journal_counts.deliveries, journal_counts.redelivered), (2, 1));
     }

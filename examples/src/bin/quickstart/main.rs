@@ -9,10 +9,10 @@ mod interrupt;
 mod journal;
 mod ledger;
 mod parent;
-mod work_dir;
 mod plan;
 mod report;
 mod status;
+mod work_dir;
 mod worker;
 
 use std::path::PathBuf;

@@ -20,10 +20,10 @@ use crate::Args;
 use crate::interrupt::Interrupt;
 use crate::journal::JournalCounts;
 use crate::ledger::Ledger;
-use crate::work_dir::WorkDir;
 use crate::plan::{PARTITIONS, Plan};
 use crate::report::Report;
 use crate::status::{LatestStatus, Status};
+use crate::work_dir::WorkDir;
 use crate::worker::{DEAD_LETTERS, GROUP, ID_HEADER, TOPIC};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -46,7 +46,10 @@ impl Report {
                 self.kills >= requested_kills,
                 format!("only {} of {requested_kills} kills had work in flight", self.kills),
             ),
-            (requested_kills == 0 || self.redelivered > 0, "nothing was redelivered after the kills".to_owned()),
+            (
+                requested_kills == 0 || self.redelivered > 0,
+                "nothing was redelivered after the kills".to_owned(),
+            ),
             (
                 runs_to_explain <= self.in_flight_at_kills,
                 format!(

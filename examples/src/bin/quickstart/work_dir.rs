@@ -40,7 +40,10 @@ impl WorkDir {
             remove(&path, &RUN_FILES)?;
         }
         let used = fs::read_dir(&path)?.next().is_some();
-        ensure!(!used, "--store {shown} is not empty: its stored outcomes would turn this run's events into duplicates");
+        ensure!(
+            !used,
+            "--store {shown} is not empty: its stored outcomes would turn this run's events into duplicates"
+        );
         File::create(path.join(UNFINISHED)).with_context(|| format!("could not write in {shown}"))?;
         Ok(Self { path, temporary: args.store.is_none(), keep: args.keep, _lock: lock })
     }

@@ -57,7 +57,8 @@ pub(crate) fn run(brokers: &str, directory: &Path) -> Result<ExitCode> {
 }
 
 async fn work(brokers: &str, directory: &Path) -> Result<()> {
-    let store = SledStore::open(SledConfig::new(directory.join(STORE))?).await.context("could not open the store")?;
+    let store =
+        SledStore::open(SledConfig::new(directory.join(STORE))?).await.context("could not open the store")?;
     let journal = Journal::open(directory)?;
 
     let mut client = ClientConfig::new();

@@ -12,11 +12,12 @@ pub(super) fn tokenize(source: &str) -> Vec<Token<'_>> {
     let (mut tokens, mut rest, mut line) = (Vec::new(), source, 1);
     while let Some(first) = rest.chars().next() {
         let ignored_len = comment_len(rest).or_else(|| string_len(rest)).or_else(|| char_len(rest));
-        let len = ignored_len.unwrap_or_else(|| match rest.find(|c: char| !c.is_alphanumeric() && c != '_') {
-            Some(0) if rest.starts_with("::") => 2,
-            Some(0) => first.len_utf8(),
-            end => end.unwrap_or(rest.len()),
-        });
+        let len =
+            ignored_len.unwrap_or_else(|| match rest.find(|c: char| !c.is_alphanumeric() && c != '_') {
+                Some(0) if rest.starts_with("::") => 2,
+                Some(0) => first.len_utf8(),
+                end => end.unwrap_or(rest.len()),
+            });
         let (text, after) = rest.split_at(len);
         if ignored_len.is_none() && !first.is_whitespace() {
             tokens.push(Token { text, line });

@@ -10,7 +10,9 @@ const UPWARD: &str = "`low` (lower) must not use `high` (upper), which is in a h
 fn violations(files: &[(&str, &str)]) -> Vec<String> {
     let src = tempfile::tempdir().unwrap();
     let lib = "mod low; mod peer; pub mod high; pub use high::Mode; pub mod json { pub use crate::high::X; }";
-    for (name, source) in [("lib.rs", lib), ("low.rs", ""), ("peer.rs", ""), ("high.rs", "")].iter().chain(files) {
+    for (name, source) in
+        [("lib.rs", lib), ("low.rs", ""), ("peer.rs", ""), ("high.rs", "")].iter().chain(files)
+    {
         let path = src.path().join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, source).unwrap();

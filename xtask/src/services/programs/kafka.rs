@@ -23,7 +23,11 @@ pub(super) fn missing(root: &Path) -> Vec<&'static str> {
         // Debian 12 has Java 17. Later releases have a newer Java as their default.
         let seventeen = Command::new("apt-cache").args(["show", "openjdk-17-jre-headless"]).output();
         let is_known = seventeen.is_ok_and(|output| output.status.success());
-        missing.push(if is_known || debian_12() { "openjdk-17-jre-headless" } else { "default-jre-headless" });
+        missing.push(if is_known || debian_12() {
+            "openjdk-17-jre-headless"
+        } else {
+            "default-jre-headless"
+        });
     }
     if classpath(&cache(root)).is_none() && which("mvn").is_none() {
         missing.push("maven");
@@ -41,7 +45,9 @@ fn java() -> Option<PathBuf> {
     let home = std::env::var_os("JAVA_HOME").map(|home| PathBuf::from(home).join("bin/java"));
     home.into_iter().chain(which("java")).find(|java| {
         let output = Command::new(java).arg("-version").output();
-        output.is_ok_and(|output| major_version(&String::from_utf8_lossy(&output.stderr)) >= Some(MIN_JAVA_VERSION))
+        output.is_ok_and(|output| {
+            major_version(&String::from_utf8_lossy(&output.stderr)) >= Some(MIN_JAVA_VERSION)
+        })
     })
 }
 

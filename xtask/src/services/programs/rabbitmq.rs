@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use einmal_services::rabbitmq::{Node, PACKAGE_OF_FOUR as PACKAGE, Release};
 
 use super::super::interrupt;
-use super::{POLL_INTERVAL, MAX_POLLS, Launcher, SpawnedService, free_port, tail};
+use super::{Launcher, MAX_POLLS, POLL_INTERVAL, SpawnedService, free_port, tail};
 
 pub(super) fn missing() -> Vec<&'static str> {
     if Release::System.is_here() { Vec::new() } else { vec!["rabbitmq-server"] }

@@ -20,8 +20,10 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     if let Some(mut install) = install.filter(|_| launcher.fetch && Flavour::Redis.program().is_none()) {
         launcher.run(&mut install)?;
     }
-    let program =
-        Flavour::Redis.program().or_else(|| which("redis-server")).context("redis-server is not installed")?;
+    let program = Flavour::Redis
+        .program()
+        .or_else(|| which("redis-server"))
+        .context("redis-server is not installed")?;
     let port = free_port()?;
     let mut command = Command::new(program);
     command
