@@ -108,8 +108,8 @@ fn missing<'a>(released: impl Iterator<Item = &'a str>, current: &Listing) -> Ve
 /// implementation that was lost.
 fn similar<'a>(line: &str, current: &'a BTreeSet<String>) -> impl Iterator<Item = &'a String> {
     let start = |line: &str| line.split([' ', '(', '<']).take(2).collect::<Vec<_>>().join(" ");
-    let wanted = start(line);
-    current.iter().filter(move |other| !wanted.ends_with(" impl") && start(other) == wanted)
+    let expected = start(line);
+    current.iter().filter(move |other| !expected.ends_with(" impl") && start(other) == expected)
 }
 
 /// Returns the listing of all published libraries in `checkout`, with all features.

@@ -150,7 +150,7 @@ impl Metrics {
             let here = match name.as_str() {
                 "received" => self.received(),
                 "in_flight" => continue,
-                answer => self.sum("einmal_answered_total", &format!("answer=\"{answer}\"")),
+                result => self.sum("einmal_answered_total", &format!("answer=\"{result}\"")),
             };
             assert_eq!(*count, here, "{name}: {counts}\n{}", self.0);
         }

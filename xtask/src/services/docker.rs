@@ -103,13 +103,13 @@ pub(super) fn start(
     root: &Path,
     daemon: &Daemon,
     dir: &Path,
-    wanted: &[(Service, u16)],
+    ports: &[(Service, u16)],
 ) -> Result<Vec<(Service, String)>> {
     eprintln!("starting containers; images that are missing are pulled");
     let output = cargo(root)
         .args(["run", "--quiet", "--package", "einmal-services", "--features", "docker"])
         .args(["--bin", "docker-services", "--", &label(dir)])
-        .args(wanted.iter().map(|(service, port)| format!("{service}={port}")))
+        .args(ports.iter().map(|(service, port)| format!("{service}={port}")))
         .env("DOCKER_HOST", daemon.host())
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())

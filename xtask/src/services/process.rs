@@ -104,8 +104,8 @@ pub(super) fn wait(process: &Process) {
 /// Returns the processes whose environment has this marker. This works only on Linux; other systems rely on the state
 /// file.
 fn marked(marker: &Path) -> Vec<Process> {
-    let mut wanted = format!("{MARKER_VARIABLE}=").into_bytes();
-    wanted.extend(marker.as_os_str().as_encoded_bytes());
+    let mut expected = format!("{MARKER_VARIABLE}=").into_bytes();
+    expected.extend(marker.as_os_str().as_encoded_bytes());
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
@@ -114,7 +114,7 @@ fn marked(marker: &Path) -> Vec<Process> {
         .filter(|pid| {
             // The environment of another user's process cannot be read, and such a process is not ours.
             fs::read(format!("/proc/{pid}/environ"))
-                .is_ok_and(|environment| environment.split(|byte| *byte == 0).any(|line| line == wanted))
+                .is_ok_and(|environment| environment.split(|byte| *byte == 0).any(|line| line == expected))
         })
         .filter_map(|pid| {
             let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;

@@ -160,6 +160,6 @@ fn missing_queue_or_wrong_queue_type_is_reported() {
     let store = fixture.path("store");
     for (command, extra_args) in [("produce", &[][..]), ("consume", &["--store", &store])] {
         let (code, stderr) = run(command, &[&["--declare", "quorum"], extra_args].concat());
-        assert!(code == Some(2) && stderr.contains("is there, and not as it was to be made"), "{stderr}");
+        assert!(code == Some(2) && stderr.contains("already exists with different arguments"), "{stderr}");
     }
 }
