@@ -14,7 +14,7 @@ pub(crate) struct Acks<A> {
     /// The tag of the first entry.
     first: u64,
     entries: VecDeque<Entry<A>>,
-    returned: Vec<Ready<A>>,
+    returned: Vec<PendingAck<A>>,
     settled: usize,
 }
 
@@ -31,22 +31,22 @@ enum Entry<A> {
 
 /// What to tell the broker of one delivery.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ready<A> {
+pub(crate) struct PendingAck<A> {
     pub(crate) ack: A,
-    pub(crate) how: How,
+    pub(crate) kind: AckKind,
 }
 
-/// See [`Ready`].
+/// See [`PendingAck`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum How {
+pub(crate) enum AckKind {
     /// It is settled.
-    Alone,
+    Single,
     /// It is, and so are all before it.
-    WithAllBefore,
+    Multiple,
     /// It is wanted again.
-    Returned,
+    Nack,
     /// It is wanted again, after an attempt that failed.
-    Failed,
+    Reject,
 }
 
 impl<A> Default for Acks<A> {
@@ -68,8 +68,8 @@ impl<A> Acks<A> {
 
     /// The delivery is settled, and may be acknowledged.
     pub(crate) fn settle(&mut self, tag: u64) {
-        let at = tag.checked_sub(self.first).and_then(|at| usize::try_from(at).ok());
-        let Some(entry @ Entry::Out(_)) = at.and_then(|at| self.entries.get_mut(at)) else { return };
+        let index = tag.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
+        let Some(entry @ Entry::Out(_)) = index.and_then(|index| self.entries.get_mut(index)) else { return };
         if let Entry::Out(ack) = mem::replace(entry, Entry::Acknowledged) {
             *entry = Entry::Settled { ack, late: false };
             self.settled += 1;
@@ -77,22 +77,22 @@ impl<A> Acks<A> {
     }
 
     /// The delivery goes back to the broker.
-    pub(crate) fn give_back(&mut self, tag: u64, failed: bool) {
-        let at = tag.checked_sub(self.first).and_then(|at| usize::try_from(at).ok());
-        let Some(entry @ Entry::Out(_)) = at.and_then(|at| self.entries.get_mut(at)) else { return };
+    pub(crate) fn requeue(&mut self, tag: u64, failed: bool) {
+        let index = tag.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
+        let Some(entry @ Entry::Out(_)) = index.and_then(|index| self.entries.get_mut(index)) else { return };
         if let Entry::Out(ack) = mem::replace(entry, Entry::Acknowledged) {
-            self.returned.push(Ready { ack, how: if failed { How::Failed } else { How::Returned } });
+            self.returned.push(PendingAck { ack, kind: if failed { AckKind::Reject } else { AckKind::Nack } });
         }
     }
 
     /// Whether there is something that the broker must be told.
-    pub(crate) const fn has_news(&self) -> bool {
+    pub(crate) const fn has_pending(&self) -> bool {
         self.settled > 0 || !self.returned.is_empty()
     }
 
     /// What is to be written next, and before anything else is taken out: all that goes back, or else all that is
     /// settled before the first unsettled one.
-    pub(crate) fn take_next(&mut self) -> Vec<Ready<A>> {
+    pub(crate) fn take_next(&mut self) -> Vec<PendingAck<A>> {
         if self.returned.is_empty() {
             return self.take_prefix().into_iter().collect();
         }
@@ -100,7 +100,7 @@ impl<A> Acks<A> {
     }
 
     /// All that is settled before the first unsettled one, in one acknowledgement.
-    fn take_prefix(&mut self) -> Option<Ready<A>> {
+    fn take_prefix(&mut self) -> Option<PendingAck<A>> {
         let (mut last, mut count) = (None, 0);
         while let Some(Entry::Settled { .. } | Entry::Acknowledged) = self.entries.front() {
             self.first += 1;
@@ -110,18 +110,18 @@ impl<A> Acks<A> {
             }
         }
         self.settled -= count;
-        let how = if count > 1 { How::WithAllBefore } else { How::Alone };
-        last.map(|ack| Ready { ack, how })
+        let kind = if count > 1 { AckKind::Multiple } else { AckKind::Single };
+        last.map(|ack| PendingAck { ack, kind })
     }
 
     /// What has been settled since before the last call, and is still behind an unsettled one: each on its own.
-    pub(crate) fn take_stragglers(&mut self) -> Vec<Ready<A>> {
+    pub(crate) fn take_stragglers(&mut self) -> Vec<PendingAck<A>> {
         let mut ready = Vec::new();
         for entry in &mut self.entries {
             match entry {
                 Entry::Settled { late: true, .. } => {
                     if let Entry::Settled { ack, .. } = mem::replace(entry, Entry::Acknowledged) {
-                        ready.push(Ready { ack, how: How::Alone });
+                        ready.push(PendingAck { ack, kind: AckKind::Single });
                     }
                 }
                 Entry::Settled { late, .. } => *late = true,
@@ -155,15 +155,15 @@ mod tests {
             self.delivered
         }
 
-        fn acknowledge(&mut self, ready: &Ready<u64>) -> Vec<u64> {
+        fn acknowledge(&mut self, ready: &PendingAck<u64>) -> Vec<u64> {
             assert!(self.unacknowledged.remove(&ready.ack), "406, unknown tag {}", ready.ack);
-            if ready.how != How::WithAllBefore {
+            if ready.kind != AckKind::Multiple {
                 return vec![ready.ack];
             }
-            let kept = self.unacknowledged.split_off(&ready.ack);
-            let mut gone: Vec<_> = mem::replace(&mut self.unacknowledged, kept).into_iter().collect();
-            gone.push(ready.ack);
-            gone
+            let later = self.unacknowledged.split_off(&ready.ack);
+            let mut acknowledged: Vec<_> = mem::replace(&mut self.unacknowledged, later).into_iter().collect();
+            acknowledged.push(ready.ack);
+            acknowledged
         }
     }
 
@@ -171,7 +171,7 @@ mod tests {
     enum Step {
         Deliver,
         Settle(prop::sample::Index),
-        GiveBack(prop::sample::Index),
+        Requeue(prop::sample::Index),
         Next,
         Stragglers,
     }
@@ -180,7 +180,7 @@ mod tests {
         prop_oneof![
             3 => Just(Step::Deliver),
             3 => any::<prop::sample::Index>().prop_map(Step::Settle),
-            1 => any::<prop::sample::Index>().prop_map(Step::GiveBack),
+            1 => any::<prop::sample::Index>().prop_map(Step::Requeue),
             1 => Just(Step::Next),
             1 => Just(Step::Stragglers),
         ]
@@ -190,16 +190,16 @@ mod tests {
         /// Whatever comes in whatever order: only what is settled is acknowledged, once, by tags that the broker
         /// knows; and in the end all of it is.
         #[test]
-        fn only_what_is_settled_is_acknowledged(steps in prop::collection::vec(step(), 0..200)) {
+        fn only_settled_deliveries_are_acknowledged_and_each_once(steps in prop::collection::vec(step(), 0..200)) {
             let (mut broker, mut acks) = (Broker::default(), Acks::default());
             let (mut open, mut settled, mut returned) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
             let mut acknowledged = BTreeSet::new();
-            let mut check = |broker: &mut Broker, settled: &BTreeSet<u64>, ready: Vec<Ready<u64>>| {
+            let mut check = |broker: &mut Broker, settled: &BTreeSet<u64>, ready: Vec<PendingAck<u64>>| {
                 for ready in ready {
-                    let back = matches!(ready.how, How::Returned | How::Failed);
+                    let is_requeue = matches!(ready.kind, AckKind::Nack | AckKind::Reject);
                     for tag in broker.acknowledge(&ready) {
-                        prop_assert!(back || settled.contains(&tag), "{} is not settled", tag);
-                        prop_assert!(!back || !settled.contains(&tag), "{} is settled and goes back", tag);
+                        prop_assert!(is_requeue || settled.contains(&tag), "{} is not settled", tag);
+                        prop_assert!(!is_requeue || !settled.contains(&tag), "{} is settled and goes back", tag);
                         prop_assert!(acknowledged.insert(tag), "{} twice", tag);
                     }
                 }
@@ -220,14 +220,14 @@ mod tests {
                         // Said twice, it changes nothing.
                         acks.settle(tag);
                     }
-                    Step::GiveBack(which) if !open.is_empty() => {
+                    Step::Requeue(which) if !open.is_empty() => {
                         let tag = open.swap_remove(which.index(open.len()));
                         returned.insert(tag);
-                        acks.give_back(tag, tag % 2 == 0);
+                        acks.requeue(tag, tag % 2 == 0);
                         // Too late.
                         acks.settle(tag);
                     }
-                    Step::Settle(_) | Step::GiveBack(_) => acks.settle(broker.delivered + 1),
+                    Step::Settle(_) | Step::Requeue(_) => acks.settle(broker.delivered + 1),
                     Step::Next => check(&mut broker, &settled, acks.take_next())?,
                     Step::Stragglers => check(&mut broker, &settled, acks.take_stragglers())?,
                 }
@@ -238,22 +238,22 @@ mod tests {
             }
             check(&mut broker, &settled, acks.take_next())?;
             check(&mut broker, &settled, acks.take_next())?;
-            prop_assert!(broker.unacknowledged.is_empty() && !acks.has_news());
+            prop_assert!(broker.unacknowledged.is_empty() && !acks.has_pending());
             prop_assert_eq!(broker.delivered, (settled.len() + returned.len()) as u64);
         }
     }
 
     #[test]
-    fn many_go_in_one_and_a_straggler_waits_one_look() {
+    fn settled_prefix_is_acknowledged_together_and_a_straggler_after_one_tick() {
         let mut acks = Acks::default();
         (1..=5_u64).for_each(|tag| acks.delivered(tag));
         [1, 2, 4].into_iter().for_each(|tag| acks.settle(tag));
-        assert_eq!(acks.take_next(), [Ready { ack: 2, how: How::WithAllBefore }]);
+        assert_eq!(acks.take_next(), [PendingAck { ack: 2, kind: AckKind::Multiple }]);
         assert_eq!((acks.take_next(), acks.take_stragglers()), (Vec::new(), Vec::new()));
-        assert_eq!(acks.take_stragglers(), [Ready { ack: 4, how: How::Alone }]);
+        assert_eq!(acks.take_stragglers(), [PendingAck { ack: 4, kind: AckKind::Single }]);
         [3, 5].into_iter().for_each(|tag| acks.settle(tag));
         // 4 is unknown to the broker by now.
-        assert_eq!(acks.take_next(), [Ready { ack: 5, how: How::WithAllBefore }]);
-        assert!(!acks.has_news());
+        assert_eq!(acks.take_next(), [PendingAck { ack: 5, kind: AckKind::Multiple }]);
+        assert!(!acks.has_pending());
     }
 }

@@ -10,15 +10,15 @@ use lapin::ErrorKind;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::FieldTable;
 
-use crate::client::connection::{Broker, Trouble};
+use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::BACKOFF;
 use crate::client::drain::Drain;
 use crate::config::{AmqpConfig, short};
 use crate::error::AmqpError;
-use crate::message::letter;
+use crate::message::dead_letter;
 
 /// So many letters are on their way to the store at once.
-const AT_ONCE: usize = 32;
+const STORE_CONCURRENCY: usize = 32;
 
 /// What [`AmqpCollector::collect`] has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,19 +61,19 @@ impl AmqpCollector {
     pub async fn open(config: AmqpConfig) -> Result<Self, CollectError> {
         let broker = Broker::new(&config);
         let connection = broker.connect("counting").await.map_err(failed)?;
-        let counted = async {
-            let channel = broker.answer(connection.create_channel()).await?;
+        let counts = async {
+            let channel = broker.with_timeout(connection.create_channel()).await?;
             let (queue, passive) = (short(config.queue()), QueueDeclareOptions::default().passive());
-            let queue = broker.answer(channel.queue_declare(queue, passive, FieldTable::default())).await?;
-            broker.answer(channel.close(200, "done".into())).await?;
+            let queue = broker.with_timeout(channel.queue_declare(queue, passive, FieldTable::default())).await?;
+            broker.with_timeout(channel.close(200, "done".into())).await?;
             Ok((queue.message_count(), queue.consumer_count()))
         };
-        let counted = counted.await;
+        let counts = counts.await;
         broker.close(connection).await;
-        match counted {
+        match counts {
             Ok((count, consumers)) => Ok(Self { config, count, consumers }),
-            Err(trouble) if is_not_found(&trouble) => Err(CollectError::NoQueue(config.queue().to_owned())),
-            Err(trouble) => Err(failed(trouble)),
+            Err(error) if is_not_found(&error) => Err(CollectError::NoQueue(config.queue().to_owned())),
+            Err(error) => Err(failed(error)),
         }
     }
 
@@ -96,10 +96,10 @@ impl AmqpCollector {
     }
 
     /// Stores the letters, and acknowledges each when the store has it. A store that fails on the way is tried again for
-    /// ever, and `on_trouble` is told each time.
+    /// ever, and `on_error` is told each time.
     ///
     /// `scope` is for letters that name none. Without it such a letter belongs to the queue that it came from, as its own
-    /// headers or the broker's say; or else to this queue's name without `.dead-letter`.
+    /// headers or the broker's say; or else to this queue's name without `.dead-dead_letter`.
     ///
     /// # Errors
     /// When the store does not answer at the start, or the broker fails.
@@ -111,7 +111,7 @@ impl AmqpCollector {
         self,
         operator: &Operator,
         scope: Option<&Scope>,
-        on_trouble: impl Fn(&OperatorError) + Sync,
+        on_error: impl Fn(&OperatorError) + Sync,
     ) -> Result<Moved, CollectError> {
         // The first fails where the store has no queue, the second where it is away.
         operator.collect(&[], scope, Reading::Moves).await?;
@@ -125,17 +125,17 @@ impl AmqpCollector {
             if taken.is_empty() {
                 break;
             }
-            let on_trouble = &on_trouble;
+            let on_error = &on_error;
             // One call for each: a batch that is given again would store its good ones again.
             let calls = stream::iter(taken).map(|(tag, raw)| async move {
-                let (letter, own) = letter::read(raw, config.queue(), &config.order_key);
-                (tag, store(operator, &[letter], scope.or(own.as_ref()), on_trouble).await)
+                let (dead_letter, own) = dead_letter::read(raw, config.queue(), &config.order_key);
+                (tag, store(operator, &[dead_letter], scope.or(own.as_ref()), on_error).await)
             });
-            let mut answers = calls.buffer_unordered(AT_ONCE);
-            while let Some((tag, is_stored)) = answers.next().await {
+            let mut results = calls.buffer_unordered(STORE_CONCURRENCY);
+            while let Some((tag, is_stored)) = results.next().await {
                 if !is_stored {
                     let problem = "a letter names no scope, and the queue's name can't be one";
-                    return Err(failed(Trouble::Odd(problem.to_owned())));
+                    return Err(failed(BrokerError::Other(problem.to_owned())));
                 }
                 drain.acknowledge(tag).await.map_err(failed)?;
                 moved = Moved { stored: moved.stored + 1, missed: moved.missed.saturating_sub(1) };
@@ -149,26 +149,26 @@ impl AmqpCollector {
 /// Whether the store has it. It has not only where no scope is known.
 async fn store(
     operator: &Operator,
-    letter: &[Delivery],
+    dead_letter: &[Delivery],
     scope: Option<&Scope>,
-    on_trouble: &impl Fn(&OperatorError),
+    on_error: &impl Fn(&OperatorError),
 ) -> bool {
     let mut failures = 0_u32;
     loop {
-        match operator.collect(letter, scope, Reading::Moves).await {
-            Ok(answers) => return answers == [Collected::Stored],
-            Err(error) => on_trouble(&error),
+        match operator.collect(dead_letter, scope, Reading::Moves).await {
+            Ok(results) => return results == [Collected::Stored],
+            Err(error) => on_error(&error),
         }
         failures = failures.saturating_add(1);
         tokio::time::sleep(BACKOFF.delay(failures)).await;
     }
 }
 
-fn failed(trouble: Trouble) -> CollectError {
-    trouble.into_error("the letters can't be read").into()
+fn failed(error: BrokerError) -> CollectError {
+    error.into_error("the letters can't be read").into()
 }
 
-fn is_not_found(trouble: &Trouble) -> bool {
-    let Trouble::Client(error) = trouble else { return false };
-    matches!(error.kind(), ErrorKind::ProtocolError(said) if said.get_id() == 404)
+fn is_not_found(error: &BrokerError) -> bool {
+    let BrokerError::Client(error) = error else { return false };
+    matches!(error.kind(), ErrorKind::ProtocolError(reply) if reply.get_id() == 404)
 }

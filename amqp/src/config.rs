@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_setting_is_named() {
+    fn invalid_setting_is_named_in_the_error() {
         let good = || AmqpConfig::builder("amqp://localhost", "orders");
         assert!(good().build().is_ok());
         assert!(problem(good().prefetch(0)).starts_with("prefetch must lie between 1 and 65535"));

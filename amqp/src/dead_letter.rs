@@ -9,14 +9,14 @@ use einmal::{DeadLetter, DeadLetterError, DeadLetters, InvalidSetting};
 use crate::client::connection::Broker;
 use crate::client::publisher::Publisher;
 use crate::config::{AmqpConfig, OrderKey};
-use crate::message::{ORDER_HEADER, again};
+use crate::message::{ORDER_HEADER, republish_properties};
 
 /// The queue that dead letters of a queue go to. Make it yourself, or have it
 /// [declared](crate::AmqpConfigBuilder::declare).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterQueue {
-    /// The message's own queue with this behind it. The default, with `.dead-letter`.
+    /// The message's own queue with this behind it. The default, with `.dead-dead_letter`.
     Suffix(String),
     /// The same for all.
     Fixed(String),
@@ -29,7 +29,7 @@ impl Default for DeadLetterQueue {
 }
 
 impl DeadLetterQueue {
-    pub(crate) fn of(&self, source: &str) -> String {
+    pub(crate) fn for_source(&self, source: &str) -> String {
         match self {
             Self::Suffix(suffix) => format!("{source}{suffix}"),
             Self::Fixed(queue) => queue.clone(),
@@ -38,7 +38,7 @@ impl DeadLetterQueue {
 
     /// Whether letters would be consumed by who writes them, and become letters again, without end.
     pub(crate) fn check(&self, consumed: &str) -> Result<(), InvalidSetting> {
-        let queue = self.of(consumed);
+        let queue = self.for_source(consumed);
         let problem = match queue.len() {
             _ if queue == consumed => format!("must not go to {queue:?}, which is consumed"),
             0 => "must go to a queue with a name".to_owned(),
@@ -69,25 +69,25 @@ impl AmqpDeadLetters {
     /// When letters would go to the queue that is consumed, or to none.
     pub fn new(config: &AmqpConfig, queue: DeadLetterQueue) -> Result<Self, InvalidSetting> {
         queue.check(config.queue())?;
-        Ok(Self::over(Arc::new(Publisher::new(Broker::new(config))), config, queue))
+        Ok(Self::with_publisher(Arc::new(Publisher::new(Broker::new(config))), config, queue))
     }
 
-    pub(crate) fn over(publisher: Arc<Publisher>, config: &AmqpConfig, queue: DeadLetterQueue) -> Self {
+    pub(crate) fn with_publisher(publisher: Arc<Publisher>, config: &AmqpConfig, queue: DeadLetterQueue) -> Self {
         Self { publisher, queue, order_key: config.order_key.clone() }
     }
 }
 
 #[async_trait]
 impl DeadLetters for AmqpDeadLetters {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        let delivery = &letter.delivery;
-        let to = self.queue.of(delivery.position().source());
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        let delivery = &dead_letter.delivery;
+        let to = self.queue.for_source(delivery.position().source());
         let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
-        let mut headers = letter.headers();
+        let mut headers = dead_letter.headers();
         if let OrderKey::Header(name) = &self.order_key {
             headers.push((ORDER_HEADER, name.clone()));
         }
-        let published = self.publisher.publish(&to, again(delivery, headers), payload).await;
+        let published = self.publisher.publish(&to, republish_properties(delivery, headers), payload).await;
         published
             .map_err(|error| DeadLetterError::new(format!("to the queue {to:?}: {error}")).with_source(error))
     }

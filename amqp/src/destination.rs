@@ -13,15 +13,15 @@ use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, ErrorKind};
 use tokio::time::timeout;
 
-use crate::client::connection::{Broker, Trouble};
-use crate::client::publisher::{NotPublished, Publisher, Route, fits};
+use crate::client::connection::{Broker, BrokerError};
+use crate::client::publisher::{PublishError, Publisher, Route, fits};
 use crate::config::{AmqpConfig, AmqpConfigBuilder, short};
 use crate::message::PERSISTENT;
 
 /// The most messages under way, and so the most channels: hosted brokers allow a connection few.
 const CHANNELS: usize = 128;
 /// How the headers of a CloudEvent's attributes begin.
-const OF_EVENTS: &str = "cloudEvents_";
+const CLOUD_EVENTS_PREFIX: &str = "cloudEvents_";
 const ACCESS_REFUSED: u16 = 403;
 const NOT_FOUND: u16 = 404;
 const PRECONDITION_FAILED: u16 = 406;
@@ -120,7 +120,7 @@ impl AmqpDestinationBuilder {
         let mut config = broker.build()?;
         // A host that is silent must leave time for the next one.
         let hosts = u32::try_from(config.address.nodes().count()).unwrap_or(u32::MAX);
-        config.limits.connect = patience(&policy).mul_f32(0.9) / hosts;
+        config.limits.connect = confirm_timeout(&policy).mul_f32(0.9) / hosts;
         let publisher = Publisher::with_channels(Broker::new(&config), policy.at_once);
         Ok(AmqpDestination { publisher, exchange: exchange.unwrap_or_default(), routing_key, policy })
     }
@@ -140,7 +140,7 @@ fn is_short(text: &str) -> bool {
 }
 
 /// A delivery ends by itself a little before the relay's time limit, and can still say why.
-fn patience(policy: &DeliveryPolicy) -> Duration {
+fn confirm_timeout(policy: &DeliveryPolicy) -> Duration {
     policy.time_limit - policy.time_limit / 20
 }
 
@@ -161,49 +161,49 @@ impl AmqpDestination {
     }
 
     fn blocked(&self) -> Option<Undelivered> {
-        let why = self.publisher.blocked()?;
-        Some(Undelivered::down(format!("the broker takes no messages: {why}")))
+        let reason = self.publisher.blocked()?;
+        Some(Undelivered::down(format!("the broker takes no messages: {reason}")))
     }
 
-    fn blame(&self, error: NotPublished, key: &str) -> Undelivered {
+    fn classify(&self, error: PublishError, key: &str) -> Undelivered {
         let exchange = &self.exchange;
         // Under another key the destination may well take messages.
-        let of_the_key = if key == self.routing_key { Undelivered::down } else { Undelivered::postponed };
+        let for_key = if key == self.routing_key { Undelivered::down } else { Undelivered::postponed };
         match error {
-            NotPublished::Unroutable(_) if exchange.is_empty() => {
-                of_the_key(format!("there is no queue {key:?}: make it, or correct its name"))
+            PublishError::Unroutable(_) if exchange.is_empty() => {
+                for_key(format!("there is no queue {key:?}: make it, or correct its name"))
             }
-            NotPublished::Unroutable(_) => {
-                of_the_key(format!("no queue takes {key:?} from the exchange {exchange:?}: bind one"))
+            PublishError::Unroutable(_) => {
+                for_key(format!("no queue takes {key:?} from the exchange {exchange:?}: bind one"))
             }
-            NotPublished::Refused if exchange.is_empty() => {
-                of_the_key(format!("the queue {key:?} refuses messages: it is full, or its node is down"))
+            PublishError::Refused if exchange.is_empty() => {
+                for_key(format!("the queue {key:?} refuses messages: it is full, or its node is down"))
             }
-            NotPublished::Refused => of_the_key(format!(
+            PublishError::Refused => for_key(format!(
                 "a queue that the exchange {exchange:?} routes {key:?} to refuses messages: it is full, or its node is down"
             )),
-            NotPublished::Unwritable => Undelivered::failed(
+            PublishError::Unwritable => Undelivered::failed(
                 "its headers are larger than a frame: send fewer, or raise the broker's frame_max",
             ),
-            NotPublished::Trouble(trouble) => match said(&trouble) {
-                Some((PRECONDITION_FAILED, words)) if words.contains("message size") => Undelivered::failed(
-                    format!("it is too large: raise the broker's max_message_size ({words})"),
+            PublishError::Broker(error) => match close_reason(&error) {
+                Some((PRECONDITION_FAILED, reply_text)) if reply_text.contains("message size") => Undelivered::failed(
+                    format!("it is too large: raise the broker's max_message_size ({reply_text})"),
                 ),
                 // The broker's words repeat a header's value.
                 Some((PRECONDITION_FAILED, _)) => Undelivered::failed(
                     "the broker refuses one of its headers, such as `CC` or `BCC`: see the broker's log",
                 ),
-                Some((NOT_FOUND, words)) => {
-                    Undelivered::down(format!("{words}: make the exchange, or correct its name"))
+                Some((NOT_FOUND, reply_text)) => {
+                    Undelivered::down(format!("{reply_text}: make the exchange, or correct its name"))
                 }
-                Some((ACCESS_REFUSED, words)) if words.contains("access to topic") => {
-                    of_the_key(format!("{words}: let this user write with that routing key"))
+                Some((ACCESS_REFUSED, reply_text)) if reply_text.contains("access to topic") => {
+                    for_key(format!("{reply_text}: let this user write with that routing key"))
                 }
-                Some((ACCESS_REFUSED, words)) => {
-                    Undelivered::down(format!("{words}: let this user write to the exchange"))
+                Some((ACCESS_REFUSED, reply_text)) => {
+                    Undelivered::down(format!("{reply_text}: let this user write to the exchange"))
                 }
                 _ => self.blocked().unwrap_or_else(|| {
-                    Undelivered::down(format!("the connection to the broker has failed: {trouble}"))
+                    Undelivered::down(format!("the connection to the broker has failed: {error}"))
                 }),
             },
         }
@@ -211,10 +211,10 @@ impl AmqpDestination {
 }
 
 /// The code and the words with which the broker has closed a channel.
-fn said(trouble: &Trouble) -> Option<(u16, &str)> {
-    let Trouble::Client(error) = trouble else { return None };
-    let ErrorKind::ProtocolError(said) = error.kind() else { return None };
-    Some((said.get_id(), said.get_message().as_str()))
+fn close_reason(error: &BrokerError) -> Option<(u16, &str)> {
+    let BrokerError::Client(error) = error else { return None };
+    let ErrorKind::ProtocolError(close_reason) = error.kind() else { return None };
+    Some((close_reason.get_id(), close_reason.get_message().as_str()))
 }
 
 fn properties(message: &Outgoing) -> Result<BasicProperties, Undelivered> {
@@ -228,7 +228,7 @@ fn properties(message: &Outgoing) -> Result<BasicProperties, Undelivered> {
         headers.insert(short(name), value);
     }
     for (name, value) in message.cloud_event() {
-        let name = format!("{OF_EVENTS}{name}");
+        let name = format!("{CLOUD_EVENTS_PREFIX}{name}");
         if !is_short(&name) {
             return Err(Undelivered::rejected(
                 "the name of a CloudEvent's attribute has more than 243 bytes",
@@ -261,14 +261,14 @@ impl Destination for AmqpDestination {
         if let Some(blocked) = self.blocked() {
             return Err(blocked);
         }
-        let (properties, patience) = (properties(message)?, patience(&self.policy));
-        let route = Route { exchange: &self.exchange, key, mandatory: true, patience };
+        let (properties, confirm_timeout) = (properties(message)?, confirm_timeout(&self.policy));
+        let route = Route { exchange: &self.exchange, key, mandatory: true, confirm_timeout };
         let payload = message.payload().map(AsRef::as_ref).unwrap_or_default();
         let fitting = |frame_max| Some(properties).filter(|properties| fits(properties, frame_max));
-        let published = timeout(patience, self.publisher.publish_by(route, fitting, payload)).await;
+        let published = timeout(confirm_timeout, self.publisher.publish_by(route, fitting, payload)).await;
         published
-            .unwrap_or_else(|_| Err(Trouble::Silence(patience).into()))
-            .map_err(|error| self.blame(error, key))
+            .unwrap_or_else(|_| Err(BrokerError::Timeout(confirm_timeout).into()))
+            .map_err(|error| self.classify(error, key))
     }
 }
 

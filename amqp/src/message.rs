@@ -1,7 +1,7 @@
 //! A message of the broker as Einmal's delivery, and back.
 
-pub(crate) mod kept;
-pub(crate) mod letter;
+pub(crate) mod stored;
+pub(crate) mod dead_letter;
 pub(crate) mod properties;
 
 use std::sync::Arc;
@@ -69,13 +69,13 @@ pub(crate) fn take(queue: Arc<str>, order_key: &OrderKey, native: &mut Native) -
     let payload = Bytes::from(std::mem::take(&mut native.data));
     let properties = std::mem::take(&mut native.properties);
     let table = properties.headers().as_ref().map(FieldTable::inner);
-    let text_of = |name: &str| match table?.get(name)? {
+    let header_text = |name: &str| match table?.get(name)? {
         AMQPValue::LongString(text) => std::str::from_utf8(text.as_bytes()).ok().map(str::to_owned),
         _ => None,
     };
     let message = AmqpMessage {
-        exchange: text_of(EXCHANGE).unwrap_or_else(|| native.exchange.to_string()),
-        routing_key: text_of(ROUTING_KEY).unwrap_or_else(|| native.routing_key.to_string()),
+        exchange: header_text(EXCHANGE).unwrap_or_else(|| native.exchange.to_string()),
+        routing_key: header_text(ROUTING_KEY).unwrap_or_else(|| native.routing_key.to_string()),
         redelivered: native.redelivered,
         properties,
     };
@@ -91,7 +91,7 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
     // Of a quorum queue: how often it was delivered before.
     let before =
         message.properties.headers().as_ref().and_then(|table| table.inner().get("x-delivery-count"));
-    let attempt = before.and_then(whole).and_then(|before| u32::try_from(before.saturating_add(1)).ok());
+    let attempt = before.and_then(integer).and_then(|before| u32::try_from(before.saturating_add(1)).ok());
     let sent_at = *message.properties.timestamp();
     Delivery::new(Position::in_queue(queue), Some(payload))
         .with_key(key)
@@ -133,12 +133,12 @@ fn text(value: &AMQPValue) -> Option<Option<Bytes>> {
         AMQPValue::Timestamp(value) => value.to_string().into(),
         AMQPValue::Void => return Some(None),
         AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) | AMQPValue::DecimalValue(_) => return None,
-        number => whole(number)?.to_string().into(),
+        number => integer(number)?.to_string().into(),
     };
     Some(Some(bytes))
 }
 
-fn whole(value: &AMQPValue) -> Option<i64> {
+fn integer(value: &AMQPValue) -> Option<i64> {
     Some(match value {
         AMQPValue::ShortShortInt(value) => (*value).into(),
         AMQPValue::ShortShortUInt(value) => (*value).into(),
@@ -164,18 +164,18 @@ type Set = fn(BasicProperties, ShortString) -> BasicProperties;
 /// Headers that tell the broker what to do, or are its own counts, and are not for a copy: by the first two it would
 /// send more copies elsewhere, and by the last ones it would take one that comes back from its delay for a message that
 /// goes in circles, and lose it.
-pub(crate) fn is_the_brokers(name: &str) -> bool {
+pub(crate) fn is_broker_header(name: &str) -> bool {
     ["CC", "BCC", "x-delivery-count", "x-acquired-count"].contains(&name)
         || name.starts_with("x-death")
         || name.starts_with("x-first-death-")
         || name.starts_with("x-last-death-")
 }
 
-/// The properties of `delivery` for publishing it once more, with `more` headers. What an earlier letter or return
+/// The properties of `delivery` for publishing it once more, with `extra_headers` headers. What an earlier letter or return
 /// left in them is not for this one.
-pub(crate) fn again<'a>(
+pub(crate) fn republish_properties<'a>(
     delivery: &Delivery,
-    more: impl IntoIterator<Item = (&'a str, String)>,
+    extra_headers: impl IntoIterator<Item = (&'a str, String)>,
 ) -> BasicProperties {
     let mut table = FieldTable::default();
     let mut add = |name: &str, value: String| {
@@ -186,10 +186,10 @@ pub(crate) fn again<'a>(
         add(EXCHANGE, message.exchange.clone());
         add(ROUTING_KEY, message.routing_key.clone());
     }
-    more.into_iter().for_each(|(name, value)| add(name, value));
+    extra_headers.into_iter().for_each(|(name, value)| add(name, value));
     let properties = message.map(|message| message.properties.clone()).unwrap_or_default();
     for (name, value) in properties.headers().iter().flat_map(|table| table.inner()) {
-        if !name.as_str().starts_with(DeadLetter::HEADER_PREFIX) && !is_the_brokers(name.as_str()) {
+        if !name.as_str().starts_with(DeadLetter::HEADER_PREFIX) && !is_broker_header(name.as_str()) {
             table.insert(writable(name), value.clone());
         }
     }
@@ -203,18 +203,18 @@ pub(crate) fn again<'a>(
         (properties.kind(), BasicProperties::with_type),
         (properties.app_id(), BasicProperties::with_app_id),
     ];
-    let kept = BasicProperties::default().with_headers(table).with_delivery_mode(PERSISTENT);
-    let mut kept = copied.into_iter().fold(kept, |kept, (value, set)| match value {
-        Some(value) => set(kept, writable(value)),
-        None => kept,
+    let copy = BasicProperties::default().with_headers(table).with_delivery_mode(PERSISTENT);
+    let mut copy = copied.into_iter().fold(copy, |copy, (value, set)| match value {
+        Some(value) => set(copy, writable(value)),
+        None => copy,
     });
     if let Some(priority) = *properties.priority() {
-        kept = kept.with_priority(priority);
+        copy = copy.with_priority(priority);
     }
     if let Some(timestamp) = *properties.timestamp() {
-        kept = kept.with_timestamp(timestamp);
+        copy = copy.with_timestamp(timestamp);
     }
-    kept
+    copy
 }
 
 #[cfg(test)]
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_of_a_foreign_loop_keeps_its_properties_as_a_dead_letter() {
+    fn message_from_a_custom_loop_keeps_its_properties_as_a_dead_letter() {
         let mut native = Native::mock(7, "shop".into(), "orders".into(), false, b"{}".to_vec());
         let mut headers = FieldTable::default();
         headers.insert("tenant".into(), AMQPValue::LongString("a".into()));
@@ -232,15 +232,15 @@ mod tests {
         let header = |name: &str| delivery.headers().iter().find(|header| *header.0 == *name);
         assert_eq!(header("message-id").unwrap().1.as_ref().unwrap(), "m-1");
 
-        let letter = again(&delivery, vec![("einmal-reason", "rejected".to_owned())]);
-        assert_eq!(letter.message_id().as_ref().unwrap().as_str(), "m-1");
-        let headers = letter.headers().as_ref().unwrap().inner();
+        let dead_letter = republish_properties(&delivery, vec![("einmal-reason", "rejected".to_owned())]);
+        assert_eq!(dead_letter.message_id().as_ref().unwrap().as_str(), "m-1");
+        let headers = dead_letter.headers().as_ref().unwrap().inner();
         let names: Vec<_> = headers.keys().map(ShortString::as_str).collect();
         assert_eq!(names, ["einmal-exchange", "einmal-reason", "einmal-routing-key", "tenant"]);
     }
 
     #[test]
-    fn a_copy_has_nothing_that_the_broker_acts_on_or_the_client_does_not_write() {
+    fn republished_message_drops_broker_headers_and_escapes_nul() {
         let mut native = Native::mock(7, "".into(), "orders".into(), false, Vec::new());
         let mut headers = FieldTable::default();
         for name in [
@@ -256,7 +256,7 @@ mod tests {
             headers.insert(name.into(), AMQPValue::Boolean(true));
         }
         native.properties = BasicProperties::default().with_message_id("m\0".into()).with_headers(headers);
-        let copy = again(&delivery_of("orders", &mut native), Vec::new());
+        let copy = republish_properties(&delivery_of("orders", &mut native), Vec::new());
         assert_eq!(copy.message_id().as_ref().unwrap().as_str(), "m\\0");
         let names: Vec<_> =
             copy.headers().as_ref().unwrap().inner().keys().map(ShortString::as_str).collect();

@@ -12,9 +12,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::prefetch::{Wait, Window};
+use crate::client::prefetch::{RetryWait, PrefetchWindow};
 use crate::client::replies::Replies;
-use crate::client::returns::Returns;
+use crate::client::requeue::Requeuer;
 use crate::names;
 
 /// One channel of the consumer. Its deliveries can be acknowledged on it and nowhere else, so that all that is to be
@@ -22,14 +22,14 @@ use crate::names;
 #[derive(Debug)]
 pub(crate) struct Generation {
     queue: Arc<str>,
-    told: Mutex<Told>,
+    events: Mutex<AckEvents>,
     pub(crate) changed: Notify,
-    over: CancellationToken,
+    ended: CancellationToken,
 }
 
 /// What the task that talks to the broker is told of its deliveries.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct AckEvents {
     pub(crate) settled: Vec<u64>,
     /// Wanted again later, by the broker's own delay; and whether an attempt has just failed.
     pub(crate) returned: Vec<(u64, bool)>,
@@ -39,48 +39,48 @@ pub(crate) struct Told {
 
 impl Generation {
     pub(crate) fn new(queue: Arc<str>) -> Self {
-        let (told, changed, over) = (Mutex::default(), Notify::new(), CancellationToken::new());
-        Self { queue, told, changed, over }
+        let (events, changed, ended) = (Mutex::default(), Notify::new(), CancellationToken::new());
+        Self { queue, events, changed, ended }
     }
 
-    fn told(&self) -> MutexGuard<'_, Told> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn events(&self) -> MutexGuard<'_, AckEvents> {
+        self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What it was told since the last call.
-    pub(crate) fn take(&self) -> Told {
-        std::mem::take(&mut *self.told())
+    pub(crate) fn take(&self) -> AckEvents {
+        std::mem::take(&mut *self.events())
     }
 
     pub(crate) fn end(&self) {
-        self.over.cancel();
+        self.ended.cancel();
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.over.is_cancelled()
+    pub(crate) fn has_ended(&self) -> bool {
+        self.ended.is_cancelled()
     }
 
-    fn give_back(&self, tag: u64, failed: bool) {
-        self.told().returned.push((tag, failed));
+    fn requeue(&self, tag: u64, failed: bool) {
+        self.events().returned.push((tag, failed));
         self.changed.notify_one();
     }
 
     pub(crate) fn settle(&self, tag: u64) {
-        if self.is_over() {
+        if self.has_ended() {
             metrics::counter!(names::STALE_SETTLES, "queue" => Arc::clone(&self.queue)).increment(1);
             return;
         }
-        self.told().settled.push(tag);
+        self.events().settled.push(tag);
         self.changed.notify_one();
     }
 }
 
 /// What an acknowledgement can do beside being sent.
 #[derive(Debug)]
-pub(crate) struct Means {
+pub(crate) struct AckContext {
     pub(crate) replies: Replies,
-    pub(crate) returns: Returns,
-    pub(crate) window: Arc<Window>,
+    pub(crate) requeuer: Requeuer,
+    pub(crate) window: Arc<PrefetchWindow>,
     /// Nothing more is wanted.
     pub(crate) closing: CancellationToken,
 }
@@ -92,28 +92,28 @@ pub struct AmqpAck {
     tag: Option<u64>,
     delivery: Delivery,
     generation: Arc<Generation>,
-    means: Arc<Means>,
+    ack_context: Arc<AckContext>,
     delivered: Instant,
     /// Its place among those that wait for their retry here.
-    waiting: Option<Wait>,
+    waiting: Option<RetryWait>,
 }
 
 impl AmqpAck {
-    pub(crate) fn new(tag: u64, delivery: Delivery, generation: Arc<Generation>, means: Arc<Means>) -> Self {
+    pub(crate) fn new(tag: u64, delivery: Delivery, generation: Arc<Generation>, ack_context: Arc<AckContext>) -> Self {
         let (tag, delivered, waiting) = (Some(tag), Instant::now(), None);
-        Self { tag, delivery, generation, means, delivered, waiting }
+        Self { tag, delivery, generation, ack_context, delivered, waiting }
     }
 
-    async fn give_back(&mut self, delay: Duration, failed: bool) -> bool {
-        let returns = &self.means.returns;
-        if returns.are_the_brokers() {
-            // Lost with its channel, it means another delivery all the same.
+    async fn requeue(&mut self, delay: Duration, failed: bool) -> bool {
+        let requeuer = &self.ack_context.requeuer;
+        if requeuer.uses_broker_delays() {
+            // ChannelError with its channel, it means another delivery all the same.
             if let Some(tag) = self.tag.take() {
-                self.generation.give_back(tag, failed);
+                self.generation.requeue(tag, failed);
             }
             return true;
         }
-        let returned = returns.later(&self.delivery, delay).await || self.wait_behind(delay).await;
+        let returned = requeuer.to_delay_queue(&self.delivery, delay).await || self.wait_then_republish(delay).await;
         if returned && let Some(tag) = self.tag.take() {
             self.generation.settle(tag);
         }
@@ -122,18 +122,18 @@ impl AmqpAck {
 
     /// Where it has no queue to wait in: whether it went behind the others of its own, after it waited here for as long
     /// as it may.
-    async fn wait_behind(&mut self, delay: Duration) -> bool {
-        let window = Arc::clone(&self.means.window);
+    async fn wait_then_republish(&mut self, delay: Duration) -> bool {
+        let window = Arc::clone(&self.ack_context.window);
         self.waiting = None;
-        if self.means.returns.makes_copies()
+        if self.ack_context.requeuer.makes_copies()
             && let Some(hold) = window.hold(self.delivered.elapsed(), delay)
         {
             let _turn = tokio::select! {
-                turn = sleep(hold).then(|()| self.means.returns.turn()) => turn,
-                () = self.generation.over.cancelled() => return false,
-                () = self.means.closing.cancelled() => return false,
+                turn = sleep(hold).then(|()| self.ack_context.requeuer.turn()) => turn,
+                () = self.generation.ended.cancelled() => return false,
+                () = self.ack_context.closing.cancelled() => return false,
             };
-            match self.means.returns.behind(&self.delivery).await {
+            match self.ack_context.requeuer.to_tail(&self.delivery).await {
                 Ok(()) => return true,
                 Err(error) => tracing::warn!(
                     queue = %self.generation.queue, %error,
@@ -157,27 +157,27 @@ impl Ack for AmqpAck {
     /// Where something is to be published first, as the reply to a request, after that is confirmed.
     fn settle_as(mut self, settled: &Settled) {
         let Some(tag) = self.tag.take() else { return };
-        match self.means.replies.of(&self.delivery, settled) {
-            Some(outgoing) => self.means.replies.run(outgoing, Arc::clone(&self.generation), tag),
+        match self.ack_context.replies.outgoing_for(&self.delivery, settled) {
+            Some(outgoing) => self.ack_context.replies.run(outgoing, Arc::clone(&self.generation), tag),
             None => self.generation.settle(tag),
         }
     }
 
     async fn return_later(&mut self, delay: Duration) -> bool {
-        self.give_back(delay, false).await
+        self.requeue(delay, false).await
     }
 
     async fn return_failed(&mut self, delay: Duration) -> bool {
-        self.give_back(delay, true).await
+        self.requeue(delay, true).await
     }
 }
 
 impl Drop for AmqpAck {
     fn drop(&mut self) {
         if let Some(tag) = self.tag.take()
-            && !self.generation.is_over()
+            && !self.generation.has_ended()
         {
-            self.generation.told().dropped.push((tag, self.delivery.clone()));
+            self.generation.events().dropped.push((tag, self.delivery.clone()));
             self.generation.changed.notify_one();
         }
     }
@@ -185,19 +185,19 @@ impl Drop for AmqpAck {
 
 /// What waits for the worker: at most what the broker hands out at once.
 #[derive(Debug, Default)]
-pub(crate) struct Intake {
-    waiting: Mutex<Waiting>,
+pub(crate) struct DeliveryQueue {
+    waiting: Mutex<QueueState>,
     filled: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct QueueState {
     deliveries: VecDeque<Incoming<AmqpAck>>,
     ended: bool,
 }
 
-impl Intake {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+impl DeliveryQueue {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -227,7 +227,7 @@ impl Intake {
 
 /// The deliveries of a consumer, for the worker.
 #[derive(Debug)]
-pub struct AmqpSource(pub(crate) Arc<Intake>);
+pub struct AmqpSource(pub(crate) Arc<DeliveryQueue>);
 
 #[async_trait]
 impl Source for AmqpSource {

@@ -12,12 +12,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::connection::Broker;
 use crate::client::consumer::AmqpConsumer;
-use crate::client::expected::Expected;
+use crate::client::arguments::Expectations;
 use crate::client::publisher::Publisher;
 use crate::config::AmqpConfig;
 use crate::dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 use crate::error::AmqpError;
-use crate::message::kept::{keep, restore};
+use crate::message::stored::{to_stored, from_stored};
 
 /// Why an [`AmqpWorker`] stopped by itself.
 #[derive(Debug, thiserror::Error)]
@@ -37,8 +37,8 @@ pub struct AmqpWorker {
     config: AmqpConfig,
     worker: Arc<Worker>,
     publisher: Arc<Publisher>,
-    letters: Option<DeadLetterQueue>,
-    expected: Option<Expected>,
+    dead_letters: Option<DeadLetterQueue>,
+    expected: Option<Expectations>,
     in_order: bool,
 }
 
@@ -63,13 +63,13 @@ impl AmqpWorker {
     /// instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
         let (health, publisher) = (self.worker.health().clone(), Arc::clone(&self.publisher));
-        let (letters, expected) = (self.letters.clone(), self.expected);
+        let (dead_letters, expected) = (self.dead_letters.clone(), self.expected);
         let worker = Some(Arc::clone(&self.worker));
         let (source, consumer) = AmqpConsumer::start_with(
             &self.config,
             health,
             publisher,
-            letters,
+            dead_letters,
             expected,
             self.in_order,
             worker,
@@ -111,16 +111,16 @@ impl Adapter for AmqpConfig {
         chosen: Chosen<DeadLetterQueue>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<AmqpWorker, InvalidSetting> {
-        let Chosen { mut settings, policy, letters, worker: how, .. } = chosen;
+        let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_max_run(policy.max_run())?;
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
-        let (expected, in_order) = (Some(Expected::of(&policy)), how.lanes != Lanes::None);
-        if let Some(queue) = &letters {
+        let (expected, in_order) = (Some(Expectations::from_policy(&policy)), worker_config.lanes != Lanes::None);
+        if let Some(queue) = &dead_letters {
             queue.check(self.queue())?;
             settings =
-                settings.dead_letters(AmqpDeadLetters::over(Arc::clone(&publisher), &self, queue.clone()));
+                settings.dead_letters(AmqpDeadLetters::with_publisher(Arc::clone(&publisher), &self, queue.clone()));
         }
-        let worker = Arc::new(worker(settings.originals(keep, restore))?);
-        Ok(AmqpWorker { config: self, worker, publisher, letters, expected, in_order })
+        let worker = Arc::new(worker(settings.originals(to_stored, from_stored))?);
+        Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expected, in_order })
     }
 }

@@ -8,11 +8,11 @@
 //! A `session` is one librdkafka client, which is replaced when `topic_ids` finds a recreated topic or `membership`
 //! finds a lost join. `start` checks the offset of a new assignment. `monitor` derives health and lag, with a `probe`.
 
-pub(crate) mod ask;
+pub(crate) mod metadata;
 pub(crate) mod commit;
 pub(crate) mod consumer;
 pub(crate) mod context;
-pub(crate) mod damage;
+pub(crate) mod corrupt_batch;
 pub(crate) mod membership;
 pub(crate) mod monitor;
 pub(crate) mod poll;
@@ -22,8 +22,8 @@ pub(crate) mod resets;
 pub(crate) mod rotation;
 pub(crate) mod scan;
 pub(crate) mod session;
-pub(crate) mod start;
+pub(crate) mod start_offset;
 pub(crate) mod state;
 pub(crate) mod topic_ids;
 pub(crate) mod topics;
-pub(crate) mod trouble;
+pub(crate) mod health;

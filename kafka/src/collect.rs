@@ -73,8 +73,8 @@ pub async fn collect_letters(
             (client.clone(), topic.as_str().into(), mpsc::channel(1));
         let reading = tokio::task::spawn_blocking(move || scan::run(client, topic, &sender));
         while let Some(batch) = batches.recv().await {
-            for answer in operator.collect(&batch, scope, Reading::Copies).await? {
-                match answer {
+            for result in operator.collect(&batch, scope, Reading::Copies).await? {
+                match result {
                     Collected::Stored => copied.stored += 1,
                     Collected::Known => copied.known += 1,
                     Collected::NoScope => copied.without_scope += 1,

@@ -2,9 +2,9 @@
 
 pub(crate) mod check;
 pub(crate) mod features;
-pub(crate) mod login;
-mod pasted;
-pub(crate) mod shown;
+pub(crate) mod credentials;
+mod normalize;
+pub(crate) mod redact;
 
 use std::fmt;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::types::RDKafkaType;
 
-pub use self::pasted::tidy;
-use self::shown::shown;
+pub use self::normalize::tidy;
+use self::redact::redacted;
 use crate::client::topic_ids::DEBUG_CONTEXT;
 
 /// Settings of a consumer. Made by [`KafkaConfig::builder`].
@@ -41,7 +41,7 @@ pub(crate) struct Limits {
     pub(crate) drain: Duration,
     pub(crate) close: Duration,
     pub(crate) commit_every: Duration,
-    pub(crate) commit_trouble_after: Duration,
+    pub(crate) commit_failure_timeout: Duration,
     pub(crate) queue_len: usize,
     pub(crate) queue_bytes: usize,
     pub(crate) pause_after: Duration,
@@ -54,7 +54,7 @@ impl Default for Limits {
             drain: Duration::from_secs(10),
             close: Duration::from_secs(20),
             commit_every: Duration::from_millis(100),
-            commit_trouble_after: Duration::from_secs(30),
+            commit_failure_timeout: Duration::from_secs(30),
             queue_len: 256,
             queue_bytes: 16 * 1024 * 1024,
             pause_after: Duration::from_millis(500),
@@ -138,7 +138,7 @@ impl KafkaConfig {
     }
 
     /// Keeps topics that this pattern finds from being seen by the consumer.
-    pub(crate) fn hide(&mut self, pattern: &str) {
+    pub(crate) fn blacklist(&mut self, pattern: &str) {
         const FIELD: &str = "topic.blacklist";
         let all = self.client.get(FIELD).map_or_else(|| pattern.to_owned(), |set| format!("{set},{pattern}"));
         self.client.set(FIELD, all);
@@ -147,7 +147,7 @@ impl KafkaConfig {
     /// With this as its password from now on.
     pub(crate) fn with_password(&self, password: &str) -> Self {
         let mut config = Self { password: None, ..self.clone() };
-        config.client.set(login::PASSWORD, password);
+        config.client.set(credentials::PASSWORD, password);
         config
     }
 
@@ -178,7 +178,7 @@ impl KafkaConfig {
 impl fmt::Debug for KafkaConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("KafkaConfig");
-        debug.field("client", &shown(&self.client));
+        debug.field("client", &redacted(&self.client));
         debug.field("topics", &self.topics).field("limits", &self.limits).finish_non_exhaustive()
     }
 }
@@ -249,8 +249,8 @@ impl KafkaConfigBuilder {
     }
 
     /// How long commits may fail until the health says so: 30 s by default, 1 s to 1 h.
-    pub const fn commit_trouble_after(mut self, after: Duration) -> Self {
-        self.limits.commit_trouble_after = after;
+    pub const fn commit_failure_timeout(mut self, after: Duration) -> Self {
+        self.limits.commit_failure_timeout = after;
         self
     }
 
@@ -287,8 +287,8 @@ impl KafkaConfigBuilder {
     /// on. The error names the field, and the feature.
     pub fn build(self) -> Result<KafkaConfig, InvalidSetting> {
         let Self { mut client, tls, password, topics, limits } = self;
-        pasted::tidy(&mut client)?;
-        login::set(&mut client, &tls, password.as_ref())?;
+        normalize::tidy(&mut client)?;
+        credentials::set(&mut client, &tls, password.as_ref())?;
         check::limits(&limits)?;
         check::topics(&topics)?;
         let group = check::group(&client)?;
@@ -299,7 +299,7 @@ impl KafkaConfigBuilder {
         check::strategy(&client)?;
         let (session_timeout, max_poll_interval) = check::intervals(&client, &limits)?;
         // Last, for the checks above have better words.
-        check::known(&client, RDKafkaType::RD_KAFKA_CONSUMER)?;
+        check::accepted_by_client(&client, RDKafkaType::RD_KAFKA_CONSUMER)?;
         Ok(KafkaConfig { client, password, topics, group, limits, max_poll_interval, session_timeout })
     }
 }
@@ -307,7 +307,7 @@ impl KafkaConfigBuilder {
 impl fmt::Debug for KafkaConfigBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("KafkaConfigBuilder");
-        debug.field("client", &shown(&self.client));
+        debug.field("client", &redacted(&self.client));
         debug.field("topics", &self.topics).field("limits", &self.limits).finish()
     }
 }

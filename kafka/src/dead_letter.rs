@@ -11,17 +11,17 @@ use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
-use crate::client::context::{Beside, code};
+use crate::client::context::{LogContext, code};
 use crate::client::producer::{
-    Generation, Renewable, TIMEOUTS, compaction_hint, confirmed_by_all, size_setting,
+    Generation, ReplaceableProducer, TIMEOUTS, compaction_hint, idempotent_producer_config, size_setting,
 };
-use crate::config::check::{OF_TOPICS, is_topic, millis, within};
+use crate::config::check::{TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::error::{KafkaError, KafkaErrorKind};
 
-type LetterProducer = FutureProducer<Beside>;
+type DeadLetterProducer = FutureProducer<LogContext>;
 
 /// How long a full queue of the producer is waited for, between two looks at it.
-const QUEUE_FULL: Duration = Duration::from_millis(50);
+const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The client gives up on its own; this is for a client that doesn't.
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -30,7 +30,7 @@ const GRACE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterTopic {
-    /// The message's own topic with this behind it. The default, with `.dead-letter`.
+    /// The message's own topic with this behind it. The default, with `.dead-dead_letter`.
     Suffix(String),
     /// The same for all.
     Fixed(String),
@@ -46,19 +46,19 @@ impl DeadLetterTopic {
     /// Whether letters would be consumed by who writes them, and become letters again, without end.
     pub(crate) fn check(&self, consumed: &[String]) -> Result<(), InvalidSetting> {
         let (Self::Suffix(name) | Self::Fixed(name)) = self;
-        if !is_topic(name) {
-            let problem = format!("must be {OF_TOPICS}, not {name:?}");
+        if !is_valid_topic_name(name) {
+            let problem = format!("must be {TOPIC_NAME_RULE}, not {name:?}");
             return Err(InvalidSetting::new("dead_letters", problem));
         }
         let exact = || consumed.iter().filter(|topic| !topic.starts_with('^'));
-        if let Some(letters) = exact().map(|topic| self.of(topic)).find(|letters| !is_topic(letters)) {
-            let problem = format!("must go to names {OF_TOPICS}, not {letters:?}");
+        if let Some(target) = exact().map(|topic| self.for_source(topic)).find(|target| !is_valid_topic_name(target)) {
+            let problem = format!("must go to names {TOPIC_NAME_RULE}, not {target:?}");
             return Err(InvalidSetting::new("dead_letters", problem));
         }
-        match exact().map(|topic| self.of(topic)).find(|letters| consumed.contains(letters)) {
-            Some(letters) => {
+        match exact().map(|topic| self.for_source(topic)).find(|target| consumed.contains(target)) {
+            Some(target) => {
                 let problem =
-                    format!("must not go to {letters:?}, which is consumed: each would become another one");
+                    format!("must not go to {target:?}, which is consumed: each would become another one");
                 Err(InvalidSetting::new("dead_letters", problem))
             }
             None => Ok(()),
@@ -67,25 +67,25 @@ impl DeadLetterTopic {
 
     /// With a pattern among `consumed`: the pattern of the letters' topics, which it must not find. None if one of
     /// them is consumed by its name, as by who sends letters again: that must be seen.
-    pub(crate) fn to_hide(&self, consumed: &[String]) -> Option<String> {
+    pub(crate) fn blacklist_pattern(&self, consumed: &[String]) -> Option<String> {
         let literal = |name: &str| name.replace('.', "[.]");
         let pattern = match self {
             Self::Suffix(suffix) => format!("{}$", literal(suffix)),
             Self::Fixed(name) => format!("^{}$", literal(name)),
         };
         let (patterns, names): (Vec<_>, Vec<_>) = consumed.iter().partition(|topic| topic.starts_with('^'));
-        (!patterns.is_empty() && !names.into_iter().any(|topic| self.is(topic))).then_some(pattern)
+        (!patterns.is_empty() && !names.into_iter().any(|topic| self.matches(topic))).then_some(pattern)
     }
 
     /// Whether letters go to this topic.
-    fn is(&self, topic: &str) -> bool {
+    fn matches(&self, topic: &str) -> bool {
         match self {
             Self::Suffix(suffix) => topic.ends_with(suffix.as_str()),
             Self::Fixed(name) => topic == name,
         }
     }
 
-    pub(crate) fn of(&self, source: &str) -> String {
+    pub(crate) fn for_source(&self, source: &str) -> String {
         match self {
             Self::Suffix(suffix) => format!("{source}{suffix}"),
             Self::Fixed(topic) => topic.clone(),
@@ -96,7 +96,7 @@ impl DeadLetterTopic {
 /// Publishes dead letters to a topic of the same cluster.
 ///
 /// A letter's payload, key and headers are those of its message, byte for byte, and no payload stays none.
-/// Einmal's own headers come behind them: `einmal-letter-id` (equal when a letter is published twice),
+/// Einmal's own headers come behind them: `einmal-dead_letter-id` (equal when a letter is published twice),
 /// `einmal-reason`, `einmal-detail`, `einmal-scope`, `einmal-id`, `einmal-topic`, `einmal-partition`,
 /// `einmal-offset`, `einmal-attempts`, `einmal-sent-at`, `einmal-first-at` and `einmal-last-at` (microseconds
 /// since 1970). Those that an earlier dead letter left in a message that was sent again are replaced. A header
@@ -106,7 +106,7 @@ pub struct KafkaDeadLetters {
     /// With a pattern: the topics that are consumed by their own name.
     by_name: Option<Vec<String>>,
     timeout: Duration,
-    producer: Renewable<Beside>,
+    producer: ReplaceableProducer<LogContext>,
 }
 
 impl KafkaDeadLetters {
@@ -120,17 +120,17 @@ impl KafkaDeadLetters {
     /// # Errors
     /// When a setting contradicts that, or the client can't be made of them.
     pub fn new(client: &ClientConfig, topic: DeadLetterTopic) -> Result<Self, KafkaError> {
-        Self::logging_in(client, None, topic)
+        Self::with_password(client, None, topic)
     }
 
-    pub(crate) fn logging_in(
+    pub(crate) fn with_password(
         client: &ClientConfig,
         password: Option<Password>,
         topic: DeadLetterTopic,
     ) -> Result<Self, KafkaError> {
         let (config, timeout) = producer_settings(client)
             .map_err(|error| KafkaError::new(KafkaErrorKind::Setup, format!("dead letters: {error}")))?;
-        Ok(Self { topic, by_name: None, timeout, producer: make(config, password)? })
+        Ok(Self { topic, by_name: None, timeout, producer: create_producer(config, password)? })
     }
 
     /// Of a worker that consumes these: a pattern among them can find the topics of its own letters.
@@ -142,32 +142,32 @@ impl KafkaDeadLetters {
     }
 
     /// Whether a pattern has found a topic of letters.
-    fn is_of_letters(&self, source: &str) -> bool {
-        self.topic.is(source)
+    fn is_dead_letter_topic(&self, source: &str) -> bool {
+        self.topic.matches(source)
             && self.by_name.as_ref().is_some_and(|names| !names.iter().any(|name| name == source))
     }
 
-    fn forget_if_dead(&self, generation: Generation, used: &LetterProducer, error: &ClientError) {
+    fn discard_if_failed(&self, generation: Generation, used: &DeadLetterProducer, error: &ClientError) {
         // That is all that it says of a refused login.
-        let may_be_refused = self.producer.asks_for_password() && code(error) == Code::MessageTimedOut;
+        let may_be_refused = self.producer.has_password_provider() && code(error) == Code::MessageTimedOut;
         if may_be_refused || used.client().fatal_error().is_some() {
             self.producer.take(generation);
         }
     }
 
-    async fn send(&self, producer: &LetterProducer, letter: &DeadLetter) -> Result<(), ClientError> {
-        let delivery = &letter.delivery;
-        let topic = self.topic.of(delivery.position().source());
+    async fn send(&self, producer: &DeadLetterProducer, dead_letter: &DeadLetter) -> Result<(), ClientError> {
+        let delivery = &dead_letter.delivery;
+        let topic = self.topic.for_source(delivery.position().source());
         loop {
             let mut record: FutureRecord<'_, [u8], [u8]> =
-                FutureRecord::to(&topic).headers(letter::headers(letter));
+                FutureRecord::to(&topic).headers(letter::headers(dead_letter));
             record.key = delivery.key().map(AsRef::as_ref);
             record.payload = delivery.payload().map(AsRef::as_ref);
             // Not the timestamp: by an old one the topic's retention could delete the letter at once.
             let sent = match producer.send_result(record) {
                 Ok(sent) => sent,
                 Err((ClientError::MessageProduction(Code::QueueFull), _)) => {
-                    tokio::time::sleep(QUEUE_FULL).await;
+                    tokio::time::sleep(QUEUE_FULL_RETRY_DELAY).await;
                     continue;
                 }
                 Err((error, _)) => return Err(error),
@@ -182,9 +182,9 @@ impl KafkaDeadLetters {
 
 #[async_trait]
 impl DeadLetters for KafkaDeadLetters {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        let source = letter.delivery.position().source();
-        if self.is_of_letters(source) {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        let source = dead_letter.delivery.position().source();
+        if self.is_dead_letter_topic(source) {
             // Each letter would be consumed, and become another, without end.
             let problem =
                 format!("{source} holds dead letters itself: leave it out of the pattern that found it");
@@ -192,12 +192,12 @@ impl DeadLetters for KafkaDeadLetters {
         }
         let (generation, producer) = self.producer.get().await.map_err(DeadLetterError::new)?;
         let limit = self.timeout + GRACE;
-        match tokio::time::timeout(limit, self.send(&producer, &letter)).await {
+        match tokio::time::timeout(limit, self.send(&producer, &dead_letter)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                self.forget_if_dead(generation, &producer, &error);
-                let topic = self.topic.of(letter.delivery.position().source());
-                Err(DeadLetterError::new(problem(&error, &topic, &letter)).with_source(error))
+                self.discard_if_failed(generation, &producer, &error);
+                let topic = self.topic.for_source(dead_letter.delivery.position().source());
+                Err(DeadLetterError::new(problem(&error, &topic, &dead_letter)).with_source(error))
             }
             Err(_) => Err(DeadLetterError::new(format!("no answer of the broker in {limit:?}"))),
         }
@@ -225,24 +225,24 @@ impl fmt::Debug for KafkaDeadLetters {
 }
 
 /// What is wrong, and what to do where that is known: a letter that is too large never becomes smaller.
-fn problem(error: &ClientError, topic: &str, letter: &DeadLetter) -> String {
-    if let Some(hint) = compaction_hint(code(error), letter.delivery.key().is_some()) {
+fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter) -> String {
+    if let Some(hint) = compaction_hint(code(error), dead_letter.delivery.key().is_some()) {
         return format!("{error} (topic {topic}). {hint}. Set cleanup.policy=delete on that topic");
     }
     let Some(setting) = size_setting(code(error)) else { return format!("{error} (topic {topic})") };
-    let (size, position) = (letter::size(letter), letter.delivery.position());
+    let (size, position) = (letter::size(dead_letter), dead_letter.delivery.position());
     format!(
         "the letter of {position} is too large for the topic {topic}: raise that topic's {setting}, to {size} at \
          most"
     )
 }
 
-fn make(config: ClientConfig, password: Option<Password>) -> Result<Renewable<Beside>, KafkaError> {
-    Renewable::new(config, password, Beside).started("dead letters")
+fn create_producer(config: ClientConfig, password: Option<Password>) -> Result<ReplaceableProducer<LogContext>, KafkaError> {
+    ReplaceableProducer::new(config, password, LogContext).started("dead letters")
 }
 
 fn producer_settings(client: &ClientConfig) -> Result<(ClientConfig, Duration), InvalidSetting> {
-    let mut config = confirmed_by_all(client)?;
+    let mut config = idempotent_producer_config(client)?;
     let field = TIMEOUTS.into_iter().find(|field| client.get(field).is_some());
     let timeout = millis(client, field.unwrap_or("delivery.timeout.ms"), 30_000)?;
     let bounds = Duration::from_secs(1)..=Duration::from_secs(300);
@@ -258,7 +258,7 @@ fn producer_settings(client: &ClientConfig) -> Result<(ClientConfig, Duration), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::producer::LARGEST;
+    use crate::client::producer::MAX_MESSAGE_BYTES;
 
     fn refused(field: &str, value: &str) -> &'static str {
         let mut client = ClientConfig::new();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_is_confirmed_by_all_and_within_a_bound() {
+    fn producer_requires_acks_all_and_a_bounded_timeout() {
         assert_eq!(refused("acks", "1"), "acks");
         assert_eq!(refused("request.required.acks", "0"), "request.required.acks");
         assert_eq!(refused("enable.idempotence", "false"), "enable.idempotence");
@@ -279,26 +279,26 @@ mod tests {
         let (config, timeout) = producer_settings(&client).unwrap();
         assert_eq!(timeout, Duration::from_secs(7));
         assert_eq!((config.get("group.id"), config.get("acks")), (None, Some("all")));
-        assert!(make(config, None).is_ok());
+        assert!(create_producer(config, None).is_ok());
     }
 
     #[test]
-    fn a_letter_is_compressed_and_its_size_left_to_its_topic() {
+    fn producer_compresses_and_leaves_the_size_limit_to_the_topic() {
         let mut client = ClientConfig::new();
         client.set("message.max.bytes", "1500000");
         let (config, _) = producer_settings(&client).unwrap();
-        assert_eq!(config.get("message.max.bytes"), Some(LARGEST));
+        assert_eq!(config.get("message.max.bytes"), Some(MAX_MESSAGE_BYTES));
         assert_eq!(config.get("compression.type"), Some("gzip"));
-        assert!(make(config, None).is_ok());
+        assert!(create_producer(config, None).is_ok());
         client.set("compression.codec", "none");
         let (config, _) = producer_settings(&client).unwrap();
         assert_eq!((config.get("compression.codec"), config.get("compression.type")), (Some("none"), None));
     }
 
     #[test]
-    fn topics() {
-        assert_eq!(DeadLetterTopic::default().of("orders"), "orders.dead-letter");
-        assert_eq!(DeadLetterTopic::Fixed("all".to_owned()).of("orders"), "all");
+    fn dead_letter_topic_name_is_derived_and_validated() {
+        assert_eq!(DeadLetterTopic::default().for_source("orders"), "orders.dead-letter");
+        assert_eq!(DeadLetterTopic::Fixed("all".to_owned()).for_source("orders"), "all");
         // With the suffix it is longer than a topic's name can be.
         let long = "a".repeat(240);
         assert_eq!(
@@ -309,9 +309,9 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pattern_must_not_find() {
+    fn dead_letter_topics_are_blacklisted_for_pattern_subscriptions() {
         let hidden = |topic: &DeadLetterTopic, consumed: &[&str]| {
-            topic.to_hide(&consumed.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>())
+            topic.blacklist_pattern(&consumed.iter().map(|topic| (*topic).to_owned()).collect::<Vec<_>>())
         };
         let suffix = DeadLetterTopic::default();
         assert_eq!(hidden(&suffix, &["^a.*"]).as_deref(), Some("[.]dead-letter$"));

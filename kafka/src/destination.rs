@@ -1,6 +1,6 @@
 //! A topic as the destination of a relay.
 
-mod cause;
+mod errors;
 mod settings;
 
 use std::fmt;
@@ -16,11 +16,11 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 use tokio::time::{Instant, timeout_at};
 
-use self::cause::Causes;
+use self::errors::ProducerErrors;
 use self::settings::Settings;
 use crate::client::context::code;
-use crate::client::producer::{Generation, Renewable};
-use crate::config::shown::shown;
+use crate::client::producer::{Generation, ReplaceableProducer};
+use crate::config::redact::redacted;
 use crate::worker::KafkaBuildError;
 
 /// So long before the relay's time limit a delivery ends by itself, and can still say why.
@@ -50,12 +50,12 @@ const MARGIN: Duration = Duration::from_millis(100);
 pub struct KafkaDestination {
     topic: String,
     policy: DeliveryPolicy,
-    causes: Causes,
-    batched: Renewable<Causes>,
+    errors: ProducerErrors,
+    batched: ReplaceableProducer<ProducerErrors>,
     /// A broker refuses a whole batch for one record. This one sends each alone, and is made when that first happens.
-    alone: Renewable<Causes>,
+    unbatched: ReplaceableProducer<ProducerErrors>,
     /// How far into a delivery there is still time for that.
-    alone_within: Duration,
+    unbatched_deadline: Duration,
 }
 
 /// Builds a [`KafkaDestination`]. `Debug` shows no passwords, keys and tokens.
@@ -100,15 +100,15 @@ impl KafkaDestinationBuilder {
     /// When a setting is missing or out of bounds, would let a record count as delivered that is not safe, or needs a
     /// feature of this crate that is not turned on.
     pub fn build(self) -> Result<KafkaDestination, KafkaBuildError> {
-        let Settings { batched, alone, alone_within } = Settings::of(&self)?;
-        let (Self { topic, password, policy, .. }, causes) = (self, Causes::of(&batched));
+        let Settings { batched, unbatched, unbatched_deadline } = Settings::new(&self)?;
+        let (Self { topic, password, policy, .. }, errors) = (self, ProducerErrors::new(&batched));
         Ok(KafkaDestination {
-            batched: Renewable::new(batched, password.clone(), causes.clone()).started("a destination")?,
-            alone: Renewable::new(alone, password, causes.clone()),
-            alone_within,
+            batched: ReplaceableProducer::new(batched, password.clone(), errors.clone()).started("a destination")?,
+            unbatched: ReplaceableProducer::new(unbatched, password, errors.clone()),
+            unbatched_deadline,
             topic,
             policy,
-            causes,
+            errors,
         })
     }
 }
@@ -116,14 +116,14 @@ impl KafkaDestinationBuilder {
 impl fmt::Debug for KafkaDestinationBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("KafkaDestinationBuilder");
-        debug.field("client", &shown(&self.client));
+        debug.field("client", &redacted(&self.client));
         debug.field("topic", &self.topic).field("policy", &self.policy).finish_non_exhaustive()
     }
 }
 
-enum NotSent {
+enum SendError {
     /// For its size or its form, or for those of another record in its batch.
-    Refused(Code),
+    RecordRejected(Code),
     Other(Undelivered),
 }
 
@@ -148,10 +148,10 @@ impl KafkaDestination {
         KafkaDestinationBuilder { client, topic: topic.into(), tls, password: None, policy }
     }
 
-    async fn send(&self, by: &Renewable<Causes>, message: &Outgoing, until: Instant) -> Result<(), NotSent> {
-        let down = |why: String| NotSent::Other(Undelivered::down(why));
-        let (generation, producer) = match timeout_at(until, by.get()).await {
-            Ok(made) => made.map_err(down)?,
+    async fn send(&self, producers: &ReplaceableProducer<ProducerErrors>, message: &Outgoing, until: Instant) -> Result<(), SendError> {
+        let down = |reason: String| SendError::Other(Undelivered::down(reason));
+        let (generation, producer) = match timeout_at(until, producers.get()).await {
+            Ok(created) => created.map_err(down)?,
             Err(_) => return Err(down("the function of the password has not answered in time".to_owned())),
         };
         let sent = producer.send_result(self.record(message)).map_err(|(error, _)| code(&error));
@@ -160,7 +160,7 @@ impl KafkaDestination {
         let code = match sent {
             Ok(sent) => match timeout_at(until, sent).await {
                 Ok(Ok(Ok(_))) => {
-                    self.causes.clear();
+                    self.errors.clear();
                     return Ok(());
                 }
                 Ok(Ok(Err((error, _)))) => code(&error),
@@ -169,13 +169,13 @@ impl KafkaDestination {
             },
             Err(code) => code,
         };
-        Err(self.blame(code, message, by, generation))
+        Err(self.classify(code, message, producers, generation))
     }
 
-    fn blame(&self, code: Code, message: &Outgoing, by: &Renewable<Causes>, used: Generation) -> NotSent {
+    fn classify(&self, code: Code, message: &Outgoing, producers: &ReplaceableProducer<ProducerErrors>, used: Generation) -> SendError {
         let topic = &self.topic;
-        NotSent::Other(match (code, message.partition()) {
-            _ if cause::is_of_a_record(code) => return NotSent::Refused(code),
+        SendError::Other(match (code, message.partition()) {
+            _ if errors::is_record_error(code) => return SendError::RecordRejected(code),
             (Code::UnknownPartition, Some(partition)) => {
                 Undelivered::failed(format!("the topic {topic} has no partition {partition}"))
             }
@@ -183,21 +183,21 @@ impl KafkaDestination {
                 "the producer's queue is full: raise queue.buffering.max.messages or queue.buffering.max.kbytes",
             ),
             // The client goes on trying by itself, but not with another password.
-            (Code::MessageTimedOut, _) if !(by.asks_for_password() && self.causes.is_refused()) => {
-                Undelivered::down(self.causes.words(code, topic))
+            (Code::MessageTimedOut, _) if !(producers.has_password_provider() && self.errors.is_refused()) => {
+                Undelivered::down(self.errors.describe(code, topic))
             }
             // A new one asks for the topic and its rights at once, and the old one sends nothing late.
             _ => {
-                let producer = by.take(used);
+                let producer = producers.take(used);
                 if let Some((code, reason)) = producer.as_ref().and_then(|old| old.client().fatal_error()) {
-                    self.causes.fatal(code, &reason);
+                    self.errors.fatal(code, &reason);
                 }
-                let why = self.causes.words(code, topic);
+                let reason = self.errors.describe(code, topic);
                 if let Some(producer) = producer {
-                    self.causes.ended_for(why.clone());
-                    end(producer);
+                    self.errors.set_closed_reason(reason.clone());
+                    close_in_background(producer);
                 }
-                Undelivered::down(why)
+                Undelivered::down(reason)
             }
         })
     }
@@ -228,7 +228,7 @@ fn headers(message: &Outgoing) -> OwnedHeaders {
 }
 
 /// Throws away what it has not sent. On another thread, for that waits for the client's own.
-fn end(producer: FutureProducer<Causes>) {
+fn close_in_background(producer: FutureProducer<ProducerErrors>) {
     let _ = std::thread::Builder::new().name("einmal-kafka-end".to_owned()).spawn(move || drop(producer));
 }
 
@@ -242,15 +242,15 @@ impl Destination for KafkaDestination {
         let began = Instant::now();
         let until = began + self.policy.time_limit.saturating_sub(MARGIN);
         let mut sent = self.send(&self.batched, message, until).await;
-        if let Err(NotSent::Refused(code)) = sent {
-            if began.elapsed() > self.alone_within {
+        if let Err(SendError::RecordRejected(code)) = sent {
+            if began.elapsed() > self.unbatched_deadline {
                 return Err(Undelivered::postponed(format!("its batch was refused: {code}")));
             }
-            sent = self.send(&self.alone, message, until).await;
+            sent = self.send(&self.unbatched, message, until).await;
         }
-        sent.map_err(|not_sent| match not_sent {
-            NotSent::Refused(code) => Undelivered::failed(cause::refusal(code, &self.topic, message)),
-            NotSent::Other(undelivered) => undelivered,
+        sent.map_err(|error| match error {
+            SendError::RecordRejected(code) => Undelivered::failed(errors::describe_rejection(code, &self.topic, message)),
+            SendError::Other(undelivered) => undelivered,
         })
     }
 }

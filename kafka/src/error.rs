@@ -42,12 +42,12 @@ impl KafkaError {
 
     /// Of an error of the client, whose text names the value of a bad setting: that could be a password, so
     /// that only the setting's name is kept.
-    pub(crate) fn of_client(kind: KafkaErrorKind, doing: &str, error: ClientError) -> Self {
+    pub(crate) fn from_client(kind: KafkaErrorKind, action: &str, error: ClientError) -> Self {
         match error {
             ClientError::ClientConfig(_, _, field, _) => {
-                Self::new(kind, format!("{doing}: the client refuses the setting `{field}` or its value"))
+                Self::new(kind, format!("{action}: the client refuses the setting `{field}` or its value"))
             }
-            error => Self { kind, message: format!("{doing}: {error}"), source: Some(Box::new(error)) },
+            error => Self { kind, message: format!("{action}: {error}"), source: Some(Box::new(error)) },
         }
     }
 
@@ -97,12 +97,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_value_of_a_refused_setting_is_not_shown() {
+    fn value_of_a_rejected_setting_is_not_shown() {
         let mut config = ClientConfig::new();
         config.set("sasl.mechanisms", "PLAIN").set("sasl.passwort", "hunter2");
         let error = config.create::<BaseProducer>().map(drop).unwrap_err();
         assert!(error.to_string().contains("hunter2"), "the client's own text shows it: {error}");
-        let error = KafkaError::of_client(KafkaErrorKind::Setup, "could not make the client", error);
+        let error = KafkaError::from_client(KafkaErrorKind::Setup, "could not make the client", error);
         let shown = format!("{error} {error:?} {:?}", error.source().map(ToString::to_string));
         assert!(shown.contains("`sasl.passwort`") && !shown.contains("hunter2"), "{shown}");
     }

@@ -21,15 +21,15 @@ pub(crate) fn detach(topic: Arc<str>, message: &BorrowedMessage<'_>) -> Delivery
         .with_sent_at(message.timestamp().to_millis().and_then(sent_at))
 }
 
-fn headers(of: &impl Headers) -> Vec<Header> {
-    (0..of.count()).map(|at| header(of, at)).collect()
+fn headers(source: &impl Headers) -> Vec<Header> {
+    (0..source.count()).map(|index| header(source, index)).collect()
 }
 
 /// The client panics on a header whose *name* is not UTF-8, and offers no other way to read it. One such
 /// message must not end the thread that all partitions depend on; and no id is looked for under such a name.
-fn header(of: &impl Headers, at: usize) -> Header {
+fn header(source: &impl Headers, index: usize) -> Header {
     let read =
-        || of.try_get(at).map(|header| (Arc::from(header.key), header.value.map(Bytes::copy_from_slice)));
+        || source.try_get(index).map(|header| (Arc::from(header.key), header.value.map(Bytes::copy_from_slice)));
     match catch_unwind(AssertUnwindSafe(read)) {
         Ok(Some(header)) => header,
         Ok(None) | Err(_) => (UNREADABLE.into(), None),
@@ -54,14 +54,14 @@ mod tests {
             self.0.count()
         }
 
-        fn try_get(&self, at: usize) -> Option<Native<'_, &[u8]>> {
-            assert_ne!(at, 1, "a panic that this test is about");
-            self.0.try_get(at)
+        fn try_get(&self, index: usize) -> Option<Native<'_, &[u8]>> {
+            assert_ne!(index, 1, "a panic that this test is about");
+            self.0.try_get(index)
         }
     }
 
     #[test]
-    fn a_header_that_the_client_panics_on_is_marked_and_harms_no_other() {
+    fn header_that_makes_the_client_panic_is_marked_and_others_are_kept() {
         let add = |all: OwnedHeaders, key| all.insert(Native { key, value: Some(key) });
         let all = Unreadable(["a", "b", "c"].into_iter().fold(OwnedHeaders::new(), add));
         let read = headers(&all);

@@ -69,8 +69,8 @@ impl Tracker {
 
     /// Notes that `offset` is settled. False when it was so already, or never received.
     pub(crate) fn done(&mut self, offset: i64) -> bool {
-        let Ok(at) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else { return false };
-        let was_open = self.window.get_mut(at).is_some_and(|(_, done)| !std::mem::replace(done, true));
+        let Ok(index) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else { return false };
+        let was_open = self.window.get_mut(index).is_some_and(|(_, done)| !std::mem::replace(done, true));
         while self.window.front().is_some_and(|(_, done)| *done) {
             self.window.pop_front();
         }
@@ -93,11 +93,11 @@ impl Tracker {
     /// What to commit, if it is more than what is committed already. `None` while a commit is under way: a
     /// second one could overtake it, or be overtaken by its repetition.
     pub(crate) fn due(&self) -> Option<NextOffset> {
-        if self.in_flight.is_some() { None } else { self.due_at_last() }
+        if self.in_flight.is_some() { None } else { self.final_commit_due() }
     }
 
     /// What to commit now or never, a commit under way or not: before the partition is given up.
-    pub(crate) fn due_at_last(&self) -> Option<NextOffset> {
+    pub(crate) fn final_commit_due(&self) -> Option<NextOffset> {
         let mark = self.mark().filter(|mark| Some(*mark) > self.floor)?;
         (Some(mark) > self.in_flight).then_some(mark)
     }
@@ -126,7 +126,7 @@ impl Tracker {
     }
 
     /// Notes that nothing will be heard of the commit under way.
-    pub(crate) fn unanswered(&mut self) {
+    pub(crate) fn abandon_commit(&mut self) {
         self.in_flight = None;
     }
 }
@@ -156,7 +156,7 @@ mod tests {
 
     /// Committed is the *next* offset: after one message of offset 5, a restart reads 6, not 5 and not 7.
     #[test]
-    fn after_one_message_nothing_is_read_again_and_nothing_is_skipped() {
+    fn commit_names_the_offset_after_the_last_settled_message() {
         let mut tracker = received([5]);
         assert_eq!(tracker.due(), None, "nothing is settled");
         assert!(tracker.done(5));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_message_holds_the_mark() {
+    fn unsettled_message_holds_back_the_commit() {
         let mut tracker = received(8..=20);
         for offset in [8, 9, 20, 15, 11, 12] {
             assert!(tracker.done(offset));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_do_not_stop_it() {
+    fn gaps_in_the_log_do_not_hold_back_the_commit() {
         let mut tracker = received([3, 40, 41, 1_000_000]);
         tracker.done(3);
         assert_eq!(commit(&mut tracker), Some(40));
@@ -191,16 +191,16 @@ mod tests {
     }
 
     #[test]
-    fn one_commit_at_a_time_and_a_failed_one_is_computed_anew() {
+    fn only_one_commit_is_in_flight_and_a_failed_one_is_recomputed() {
         let mut tracker = received(0..10);
         tracker.done(0);
         let first = tracker.due().unwrap();
         tracker.committing(first);
         tracker.done(1);
         assert_eq!(tracker.due(), None);
-        assert_eq!(tracker.due_at_last().map(NextOffset::get), Some(2));
+        assert_eq!(tracker.final_commit_due().map(NextOffset::get), Some(2));
         assert!(!tracker.committed(NextOffset::at(7), true), "not ours, and past the mark");
-        assert_eq!(tracker.due_at_last().map(NextOffset::get), Some(2));
+        assert_eq!(tracker.final_commit_due().map(NextOffset::get), Some(2));
         assert!(tracker.committed(first, false));
         assert_eq!(commit(&mut tracker), Some(2), "not the 1 that failed");
         assert!(!tracker.committed(first, true), "a late answer changes nothing");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_received_or_is_done_already_is_not_done() {
+    fn unknown_or_already_settled_offset_is_ignored() {
         let mut tracker = received([5, 6, 9]);
         assert!(!tracker.done(7) && !tracker.done(4) && !tracker.done(10));
         assert!(tracker.done(6));
@@ -223,7 +223,7 @@ mod tests {
         Receive { hole: u8 },
         Finish { which: prop::sample::Index },
         Commit { ok: bool },
-        Answer { ok: bool },
+        Respond { ok: bool },
         Reassign,
     }
 
@@ -232,7 +232,7 @@ mod tests {
             4 => prop_oneof![4 => Just(0u8), 1 => 0..9u8].prop_map(|hole| Step::Receive { hole }),
             5 => any::<prop::sample::Index>().prop_map(|which| Step::Finish { which }),
             2 => any::<bool>().prop_map(|ok| Step::Commit { ok }),
-            2 => any::<bool>().prop_map(|ok| Step::Answer { ok }),
+            2 => any::<bool>().prop_map(|ok| Step::Respond { ok }),
             1 => Just(Step::Reassign),
         ]
     }
@@ -244,13 +244,13 @@ mod tests {
         /// unfinished message and never goes back in one assignment; and when all is done, a commit brings it
         /// to the end.
         #[test]
-        fn scenario_13_any_order_with_any_holes(steps in proptest::collection::vec(step(), 0..120)) {
+        fn commit_never_passes_an_unsettled_message_or_goes_backwards(steps in proptest::collection::vec(step(), 0..120)) {
             let mut log_end = 0i64;
             // What this assignment received, and whether it is done.
             let mut model = BTreeMap::<i64, bool>::new();
             let mut tracker = Tracker::default();
-            let (mut broker, mut told) = (0i64, 0i64);
-            let mut answer = None;
+            let (mut broker, mut confirmed) = (0i64, 0i64);
+            let mut pending_commit = None;
             for step in steps {
                 match step {
                     Step::Receive { hole } => {
@@ -269,30 +269,30 @@ mod tests {
                     }
                     Step::Commit { ok } => {
                         if let Some(next) = tracker.due() {
-                            prop_assert!(answer.is_none(), "one commit at a time");
+                            prop_assert!(pending_commit.is_none(), "one commit at a time");
                             let unfinished = model.iter().find(|(_, done)| !**done).map(|(o, _)| *o);
                             prop_assert!(unfinished.is_none_or(|first| next.get() <= first));
                             let last = model.keys().next_back().copied();
                             prop_assert!(last.is_some_and(|last| next.get() <= last + 1));
-                            prop_assert!(next.get() > told, "backwards or for nothing");
+                            prop_assert!(next.get() > confirmed, "backwards or for nothing");
                             tracker.committing(next);
                             // A commit can be applied and its answer be lost.
                             broker = if ok { next.get() } else { broker };
-                            answer = Some(next);
+                            pending_commit = Some(next);
                         }
                     }
-                    Step::Answer { ok } => {
-                        if let Some(next) = answer.take() {
+                    Step::Respond { ok } => {
+                        if let Some(next) = pending_commit.take() {
                             let ok = ok && broker == next.get();
                             prop_assert!(tracker.committed(next, ok));
-                            told = if ok { next.get() } else { told };
+                            confirmed = if ok { next.get() } else { confirmed };
                         }
                     }
                     Step::Reassign => {
                         tracker = Tracker::default();
                         model.clear();
-                        answer = None;
-                        told = broker;
+                        pending_commit = None;
+                        confirmed = broker;
                         log_end = broker;
                     }
                 }
@@ -301,13 +301,13 @@ mod tests {
             for offset in open {
                 prop_assert!(tracker.done(offset));
             }
-            tracker.unanswered();
+            tracker.abandon_commit();
             if let Some(next) = tracker.due() {
                 tracker.committing(next);
                 prop_assert!(tracker.committed(next, true));
-                told = next.get();
+                confirmed = next.get();
             }
-            prop_assert_eq!(model.keys().next_back().map_or(told, |last| last + 1), told);
+            prop_assert_eq!(model.keys().next_back().map_or(confirmed, |last| last + 1), confirmed);
             prop_assert_eq!((tracker.due(), tracker.span()), (None, 0));
         }
     }

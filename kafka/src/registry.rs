@@ -33,9 +33,9 @@ use tokio::sync::RwLock;
 /// };
 /// ```
 #[derive(Clone)]
-pub struct SchemaRegistry(Arc<Parts>);
+pub struct SchemaRegistry(Arc<RegistryInner>);
 
-struct Parts {
+struct RegistryInner {
     settings: SrSettings,
     types: RwLock<HashMap<u32, SchemaType>>,
     avro: AvroDecoder,
@@ -47,7 +47,7 @@ impl SchemaRegistry {
     #[must_use]
     pub fn new(settings: SrSettings) -> Self {
         let (avro, protobuf) = (AvroDecoder::new(settings.clone()), ProtoDecoder::new(settings.clone()));
-        Self(Arc::new(Parts { settings, types: RwLock::default(), avro, protobuf }))
+        Self(Arc::new(RegistryInner { settings, types: RwLock::default(), avro, protobuf }))
     }
 
     /// The field at `pointer` is a message's id, by its name in the schema. While the registry is away or refuses the
@@ -67,20 +67,20 @@ impl SchemaRegistry {
     /// # Errors
     /// A rejection when it can't be read; a failure that is tried again while the registry is away.
     pub async fn read<T: DeserializeOwned>(&self, context: &Context) -> Result<T, Failure> {
-        let reject = |why: &str| Failure::reject(format!("the payload can't be read: {why}"));
+        let reject = |reason: &str| Failure::reject(format!("the payload can't be read: {reason}"));
         match self.decode(context.delivery(), true).await {
             Ok(value) => serde_json::from_value(value).map_err(|error| match error.to_string() {
                 // Other errors repeat a value.
-                said if said.starts_with("missing field `") => reject(&said),
+                message if message.starts_with("missing field `") => reject(&message),
                 _ => reject("a value is not of the type that is wanted"),
             }),
-            Err(Undecoded::Unreadable(why)) => Err(reject(&why)),
-            Err(Undecoded::NotNow(why)) => Err(Failure::retry(why.to_string())),
+            Err(Undecoded::Unreadable(reason)) => Err(reject(&reason)),
+            Err(Undecoded::NotNow(reason)) => Err(Failure::retry(reason.to_string())),
         }
     }
 
     async fn decode(&self, delivery: &Delivery, with_defaults: bool) -> Result<Value, Undecoded> {
-        let (Parts { avro, protobuf, .. }, payload) = (&*self.0, delivery.payload().map(AsRef::as_ref));
+        let (RegistryInner { avro, protobuf, .. }, payload) = (&*self.0, delivery.payload().map(AsRef::as_ref));
         let BytesResult::Valid(id, content) = get_bytes_result(payload) else {
             return Err(Undecoded::Unreadable("it has no prefix of a schema registry".to_owned()));
         };
@@ -101,7 +101,7 @@ impl SchemaRegistry {
             Err(error) if error.retriable || error.cached => {
                 avro.remove_errors_from_cache();
                 protobuf.remove_errors_from_cache();
-                Err(away(id, &error))
+                Err(unavailable(id, &error))
             }
             _ => {
                 Err(Undecoded::Unreadable(format!("it does not fit its schema {id}, or has NaN or Infinity")))
@@ -119,13 +119,13 @@ impl SchemaRegistry {
             Err(error) if error.cause.as_ref().is_some_and(|cause| cause.contains("error_code: 40403")) => {
                 Err(Undecoded::Unreadable(format!("the registry does not know its schema {id}")))
             }
-            Err(error) => Err(away(id, &error)),
+            Err(error) => Err(unavailable(id, &error)),
         }
     }
 }
 
 /// Without its cause, which can hold the address.
-fn away(id: u32, error: &SRCError) -> Undecoded {
+fn unavailable(id: u32, error: &SRCError) -> Undecoded {
     Undecoded::NotNow(NotNow::new(format!("the schema {id} can't be had: {}", error.error)))
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct Epoch(pub(crate) u64);
 /// Which delivery.
 #[derive(Clone, Debug)]
 pub(crate) struct Ticket {
-    pub(crate) at: Arc<TopicPartition>,
+    pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) offset: i64,
 }
@@ -47,17 +47,17 @@ pub(crate) enum Command {
     /// A delivery was given back unsettled.
     Dropped(Ticket),
     /// How the commit of one partition ended.
-    Committed { at: Arc<TopicPartition>, epoch: Epoch, next: NextOffset, error: Option<RDKafkaErrorCode> },
+    Committed { tp: Arc<TopicPartition>, epoch: Epoch, next: NextOffset, error: Option<RDKafkaErrorCode> },
     /// What the broker answered to a question: whether it did, and which of the missing topics are there.
-    Told { works: bool, there: Vec<String> },
+    Metadata { is_reachable: bool, found_topics: Vec<String> },
     /// The metadata of a partition's committed offset if it has one, or an error if the lookup failed.
-    LookedUp { at: Arc<TopicPartition>, epoch: Epoch, result: Result<Option<String>, ()> },
+    LookedUp { tp: Arc<TopicPartition>, epoch: Epoch, result: Result<Option<String>, ()> },
     /// The ID of the cluster.
     Cluster(String),
     /// The probe's response.
     Probed(probe::Response),
     /// There is room, or much is settled: look for what can be handed out.
-    Room,
+    CapacityFreed,
     /// The client has something to be polled for.
     Poll,
     /// Hand out nothing more.
@@ -67,21 +67,21 @@ pub(crate) enum Command {
 }
 
 /// The thread is woken when so many are settled.
-const MANY: usize = 128;
+const WAKE_THRESHOLD: usize = 128;
 
 /// The way back from what is handed out. Cloning gives another handle of the same.
 #[derive(Clone, Debug)]
-pub(crate) struct WayBack(Arc<Back>);
+pub(crate) struct AckSender(Arc<AckSenderInner>);
 
 #[derive(Debug)]
-struct Back {
+struct AckSenderInner {
     settled: Mutex<Vec<Ticket>>,
     commands: Sender<Command>,
 }
 
-impl WayBack {
+impl AckSender {
     pub(crate) fn new(commands: Sender<Command>) -> Self {
-        Self(Arc::new(Back { settled: Mutex::default(), commands }))
+        Self(Arc::new(AckSenderInner { settled: Mutex::default(), commands }))
     }
 
     fn settled(&self) -> MutexGuard<'_, Vec<Ticket>> {
@@ -90,7 +90,7 @@ impl WayBack {
 
     /// What has been settled since the last call. Nothing wakes the thread for a single one, which would cost
     /// more than all else that is done for a message: it looks often enough for its commits, and is woken for
-    /// every [`MANY`], so that the worker does not wait for that look.
+    /// every [`WAKE_THRESHOLD`], so that the worker does not wait for that look.
     pub(crate) fn take_settled(&self) -> Vec<Ticket> {
         std::mem::take(&mut *self.settled())
     }
@@ -100,23 +100,23 @@ impl WayBack {
 #[derive(Debug)]
 pub struct KafkaAck {
     ticket: Option<Ticket>,
-    span: Arc<Span>,
+    round: Arc<DispatchRound>,
 }
 
 /// What all deliveries share that are handed out of a partition until it is called in.
 #[derive(Debug)]
-pub(crate) struct Span {
+pub(crate) struct DispatchRound {
     pub(crate) assignment: Assignment,
-    pub(crate) back: WayBack,
+    pub(crate) acks: AckSender,
 }
 
-impl Span {
-    pub(crate) fn new(back: WayBack) -> Arc<Self> {
-        Arc::new(Self { assignment: Assignment::default(), back })
+impl DispatchRound {
+    pub(crate) fn new(acks: AckSender) -> Arc<Self> {
+        Arc::new(Self { assignment: Assignment::default(), acks })
     }
 
     pub(crate) fn incoming(self: &Arc<Self>, delivery: Delivery, ticket: Ticket) -> Incoming<KafkaAck> {
-        let ack = KafkaAck { ticket: Some(ticket), span: Arc::clone(self) };
+        let ack = KafkaAck { ticket: Some(ticket), round: Arc::clone(self) };
         Incoming { delivery, assignment: self.assignment.clone(), ack }
     }
 }
@@ -124,12 +124,12 @@ impl Span {
 impl Ack for KafkaAck {
     fn settle(mut self) {
         let settled = {
-            let mut settled = self.span.back.settled();
+            let mut settled = self.round.acks.settled();
             settled.extend(self.ticket.take());
             settled.len()
         };
-        if settled == MANY {
-            let _ = self.span.back.0.commands.send(Command::Room);
+        if settled == WAKE_THRESHOLD {
+            let _ = self.round.acks.0.commands.send(Command::CapacityFreed);
         }
     }
 }
@@ -138,53 +138,53 @@ impl Drop for KafkaAck {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket.take() {
             // At once: what comes behind it in its partition must not be handed out before it.
-            self.span.assignment.closing.cancel();
+            self.round.assignment.closing.cancel();
             // No receiver: the consumer has ended, and the message will be delivered again.
-            let _ = self.span.back.0.commands.send(Command::Dropped(ticket));
+            let _ = self.round.acks.0.commands.send(Command::Dropped(ticket));
         }
     }
 }
 
 /// What waits for the worker. Unlike a channel's, its entries can be taken back when their partition is lost.
 #[derive(Debug)]
-pub(crate) struct Queue {
-    waiting: Mutex<Waiting>,
+pub(crate) struct DeliveryQueue {
+    waiting: Mutex<QueueState>,
     filled: Notify,
     max_len: usize,
     max_bytes: usize,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct QueueState {
     deliveries: VecDeque<Incoming<KafkaAck>>,
     bytes: usize,
     /// The thread wants to hear of room.
-    asked_for_room: bool,
+    wake_on_capacity: bool,
     /// Nothing will come any more.
     ended: bool,
     /// Nothing will be taken any more.
     abandoned: bool,
 }
 
-impl Waiting {
+impl QueueState {
     fn uses_less_than(&self, len: usize, bytes: usize) -> bool {
         self.deliveries.len() < len && self.bytes < bytes
     }
 }
 
-impl Queue {
+impl DeliveryQueue {
     pub(crate) fn new(max_len: usize, max_bytes: usize) -> Self {
         Self { waiting: Mutex::default(), filled: Notify::new(), max_len, max_bytes }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         // Nothing panics while it holds the lock, so there is no half-done change to be afraid of.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds what `take` gives for the room that there is, and wakes the worker once for all of it.
     ///
-    /// When that fills it, [`Command::Room`] is sent as soon as less than half is used: sent with the next taking, it would
+    /// When that fills it, [`Command::CapacityFreed`] is sent as soon as less than half is used: sent with the next taking, it would
     /// wake the thread for each single message.
     pub(crate) fn fill(&self, take: impl FnOnce(Amount) -> Vec<Incoming<KafkaAck>>) {
         let mut waiting = self.lock();
@@ -193,31 +193,31 @@ impl Queue {
         }
         let used = Amount { messages: waiting.deliveries.len(), bytes: waiting.bytes };
         let more = take(Amount { messages: self.max_len, bytes: self.max_bytes } - used);
-        let is_news = !more.is_empty();
+        let added = !more.is_empty();
         waiting.bytes += more.iter().map(|incoming| incoming.delivery.size()).sum::<usize>();
         waiting.deliveries.extend(more);
-        waiting.asked_for_room = !waiting.uses_less_than(self.max_len, self.max_bytes);
+        waiting.wake_on_capacity = !waiting.uses_less_than(self.max_len, self.max_bytes);
         drop(waiting);
-        if is_news {
+        if added {
             self.filled.notify_one();
         }
     }
 
     /// Takes back what `belongs` says belongs to a lost partition.
-    pub(crate) fn take_back(&self, belongs: impl Fn(&Position) -> bool) {
+    pub(crate) fn remove_if(&self, belongs: impl Fn(&Position) -> bool) {
         let mut waiting = self.lock();
         let all = std::mem::take(&mut waiting.deliveries);
-        let (back, kept): (VecDeque<_>, _) = all.into_iter().partition(|i| belongs(i.delivery.position()));
-        waiting.bytes = kept.iter().map(|incoming: &Incoming<_>| incoming.delivery.size()).sum();
-        waiting.deliveries = kept;
+        let (removed, retained): (VecDeque<_>, _) = all.into_iter().partition(|i| belongs(i.delivery.position()));
+        waiting.bytes = retained.iter().map(|incoming: &Incoming<_>| incoming.delivery.size()).sum();
+        waiting.deliveries = retained;
         drop(waiting);
-        drop(back);
+        drop(removed);
     }
 
     /// Ends the source, and takes back what still waits.
     pub(crate) fn end(&self) {
         self.lock().ended = true;
-        self.take_back(|_| true);
+        self.remove_if(|_| true);
         self.filled.notify_one();
     }
 
@@ -230,15 +230,15 @@ impl Queue {
 /// The deliveries of a consumer, for the worker.
 #[derive(Debug)]
 pub struct KafkaSource {
-    pub(crate) queue: Arc<Queue>,
+    pub(crate) queue: Arc<DeliveryQueue>,
     pub(crate) commands: Sender<Command>,
 }
 
 impl KafkaSource {
     /// The next that is wanted still. What is called in is given back instead, and comes again in its order.
     fn take(&self) -> Option<Option<Incoming<KafkaAck>>> {
-        let Queue { max_len, max_bytes, .. } = &*self.queue;
-        let mut called_in = Vec::new();
+        let DeliveryQueue { max_len, max_bytes, .. } = &*self.queue;
+        let mut recalled = Vec::new();
         let mut waiting = self.queue.lock();
         let incoming = loop {
             let Some(incoming) = waiting.deliveries.pop_front() else {
@@ -248,11 +248,11 @@ impl KafkaSource {
             if !incoming.assignment.closing.is_cancelled() {
                 break incoming;
             }
-            called_in.push(incoming);
+            recalled.push(incoming);
         };
         let half_empty = waiting.uses_less_than(max_len.div_ceil(2), max_bytes.div_ceil(2));
-        if half_empty && std::mem::take(&mut waiting.asked_for_room) {
-            let _ = self.commands.send(Command::Room);
+        if half_empty && std::mem::take(&mut waiting.wake_on_capacity) {
+            let _ = self.commands.send(Command::CapacityFreed);
         }
         Some(Some(incoming))
     }
@@ -266,7 +266,7 @@ impl Source for KafkaSource {
         loop {
             // Nothing is taken that is not returned at once, so that nothing is lost when this is dropped.
             match self.take() {
-                Some(answer) => return answer,
+                Some(next) => return next,
                 None => self.queue.filled.notified().await,
             }
         }
@@ -276,8 +276,8 @@ impl Source for KafkaSource {
 impl Drop for KafkaSource {
     fn drop(&mut self) {
         self.queue.lock().abandoned = true;
-        self.queue.take_back(|_| true);
-        let _ = self.commands.send(Command::Room);
+        self.queue.remove_if(|_| true);
+        let _ = self.commands.send(Command::CapacityFreed);
     }
 }
 
@@ -287,55 +287,55 @@ mod tests {
 
     use super::*;
 
-    fn incoming(offset: i64, back: &WayBack) -> Incoming<KafkaAck> {
-        let at = Arc::new(TopicPartition { topic: "t".into(), partition: 0 });
-        let ticket = Ticket { at, epoch: Epoch(1), offset };
+    fn incoming(offset: i64, acks: &AckSender) -> Incoming<KafkaAck> {
+        let tp = Arc::new(TopicPartition { topic: "t".into(), partition: 0 });
+        let ticket = Ticket { tp, epoch: Epoch(1), offset };
         let delivery = Delivery::new(Position::in_log("t", 0, offset), None);
-        Span::new(back.clone()).incoming(delivery, ticket)
+        DispatchRound::new(acks.clone()).incoming(delivery, ticket)
     }
 
-    fn source(len: usize) -> (KafkaSource, WayBack, Receiver<Command>) {
+    fn source(len: usize) -> (KafkaSource, AckSender, Receiver<Command>) {
         let (commands, received) = channel();
-        let queue = Arc::new(Queue::new(len, 1024));
-        (KafkaSource { queue, commands: commands.clone() }, WayBack::new(commands), received)
+        let queue = Arc::new(DeliveryQueue::new(len, 1024));
+        (KafkaSource { queue, commands: commands.clone() }, AckSender::new(commands), received)
     }
 
     #[test]
-    fn a_single_one_that_is_settled_wakes_nobody_and_is_found() {
-        let (_source, back, received) = source(1);
-        incoming(7, &back).ack.settle();
-        drop(incoming(8, &back));
+    fn settles_wake_the_poll_thread_only_at_the_threshold() {
+        let (_source, acks, received) = source(1);
+        incoming(7, &acks).ack.settle();
+        drop(incoming(8, &acks));
         assert!(matches!(received.try_recv(), Ok(Command::Dropped(ticket)) if ticket.offset == 8));
         assert!(received.try_recv().is_err());
-        let settled: Vec<_> = back.take_settled().into_iter().map(|ticket| ticket.offset).collect();
+        let settled: Vec<_> = acks.take_settled().into_iter().map(|ticket| ticket.offset).collect();
         assert_eq!(settled, [7]);
-        assert!(back.take_settled().is_empty());
+        assert!(acks.take_settled().is_empty());
         // But for many at once, which the worker could wait for.
-        let wakings = |count| {
-            (0..count).for_each(|offset| incoming(offset, &back).ack.settle());
+        let wakeups = |count| {
+            (0..count).for_each(|offset| incoming(offset, &acks).ack.settle());
             std::iter::from_fn(|| received.try_recv().ok()).count()
         };
-        assert_eq!((wakings(MANY as i64 - 1), wakings(2 * MANY as i64)), (0, 1));
-        assert_eq!(back.take_settled().len(), 3 * MANY - 1);
+        assert_eq!((wakeups(WAKE_THRESHOLD as i64 - 1), wakeups(2 * WAKE_THRESHOLD as i64)), (0, 1));
+        assert_eq!(acks.take_settled().len(), 3 * WAKE_THRESHOLD - 1);
     }
 
     #[test]
-    fn room_that_was_asked_for_is_announced_once_and_not_for_each_message() {
-        for (len, taken_until_room) in [(1, 1), (2, 2), (4, 3), (5, 3)] {
-            let (source, back, received) = source(len);
-            let is_told = || matches!(received.try_recv(), Ok(Command::Room));
+    fn full_queue_wakes_the_poll_thread_once_when_half_empty() {
+        for (len, taken_until_wake) in [(1, 1), (2, 2), (4, 3), (5, 3)] {
+            let (source, acks, received) = source(len);
+            let was_woken = || matches!(received.try_recv(), Ok(Command::CapacityFreed));
             for offset in (0..5).take(len) {
-                source.queue.fill(|room| {
-                    assert_eq!(room.messages as i64, len as i64 - offset);
-                    vec![incoming(offset, &back)]
+                source.queue.fill(|capacity| {
+                    assert_eq!(capacity.messages as i64, len as i64 - offset);
+                    vec![incoming(offset, &acks)]
                 });
             }
-            let mut kept = Vec::new();
+            let mut retained = Vec::new();
             for taken in 1..=len {
-                kept.extend(source.take().unwrap());
-                assert_eq!(is_told(), taken == taken_until_room, "{taken} of {len}");
+                retained.extend(source.take().unwrap());
+                assert_eq!(was_woken(), taken == taken_until_wake, "{taken} of {len}");
             }
-            assert!(source.take().is_none() && !is_told());
+            assert!(source.take().is_none() && !was_woken());
         }
     }
 }

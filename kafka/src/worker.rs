@@ -9,8 +9,8 @@ use einmal::{InvalidSetting, Settings};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::consumer::KafkaConsumer;
-use crate::client::rotation::Rotation;
-use crate::client::topics::Expected;
+use crate::client::rotation::PasswordRotation;
+use crate::client::topics::Expectations;
 use crate::config::KafkaConfig;
 use crate::dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 use crate::error::KafkaError;
@@ -44,7 +44,7 @@ pub enum KafkaWorkerError {
 pub struct KafkaWorker {
     config: KafkaConfig,
     worker: Arc<Worker>,
-    expected: Expected,
+    expected: Expectations,
     limits: Limits,
 }
 
@@ -69,13 +69,13 @@ impl KafkaWorker {
     /// not given back. Cancel `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
         let health = self.worker.health().clone();
-        let told = (self.expected.clone(), self.limits);
+        let worker_settings = (self.expected.clone(), self.limits);
         if let Some(password) = self.config.password.clone() {
             let (config, worker) = (self.config.clone(), Arc::clone(&self.worker));
-            let (sources, members) = Rotation { config, password, worker, told }.start();
+            let (sources, members) = PasswordRotation { config, password, worker, worker_settings }.start();
             return self.worker.run_member(sources, members, shutdown).await;
         }
-        let (source, consumer) = KafkaConsumer::start_for_worker(&self.config, health.clone(), Some(told))
+        let (source, consumer) = KafkaConsumer::start_for_worker(&self.config, health.clone(), Some(worker_settings))
             .inspect_err(|error| health.fatal(error.to_string()))?;
         self.worker.run_member(source, consumer, shutdown).await
     }
@@ -112,18 +112,18 @@ impl Adapter for KafkaConfig {
         chosen: Chosen<DeadLetterTopic>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<KafkaWorker, KafkaBuildError> {
-        let Chosen { mut settings, policy, letters, worker: WorkerConfig { limits, .. }, .. } = chosen;
+        let Chosen { mut settings, policy, letters: dead_letters, worker: WorkerConfig { limits, .. }, .. } = chosen;
         self.check_max_run(policy.max_run())?;
-        if let Some(topic) = &letters {
+        if let Some(topic) = &dead_letters {
             topic.check(self.topics())?;
-            let published = KafkaDeadLetters::logging_in(&self.client, self.password.clone(), topic.clone())?;
+            let published = KafkaDeadLetters::with_password(&self.client, self.password.clone(), topic.clone())?;
             settings = settings.dead_letters(published.consuming(self.topics()));
         }
         let worker = Arc::new(worker(settings)?);
-        if let Some(pattern) = letters.as_ref().and_then(|letters| letters.to_hide(self.topics())) {
-            self.hide(&pattern);
+        if let Some(pattern) = dead_letters.as_ref().and_then(|dead_letters| dead_letters.blacklist_pattern(self.topics())) {
+            self.blacklist(&pattern);
         }
-        let expected = Expected { remembered: policy.rules().retention, letters };
+        let expected = Expectations { outcome_retention: policy.rules().retention, dead_letters };
         Ok(KafkaWorker { config: self, worker, expected, limits })
     }
 }

@@ -17,14 +17,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
-use crate::acks::{Acks, How, Ready};
-use crate::client::connection::{Broker, Trouble};
-use crate::client::consumer::Stopping;
+use crate::acks::{Acks, AckKind, PendingAck};
+use crate::client::connection::{Broker, BrokerError};
+use crate::client::consumer::StopTokens;
 use crate::client::delivery_limit::{DeliveryLimit, Risk};
-use crate::client::expected::Expected;
+use crate::client::arguments::Expectations;
 use crate::client::inspect::Inspected;
-use crate::client::lost::Lost;
-use crate::client::queues::{Delays, Undeclared, delays_by_itself};
+use crate::client::channel_error::ChannelError;
+use crate::client::queues::{Delays, DeclareError, supports_delayed_retry};
 use crate::client::rescue::{Rescue, backup_id};
 use crate::client::subscription::Subscription;
 use crate::client::wire::Wire;
@@ -33,7 +33,7 @@ use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::message;
 use crate::names;
-use crate::source::{AmqpAck, Generation, Intake, Means};
+use crate::source::{AmqpAck, Generation, DeliveryQueue, AckContext};
 
 /// The name of the consumer's trouble in the health.
 pub(crate) const CONSUMER: &str = "consumer";
@@ -41,16 +41,16 @@ pub(crate) const CONSUMER: &str = "consumer";
 pub(crate) const UNREADABLE: &str = "unreadable";
 /// How long a settled message behind an unsettled one waits for that, so that both go in one acknowledgement. It waits
 /// for one to two of these.
-const STRAGGLER: Duration = Duration::from_millis(4);
+const STRAGGLER_INTERVAL: Duration = Duration::from_millis(4);
 /// When a delivery that was given back unsettled is offered again.
-const OFFER_AGAIN: Duration = Duration::from_secs(1);
+const REDELIVERY_DELAY: Duration = Duration::from_secs(1);
 
 /// All that a channel is served with.
-pub(crate) struct Serving {
+pub(crate) struct ConsumerState {
     pub(crate) broker: Broker,
     pub(crate) config: AmqpConfig,
-    pub(crate) letters: Option<DeadLetterQueue>,
-    pub(crate) expected: Option<Expected>,
+    pub(crate) dead_letters: Option<DeadLetterQueue>,
+    pub(crate) expected: Option<Expectations>,
     /// Whether messages are processed in the order of the queue, or of keys.
     pub(crate) in_order: bool,
     pub(crate) inspected: Mutex<Inspected>,
@@ -58,27 +58,27 @@ pub(crate) struct Serving {
     /// The worker whose store the subscription follows; `None` for a loop of the user's own.
     pub(crate) worker: Option<Arc<Worker>>,
     pub(crate) rescue: Arc<Rescue>,
-    pub(crate) intake: Arc<Intake>,
-    pub(crate) means: Arc<Means>,
+    pub(crate) intake: Arc<DeliveryQueue>,
+    pub(crate) ack_context: Arc<AckContext>,
     pub(crate) replies: TaskTracker,
-    pub(crate) stopping: Stopping,
+    pub(crate) stopping: StopTokens,
     pub(crate) health: HealthCell,
 }
 
 /// Why a channel is not served any more.
-pub(crate) enum Ended {
+pub(crate) enum ChannelEnd {
     /// All that was settled is acknowledged.
-    AsAsked,
+    Shutdown,
     /// Another will do.
-    Lost(Lost),
+    Lost(ChannelError),
     /// Another would end the same.
-    ForGood(AmqpError),
+    Fatal(AmqpError),
 }
 
-type Sending = BoxFuture<'static, Result<(), Trouble>>;
+type AckFuture = BoxFuture<'static, Result<(), BrokerError>>;
 
 /// What one channel has delivered.
-struct Out {
+struct ChannelDeliveries {
     generation: Arc<Generation>,
     assignment: Assignment,
     acks: Acks<Acker>,
@@ -93,20 +93,20 @@ struct Out {
     backups: HashMap<u64, BackupId>,
     /// Given back unsettled, to be offered again then.
     dropped: Vec<(u64, Delivery)>,
-    offer_at: Instant,
+    redeliver_at: Instant,
 }
 
-impl Serving {
+impl ConsumerState {
     /// Connects, and serves a channel until it ends.
-    pub(crate) async fn serve(&self) -> Ended {
+    pub(crate) async fn serve(&self) -> ChannelEnd {
         let connection = match self.broker.connect("consuming").await {
             Ok(connection) => connection,
-            Err(refusal @ Trouble::Refused(_))
+            Err(refusal @ BrokerError::Refused(_))
                 if self.config.login.fail_on_refusal && !self.broker.was_reached() =>
             {
-                return Ended::ForGood(refusal.into_error("the broker refuses the login"));
+                return ChannelEnd::Fatal(refusal.into_error("the broker refuses the login"));
             }
-            Err(trouble) => return Ended::Lost(trouble.into()),
+            Err(error) => return ChannelEnd::Lost(error.into()),
         };
         if let Err(ended) = self.check_delays().await {
             return ended;
@@ -115,54 +115,54 @@ impl Serving {
             let _ = self.origin.set(super::origin::origin(&self.broker, &self.config).await);
         }
         if let Some(queues) = &self.config.queues {
-            match queues.declare(&self.broker, &connection, &self.config, self.letters.as_ref()).await {
+            match queues.declare(&self.broker, &connection, &self.config, self.dead_letters.as_ref()).await {
                 Ok(()) => {}
-                Err(Undeclared::Mismatch(error)) => return Ended::ForGood(error),
-                Err(Undeclared::Trouble(trouble)) => return Ended::Lost(trouble.into()),
+                Err(DeclareError::Mismatch(error)) => return ChannelEnd::Fatal(error),
+                Err(DeclareError::Broker(error)) => return ChannelEnd::Lost(error.into()),
             }
         }
         match self.consume(&connection).await {
             Ok(()) => {
                 self.broker.close(connection).await;
-                Ended::AsAsked
+                ChannelEnd::Shutdown
             }
             Err(lost) if lost.is_stream() => {
                 let problem = format!("the queue {:?} is a stream", self.config.queue());
-                Ended::ForGood(AmqpError::new(AmqpErrorKind::Stream, problem))
+                ChannelEnd::Fatal(AmqpError::new(AmqpErrorKind::Stream, problem))
             }
-            Err(lost) => Ended::Lost(lost),
+            Err(lost) => ChannelEnd::Lost(lost),
         }
     }
 
     /// A broker that does not delay what it is given back would deliver it again at once, without end.
-    async fn check_delays(&self) -> Result<(), Ended> {
-        if !self.config.delays.as_ref().is_some_and(Delays::are_the_brokers) {
+    async fn check_delays(&self) -> Result<(), ChannelEnd> {
+        if !self.config.delays.as_ref().is_some_and(Delays::uses_broker_delays) {
             return Ok(());
         }
         let version = match Wire::version(&self.broker).await {
             Ok(version) => version,
-            Err(trouble) => return Err(Ended::Lost(trouble.into())),
+            Err(error) => return Err(ChannelEnd::Lost(error.into())),
         };
-        if delays_by_itself(&version) {
+        if supports_delayed_retry(&version) {
             return Ok(());
         }
         let problem =
             format!("the broker is RabbitMQ {version}, and delays messages by itself only from 4.3 on");
-        Err(Ended::ForGood(AmqpError::new(AmqpErrorKind::Queues, problem)))
+        Err(ChannelEnd::Fatal(AmqpError::new(AmqpErrorKind::Queues, problem)))
     }
 
-    async fn consume(&self, connection: &Connection) -> Result<(), Lost> {
+    async fn consume(&self, connection: &Connection) -> Result<(), ChannelError> {
         let queue = &self.config.queue;
-        let channel = self.broker.answer(connection.create_channel()).await?;
-        let looks = self.broker.answer(connection.create_channel()).await?;
-        Box::pin(self.inspect(&looks)).await?;
+        let channel = self.broker.with_timeout(connection.create_channel()).await?;
+        let monitor_channel = self.broker.with_timeout(connection.create_channel()).await?;
+        Box::pin(self.inspect(&monitor_channel)).await?;
         // Before it consumes: else the broker hands out all that it has.
-        let prefetch = self.means.window.open();
-        self.broker.answer(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
+        let prefetch = self.ack_context.window.open();
+        self.broker.with_timeout(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
         let subscription = Arc::new(Subscription::new(prefetch));
         let (consumers, new_consumers) = mpsc::unbounded_channel();
 
-        let mut out = Out {
+        let mut deliveries = ChannelDeliveries {
             generation: Arc::new(Generation::new(Arc::clone(queue))),
             // It closes and is never lost: a handler that runs when its channel ends goes on, and its outcome answers
             // the copy that the broker delivers.
@@ -175,40 +175,40 @@ impl Serving {
             rescuing: None,
             backups: HashMap::new(),
             dropped: Vec::new(),
-            offer_at: Instant::now(),
+            redeliver_at: Instant::now(),
         };
         let ended = tokio::select! {
-            ended = self.work(&mut out) => ended,
+            ended = self.work(&mut deliveries) => ended,
             lost = self.follow_store(&channel, &subscription, consumers) => Err(lost),
-            lost = self.watch(&looks, &subscription) => Err(lost),
+            lost = self.monitor(&monitor_channel, &subscription) => Err(lost),
         };
         self.clear_channel_issues();
-        out.generation.end();
-        out.assignment.closing.cancel();
+        deliveries.generation.end();
+        deliveries.assignment.closing.cancel();
         self.intake.clear();
         match ended {
             // The stream of deliveries knows best why.
             Err(lost) => {
-                Err(OptionFuture::from(out.consumer.as_mut().map(why)).await.flatten().unwrap_or(lost))
+                Err(OptionFuture::from(deliveries.consumer.as_mut().map(consumer_error)).await.flatten().unwrap_or(lost))
             }
-            Ok(()) => Ok(self.close(&channel, subscription.tag(), &looks).await?),
+            Ok(()) => Ok(self.close(&channel, subscription.tag(), &monitor_channel).await?),
         }
     }
 
     /// Hands out and acknowledges until it is told to end, or can't go on.
-    async fn work(&self, out: &mut Out) -> Result<(), Lost> {
+    async fn work(&self, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
         let (intake, all) = (&self.stopping.intake, &self.stopping.all);
-        let mut sending: Option<Sending> = None;
-        let mut stragglers = interval(STRAGGLER);
+        let mut sending: Option<AckFuture> = None;
+        let mut stragglers = interval(STRAGGLER_INTERVAL);
         stragglers.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut consuming, mut closing) = (true, false);
         loop {
             if sending.is_none() {
-                let next = out.acks.take_next();
-                sending = (!next.is_empty()).then(|| self.tell(next));
+                let next = deliveries.acks.take_next();
+                sending = (!next.is_empty()).then(|| self.send_acks(next));
             }
-            let is_idle = sending.is_none() && !out.acks.has_news() && self.replies.is_empty();
-            if closing && !consuming && is_idle && self.hear(out) == 0 {
+            let is_idle = sending.is_none() && !deliveries.acks.has_pending() && self.replies.is_empty();
+            if closing && !consuming && is_idle && self.apply_ack_events(deliveries) == 0 {
                 return Ok(());
             }
             tokio::select! {
@@ -217,10 +217,10 @@ impl Serving {
                     sending = None;
                     sent.transpose()?;
                 }
-                () = out.generation.changed.notified() => drop(self.hear(out)),
-                _ = stragglers.tick(), if sending.is_none() && out.acks.has_news() => {
-                    let late = out.acks.take_stragglers();
-                    sending = (!late.is_empty()).then(|| self.tell(late));
+                () = deliveries.generation.changed.notified() => drop(self.apply_ack_events(deliveries)),
+                _ = stragglers.tick(), if sending.is_none() && deliveries.acks.has_pending() => {
+                    let late = deliveries.acks.take_stragglers();
+                    sending = (!late.is_empty()).then(|| self.send_acks(late));
                 }
                 // Not cancelled at the broker: it would give what comes next to another consumer before it has back what
                 // this one never began, and that is the queue's order.
@@ -228,17 +228,17 @@ impl Serving {
                     consuming = false;
                     self.intake.end();
                 }
-                Some(next) = OptionFuture::from(out.consumer.as_mut().map(StreamExt::next)), if consuming => {
-                    self.receive(next, out)?;
+                Some(next) = OptionFuture::from(deliveries.consumer.as_mut().map(StreamExt::next)), if consuming => {
+                    self.receive(next, deliveries)?;
                 }
                 // Only after the previous consumer's last delivery, because tags must arrive in order.
-                Some(consumer) = out.new_consumers.recv(), if consuming && out.consumer.is_none() => {
-                    out.consumer = Some(consumer);
-                    out.delivery_limit = self.delivery_limit();
+                Some(consumer) = deliveries.new_consumers.recv(), if consuming && deliveries.consumer.is_none() => {
+                    deliveries.consumer = Some(consumer);
+                    deliveries.delivery_limit = self.delivery_limit();
                 }
-                () = sleep_until(out.offer_at), if consuming && !out.dropped.is_empty() => {
-                    for (tag, delivery) in std::mem::take(&mut out.dropped) {
-                        self.offer(tag, delivery, out);
+                () = sleep_until(deliveries.redeliver_at), if consuming && !deliveries.dropped.is_empty() => {
+                    for (tag, delivery) in std::mem::take(&mut deliveries.dropped) {
+                        self.offer(tag, delivery, deliveries);
                     }
                 }
                 () = all.cancelled(), if !closing => {
@@ -251,85 +251,85 @@ impl Serving {
     }
 
     /// Hands out `next`, and all deliveries that have already arrived, which the prefetch bounds.
-    fn receive(&self, mut next: Option<lapin::Result<Native>>, out: &mut Out) -> Result<(), Lost> {
+    fn receive(&self, mut next: Option<lapin::Result<Native>>, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
         while let Some(native) = next {
-            self.hand_out(native?, out)?;
-            let Some(more) = out.consumer.as_mut().and_then(|consumer| consumer.next().now_or_never()) else {
+            self.dispatch(native?, deliveries)?;
+            let Some(more) = deliveries.consumer.as_mut().and_then(|consumer| consumer.next().now_or_never()) else {
                 return Ok(());
             };
             next = more;
         }
         // The subscription forgets a consumer before it cancels it. Otherwise the broker has ended it.
-        let ended = out.consumer.take().map(|consumer| consumer.tag());
-        if ended == out.subscription.tag() { Err(Lost::Cancelled) } else { Ok(()) }
+        let ended = deliveries.consumer.take().map(|consumer| consumer.tag());
+        if ended == deliveries.subscription.tag() { Err(ChannelError::Cancelled) } else { Ok(()) }
     }
 
-    fn hand_out(&self, mut native: Native, out: &mut Out) -> Result<(), Lost> {
+    fn dispatch(&self, mut native: Native, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
         let tag = native.delivery_tag;
-        if tag != out.acks.next_tag() {
-            return Err(Lost::Misnumbered);
+        if tag != deliveries.acks.next_tag() {
+            return Err(ChannelError::UnexpectedTag);
         }
         let delivery = message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut native);
         let delivery = self.origin.get().cloned().into_iter().fold(delivery, Delivery::with_origin);
-        out.acks.delivered(native.acker);
-        out.subscription.count_delivery();
-        let (risk, before) = (out.delivery_limit.risk(&delivery), out.rescuing.take());
+        deliveries.acks.delivered(native.acker);
+        deliveries.subscription.count_delivery();
+        let (risk, before) = (deliveries.delivery_limit.risk(&delivery), deliveries.rescuing.take());
         let before = before.filter(|before| !before.is_finished());
         if risk > Risk::None {
-            self.means.window.spent(tag);
-            out.backups.insert(tag, backup_id(&delivery));
+            self.ack_context.window.at_risk(tag);
+            deliveries.backups.insert(tag, backup_id(&delivery));
         } else if before.is_none() {
-            self.offer(tag, delivery, out);
+            self.offer(tag, delivery, deliveries);
             return Ok(());
         }
-        let rescue = Arc::clone(&self.rescue).run(self.incoming(tag, delivery, out), risk, before);
-        out.rescuing = Some(self.replies.spawn(rescue)).filter(|_| self.in_order);
+        let rescue = Arc::clone(&self.rescue).run(self.incoming(tag, delivery, deliveries), risk, before);
+        deliveries.rescuing = Some(self.replies.spawn(rescue)).filter(|_| self.in_order);
         Ok(())
     }
 
-    fn incoming(&self, tag: u64, delivery: Delivery, out: &Out) -> Incoming<AmqpAck> {
-        let ack = AmqpAck::new(tag, delivery.clone(), Arc::clone(&out.generation), self.means.clone());
-        Incoming { delivery, assignment: out.assignment.clone(), ack }
+    fn incoming(&self, tag: u64, delivery: Delivery, deliveries: &ChannelDeliveries) -> Incoming<AmqpAck> {
+        let ack = AmqpAck::new(tag, delivery.clone(), Arc::clone(&deliveries.generation), self.ack_context.clone());
+        Incoming { delivery, assignment: deliveries.assignment.clone(), ack }
     }
 
-    fn offer(&self, tag: u64, delivery: Delivery, out: &Out) {
-        self.intake.push(self.incoming(tag, delivery, out));
+    fn offer(&self, tag: u64, delivery: Delivery, deliveries: &ChannelDeliveries) {
+        self.intake.push(self.incoming(tag, delivery, deliveries));
     }
 
     /// Takes in what became of deliveries; how many.
-    fn hear(&self, out: &mut Out) -> usize {
-        let told = out.generation.take();
-        self.means
+    fn apply_ack_events(&self, deliveries: &mut ChannelDeliveries) -> usize {
+        let events = deliveries.generation.take();
+        self.ack_context
             .window
-            .settled(told.settled.iter().chain(told.returned.iter().map(|(tag, _)| tag)).copied());
-        let count = told.settled.len() + told.returned.len() + told.dropped.len();
-        out.subscription.count_settled(told.settled.len() + told.returned.len());
-        told.settled.iter().filter_map(|tag| out.backups.remove(tag)).for_each(|id| self.rescue.release(id));
+            .settled(events.settled.iter().chain(events.returned.iter().map(|(tag, _)| tag)).copied());
+        let count = events.settled.len() + events.returned.len() + events.dropped.len();
+        deliveries.subscription.count_settled(events.settled.len() + events.returned.len());
+        events.settled.iter().filter_map(|tag| deliveries.backups.remove(tag)).for_each(|id| self.rescue.release(id));
         // A message that goes back to the broker keeps its backup.
-        told.returned.iter().for_each(|(tag, _)| _ = out.backups.remove(tag));
-        told.settled.into_iter().for_each(|tag| out.acks.settle(tag));
-        told.returned.into_iter().for_each(|(tag, failed)| out.acks.give_back(tag, failed));
-        if !told.dropped.is_empty() {
-            out.dropped.extend(told.dropped);
-            out.offer_at = Instant::now() + OFFER_AGAIN;
+        events.returned.iter().for_each(|(tag, _)| _ = deliveries.backups.remove(tag));
+        events.settled.into_iter().for_each(|tag| deliveries.acks.settle(tag));
+        events.returned.into_iter().for_each(|(tag, failed)| deliveries.acks.requeue(tag, failed));
+        if !events.dropped.is_empty() {
+            deliveries.dropped.extend(events.dropped);
+            deliveries.redeliver_at = Instant::now() + REDELIVERY_DELAY;
         }
         count
     }
 
     /// Writes what became of these deliveries. It is not known whether it arrives.
-    fn tell(&self, ready: Vec<Ready<Acker>>) -> Sending {
+    fn send_acks(&self, ready: Vec<PendingAck<Acker>>) -> AckFuture {
         let (queue, broker) = (Arc::clone(&self.config.queue), self.broker.clone());
         async move {
-            let written = ready.iter().map(|Ready { ack, how }| async move {
-                match how {
-                    How::Alone => ack.ack(BasicAckOptions { multiple: false }).await,
-                    How::WithAllBefore => ack.ack(BasicAckOptions { multiple: true }).await,
+            let written = ready.iter().map(|PendingAck { ack, kind }| async move {
+                match kind {
+                    AckKind::Single => ack.ack(BasicAckOptions { multiple: false }).await,
+                    AckKind::Multiple => ack.ack(BasicAckOptions { multiple: true }).await,
                     // From RabbitMQ 4.3 on only a reject counts: towards a longer delay, and towards the queue's limit.
-                    How::Failed => ack.reject(BasicRejectOptions { requeue: true }).await,
-                    How::Returned => ack.nack(BasicNackOptions { multiple: false, requeue: true }).await,
+                    AckKind::Reject => ack.reject(BasicRejectOptions { requeue: true }).await,
+                    AckKind::Nack => ack.nack(BasicNackOptions { multiple: false, requeue: true }).await,
                 }
             });
-            let written = broker.answer(try_join_all(written)).await?;
+            let written = broker.with_timeout(try_join_all(written)).await?;
             let lost = written.iter().filter(|written| !**written).count() as u64;
             let count = |result, count| {
                 metrics::counter!(names::ACKS, "queue" => Arc::clone(&queue), "result" => result)
@@ -344,7 +344,7 @@ impl Serving {
 }
 
 /// What the stream of deliveries says of its end, if it says so soon.
-async fn why(consumer: &mut Consumer) -> Option<Lost> {
+async fn consumer_error(consumer: &mut Consumer) -> Option<ChannelError> {
     let end = async {
         loop {
             match consumer.next().await {

@@ -20,12 +20,12 @@ use crate::error::{AmqpError, AmqpErrorKind};
 
 /// Where the broker is, and how to get in.
 #[derive(Clone)]
-pub(crate) struct Broker(Arc<Parts>);
+pub(crate) struct Broker(Arc<BrokerInner>);
 
-struct Parts {
+struct BrokerInner {
     address: Address,
     /// Which of its nodes answered last.
-    reached: Mutex<Option<usize>>,
+    last_node: Mutex<Option<usize>>,
     password: Option<Password>,
     tls: Tls,
     name: String,
@@ -34,13 +34,13 @@ struct Parts {
 
 /// What went wrong between client and broker, in words for people.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Trouble {
+pub(crate) enum BrokerError {
     #[error("{0}")]
     Client(#[from] lapin::Error),
     #[error("no answer of the broker in {0:?}")]
-    Silence(Duration),
+    Timeout(Duration),
     #[error("{0}")]
-    Odd(String),
+    Other(String),
     #[error(transparent)]
     Password(#[from] NoPassword),
     /// Of user, password or virtual host.
@@ -48,19 +48,19 @@ pub(crate) enum Trouble {
     Refused(String),
 }
 
-impl Trouble {
+impl BrokerError {
     /// For who asks only once.
-    pub(crate) fn into_error(self, what: &str) -> AmqpError {
+    pub(crate) fn into_error(self, action: &str) -> AmqpError {
         let kind =
             if matches!(self, Self::Refused(_)) { AmqpErrorKind::Refused } else { AmqpErrorKind::Broker };
-        AmqpError::new(kind, format!("{what}: {self}")).with_source(self)
+        AmqpError::new(kind, format!("{action}: {self}")).with_source(self)
     }
 
     /// `ACCESS_REFUSED` and `NOT_ALLOWED`. The second is also said of too many connections, which passes.
     fn is_refusal(&self) -> bool {
         let Self::Client(error) = self else { return false };
-        let ErrorKind::ProtocolError(said) = error.kind() else { return false };
-        matches!(said.get_id(), 403 | 530) && !said.get_message().as_str().contains("connection limit")
+        let ErrorKind::ProtocolError(reply) = error.kind() else { return false };
+        matches!(reply.get_id(), 403 | 530) && !reply.get_message().as_str().contains("connection limit")
     }
 }
 
@@ -70,7 +70,7 @@ impl AmqpConfig {
     /// # Errors
     /// When no host answers, or the login is refused.
     pub async fn connect(&self) -> Result<Connection, AmqpError> {
-        Broker::new(self).connect("own").await.map_err(|trouble| trouble.into_error("no connection"))
+        Broker::new(self).connect("own").await.map_err(|error| error.into_error("no connection"))
     }
 }
 
@@ -82,15 +82,15 @@ fn plain(node: &AMQPUri) -> AMQPUri {
 impl Broker {
     pub(crate) fn new(config: &AmqpConfig) -> Self {
         let AmqpConfig { address, login, tls, name, limits, .. } = config.clone();
-        let (password, reached) = (login.password, Mutex::default());
-        Self(Arc::new(Parts { address, reached, password, tls, name, timeout: limits.connect }))
+        let (password, last_node) = (login.password, Mutex::default());
+        Self(Arc::new(BrokerInner { address, last_node, password, tls, name, timeout: limits.connect }))
     }
 
     /// A new connection, called by its purpose in the broker's lists. Without the client's own recovery: it hides
     /// that messages come again, and can end in silence.
-    pub(crate) async fn connect(&self, purpose: &str) -> Result<Connection, Trouble> {
+    pub(crate) async fn connect(&self, purpose: &str) -> Result<Connection, BrokerError> {
         let name = format!("{}, {purpose}", self.0.name);
-        self.in_turn(|node| {
+        self.try_nodes(|node| {
             let properties = ConnectionProperties::default().with_connection_name(name.as_str().into());
             let tls = self.0.address.is_encrypted().then(|| self.0.tls.clone());
             async move {
@@ -108,8 +108,8 @@ impl Broker {
     /// A socket on which nothing has been said yet, encrypted if the address asks for it; and its node, with the login.
     pub(crate) async fn socket(
         &self,
-    ) -> Result<(impl AsyncRead + AsyncWrite + Send + Unpin + 'static, AMQPUri), Trouble> {
-        self.in_turn(|node| async move {
+    ) -> Result<(impl AsyncRead + AsyncWrite + Send + Unpin + 'static, AMQPUri), BrokerError> {
+        self.try_nodes(|node| async move {
             let socket = plain(&node).connect_async(&default_runtime()?).await?;
             match self.0.address.is_encrypted() {
                 true => Ok((encrypt(socket, &node.authority.host, &self.0.tls).await?, node)),
@@ -120,44 +120,44 @@ impl Broker {
     }
 
     /// Tries each node, from the one that answered last.
-    async fn in_turn<T, F>(&self, open: impl Fn(AMQPUri) -> F) -> Result<T, Trouble>
+    async fn try_nodes<T, F>(&self, open: impl Fn(AMQPUri) -> F) -> Result<T, BrokerError>
     where
         F: Future<Output = lapin::Result<T>>,
     {
-        let Parts { address, password, timeout: limit, .. } = &*self.0;
-        let late = |_| Trouble::Odd(format!("the function of the password has not answered in {limit:?}"));
+        let BrokerInner { address, password, timeout: limit, .. } = &*self.0;
+        let timed_out = |_| BrokerError::Other(format!("the function of the password has not answered in {limit:?}"));
         let password = match password {
-            Some(password) => Some(timeout(*limit, password.get()).await.map_err(late)??),
+            Some(password) => Some(timeout(*limit, password.get()).await.map_err(timed_out)??),
             None => None,
         };
         let mut nodes: Vec<_> = address.nodes().cloned().enumerate().collect();
-        nodes.rotate_left(self.reached().unwrap_or_default());
-        let (mut said, mut is_refused) = (Vec::new(), false);
-        for (nth, mut node) in nodes {
+        nodes.rotate_left(self.last_node().unwrap_or_default());
+        let (mut failures, mut is_refused) = (Vec::new(), false);
+        for (index, mut node) in nodes {
             let shown = address.shown([&node]);
             node.authority.userinfo.password = password.clone().unwrap_or(node.authority.userinfo.password);
-            match self.answer(Box::pin(open(node))).await {
+            match self.with_timeout(Box::pin(open(node))).await {
                 Ok(opened) => {
-                    said.iter().for_each(|said| tracing::warn!("{said}; {shown} is used"));
-                    *self.reached() = Some(nth);
+                    failures.iter().for_each(|failure| tracing::warn!("{failure}; {shown} is used"));
+                    *self.last_node() = Some(index);
                     return Ok(opened);
                 }
-                Err(trouble) => {
-                    is_refused |= trouble.is_refusal();
-                    said.push(format!("{shown}: {trouble}"));
+                Err(error) => {
+                    is_refused |= error.is_refusal();
+                    failures.push(format!("{shown}: {error}"));
                 }
             }
         }
-        Err(if is_refused { Trouble::Refused(said.join("; ")) } else { Trouble::Odd(said.join("; ")) })
+        Err(if is_refused { BrokerError::Refused(failures.join("; ")) } else { BrokerError::Other(failures.join("; ")) })
     }
 
-    fn reached(&self) -> MutexGuard<'_, Option<usize>> {
-        self.0.reached.lock().unwrap_or_else(PoisonError::into_inner)
+    fn last_node(&self) -> MutexGuard<'_, Option<usize>> {
+        self.0.last_node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether it was ever let in.
     pub(crate) fn was_reached(&self) -> bool {
-        self.reached().is_some()
+        self.last_node().is_some()
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -165,13 +165,13 @@ impl Broker {
     }
 
     /// What the broker answers, if it does.
-    pub(crate) async fn answer<T>(&self, call: impl Future<Output = lapin::Result<T>>) -> Result<T, Trouble> {
+    pub(crate) async fn with_timeout<T>(&self, call: impl Future<Output = lapin::Result<T>>) -> Result<T, BrokerError> {
         let limit = self.0.timeout;
-        Ok(timeout(limit, call).await.map_err(|_| Trouble::Silence(limit))??)
+        Ok(timeout(limit, call).await.map_err(|_| BrokerError::Timeout(limit))??)
     }
 
     /// Ends a connection in good order, if that can be had soon.
     pub(crate) async fn close(&self, connection: Connection) {
-        let _ = self.answer(connection.close(200, "done".into())).await;
+        let _ = self.with_timeout(connection.close(200, "done".into())).await;
     }
 }

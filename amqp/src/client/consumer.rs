@@ -15,30 +15,30 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::client::channel::{CONSUMER, Ended, Serving, UNREADABLE};
+use crate::client::channel::{CONSUMER, ChannelEnd, ConsumerState, UNREADABLE};
 use crate::client::connection::Broker;
-use crate::client::expected::Expected;
-use crate::client::lost::Lost;
-use crate::client::prefetch::Window;
-use crate::client::publisher::{NotPublished, Publisher};
+use crate::client::arguments::Expectations;
+use crate::client::channel_error::ChannelError;
+use crate::client::prefetch::PrefetchWindow;
+use crate::client::publisher::{PublishError, Publisher};
 use crate::client::replies::Replies;
 use crate::client::rescue::Rescue;
-use crate::client::returns::Returns;
+use crate::client::requeue::Requeuer;
 use crate::client::unreadable;
-use crate::client::watch::TIMED_OUT;
+use crate::client::monitor::TIMED_OUT;
 use crate::config::AmqpConfig;
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::names;
-use crate::source::{AmqpSource, Intake, Means};
+use crate::source::{AmqpSource, DeliveryQueue, AckContext};
 
 /// Between two tries where a message can't be read, and has no place to go to: each uses up a delivery of all that came
 /// with it.
-const NOWHERE: Duration = Duration::from_secs(300);
+const NO_DEAD_LETTER_QUEUE_DELAY: Duration = Duration::from_secs(300);
 /// A channel that lasted for so long was a good one: the next attempt follows soon.
-const GOOD: Duration = Duration::from_secs(30);
+const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// How long removing the last backups may delay the end. One that stays is a dead letter whose redrive runs nothing.
-const LAST_CLEAN_UP: Duration = Duration::from_millis(500);
+const FINAL_CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The waits between attempts to connect. They never end, and each is a random part of its ceiling, so that all the
 /// consumers of a broker that comes back don't come at once.
 pub(crate) const BACKOFF: Backoff =
@@ -48,14 +48,14 @@ pub(crate) const BACKOFF: Backoff =
 /// was not acknowledged is delivered again.
 #[derive(Debug)]
 pub struct AmqpConsumer {
-    stopping: Stopping,
+    stopping: StopTokens,
     task: AbortOnDropHandle<Result<(), AmqpError>>,
     budget: Duration,
 }
 
 /// What the task is asked to do.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Stopping {
+pub(crate) struct StopTokens {
     /// Deliver nothing more.
     pub(crate) intake: CancellationToken,
     /// Acknowledge what is settled, and end.
@@ -110,71 +110,71 @@ impl AmqpConsumer {
         config: &AmqpConfig,
         health: HealthCell,
         publisher: Arc<Publisher>,
-        letters: Option<DeadLetterQueue>,
-        expected: Option<Expected>,
+        dead_letters: Option<DeadLetterQueue>,
+        expected: Option<Expectations>,
         in_order: bool,
         worker: Option<Arc<Worker>>,
     ) -> (AmqpSource, Self) {
         publisher.report_to(health.clone());
-        let (intake, stopping) = (Arc::new(Intake::default()), Stopping::default());
+        let (intake, stopping) = (Arc::new(DeliveryQueue::default()), StopTokens::default());
         let replies = TaskTracker::new();
-        let means = Means {
+        let ack_context = AckContext {
             replies: Replies {
                 publisher: Arc::clone(&publisher),
                 queue: Arc::clone(&config.queue),
                 health: health.clone(),
                 replies: config.replies,
-                letters: letters.clone(),
-                under_way: replies.clone(),
+                dead_letters: dead_letters.clone(),
+                in_flight: replies.clone(),
                 failing: Arc::default(),
             },
-            returns: Returns::new(Arc::clone(&publisher), Arc::clone(&config.queue), config.delays.clone()),
-            window: Arc::new(Window::new(config.limits.prefetch, config.limits.consumer_timeout)),
+            requeuer: Requeuer::new(Arc::clone(&publisher), Arc::clone(&config.queue), config.delays.clone()),
+            window: Arc::new(PrefetchWindow::new(config.limits.prefetch, config.limits.consumer_timeout)),
             closing: stopping.intake.clone(),
         };
         let rescue = Rescue {
             queue: Arc::clone(&config.queue),
             in_order,
-            returns: means.returns.clone(),
+            requeuer: ack_context.requeuer.clone(),
             publisher: Arc::clone(&publisher),
-            dead_letter_queue: letters.as_ref().map(|letters| letters.of(&config.queue)),
+            dead_letter_queue: dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(&config.queue)),
             backups: worker.as_deref().map(Backups::new),
             copied: Mutex::default(),
             backed_up: Mutex::default(),
             intake: Arc::clone(&intake),
             health: health.clone(),
         };
-        let serving = Serving {
+        let state = ConsumerState {
             worker,
             rescue: Arc::new(rescue),
             broker: Broker::new(config),
             config: config.clone(),
-            letters,
+            dead_letters,
             expected,
             in_order,
             inspected: Mutex::default(),
             origin: OnceLock::new(),
             intake: Arc::clone(&intake),
-            means: Arc::new(means),
+            ack_context: Arc::new(ack_context),
             replies,
             stopping: stopping.clone(),
             health: health.clone(),
         };
         let task = tokio::spawn(async move {
-            let kept = tokio::select! {
-                kept = AssertUnwindSafe(keep(&serving)).catch_unwind() => kept,
-                never = serving.rescue.keep_clean() => match never {},
+            let result = tokio::select! {
+                result = AssertUnwindSafe(run(&state)).catch_unwind() => result,
+                never = state.rescue.clean_up_periodically() => match never {},
             };
-            let result = kept.unwrap_or_else(|panic| {
+            let result = result.unwrap_or_else(|panic| {
                 let text = panic_text(&*panic);
                 Err(AmqpError::new(AmqpErrorKind::Panicked, format!("the consumer panicked: {text}")))
             });
             if let Err(error) = &result {
-                tracing::error!(queue = serving.config.queue(), %error, "the consumer has ended");
-                serving.health.fatal(error.to_string());
+                tracing::error!(queue = state.config.queue(), %error, "the consumer has ended");
+                state.health.fatal(error.to_string());
             }
-            serving.intake.end();
-            let _ = tokio::join!(publisher.close(), timeout(LAST_CLEAN_UP, serving.rescue.clean_up()));
+            state.intake.end();
+            let _ = tokio::join!(publisher.close(), timeout(FINAL_CLEAN_UP_TIMEOUT, state.rescue.clean_up()));
             result
         });
         let task = AbortOnDropHandle::new(task);
@@ -196,67 +196,67 @@ impl Member for AmqpConsumer {
 }
 
 /// Serves one channel after the other.
-async fn keep(serving: &Serving) -> Result<(), AmqpError> {
-    let queue = || Arc::clone(&serving.config.queue);
-    serving.health.trouble(CONSUMER, format!("not consuming {:?} yet", serving.config.queue()));
+async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
+    let queue = || Arc::clone(&state.config.queue);
+    state.health.trouble(CONSUMER, format!("not consuming {:?} yet", state.config.queue()));
     let mut failures = 0;
     loop {
         let began = Instant::now();
-        let served = serving.serve().await;
+        let served = state.serve().await;
         metrics::gauge!(names::CONSUMING, "queue" => queue()).set(0);
-        let trouble = match served {
-            Ended::AsAsked => return Ok(()),
-            Ended::ForGood(error) => return Err(error),
-            Ended::Lost(Lost::Narrow | Lost::Paused) => continue,
-            Ended::Lost(trouble) => trouble,
+        let cause = match served {
+            ChannelEnd::Shutdown => return Ok(()),
+            ChannelEnd::Fatal(error) => return Err(error),
+            ChannelEnd::Lost(ChannelError::PrefetchIncreased | ChannelError::Paused) => continue,
+            ChannelEnd::Lost(cause) => cause,
         };
-        if serving.stopping.intake.is_cancelled() {
+        if state.stopping.intake.is_cancelled() {
             // What it had not acknowledged comes again, to whoever has the queue next.
             return Ok(());
         }
-        if let Some(timeout) = trouble.timeout() {
-            let prefetch = serving.means.window.timed_out(timeout);
+        if let Some(timeout) = cause.timeout() {
+            let prefetch = state.ack_context.window.timed_out(timeout);
             let problem = format!(
                 "the broker took back messages that were not acknowledged within {timeout:?}: they wait too long for \
                  their turn, or a handler runs for too long. {prefetch} are taken at once now. Raise the broker's \
                  consumer_timeout, or set a smaller prefetch"
             );
-            serving.health.degrade(TIMED_OUT, problem);
+            state.health.degrade(TIMED_OUT, problem);
         }
-        let is_unreadable = trouble.is_unreadable();
-        failures = if began.elapsed() > GOOD { 1 } else { failures + 1 };
+        let is_unreadable = cause.is_unreadable();
+        failures = if began.elapsed() > STABLE_AFTER { 1 } else { failures + 1 };
         let mut wait = BACKOFF.delay(failures);
         if is_unreadable {
-            let told = |error: &NotPublished| {
+            let report = |error: &PublishError| {
                 let problem = format!("the client can't read a message, which holds up the queue: {error}");
-                tracing::warn!(queue = serving.config.queue(), "{problem}");
-                serving.health.trouble(UNREADABLE, problem);
+                tracing::warn!(queue = state.config.queue(), "{problem}");
+                state.health.trouble(UNREADABLE, problem);
             };
-            let (broker, letters, stop) =
-                (&serving.broker, serving.letters.as_ref(), &serving.stopping.intake);
-            match unreadable::put_aside(broker, &serving.config, letters, told, stop).await {
+            let (broker, dead_letters, stop) =
+                (&state.broker, state.dead_letters.as_ref(), &state.stopping.intake);
+            match unreadable::dead_letter_unreadable(broker, &state.config, dead_letters, report, stop).await {
                 _ if stop.is_cancelled() => return Ok(()),
                 // What ended the channel is out of the way.
                 Ok(1..) => {
-                    serving.health.clear(UNREADABLE);
+                    state.health.clear(UNREADABLE);
                     failures = 0;
                     continue;
                 }
                 Err(error) => {
-                    told(&error);
-                    if serving.letters.is_none() {
-                        wait = NOWHERE;
+                    report(&error);
+                    if state.dead_letters.is_none() {
+                        wait = NO_DEAD_LETTER_QUEUE_DELAY;
                     }
                 }
                 Ok(0) => {}
             }
         }
-        tracing::warn!(queue = serving.config.queue(), %trouble, ?wait, "without the queue; connecting again");
-        serving.health.trouble(CONSUMER, format!("not consuming {:?}: {trouble}", serving.config.queue()));
+        tracing::warn!(queue = state.config.queue(), trouble = %cause, ?wait, "without the queue; connecting again");
+        state.health.trouble(CONSUMER, format!("not consuming {:?}: {cause}", state.config.queue()));
         metrics::counter!(names::RECONNECTS, "queue" => queue()).increment(1);
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            () = serving.stopping.intake.cancelled() => return Ok(()),
+            () = state.stopping.intake.cancelled() => return Ok(()),
         }
     }
 }
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broker_that_is_back_is_tried_within_five_seconds() {
+    fn reconnect_delay_is_at_most_five_seconds() {
         assert!(BACKOFF.ceiling(u32::MAX) <= Duration::from_secs(5));
     }
 }

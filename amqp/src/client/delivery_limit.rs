@@ -18,7 +18,7 @@ const CAUTIOUS: u64 = 3;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Limit {
     /// Its own argument.
-    Told(u64),
+    Declared(u64),
     /// Its broker's default, if that has one.
     Assumed(Option<u64>),
 }
@@ -48,22 +48,22 @@ impl DeliveryLimit {
     pub(crate) const NONE: Self = Self { possible: u64::MAX, high: u64::MAX, imminent: u64::MAX };
 
     /// Published anew, a message goes to the end of its queue, and the broker's own delays for it begin anew: where
-    /// that `costs` something, only as a last resort.
-    pub(crate) fn new(limit: Limit, costs: bool) -> Self {
-        let (Limit::Told(max) | Limit::Assumed(Some(max))) = limit else {
-            return Self { possible: CAUTIOUS, high: if costs { u64::MAX } else { CAUTIOUS }, ..Self::NONE };
+    /// that `republish_has_cost` something, only as a last resort.
+    pub(crate) fn new(limit: Limit, republish_has_cost: bool) -> Self {
+        let (Limit::Declared(max) | Limit::Assumed(Some(max))) = limit else {
+            return Self { possible: CAUTIOUS, high: if republish_has_cost { u64::MAX } else { CAUTIOUS }, ..Self::NONE };
         };
         let imminent = max - max.div_ceil(4);
         let high = match limit {
-            _ if costs => imminent,
-            Limit::Told(_) => max / 2,
+            _ if republish_has_cost => imminent,
+            Limit::Declared(_) => max / 2,
             Limit::Assumed(_) => CAUTIOUS,
         };
         Self { possible: CAUTIOUS.min(max / 2), high, imminent }
     }
 
     pub(crate) fn risk(self, delivery: &Delivery) -> Risk {
-        match returns_of(delivery) {
+        match return_count(delivery) {
             0 => Risk::None,
             returned if returned >= self.imminent => Risk::Imminent,
             returned if returned >= self.high => Risk::High,
@@ -74,7 +74,7 @@ impl DeliveryLimit {
 }
 
 /// How often the message has been returned to its queue. Only quorum queues count that.
-pub(crate) fn returns_of(delivery: &Delivery) -> u64 {
+pub(crate) fn return_count(delivery: &Delivery) -> u64 {
     delivery.attempt_hint().map_or(0, |attempt| attempt.saturating_sub(1).into())
 }
 
@@ -92,15 +92,15 @@ mod tests {
 
     #[test]
     fn message_is_backed_up_early_and_republished_later_where_order_matters() {
-        let unordered = DeliveryLimit::new(Limit::Told(20), false);
+        let unordered = DeliveryLimit::new(Limit::Declared(20), false);
         assert_eq!(
             risks(unordered, [2, 3, 9, 10, 14, 15]),
             [NoRisk, Possible, Possible, High, High, Imminent]
         );
-        let ordered = DeliveryLimit::new(Limit::Told(20), true);
+        let ordered = DeliveryLimit::new(Limit::Declared(20), true);
         assert_eq!(risks(ordered, [2, 3, 14, 15]), [NoRisk, Possible, Possible, Imminent]);
         // The smallest limits too are no reason to publish what was never returned.
-        assert_eq!(risks(DeliveryLimit::new(Limit::Told(0), false), [0, 1]), [NoRisk, Imminent]);
+        assert_eq!(risks(DeliveryLimit::new(Limit::Declared(0), false), [0, 1]), [NoRisk, Imminent]);
         assert_eq!(risks(DeliveryLimit::new(Limit::Assumed(Some(20)), false), [3, 15]), [High, Imminent]);
         assert_eq!(risks(DeliveryLimit::new(Limit::Assumed(None), true), [2, 1_000]), [NoRisk, Possible]);
         assert_eq!(risks(DeliveryLimit::NONE, [1_000]), [NoRisk]);

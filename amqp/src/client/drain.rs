@@ -7,48 +7,48 @@ use std::time::Duration;
 
 use amq_protocol::frame::AMQPFrame;
 use amq_protocol::protocol::AMQPClass;
-use amq_protocol::protocol::basic::{AMQPMethod as OfBasic, Ack, Cancel, Qos};
+use amq_protocol::protocol::basic::{AMQPMethod as BasicMethod, Ack, Cancel, Qos};
 use tokio::time::{sleep, timeout};
 
-use crate::client::close::LAST_ACKS;
-use crate::client::connection::{Broker, Trouble};
-use crate::client::unreadable::{Raw, consume, receive};
+use crate::client::close::ACK_FLUSH_TIME;
+use crate::client::connection::{Broker, BrokerError};
+use crate::client::unreadable::{RawMessage, consume, receive};
 use crate::client::wire::Wire;
 use crate::config::short;
 
 const CONSUMER: &str = "einmal-collect";
 /// When nothing comes for so long, somebody else has taken the rest.
-const QUIET: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Drain(Wire);
 
 impl Drain {
-    pub(crate) async fn open(broker: &Broker) -> Result<Self, Trouble> {
+    pub(crate) async fn open(broker: &Broker) -> Result<Self, BrokerError> {
         Ok(Self(Wire::open(broker, "collecting", None).await?))
     }
 
     /// At most `count`, which is not 0, with their tags.
-    pub(crate) async fn take(&mut self, queue: &str, count: u16) -> Result<Vec<(u64, Raw)>, Trouble> {
+    pub(crate) async fn take(&mut self, queue: &str, count: u16) -> Result<Vec<(u64, RawMessage)>, BrokerError> {
         let wire = &mut self.0;
-        wire.ask(qos(count)).await?;
-        wire.ask(consume(queue, CONSUMER)).await?;
+        wire.call(qos(count)).await?;
+        wire.call(consume(queue, CONSUMER)).await?;
         let (mut taken, mut is_cancelled) = (Vec::new(), false);
         loop {
             let frame = match is_cancelled {
                 true => Some(wire.next().await?),
                 false if taken.len() >= count.into() => None,
-                false => match timeout(QUIET, wire.next()).await {
-                    Err(_) | Ok(Err(Trouble::Silence(_))) => None,
+                false => match timeout(IDLE_TIMEOUT, wire.next()).await {
+                    Err(_) | Ok(Err(BrokerError::Timeout(_))) => None,
                     Ok(frame) => Some(frame?),
                 },
             };
             let Some(frame) = frame else {
                 let cancel = Cancel { consumer_tag: short(CONSUMER), nowait: false };
-                wire.tell(AMQPClass::Basic(OfBasic::Cancel(cancel))).await?;
+                wire.send_method(AMQPClass::Basic(BasicMethod::Cancel(cancel))).await?;
                 is_cancelled = true;
                 continue;
             };
-            if let Some(AMQPFrame::Method(_, AMQPClass::Basic(OfBasic::CancelOk(_)))) = frame.read() {
+            if let Some(AMQPFrame::Method(_, AMQPClass::Basic(BasicMethod::CancelOk(_)))) = frame.read() {
                 return Ok(taken);
             }
             let (tag, message) = receive(wire, &frame, true).await?;
@@ -56,26 +56,26 @@ impl Drain {
         }
     }
 
-    pub(crate) async fn acknowledge(&mut self, tag: u64) -> Result<(), Trouble> {
-        self.0.tell(AMQPClass::Basic(OfBasic::Ack(Ack { delivery_tag: tag, multiple: false }))).await
+    pub(crate) async fn acknowledge(&mut self, tag: u64) -> Result<(), BrokerError> {
+        self.0.send_method(AMQPClass::Basic(BasicMethod::Ack(Ack { delivery_tag: tag, multiple: false }))).await
     }
 
     /// Gives the last acknowledgements the time to reach the queue: see [`close`](super::close).
-    pub(crate) async fn close(mut self, queue: &str) -> Result<(), Trouble> {
+    pub(crate) async fn close(mut self, queue: &str) -> Result<(), BrokerError> {
         for _ in 0..10 {
             // The queue answers this, and so is as slow with it as with them.
-            self.0.ask(look_at(queue)).await?;
-            sleep(LAST_ACKS / 10).await;
+            self.0.call(passive_declare(queue)).await?;
+            sleep(ACK_FLUSH_TIME / 10).await;
         }
         self.0.close().await
     }
 }
 
 fn qos(prefetch_count: u16) -> AMQPClass {
-    AMQPClass::Basic(OfBasic::Qos(Qos { prefetch_count, global: false }))
+    AMQPClass::Basic(BasicMethod::Qos(Qos { prefetch_count, global: false }))
 }
 
-fn look_at(name: &str) -> AMQPClass {
+fn passive_declare(name: &str) -> AMQPClass {
     use amq_protocol::protocol::queue::{AMQPMethod, Declare};
     AMQPClass::Queue(AMQPMethod::Declare(Declare { queue: short(name), passive: true, ..Declare::default() }))
 }

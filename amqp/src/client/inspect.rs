@@ -5,10 +5,10 @@ use std::sync::{MutexGuard, PoisonError};
 
 use lapin::Channel;
 
-use crate::client::channel::Serving;
+use crate::client::channel::ConsumerState;
 use crate::client::delivery_limit::{DeliveryLimit, Limit};
-use crate::client::expected::{self, Known};
-use crate::client::lost::Lost;
+use crate::client::arguments::{self, QueueProperties};
+use crate::client::channel_error::ChannelError;
 use crate::client::subscription::WhenUnused;
 
 /// The health issue of a dead-letter queue that deletes dead letters.
@@ -18,13 +18,13 @@ const LOSSY: &str = "dead-letter queue";
 #[derive(Debug, Default)]
 pub(crate) struct Inspected {
     /// `None` before the first inspection.
-    known: Option<Known>,
+    known: Option<QueueProperties>,
     /// These are not logged again while they apply.
     warnings: Vec<String>,
     loses_dead_letters: bool,
 }
 
-impl Serving {
+impl ConsumerState {
     fn inspected(&self) -> MutexGuard<'_, Inspected> {
         self.inspected.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -43,27 +43,27 @@ impl Serving {
     }
 
     fn declares_queue(&self) -> bool {
-        self.config.queues.as_ref().is_some_and(|queues| queues.has_main())
+        self.config.queues.as_ref().is_some_and(|queues| queues.declares_main_queue())
     }
 
     pub(crate) fn delivery_limit(&self) -> DeliveryLimit {
         let known = self.inspected().known;
         match known.filter(|_| !self.declares_queue()) {
             Some(known) => {
-                let costs = self.in_order || known.drops || self.means.returns.are_the_brokers();
-                DeliveryLimit::new(known.deliveries, costs)
+                let republish_has_cost = self.in_order || known.drops || self.ack_context.requeuer.uses_broker_delays();
+                DeliveryLimit::new(known.deliveries, republish_has_cost)
             }
-            None if self.letters.is_some() => DeliveryLimit::NONE,
+            None if self.dead_letters.is_some() => DeliveryLimit::NONE,
             // A policy can lower the declared limit, and the queue has nowhere to put what it drops.
             None => DeliveryLimit::new(Limit::Assumed(None), true),
         }
     }
 
     /// Updates what is known of the queues, and warns of arguments that can lose messages.
-    pub(crate) async fn inspect(&self, channel: &Channel) -> Result<(), Lost> {
+    pub(crate) async fn inspect(&self, channel: &Channel) -> Result<(), ChannelError> {
         let (previous, mut warnings) = (self.inspected().known, Vec::new());
-        let known = match self.config.queues.as_ref().filter(|queues| queues.has_main()) {
-            Some(declared) => Known {
+        let known = match self.config.queues.as_ref().filter(|queues| queues.declares_main_queue()) {
+            Some(declared) => QueueProperties {
                 deliveries: Limit::Assumed(None),
                 timeout: None,
                 drops: false,
@@ -72,7 +72,7 @@ impl Serving {
             },
             None => {
                 // A missing queue has no arguments to read.
-                self.ask(channel).await?;
+                self.queue_stats(channel).await?;
                 // The broker refuses most of the requests, so they get a connection of their own.
                 let connection = match self.broker.connect("looking at queues").await {
                     Ok(connection) => connection,
@@ -85,34 +85,34 @@ impl Serving {
                     Err(error) => return Err(error.into()),
                 };
                 let (broker, config) = (&self.broker, &self.config);
-                if let Some(letters) = self.letters.as_ref().map(|letters| letters.of(config.queue())) {
-                    let arguments = if expected::is_missing(broker, &connection, &letters).await {
+                if let Some(dead_letters) = self.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(config.queue())) {
+                    let arguments = if arguments::is_missing(broker, &connection, &dead_letters).await {
                         warnings.push(format!(
-                            "the queue {letters} for dead letters is not there: a message that is given up stays \
+                            "the queue {dead_letters} for dead letters is not there: a message that is given up stays \
                              unsettled. Make the queue"
                         ));
                         None
                     } else {
-                        expected::ask(broker, &connection, config, &letters).await
+                        arguments::probe(broker, &connection, config, &dead_letters).await
                     };
-                    let loss = arguments.and_then(|(arguments, _)| dead_letter_loss(&letters, &arguments));
+                    let loss = arguments.and_then(|(arguments, _)| dead_letter_loss(&dead_letters, &arguments));
                     self.inspected().loses_dead_letters = loss.is_some();
                     self.health.set_degraded(LOSSY, loss);
                 }
-                let (known, faults) =
-                    expected::look(broker, &connection, config, self.expected, previous).await;
-                warnings.extend(faults);
+                let (known, warnings) =
+                    arguments::read_queue(broker, &connection, config, self.expected, previous).await;
+                warnings.extend(warnings);
                 broker.close(connection).await;
                 known
             }
         };
         // An unchanged argument must not replace the timeout that the broker has reported since.
         if known.timeout != previous.and_then(|previous| previous.timeout) {
-            self.means.window.learn(known.timeout.unwrap_or(self.config.limits.consumer_timeout));
+            self.ack_context.window.learn(known.timeout.unwrap_or(self.config.limits.consumer_timeout));
         }
-        self.means.returns.allow_copies(!known.drops);
+        self.ack_context.requeuer.allow_copies(!known.drops);
         let ordered = self.expected.filter(|_| self.in_order);
-        warnings.extend(ordered.and_then(|expected| expected.judge_order(self.means.window.timeout())));
+        warnings.extend(ordered.and_then(|expected| expected.check_ordered_backoff(self.ack_context.window.timeout())));
         let mut inspected = self.inspected();
         for warning in warnings.iter().filter(|warning| !inspected.warnings.contains(warning)) {
             tracing::warn!(queue = self.config.queue(), "{warning}");
@@ -124,10 +124,10 @@ impl Serving {
 }
 
 /// Describes how a dead-letter queue with these arguments loses dead letters, if it does.
-fn dead_letter_loss(queue: &str, arguments: &expected::Arguments) -> Option<String> {
+fn dead_letter_loss(queue: &str, arguments: &arguments::Arguments) -> Option<String> {
     let mut causes = Vec::new();
     if !arguments.contains_key("x-dead-letter-exchange") {
-        causes.extend(expected::drops_by(arguments));
+        causes.extend(arguments::drop_head_limits(arguments));
         causes.extend(arguments.contains_key("x-message-ttl").then_some("x-message-ttl"));
     }
     // The messages of an expired queue do not go to its dead-letter exchange.

@@ -19,19 +19,19 @@ use tokio::sync::{RwLock, RwLockReadGuard, Semaphore};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::connection::{Broker, Trouble};
+use crate::client::connection::{Broker, BrokerError};
 use crate::config::short;
 
 /// The most messages of a worker that are under way at once.
 const CHANNELS: usize = 16;
 /// How long a confirmation is waited for. A broker that is short of memory or disk gives none.
-const CONFIRMATION: Duration = Duration::from_secs(30);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 /// The name of the publisher's trouble in the health.
 pub(crate) const BLOCKED: &str = "publishing";
 
 /// Why a message was not published, or is not known to be.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NotPublished {
+pub(crate) enum PublishError {
     #[error("the broker has no queue for {0:?}")]
     Unroutable(String),
     #[error("the broker refused to keep the message")]
@@ -39,7 +39,7 @@ pub(crate) enum NotPublished {
     #[error("its properties hold what can't be written, or are larger than a frame")]
     Unwritable,
     #[error("it could not be published: {0}")]
-    Trouble(#[from] Trouble),
+    Broker(#[from] BrokerError),
 }
 
 /// Where a message goes, and how long its confirmation is waited for.
@@ -48,7 +48,7 @@ pub(crate) struct Route<'a> {
     pub(crate) exchange: &'a str,
     pub(crate) key: &'a str,
     pub(crate) mandatory: bool,
-    pub(crate) patience: Duration,
+    pub(crate) confirm_timeout: Duration,
 }
 
 /// Publishes to one broker, over a connection of its own that is made when it is needed.
@@ -57,28 +57,28 @@ pub(crate) struct Publisher {
     health: OnceLock<HealthCell>,
     permits: Semaphore,
     idle: Mutex<Vec<Channel>>,
-    link: RwLock<Link>,
+    state: RwLock<ConnectionState>,
     /// The largest frame that the broker takes.
     frame_max: AtomicU32,
 }
 
 #[derive(Default)]
-struct Link {
-    open: Option<Open>,
+struct ConnectionState {
+    open: Option<OpenConnection>,
     /// When connecting last failed, and why.
     failure: Option<(Instant, String)>,
 }
 
-impl Link {
-    fn connected(&self) -> Option<&Open> {
+impl ConnectionState {
+    fn connected(&self) -> Option<&OpenConnection> {
         self.open.as_ref().filter(|open| open.connection.status().connected())
     }
 }
 
-struct Open {
+struct OpenConnection {
     connection: Connection,
     /// What the broker said when it last stopped taking messages.
-    blocked_for: Arc<Mutex<String>>,
+    blocked_reason: Arc<Mutex<String>>,
     _events: AbortOnDropHandle<()>,
 }
 
@@ -93,7 +93,7 @@ impl Publisher {
             health: OnceLock::new(),
             permits: Semaphore::new(channels),
             idle: Mutex::new(Vec::new()),
-            link: RwLock::default(),
+            state: RwLock::default(),
             frame_max: AtomicU32::new(0),
         }
     }
@@ -112,96 +112,96 @@ impl Publisher {
         queue: &str,
         properties: BasicProperties,
         payload: &[u8],
-    ) -> Result<(), NotPublished> {
+    ) -> Result<(), PublishError> {
         // A client that waits for its reply without a queue can be reached, and counts as no route all the same.
         let mandatory = !queue.starts_with("amq.rabbitmq.reply-to.");
-        let route = Route { exchange: "", key: queue, mandatory, patience: CONFIRMATION };
+        let route = Route { exchange: "", key: queue, mandatory, confirm_timeout: CONFIRM_TIMEOUT };
         self.publish_by(route, |frame_max| writable(properties, frame_max), payload).await
     }
 
     /// The same by any route, with the `properties` that fit into a frame of the size that they are told.
     pub(crate) async fn publish_by(
         &self,
-        Route { exchange, key, mandatory, patience }: Route<'_>,
+        Route { exchange, key, mandatory, confirm_timeout }: Route<'_>,
         properties: impl FnOnce(u32) -> Option<BasicProperties>,
         payload: &[u8],
-    ) -> Result<(), NotPublished> {
+    ) -> Result<(), PublishError> {
         // Never closed, so there always is one.
         let _permit = self.permits.acquire().await;
         // It goes back only when nothing of it is under way any more.
         let channel = self.channel().await?;
         let Some(properties) = properties(self.frame_max.load(Ordering::Relaxed)) else {
             self.idle().push(channel);
-            return Err(NotPublished::Unwritable);
+            return Err(PublishError::Unwritable);
         };
         let options = BasicPublishOptions { mandatory, immediate: false };
         let confirmed = async {
             let published = channel.basic_publish(short(exchange), short(key), options, payload, properties);
             published.await?.await
         };
-        let confirmation = timeout(patience, confirmed).await;
-        let confirmation = confirmation.map_err(|_| Trouble::Silence(patience))?.map_err(Trouble::from)?;
+        let confirmation = timeout(confirm_timeout, confirmed).await;
+        let confirmation = confirmation.map_err(|_| BrokerError::Timeout(confirm_timeout))?.map_err(BrokerError::from)?;
         self.idle().push(channel);
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
-            Confirmation::Ack(Some(_)) => Err(NotPublished::Unroutable(key.to_owned())),
-            Confirmation::Nack(_) | Confirmation::NotRequested => Err(NotPublished::Refused),
+            Confirmation::Ack(Some(_)) => Err(PublishError::Unroutable(key.to_owned())),
+            Confirmation::Nack(_) | Confirmation::NotRequested => Err(PublishError::Refused),
         }
     }
 
     /// Why the broker takes no messages, while it says so.
     pub(crate) fn blocked(&self) -> Option<String> {
-        let link = self.link.try_read().ok()?;
-        let open = link.connected().filter(|open| open.connection.status().blocked())?;
-        Some(open.blocked_for.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        let state = self.state.try_read().ok()?;
+        let open = state.connected().filter(|open| open.connection.status().blocked())?;
+        Some(open.blocked_reason.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Channel>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn channel(&self) -> Result<Channel, Trouble> {
+    async fn channel(&self) -> Result<Channel, BrokerError> {
         while let Some(channel) = { self.idle().pop() } {
             if channel.status().connected() {
                 return Ok(channel);
             }
         }
         let open = self.open().await?;
-        let channel = self.broker.answer(open.connection.create_channel()).await?;
-        self.broker.answer(channel.confirm_select(ConfirmSelectOptions::default())).await?;
+        let channel = self.broker.with_timeout(open.connection.create_channel()).await?;
+        self.broker.with_timeout(channel.confirm_select(ConfirmSelectOptions::default())).await?;
         Ok(channel)
     }
 
     /// Shared, so that many channels are opened at once.
-    async fn open(&self) -> Result<RwLockReadGuard<'_, Open>, Trouble> {
-        let asked_at = Instant::now();
-        if let Ok(open) = RwLockReadGuard::try_map(self.link.read().await, Link::connected) {
+    async fn open(&self) -> Result<RwLockReadGuard<'_, OpenConnection>, BrokerError> {
+        let requested_at = Instant::now();
+        if let Ok(open) = RwLockReadGuard::try_map(self.state.read().await, ConnectionState::connected) {
             return Ok(open);
         }
-        let mut link = self.link.write().await;
-        if link.connected().is_none() {
+        let mut state = self.state.write().await;
+        if state.connected().is_none() {
             // Those who have waited for an attempt must not each make another.
-            if let Some((_, why)) = link.failure.as_ref().filter(|(at, _)| *at > asked_at) {
-                return Err(Trouble::Odd(why.clone()));
+            if let Some((_, reason)) = state.failure.as_ref().filter(|(at, _)| *at > requested_at) {
+                return Err(BrokerError::Other(reason.clone()));
             }
             let connection = self.broker.connect("publishing").await;
             let connection =
-                connection.inspect_err(|why| link.failure = Some((Instant::now(), why.to_string())))?;
+                connection.inspect_err(|reason| state.failure = Some((Instant::now(), reason.to_string())))?;
             self.frame_max.store(connection.configuration().frame_max(), Ordering::Relaxed);
-            let (health, blocked_for) = (self.health.get().cloned().unwrap_or_default(), Arc::default());
+            let (health, blocked_reason) = (self.health.get().cloned().unwrap_or_default(), Arc::default());
             let events =
-                AbortOnDropHandle::new(tokio::spawn(watch(&connection, health, Arc::clone(&blocked_for))));
-            link.open = Some(Open { connection, blocked_for, _events: events });
+                AbortOnDropHandle::new(tokio::spawn(report_blocking(&connection, health, Arc::clone(&blocked_reason))));
+            state.open = Some(OpenConnection { connection, blocked_reason, _events: events });
         }
-        RwLockReadGuard::try_map(link.downgrade(), Link::connected)
-            .map_err(|_| Trouble::Odd("the connection has ended as soon as it was made".to_owned()))
+        RwLockReadGuard::try_map(state.downgrade(), ConnectionState::connected)
+            .map_err(|_| BrokerError::Other("the connection has ended as soon as it was made".to_owned()))
     }
 
     /// Ends the connection.
     pub(crate) async fn close(&self) {
         // Until it is closed: dropped before, they would be closing too, and the client calls that an error.
         let _idle = std::mem::take(&mut *self.idle());
-        if let Some(open) = self.link.write().await.open.take() {
+        if let Some(open) = self.state.write().await.open.take() {
             self.broker.close(open.connection).await;
         }
     }
@@ -211,10 +211,10 @@ impl Publisher {
 /// publish with it.
 pub(crate) fn fits(properties: &BasicProperties, frame_max: u32) -> bool {
     // What a frame has beside the properties.
-    const AROUND: usize = 32;
-    let most = usize::try_from(frame_max).unwrap_or(usize::MAX);
+    const FRAME_OVERHEAD: usize = 32;
+    let max = usize::try_from(frame_max).unwrap_or(usize::MAX);
     let written = gen_properties(properties)(Vec::new().into());
-    written.is_ok_and(|written| written.into_inner().0.len() + AROUND <= most)
+    written.is_ok_and(|written| written.into_inner().0.len() + FRAME_OVERHEAD <= max)
 }
 
 /// A message that is published once more has Einmal's headers beside its own: where there is no room for both, its own
@@ -225,30 +225,30 @@ fn writable(properties: BasicProperties, frame_max: u32) -> Option<BasicProperti
         return Some(properties);
     }
     let with = |ours: bool| {
-        let mut kept = FieldTable::default();
+        let mut headers = FieldTable::default();
         for (name, value) in properties.headers().iter().flat_map(|table| table.inner()) {
             if name.as_str().starts_with(DeadLetter::HEADER_PREFIX) == ours {
-                kept.insert(name.clone(), value.clone());
+                headers.insert(name.clone(), value.clone());
             }
         }
-        properties.clone().with_headers(kept)
+        properties.clone().with_headers(headers)
     };
     [with(false), with(true)].into_iter().find(fits)
 }
 
 /// Says in the health when the broker takes nothing more.
-fn watch(
+fn report_blocking(
     connection: &Connection,
     health: HealthCell,
-    blocked_for: Arc<Mutex<String>>,
+    blocked_reason: Arc<Mutex<String>>,
 ) -> impl Future<Output = ()> + Send + 'static {
     let mut events = Box::pin(connection.events_listener());
     async move {
         while let Some(event) = events.next().await {
             match event {
-                Event::ConnectionBlocked(why) => {
-                    health.degrade(BLOCKED, format!("the broker takes no messages: {why}"));
-                    *blocked_for.lock().unwrap_or_else(PoisonError::into_inner) = why;
+                Event::ConnectionBlocked(reason) => {
+                    health.degrade(BLOCKED, format!("the broker takes no messages: {reason}"));
+                    *blocked_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
                 }
                 Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => health.clear(BLOCKED),
                 _ => {}

@@ -8,14 +8,14 @@ use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ErrorKind};
 
-use crate::client::connection::{Broker, Trouble};
+use crate::client::connection::{Broker, BrokerError};
 use crate::config::{AmqpConfig, short};
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 
 /// How often a quorum queue delivers a message until it gives it up by itself. Einmal counts attempts, and by better
 /// signs: a lost connection is nobody's fault. From RabbitMQ 4 on the broker's own default is 20.
-const DELIVERIES: i64 = 1_000_000;
+const DELIVERY_LIMIT: i64 = 1_000_000;
 
 /// Queues to make when they are not there: durable ones.
 ///
@@ -55,7 +55,7 @@ impl Queues {
     }
 
     /// Whether the queue itself is made.
-    pub(crate) const fn has_main(&self) -> bool {
+    pub(crate) const fn declares_main_queue(&self) -> bool {
         !self.only_beside
     }
 
@@ -75,7 +75,7 @@ impl Queues {
         }
         if self.quorum {
             if ttl.is_none() {
-                set("x-delivery-limit", AMQPValue::LongLongInt(DELIVERIES));
+                set("x-delivery-limit", AMQPValue::LongLongInt(DELIVERY_LIMIT));
             }
             if dead_letters.is_some() {
                 // Else the broker loses what it can't put over at once.
@@ -92,41 +92,41 @@ impl Queues {
         broker: &Broker,
         connection: &Connection,
         config: &AmqpConfig,
-        letters: Option<&DeadLetterQueue>,
-    ) -> Result<(), Undeclared> {
+        dead_letters: Option<&DeadLetterQueue>,
+    ) -> Result<(), DeclareError> {
         let queue = &*config.queue;
-        let letters = letters.map(|letters| letters.of(queue));
+        let dead_letters = dead_letters.map(|dead_letters| dead_letters.for_source(queue));
         let mut wanted = Vec::new();
-        if let Some(letters) = &letters {
-            wanted.push((letters.clone(), self.arguments(None, None)));
+        if let Some(dead_letters) = &dead_letters {
+            wanted.push((dead_letters.clone(), self.arguments(None, None)));
         }
-        let mut arguments = self.arguments(letters.as_deref(), None);
+        let mut arguments = self.arguments(dead_letters.as_deref(), None);
         if self.single_active_consumer {
             arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
         }
         for (name, value) in config.delays.iter().flat_map(Delays::arguments) {
             arguments.insert(name.into(), value);
         }
-        if self.has_main() {
+        if self.declares_main_queue() {
             wanted.push((queue.to_owned(), arguments));
         }
         // Somebody else's queue may refuse a message when it is full: only a quorum queue keeps it then.
-        let of_delays = Self { quorum: self.quorum || self.only_beside, ..*self };
+        let delay_queues = Self { quorum: self.quorum || self.only_beside, ..*self };
         for delay in config.delays.iter().flat_map(|delays| &delays.times) {
-            wanted.push((Delays::queue(queue, *delay), of_delays.arguments(Some(queue), Some(*delay))));
+            wanted.push((Delays::queue(queue, *delay), delay_queues.arguments(Some(queue), Some(*delay))));
         }
         for (name, arguments) in wanted {
-            let channel = broker.answer(connection.create_channel()).await?;
+            let channel = broker.with_timeout(connection.create_channel()).await?;
             let declared = channel.queue_declare(short(&name), QueueDeclareOptions::durable(), arguments);
-            match broker.answer(declared).await {
-                Ok(_) => broker.answer(channel.close(200, "done".into())).await?,
+            match broker.with_timeout(declared).await {
+                Ok(_) => broker.with_timeout(channel.close(200, "done".into())).await?,
                 // There it is.
-                Err(Trouble::Client(error)) if is_mismatch(&error) && self.only_beside => {}
-                Err(Trouble::Client(error)) if is_mismatch(&error) => {
+                Err(BrokerError::Client(error)) if is_mismatch(&error) && self.only_beside => {}
+                Err(BrokerError::Client(error)) if is_mismatch(&error) => {
                     let problem = format!(
                         "the queue {name:?} is there, and not as it was to be made (`Queues::only_beside` takes it as it is): {error}"
                     );
-                    return Err(Undeclared::Mismatch(
+                    return Err(DeclareError::Mismatch(
                         AmqpError::new(AmqpErrorKind::Queues, problem).with_source(error),
                     ));
                 }
@@ -154,21 +154,21 @@ impl AmqpConfig {
             Ok(())
         };
         declared.await.map_err(|undeclared| match undeclared {
-            Undeclared::Mismatch(error) => error,
-            Undeclared::Trouble(trouble) => {
-                let problem = format!("the queues could not be declared: {trouble}");
-                AmqpError::new(AmqpErrorKind::Broker, problem).with_source(trouble)
+            DeclareError::Mismatch(error) => error,
+            DeclareError::Broker(error) => {
+                let problem = format!("the queues could not be declared: {error}");
+                AmqpError::new(AmqpErrorKind::Broker, problem).with_source(error)
             }
         })
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Undeclared {
+pub(crate) enum DeclareError {
     #[error(transparent)]
     Mismatch(AmqpError),
     #[error(transparent)]
-    Trouble(#[from] Trouble),
+    Broker(#[from] BrokerError),
 }
 
 fn is_mismatch(error: &lapin::Error) -> bool {
@@ -180,11 +180,11 @@ fn is_mismatch(error: &lapin::Error) -> bool {
 /// when their time is over.
 ///
 /// Such a queue is called `<queue>.delay-<milliseconds>`. Unless it is [declared](crate::AmqpConfigBuilder::declare),
-/// you make it, with `x-message-ttl` of that time, `x-dead-letter-exchange` empty and `x-dead-letter-routing-key` the
+/// you make it, with `x-message-ttl` of that time, `x-dead-dead_letter-exchange` empty and `x-dead-dead_letter-routing-key` the
 /// queue. While it is not there, messages wait in the worker instead.
 ///
 /// A classic queue does not look whether its messages arrive: when their time is over and the main queue is full and
-/// refuses them (`x-overflow` is `reject-publish`), they are lost. A quorum queue with the `x-dead-letter-strategy`
+/// refuses them (`x-overflow` is `reject-publish`), they are lost. A quorum queue with the `x-dead-dead_letter-strategy`
 /// `at-least-once` keeps them; a declared one has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
@@ -222,7 +222,7 @@ impl Delays {
         Self { times: Vec::new(), by_the_broker: Some((shortest, longest)) }
     }
 
-    pub(crate) const fn are_the_brokers(&self) -> bool {
+    pub(crate) const fn uses_broker_delays(&self) -> bool {
         self.by_the_broker.is_some()
     }
 
@@ -268,14 +268,14 @@ fn millis(time: Duration) -> AMQPValue {
 }
 
 /// Whether this is a version of RabbitMQ from `(major, minor)` on. One that says something else is not.
-pub(crate) fn is_from(version: &str, (major, minor): (u32, u32)) -> bool {
+pub(crate) fn is_at_least(version: &str, (major, minor): (u32, u32)) -> bool {
     let mut numbers = version.split('.').map(|part| part.parse::<u32>().ok());
     (numbers.next().flatten(), numbers.next().flatten()) >= (Some(major), Some(minor))
 }
 
 /// Whether this version of RabbitMQ has delays of its own.
-pub(crate) fn delays_by_itself(version: &str) -> bool {
-    is_from(version, (4, 3))
+pub(crate) fn supports_delayed_retry(version: &str) -> bool {
+    is_at_least(version, (4, 3))
 }
 
 #[cfg(test)]
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delay_is_not_too_long_if_that_can_be_had() {
+    fn longest_delay_within_the_wanted_time_is_chosen() {
         let seconds = Duration::from_secs;
         let delays = Delays::new([seconds(60), seconds(5), seconds(5)]);
         let choose = |wanted| delays.choose(seconds(wanted)).as_secs();
@@ -294,13 +294,13 @@ mod tests {
     }
 
     #[test]
-    fn the_brokers_own_delays_need_a_quorum_queue_of_a_new_broker() {
+    fn broker_delays_need_a_quorum_queue_and_rabbitmq_4_3() {
         let second = Duration::from_secs(1);
         let delays = Delays::by_the_broker(second, second * 60);
         assert!(delays.check(None).is_ok() && delays.check(Some(&Queues::quorum())).is_ok());
         assert!(delays.check(Some(&Queues::classic())).unwrap_err().to_string().contains("quorum"));
         assert!(Delays::by_the_broker(second * 2, second).check(None).is_err());
-        assert!(["4.3.0", "4.3", "4.10.1", "5.0.0-rc.1"].into_iter().all(delays_by_itself));
-        assert!(!["4.2.9", "3.13.7", "3.10.8", "", "new", "v4.3"].into_iter().any(delays_by_itself));
+        assert!(["4.3.0", "4.3", "4.10.1", "5.0.0-rc.1"].into_iter().all(supports_delayed_retry));
+        assert!(!["4.2.9", "3.13.7", "3.10.8", "", "new", "v4.3"].into_iter().any(supports_delayed_retry));
     }
 }

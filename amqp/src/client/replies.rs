@@ -9,9 +9,9 @@ use einmal::{Backoff, DeadLetter, Delivery, Settled};
 use lapin::BasicProperties;
 use tokio_util::task::TaskTracker;
 
-use crate::client::publisher::{NotPublished, Publisher};
+use crate::client::publisher::{PublishError, Publisher};
 use crate::dead_letter::DeadLetterQueue;
-use crate::message::{AmqpMessage, EXCHANGE, PERSISTENT, ROUTING_KEY, again};
+use crate::message::{AmqpMessage, EXCHANGE, PERSISTENT, ROUTING_KEY, republish_properties};
 use crate::names;
 use crate::source::Generation;
 
@@ -19,9 +19,9 @@ const BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(10), factor: 2.0 };
 /// How often a queue may refuse a reply, as one that is full does, until it is given up: its client must not hold up
 /// the others, and gets the stored result when it asks again.
-const REFUSALS: u32 = 5;
+const MAX_NACKS: u32 = 5;
 /// The name of their trouble in the health.
-const TROUBLE: &str = "replies and returned letters";
+const PUBLISH_FAILING: &str = "replies and returned letters";
 
 /// Knows which messages have something to be published, and publishes it.
 #[derive(Clone, Debug)]
@@ -31,9 +31,9 @@ pub(crate) struct Replies {
     pub(crate) health: HealthCell,
     /// Whether requests are answered.
     pub(crate) replies: bool,
-    pub(crate) letters: Option<DeadLetterQueue>,
+    pub(crate) dead_letters: Option<DeadLetterQueue>,
     /// At most as many as the broker hands out messages.
-    pub(crate) under_way: TaskTracker,
+    pub(crate) in_flight: TaskTracker,
     /// How many are being retried.
     pub(crate) failing: Arc<Mutex<usize>>,
 }
@@ -53,7 +53,7 @@ impl Drop for Failing<'_> {
         let mut failing = self.0.failing.lock().unwrap_or_else(PoisonError::into_inner);
         *failing -= 1;
         if *failing == 0 {
-            self.0.health.clear(TROUBLE);
+            self.0.health.clear(PUBLISH_FAILING);
         }
     }
 }
@@ -63,13 +63,13 @@ pub(crate) struct Outgoing {
     properties: BasicProperties,
     payload: Bytes,
     /// A letter must arrive. Of a reply its client may be gone.
-    is_letter: bool,
+    is_dead_letter: bool,
 }
 
 impl Replies {
-    pub(crate) fn of(&self, delivery: &Delivery, settled: &Settled) -> Option<Outgoing> {
+    pub(crate) fn outgoing_for(&self, delivery: &Delivery, settled: &Settled) -> Option<Outgoing> {
         match settled {
-            Settled::FailedBefore(_) => self.letter(delivery),
+            Settled::FailedBefore(_) => self.dead_letter(delivery),
             Settled::Ran { result } | Settled::Passed { result } => self.reply(delivery, result.as_ref()),
             Settled::Duplicate(outcome) => self.reply(delivery, outcome.result.bytes()),
             _ => None,
@@ -78,19 +78,19 @@ impl Replies {
 
     fn reply(&self, request: &Delivery, result: Option<&Bytes>) -> Option<Outgoing> {
         let payload = result.filter(|_| self.replies)?.clone();
-        let asked = &request.original::<AmqpMessage>()?.properties;
-        let to = asked.reply_to().as_ref()?.to_string();
+        let request_properties = &request.original::<AmqpMessage>()?.properties;
+        let to = request_properties.reply_to().as_ref()?.to_string();
         let mut properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
-        if let Some(id) = asked.correlation_id() {
+        if let Some(id) = request_properties.correlation_id() {
             properties = properties.with_correlation_id(id.clone());
         }
-        Some(Outgoing { to, properties, payload, is_letter: false })
+        Some(Outgoing { to, properties, payload, is_dead_letter: false })
     }
 
     /// A dead letter that somebody has moved back without forcing its key: its operation is still given up. It was
     /// taken from where the letters lie, so that it would be nowhere.
-    fn letter(&self, delivery: &Delivery) -> Option<Outgoing> {
-        let to = self.letters.as_ref()?.of(&self.queue);
+    fn dead_letter(&self, delivery: &Delivery) -> Option<Outgoing> {
+        let to = self.dead_letters.as_ref()?.for_source(&self.queue);
         delivery.header("einmal-letter-id").next()?;
         tracing::warn!(
             queue = %self.queue, to,
@@ -103,20 +103,20 @@ impl Replies {
             Some((&**name, String::from_utf8_lossy(value.as_ref().filter(|_| is_own)?).into_owned()))
         });
         let payload = delivery.payload().cloned().unwrap_or_default();
-        Some(Outgoing { to, properties: again(delivery, own), payload, is_letter: true })
+        Some(Outgoing { to, properties: republish_properties(delivery, own), payload, is_dead_letter: true })
     }
 
     /// Publishes it in the background, and then settles its message. Tried again until it is confirmed, has nowhere to
     /// go, or the message's channel has ended: then the message comes again, and so does this.
     pub(crate) fn run(&self, outgoing: Outgoing, generation: Arc<Generation>, tag: u64) {
         let replies = self.clone();
-        self.under_way.spawn(async move {
+        self.in_flight.spawn(async move {
             let (mut failures, mut refusals, mut failing) = (0, 0, None);
-            while !generation.is_over() {
+            while !generation.has_ended() {
                 let Err(error) = replies.publish(&outgoing).await else { return generation.settle(tag) };
-                refusals += u32::from(matches!(error, NotPublished::Refused));
-                let nowhere = matches!(error, NotPublished::Unroutable(_) | NotPublished::Unwritable);
-                if !outgoing.is_letter && (nowhere || refusals == REFUSALS) {
+                refusals += u32::from(matches!(error, PublishError::Refused));
+                let is_permanent = matches!(error, PublishError::Unroutable(_) | PublishError::Unwritable);
+                if !outgoing.is_dead_letter && (is_permanent || refusals == MAX_NACKS) {
                     tracing::warn!(queue = %replies.queue, %error, "a reply is given up");
                     return generation.settle(tag);
                 }
@@ -124,20 +124,20 @@ impl Replies {
                 let wait = BACKOFF.delay(failures);
                 tracing::warn!(queue = %replies.queue, %error, ?wait, "what goes before an acknowledgement is tried again");
                 failing.get_or_insert_with(|| Failing::new(&replies));
-                let what = if outgoing.is_letter { "a returned dead letter" } else { "a reply" };
-                replies.health.degrade(TROUBLE, format!("{what} can't be published: {error}"));
+                let subject = if outgoing.is_dead_letter { "a returned dead letter" } else { "a reply" };
+                replies.health.degrade(PUBLISH_FAILING, format!("{subject} can't be published: {error}"));
                 tokio::time::sleep(wait).await;
             }
         });
     }
 
-    async fn publish(&self, outgoing: &Outgoing) -> Result<(), NotPublished> {
-        let Outgoing { to, properties, payload, is_letter } = outgoing;
+    async fn publish(&self, outgoing: &Outgoing) -> Result<(), PublishError> {
+        let Outgoing { to, properties, payload, is_dead_letter } = outgoing;
         let sent = self.publisher.publish(to, properties.clone(), payload).await;
-        if !is_letter {
+        if !is_dead_letter {
             let result = match &sent {
                 Ok(()) => "ok",
-                Err(NotPublished::Unroutable(_)) => "unroutable",
+                Err(PublishError::Unroutable(_)) => "unroutable",
                 Err(_) => "error",
             };
             metrics::counter!(names::REPLIES, "queue" => Arc::clone(&self.queue), "result" => result)

@@ -14,12 +14,12 @@ use futures_util::future::OptionFuture;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::client::delivery_limit::{Risk, returns_of};
+use crate::client::delivery_limit::{Risk, return_count};
 use crate::client::publisher::Publisher;
-use crate::client::returns::Returns;
-use crate::client::watch::SPENT;
-use crate::message::{again, is_the_brokers};
-use crate::source::{AmqpAck, Intake};
+use crate::client::requeue::Requeuer;
+use crate::client::monitor::DELIVERY_LIMIT;
+use crate::message::{republish_properties, is_broker_header};
+use crate::source::{AmqpAck, DeliveryQueue};
 
 /// The reason with which a redrive identifies a dead letter as its first delivery would have.
 const REASON: &str = "foreign";
@@ -37,7 +37,7 @@ const CLEAN_UP_EVERY: Duration = Duration::from_secs(1);
 pub(crate) struct Rescue {
     pub(crate) queue: Arc<str>,
     pub(crate) in_order: bool,
-    pub(crate) returns: Returns,
+    pub(crate) requeuer: Requeuer,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) dead_letter_queue: Option<String>,
     /// `None` for a consumer without a worker.
@@ -46,13 +46,13 @@ pub(crate) struct Rescue {
     pub(crate) copied: Mutex<HashSet<BackupId>>,
     /// The messages that this process has backed up anywhere, and has not seen settled.
     pub(crate) backed_up: Mutex<HashSet<BackupId>>,
-    pub(crate) intake: Arc<Intake>,
+    pub(crate) intake: Arc<DeliveryQueue>,
     pub(crate) health: HealthCell,
 }
 
 /// The ID of the backup of `delivery`, which is the same on each redelivery.
 pub(crate) fn backup_id(delivery: &Delivery) -> BackupId {
-    let headers = delivery.headers().iter().filter(|(name, _)| !is_the_brokers(name));
+    let headers = delivery.headers().iter().filter(|(name, _)| !is_broker_header(name));
     BackupId::new(&delivery.clone().with_headers(headers.cloned().collect()))
 }
 
@@ -66,7 +66,7 @@ impl Rescue {
         before: Option<JoinHandle<()>>,
     ) {
         let (queue, delivery) = (&*self.queue, &incoming.delivery);
-        let returned = returns_of(delivery);
+        let returned = return_count(delivery);
         // Backups need no order, so they don't wait for each other.
         let backs_up_first = risk == Risk::Possible || (self.in_order && risk > Risk::None);
         let early_backup = OptionFuture::from(backs_up_first.then(|| self.back_up(delivery))).await;
@@ -78,7 +78,7 @@ impl Rescue {
             return self.intake.push(incoming);
         }
         // Without a backup, don't wait for the higher risk where republishing has no drawback.
-        let can_move = !self.in_order && self.returns.makes_copies() && !self.returns.are_the_brokers();
+        let can_move = !self.in_order && self.requeuer.makes_copies() && !self.requeuer.uses_broker_delays();
         let risk = if can_move && matches!(early_backup, Some(Err(_))) { Risk::High } else { risk };
         let mut failures = Vec::new();
         if risk >= Risk::High {
@@ -116,20 +116,20 @@ impl Rescue {
                 Err(error) => failures.push(format!("dead-lettering failed: {error}")),
             }
         }
-        let mut place = backup.is_ok().then_some("among the store's dead letters");
-        if risk == Risk::Possible && place.is_none() {
+        let mut location = backup.is_ok().then_some("among the store's dead letters");
+        if risk == Risk::Possible && location.is_none() {
             match self.copy_to_dead_letter_queue(delivery).await {
-                Ok(()) => place = Some("in the dead-letter queue"),
+                Ok(()) => location = Some("in the dead-letter queue"),
                 Err(error) => failures.push(format!("the backup in the dead-letter queue failed: {error}")),
             }
         }
-        self.report(returned, place, &failures);
+        self.report(returned, location, &failures);
         self.intake.push(incoming);
     }
 
     fn report(&self, returned: u64, backup: Option<&str>, failures: &[String]) {
         let consequence = match backup {
-            Some(place) => format!("it has a backup {place}"),
+            Some(location) => format!("it has a backup {location}"),
             None => "it is lost if the queue drops it".to_owned(),
         };
         let problem = format!(
@@ -141,7 +141,7 @@ impl Rescue {
         if backup.is_none() {
             tracing::error!("{problem}");
         }
-        self.health.degrade(SPENT, problem);
+        self.health.degrade(DELIVERY_LIMIT, problem);
     }
 
     /// A blocked broker would make each message wait for a confirmation that does not come.
@@ -153,7 +153,7 @@ impl Rescue {
 
     async fn republish(&self, delivery: &Delivery) -> Result<(), String> {
         self.unless_blocked()?;
-        self.returns.behind(delivery).await.map_err(|error| error.to_string())
+        self.requeuer.to_tail(delivery).await.map_err(|error| error.to_string())
     }
 
     async fn back_up(&self, delivery: &Delivery) -> Result<(), String> {
@@ -230,7 +230,7 @@ impl Rescue {
             ("einmal-scope", scope),
             ("einmal-queue", &self.queue),
         ];
-        let properties = again(delivery, headers.map(|(name, value)| (name, value.to_owned())));
+        let properties = republish_properties(delivery, headers.map(|(name, value)| (name, value.to_owned())));
         let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
         self.publisher.publish(to, properties, payload).await.map_err(|error| error.to_string())?;
         metrics::counter!(einmal::names::DEAD_LETTERED, "scope" => scope.to_owned(), "reason" => REASON)
@@ -248,7 +248,7 @@ impl Rescue {
     }
 
     /// Does so periodically, until it is dropped.
-    pub(crate) async fn keep_clean(&self) -> std::convert::Infallible {
+    pub(crate) async fn clean_up_periodically(&self) -> std::convert::Infallible {
         loop {
             sleep(CLEAN_UP_EVERY).await;
             self.clean_up().await;

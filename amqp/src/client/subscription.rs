@@ -12,9 +12,9 @@ use lapin::{Channel, Consumer};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::client::channel::{CONSUMER, Serving};
-use crate::client::lost::{Lost, PRIORITY};
-use crate::client::watch::LOOK;
+use crate::client::channel::{CONSUMER, ConsumerState};
+use crate::client::channel_error::{ChannelError, PRIORITY};
+use crate::client::monitor::POLL_INTERVAL;
 use crate::config::short;
 use crate::names;
 
@@ -78,14 +78,14 @@ impl Subscription {
     }
 }
 
-impl Serving {
+impl ConsumerState {
     /// Starts and cancels consumers as the store comes and goes, and sends each new one to `consumers`.
     pub(crate) async fn follow_store(
         &self,
         channel: &Channel,
         subscription: &Subscription,
         consumers: mpsc::UnboundedSender<Consumer>,
-    ) -> Lost {
+    ) -> ChannelError {
         let (queue, mut was_down) = (self.config.queue(), false);
         // The queue was inspected when the channel was opened, but may be replaced while it has no consumer.
         let mut is_inspected = true;
@@ -101,7 +101,7 @@ impl Serving {
                     self.subscribe(channel, subscription).await.map(|consumer| drop(consumers.send(consumer)))
                 }
                 // Without a consumer, nothing else notices that the channel has ended.
-                (_, None) if !channel.status().connected() => Err(Lost::Closed),
+                (_, None) if !channel.status().connected() => Err(ChannelError::Closed),
                 (Some(_), Some(tag)) => self.pause(channel, subscription, tag).await,
                 _ => Ok(()),
             };
@@ -124,7 +124,7 @@ impl Serving {
                 None => self.health.clear(CONSUMER),
             }
             was_down = outage.is_some();
-            sleep(if is_subscribed { LOOK } else { RETRY }).await;
+            sleep(if is_subscribed { POLL_INTERVAL } else { RETRY }).await;
         }
     }
 
@@ -133,13 +133,13 @@ impl Serving {
         worker.check_store().await.err()
     }
 
-    async fn subscribe(&self, channel: &Channel, subscription: &Subscription) -> Result<Consumer, Lost> {
+    async fn subscribe(&self, channel: &Channel, subscription: &Subscription) -> Result<Consumer, ChannelError> {
         let (queue, mut arguments) = (&self.config.queue, FieldTable::default());
         // What every consumer has. Only a stream refuses it.
         arguments.insert(PRIORITY.into(), AMQPValue::LongInt(0));
         let consumer =
             channel.basic_consume(short(queue), "".into(), BasicConsumeOptions::default(), arguments);
-        let consumer = self.broker.answer(consumer).await?;
+        let consumer = self.broker.with_timeout(consumer).await?;
         subscription.set_tag(Some(consumer.tag()));
         tracing::info!(queue = &**queue, "consuming the queue");
         metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(queue)).set(1);
@@ -152,17 +152,17 @@ impl Serving {
         channel: &Channel,
         subscription: &Subscription,
         tag: ShortString,
-    ) -> Result<(), Lost> {
+    ) -> Result<(), ChannelError> {
         if self.when_unused() != WhenUnused::Stays {
             return Ok(());
         }
         if self.cancel_breaks_order() {
             // Ending the channel also returns, in order, any delivery that is on its way.
-            return if subscription.unsettled() == 0 { Err(Lost::Paused) } else { Ok(()) };
+            return if subscription.unsettled() == 0 { Err(ChannelError::Paused) } else { Ok(()) };
         }
         subscription.set_tag(None);
         metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(&self.config.queue)).set(0);
-        Ok(self.broker.answer(channel.basic_cancel(tag, BasicCancelOptions::default())).await?)
+        Ok(self.broker.with_timeout(channel.basic_cancel(tag, BasicCancelOptions::default())).await?)
     }
 
     /// Whether a standby consumer could overtake the messages that this one holds.

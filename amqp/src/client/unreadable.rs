@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use amq_protocol::frame::AMQPFrame;
-use amq_protocol::protocol::basic::{self, AMQPMethod as OfBasic, Ack, Consume, Publish, Qos};
+use amq_protocol::protocol::basic::{self, AMQPMethod as BasicMethod, Ack, Consume, Publish, Qos};
 use amq_protocol::protocol::{AMQPClass, AMQPErrorKind, AMQPHardError, confirm, constants};
 use bytes::Bytes;
 use einmal::{Clock, DeadLetter, DeadLetterReason, Delivery, Position, SystemClock};
@@ -16,10 +16,10 @@ use lapin::types::FieldTable;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::close::LAST_ACKS;
-use crate::client::connection::{Broker, Trouble};
+use crate::client::close::ACK_FLUSH_TIME;
+use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::BACKOFF;
-use crate::client::publisher::NotPublished;
+use crate::client::publisher::PublishError;
 use crate::client::wire::{Frame, Wire};
 use crate::config::{AmqpConfig, short};
 use crate::dead_letter::DeadLetterQueue;
@@ -28,13 +28,13 @@ use crate::message::{EXCHANGE, ROUTING_KEY};
 use crate::names;
 
 /// How many messages are looked at beyond those that the client had: others may have come first.
-const MORE: u16 = 8;
+const EXTRA_PREFETCH: u16 = 8;
 /// How long the first such message is waited for. The broker may still be taking back what the client had.
-const FIRST: Duration = Duration::from_secs(2);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for another one.
-const NEXT: Duration = Duration::from_millis(200);
+const NEXT_MESSAGE_TIMEOUT: Duration = Duration::from_millis(200);
 /// What no broker's message is larger than.
-const MOST: u64 = 512 << 20;
+const MAX_MESSAGE_BYTES: u64 = 512 << 20;
 
 /// Whether the client ended its connection because of what it read.
 pub(crate) fn is_cause_of(error: &lapin::Error) -> bool {
@@ -50,7 +50,7 @@ pub(crate) fn is_cause_of(error: &lapin::Error) -> bool {
 
 /// A message that the client may not be able to read. Its properties are as they came, and so are exchange and routing
 /// key, which need not be text either.
-pub(crate) struct Raw {
+pub(crate) struct RawMessage {
     pub(crate) exchange: Vec<u8>,
     pub(crate) routing_key: Vec<u8>,
     pub(crate) properties: Vec<u8>,
@@ -58,69 +58,69 @@ pub(crate) struct Raw {
 }
 
 /// Looks for such messages among the next of the queue, and puts them aside. How many there were; the rest goes back
-/// to the queue. One that has nowhere to go is held, and `told` why, until it has. When `stop` is cancelled, a letter
+/// to the queue. One that has nowhere to go is held, and `report` why, until it has. When `stop` is cancelled, a letter
 /// that is on its way is waited for, and its message acknowledged.
 ///
 /// # Cancel safety
 /// Dropped, all that was not put aside goes back. One letter can be published again, under its id.
-pub(crate) async fn put_aside(
+pub(crate) async fn dead_letter_unreadable(
     broker: &Broker,
     config: &AmqpConfig,
-    letters: Option<&DeadLetterQueue>,
-    told: impl Fn(&NotPublished),
+    dead_letters: Option<&DeadLetterQueue>,
+    report: impl Fn(&PublishError),
     stop: &CancellationToken,
-) -> Result<usize, NotPublished> {
-    let Some(to) = letters.map(|letters| letters.of(&config.queue)) else {
-        return Err(Trouble::Odd("there is no queue for dead letters".to_owned()).into());
+) -> Result<usize, PublishError> {
+    let Some(to) = dead_letters.map(|dead_letters| dead_letters.for_source(&config.queue)) else {
+        return Err(BrokerError::Other("there is no queue for dead letters".to_owned()).into());
     };
     // A consumer, and not single reads: it waits for what is still on its way back, and has its turn where the queue
     // serves one consumer at a time.
     let mut source = Wire::open(broker, "unreadable messages", config.address.first.query.frame_max).await?;
-    let window = config.limits.prefetch.saturating_add(MORE);
-    source.ask(AMQPClass::Basic(OfBasic::Qos(Qos { prefetch_count: window, global: false }))).await?;
-    source.ask(consume(&config.queue, "einmal-unreadable")).await?;
+    let window = config.limits.prefetch.saturating_add(EXTRA_PREFETCH);
+    source.call(AMQPClass::Basic(BasicMethod::Qos(Qos { prefetch_count: window, global: false }))).await?;
+    source.call(consume(&config.queue, "einmal-unreadable")).await?;
 
     let (mut found, mut publisher) = (0, None);
     for _ in 0..window {
-        let first = timeout(if found == 0 { FIRST } else { NEXT }, source.next());
+        let first = timeout(if found == 0 { FIRST_MESSAGE_TIMEOUT } else { NEXT_MESSAGE_TIMEOUT }, source.next());
         let first = match stop.run_until_cancelled(first).await {
-            None | Some(Err(_) | Ok(Err(Trouble::Silence(_)))) => break,
+            None | Some(Err(_) | Ok(Err(BrokerError::Timeout(_)))) => break,
             Some(Ok(frame)) => frame?,
         };
         let (tag, message) = receive(&mut source, &first, false).await?;
         let Some(message) = message else { continue };
         let publisher = match &mut publisher {
             Some(publisher) => publisher,
-            none => none.insert(publisher_of(broker).await?),
+            none => none.insert(open_publisher(broker).await?),
         };
         let mut failures = 0;
         while let Err(error) = publish(publisher, &to, &config.queue, &message).await {
-            if let NotPublished::Trouble(_) = error {
+            if let PublishError::Broker(_) = error {
                 return Err(error);
             }
             // Kept meanwhile. Given back and taken again and again, it and its neighbours would use up their
             // deliveries, and some brokers delete what has none left.
             failures += 1;
-            told(&error);
+            report(&error);
             if stop.run_until_cancelled(sleep(BACKOFF.delay(failures))).await.is_none() {
                 return Err(error);
             }
         }
-        source.tell(AMQPClass::Basic(OfBasic::Ack(Ack { delivery_tag: tag, multiple: false }))).await?;
+        source.send_method(AMQPClass::Basic(BasicMethod::Ack(Ack { delivery_tag: tag, multiple: false }))).await?;
         found += 1;
         let (queue, bytes) = (&*config.queue, message.body.len());
         metrics::counter!(names::UNREADABLE, "queue" => Arc::clone(&config.queue)).increment(1);
         tracing::warn!(queue, bytes, to, "a message that the client can't read is a dead letter");
     }
     if found > 0 {
-        sleep(LAST_ACKS).await;
+        sleep(ACK_FLUSH_TIME).await;
     }
     source.close().await?;
     Ok(found)
 }
 
 pub(crate) fn consume(queue: &str, consumer: &str) -> AMQPClass {
-    AMQPClass::Basic(OfBasic::Consume(Consume {
+    AMQPClass::Basic(BasicMethod::Consume(Consume {
         queue: short(queue),
         consumer_tag: short(consumer),
         no_local: false,
@@ -131,38 +131,38 @@ pub(crate) fn consume(queue: &str, consumer: &str) -> AMQPClass {
     }))
 }
 
-/// The rest of a message that begins with this frame: its tag, and all of it if it can't be read, or `any` is wanted.
+/// The rest of a message that begins with this frame: its tag, and all of it if it can't be read, or `keep_readable` is wanted.
 pub(crate) async fn receive(
     source: &mut Wire,
     first: &Frame,
-    any: bool,
-) -> Result<(u64, Option<Raw>), Trouble> {
-    let odd = || Trouble::Odd("the broker sent something else than a message".to_owned());
-    let (tag, exchange, routing_key) = delivered(first).ok_or_else(odd)?;
+    keep_readable: bool,
+) -> Result<(u64, Option<RawMessage>), BrokerError> {
+    let malformed = || BrokerError::Other("the broker sent something else than a message".to_owned());
+    let (tag, exchange, routing_key) = parse_deliver(first).ok_or_else(malformed)?;
     let header = source.next().await?;
     let mut reader = Reader(header.payload());
     // Class and weight.
-    let (_, size) = (reader.take(4).ok_or_else(odd)?, reader.number::<8>().ok_or_else(odd)?);
-    if !header.is_of(constants::FRAME_HEADER) || size > MOST {
-        return Err(odd());
+    let (_, size) = (reader.take(4).ok_or_else(malformed)?, reader.number::<8>().ok_or_else(malformed)?);
+    if !header.has_type(constants::FRAME_HEADER) || size > MAX_MESSAGE_BYTES {
+        return Err(malformed());
     }
-    let is_wanted = any
+    let is_wanted = keep_readable
         || ![first, &header]
             .into_iter()
             .all(|frame| frame.len() <= source.frame_max() && frame.read().is_some());
     let (mut left, mut body) = (size, Vec::new());
     while left > 0 {
         let frame = source.next().await?;
-        let some = frame.payload();
+        let chunk = frame.payload();
         left = left
-            .checked_sub(some.len() as u64)
-            .filter(|_| frame.is_of(constants::FRAME_BODY))
-            .ok_or_else(odd)?;
+            .checked_sub(chunk.len() as u64)
+            .filter(|_| frame.has_type(constants::FRAME_BODY))
+            .ok_or_else(malformed)?;
         if is_wanted {
-            body.extend(some);
+            body.extend(chunk);
         }
     }
-    let message = || Raw {
+    let message = || RawMessage {
         exchange: exchange.to_vec(),
         routing_key: routing_key.to_vec(),
         properties: reader.0.to_vec(),
@@ -172,70 +172,70 @@ pub(crate) async fn receive(
 }
 
 /// Tag, exchange and routing key of a delivery.
-fn delivered(frame: &Frame) -> Option<(u64, &[u8], &[u8])> {
+fn parse_deliver(frame: &Frame) -> Option<(u64, &[u8], &[u8])> {
     let mut reader = Reader(frame.payload());
     let method = (reader.number::<2>()?, reader.number::<2>()?);
     let wanted = (basic::CLASS_ID.into(), basic::Deliver::METHOD_ID.into());
-    if !frame.is_of(constants::FRAME_METHOD) || method != wanted {
+    if !frame.has_type(constants::FRAME_METHOD) || method != wanted {
         return None;
     }
     // The consumer's name.
-    reader.counted::<1>()?;
+    reader.length_prefixed::<1>()?;
     let tag = reader.number::<8>()?;
     // Whether it was delivered before.
     reader.take(1)?;
-    Some((tag, reader.counted::<1>()?, reader.counted::<1>()?))
+    Some((tag, reader.length_prefixed::<1>()?, reader.length_prefixed::<1>()?))
 }
 
 /// A connection of its own, as for all that is published: the broker can stop it.
-async fn publisher_of(broker: &Broker) -> Result<Wire, Trouble> {
+async fn open_publisher(broker: &Broker) -> Result<Wire, BrokerError> {
     let mut wire = Wire::open(broker, "publishing unreadable messages", None).await?;
     let select = confirm::AMQPMethod::Select(confirm::Select { nowait: false });
-    wire.ask(AMQPClass::Confirm(select)).await?;
+    wire.call(AMQPClass::Confirm(select)).await?;
     Ok(wire)
 }
 
 /// Publishes a message as it is, beside Einmal's headers, and waits until that is confirmed.
-async fn publish(wire: &mut Wire, to: &str, queue: &Arc<str>, message: &Raw) -> Result<(), NotPublished> {
-    let Raw { exchange, routing_key, properties, body } = message;
-    let odd = || Trouble::Odd("its properties are not built as such".to_owned());
-    let properties = Properties::split(properties).ok_or_else(odd)?.stable();
+async fn publish(wire: &mut Wire, to: &str, queue: &Arc<str>, message: &RawMessage) -> Result<(), PublishError> {
+    let RawMessage { exchange, routing_key, properties, body } = message;
+    let malformed = || BrokerError::Other("its properties are not built as such".to_owned());
+    let properties = Properties::split(properties).ok_or_else(malformed)?.stable();
     // The letter's id is made of all that is the same when the message comes again.
     let lengths = [exchange, routing_key].map(|name| name.len().to_be_bytes());
     let raw = [lengths.as_flattened(), exchange, routing_key, &properties.join(), body].concat();
     let delivery = Delivery::new(Position::in_queue(Arc::clone(queue)), Some(Bytes::from(raw)));
-    let letter = DeadLetter::of_message(delivery, DeadLetterReason::Unreadable, SystemClock.wall());
-    let headers = letter.headers();
-    let mut more: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
-    more.extend([(EXCHANGE, &**exchange), (ROUTING_KEY, &**routing_key)]);
+    let dead_letter = DeadLetter::of_message(delivery, DeadLetterReason::Unreadable, SystemClock.wall());
+    let headers = dead_letter.headers();
+    let mut extra_headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
+    extra_headers.extend([(EXCHANGE, &**exchange), (ROUTING_KEY, &**routing_key)]);
 
     let header = |properties: Properties| {
         let [class, weight] = [basic::CLASS_ID, 0].map(u16::to_be_bytes);
         [&class[..], &weight, &(body.len() as u64).to_be_bytes(), &properties.join()].concat()
     };
     // What a frame has beside its payload.
-    let most = wire.frame_max().saturating_sub(8);
-    let with_ours = header(properties.clone().letter(&more));
-    let header = if with_ours.len() <= most { with_ours } else { header(properties.letter(&[])) };
+    let max_payload = wire.frame_max().saturating_sub(8);
+    let with_ours = header(properties.clone().dead_letter(&extra_headers));
+    let header = if with_ours.len() <= max_payload { with_ours } else { header(properties.dead_letter(&[])) };
     let publish = Publish { exchange: short(""), routing_key: short(to), mandatory: true, immediate: false };
-    wire.tell(AMQPClass::Basic(OfBasic::Publish(publish))).await?;
-    wire.content(constants::FRAME_HEADER, &header).await?;
-    for some in body.chunks(most) {
-        wire.content(constants::FRAME_BODY, some).await?;
+    wire.send_method(AMQPClass::Basic(BasicMethod::Publish(publish))).await?;
+    wire.send_content(constants::FRAME_HEADER, &header).await?;
+    for chunk in body.chunks(max_payload) {
+        wire.send_content(constants::FRAME_BODY, chunk).await?;
     }
     let mut is_returned = false;
     loop {
-        let Some(AMQPFrame::Method(_, AMQPClass::Basic(answer))) = wire.next().await?.read() else {
+        let Some(AMQPFrame::Method(_, AMQPClass::Basic(response))) = wire.next().await?.read() else {
             continue;
         };
-        match answer {
+        match response {
             // The broker confirms a message that it returned too, and after that. Left unread, this would be taken
             // for the next one's.
-            OfBasic::Ack(_) if is_returned => return Err(NotPublished::Unroutable(to.to_owned())),
+            BasicMethod::Ack(_) if is_returned => return Err(PublishError::Unroutable(to.to_owned())),
             // Of this one: none other is under way.
-            OfBasic::Ack(_) => return Ok(()),
-            OfBasic::Nack(_) => return Err(NotPublished::Refused),
-            OfBasic::Return(_) => is_returned = true,
+            BasicMethod::Ack(_) => return Ok(()),
+            BasicMethod::Nack(_) => return Err(PublishError::Refused),
+            BasicMethod::Return(_) => is_returned = true,
             _ => {}
         }
     }

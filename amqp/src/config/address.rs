@@ -16,7 +16,7 @@ pub(crate) struct Address {
     query: String,
 }
 
-fn wrong(problem: impl Into<String>) -> InvalidSetting {
+fn invalid(problem: impl Into<String>) -> InvalidSetting {
     InvalidSetting::new("address", problem)
 }
 
@@ -27,7 +27,7 @@ impl Address {
         check_start(unquoted(text), "amqp")?;
         for url in urls(unquoted(text)) {
             let (scheme, rest) =
-                url.split_once("://").ok_or_else(|| wrong(format!("{LIKE}: it has no `://`")))?;
+                url.split_once("://").ok_or_else(|| invalid(format!("{EXPECTED_FORMAT}: it has no `://`")))?;
             let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
             let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
             let may_be_login = rest.contains('@') && authority.contains(':') && !authority.contains('@');
@@ -38,27 +38,27 @@ impl Address {
             queries.push(query);
             for authority in authorities(authority) {
                 // The parser's words never hold the credentials.
-                let unread =
-                    |why| if rest.contains('@') { unescaped() } else { wrong(format!("{LIKE}: {why}")) };
-                let mut node: AMQPUri = format!("{scheme}://{authority}{rest}").parse().map_err(unread)?;
+                let unparsable =
+                    |reason| if rest.contains('@') { unescaped() } else { invalid(format!("{EXPECTED_FORMAT}: {reason}")) };
+                let mut node: AMQPUri = format!("{scheme}://{authority}{rest}").parse().map_err(unparsable)?;
                 check_name(&node.authority.host).and(check_name(&node.vhost))?;
                 node.authority.userinfo.username =
                     user.map_or(node.authority.userinfo.username, str::to_owned);
                 node.vhost = vhost.map_or(node.vhost, str::to_owned);
                 if *node.query.heartbeat.get_or_insert(30) == 0 {
-                    return Err(wrong(
+                    return Err(invalid(
                         "must not turn heartbeats off: a broker that is gone would not be noticed",
                     ));
                 }
                 nodes.push(node);
             }
         }
-        let (first, others) = nodes.split_first().ok_or_else(|| wrong(LIKE))?;
+        let (first, others) = nodes.split_first().ok_or_else(|| invalid(EXPECTED_FORMAT))?;
         if others.iter().any(|other| other.scheme != first.scheme || other.vhost != first.vhost) {
-            return Err(wrong("must have the same scheme and virtual host for each of its hosts"));
+            return Err(invalid("must have the same scheme and virtual host for each of its hosts"));
         }
         if first.vhost.is_empty() {
-            return Err(wrong(
+            return Err(invalid(
                 "has a vhost with no name: for the vhost `/` leave the last slash out, or write /%2F",
             ));
         }
@@ -116,14 +116,14 @@ impl Address {
     }
 }
 
-const LIKE: &str = "must be like amqp://user:password@host/vhost, or amqps://… for TLS";
+const EXPECTED_FORMAT: &str = "must be like amqp://user:password@host/vhost, or amqps://… for TLS";
 
 /// Spring lists whole addresses between commas, and Celery between semicolons.
 fn urls(text: &str) -> Vec<&str> {
     let is_between = |c: char| c == ',' || c == ';' || c.is_whitespace();
     let (mut urls, mut rest) = (Vec::new(), text);
     loop {
-        let mut halves = rest.match_indices("amqp").map(|(at, _)| rest.split_at(at));
+        let mut halves = rest.match_indices("amqp").map(|(index, _)| rest.split_at(index));
         let begins = |next: &str| next.starts_with("amqp://") || next.starts_with("amqps://");
         let Some((url, next)) = halves.find(|(url, next)| url.ends_with(is_between) && begins(next)) else {
             urls.push(rest);
@@ -137,7 +137,7 @@ fn urls(text: &str) -> Vec<&str> {
 /// Each host of `user:password@one,two`, or of `user:password@one,user:password@two`, with its login.
 fn authorities(all: &str) -> Vec<String> {
     let has_login = |part: &str| part.split_once('@').is_some_and(|(login, _)| login.contains(':'));
-    let hosts_from = if all.split(',').all(has_login) { 0 } else { all.rfind('@').map_or(0, |at| at + 1) };
+    let hosts_from = if all.split(',').all(has_login) { 0 } else { all.rfind('@').map_or(0, |index| index + 1) };
     let (login, hosts) = all.split_at(hosts_from);
     // Behind a last comma the client would find its default, this machine.
     hosts.trim_matches(',').split(',').map(|host| format!("{login}{}", host.trim())).collect()
@@ -148,7 +148,7 @@ mod tests {
     use crate::AmqpConfig;
 
     #[test]
-    fn addresses_as_people_have_them() {
+    fn common_address_forms_are_parsed_and_redacted() {
         for (text, shown, password) in [
             ("amqp://app:hush@broker/shop\n", "amqp://broker:5672/shop", "hush"),
             ("\u{feff}\"amqp://app:hush@broker//\"\r\n", "amqp://broker:5672//", "hush"),
@@ -173,8 +173,8 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_meant_is_refused_with_its_cure() {
-        for (text, words) in [
+    fn malformed_address_is_rejected_with_a_fix_and_without_its_password() {
+        for (text, expected) in [
             ("amqp://app:4711/hush@broker:5672/shop", "%2F"),
             ("amqp://app:4711/hush@broker/shop", "%2F"),
             ("amqp://app:hush/hush@broker", "%2F"),
@@ -192,9 +192,9 @@ mod tests {
             ("https://app:hush@broker:15672", "must be like amqp://"),
             ("amqps://broker?cacertfile=/hush", "`cacertfile`"),
         ] {
-            let said = AmqpConfig::builder(text, "q").build().unwrap_err().to_string();
+            let error = AmqpConfig::builder(text, "q").build().unwrap_err().to_string();
             assert!(
-                said.contains(words) && !said.contains("hush") && !said.contains("4711"),
+                error.contains(expected) && !error.contains("hush") && !error.contains("4711"),
                 "{text}: {said}"
             );
         }

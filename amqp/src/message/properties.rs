@@ -20,7 +20,7 @@ const EXPIRATION: usize = 7;
 const USER_ID: usize = 11;
 
 /// What the broker counts in the headers of a message, so that they are not the same each time that it comes.
-const COUNTS: [&[u8]; 2] = [b"x-delivery-count", b"x-acquired-count"];
+const COUNTER_HEADERS: [&[u8]; 2] = [b"x-delivery-count", b"x-acquired-count"];
 
 #[derive(Clone, Copy)]
 enum Kind {
@@ -46,7 +46,7 @@ impl<'a> Reader<'a> {
     }
 
     /// What has its length in front, in so many bytes.
-    pub(crate) fn counted<const N: usize>(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn length_prefixed<const N: usize>(&mut self) -> Option<&'a [u8]> {
         let length = self.number::<N>()?;
         self.take(usize::try_from(length).ok()?)
     }
@@ -66,11 +66,11 @@ impl Properties {
             return None;
         }
         let mut all = Self(Default::default());
-        for (place, (value, kind)) in all.0.iter_mut().zip(KINDS).enumerate() {
-            if flags & (1 << (15 - place)) != 0 {
+        for (index, (value, kind)) in all.0.iter_mut().zip(KINDS).enumerate() {
+            if flags & (1 << (15 - index)) != 0 {
                 let bytes = match kind {
-                    Kind::Short => reader.counted::<1>(),
-                    Kind::Table => reader.counted::<4>(),
+                    Kind::Short => reader.length_prefixed::<1>(),
+                    Kind::Table => reader.length_prefixed::<4>(),
                     Kind::Octet => reader.take(1),
                     Kind::Long => reader.take(8),
                 };
@@ -83,9 +83,9 @@ impl Properties {
     /// As they are sent.
     pub(crate) fn join(&self) -> Vec<u8> {
         let (mut flags, mut rest) = (0_u16, Vec::new());
-        for (place, (value, kind)) in self.0.iter().zip(KINDS).enumerate() {
+        for (index, (value, kind)) in self.0.iter().zip(KINDS).enumerate() {
             let Some(value) = value else { continue };
-            flags |= 1 << (15 - place);
+            flags |= 1 << (15 - index);
             match kind {
                 Kind::Short => rest.extend(value.len().to_be_bytes().last()),
                 Kind::Table => rest.extend(length(value)),
@@ -99,7 +99,7 @@ impl Properties {
     /// Those of the message, without what the broker counts in them.
     pub(crate) fn stable(&self) -> Self {
         let mut stable = self.clone();
-        stable.keep_headers(|name| !COUNTS.contains(&name));
+        stable.keep_headers(|name| !COUNTER_HEADERS.contains(&name));
         stable
     }
 
@@ -107,12 +107,12 @@ impl Properties {
     ///
     /// Without `expiration`, which would end it where it waits, and `user_id`, which the broker holds against our own;
     /// and without the headers that would send copies elsewhere, or are of an earlier letter.
-    pub(crate) fn letter(mut self, more: &[(&str, &[u8])]) -> Self {
+    pub(crate) fn dead_letter(mut self, extra_headers: &[(&str, &[u8])]) -> Self {
         self.keep_headers(|name| {
             !name.starts_with(DeadLetter::HEADER_PREFIX.as_bytes()) && name != b"CC" && name != b"BCC"
         });
         let mut headers = Vec::new();
-        for (name, value) in more {
+        for (name, value) in extra_headers {
             headers.extend(name.len().to_be_bytes().last());
             headers.extend(name.as_bytes());
             headers.push(b'S');
@@ -128,7 +128,7 @@ impl Properties {
     }
 
     /// Those of a letter's message: without the headers that Einmal has added.
-    pub(crate) fn without_ours(mut self) -> Self {
+    pub(crate) fn without_einmal_headers(mut self) -> Self {
         self.keep_headers(|name| !name.starts_with(DeadLetter::HEADER_PREFIX.as_bytes()));
         self.0[HEADERS].take_if(|table| table.is_empty());
         self
@@ -174,7 +174,7 @@ fn headers(table: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let (mut reader, mut all) = (Reader(table), Vec::new());
     while !reader.0.is_empty() {
         let before = reader.0;
-        let name = reader.counted::<1>()?;
+        let name = reader.length_prefixed::<1>()?;
         match reader.take(1)? {
             b"V" => Some(&[][..]),
             b"t" | b"b" | b"B" => reader.take(1),
@@ -182,7 +182,7 @@ fn headers(table: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
             b"I" | b"i" | b"f" => reader.take(4),
             b"D" => reader.take(5),
             b"l" | b"L" | b"d" | b"T" => reader.take(8),
-            b"S" | b"F" | b"A" | b"x" => reader.counted::<4>(),
+            b"S" | b"F" | b"A" | b"x" => reader.length_prefixed::<4>(),
             _ => None,
         }?;
         all.push((name, before.get(..before.len() - reader.0.len())?));
@@ -208,21 +208,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_split_is_joined_to_the_same(raw in proptest::collection::vec(any::<u8>(), 0..60), flags: u16) {
+        fn split_and_join_round_trip(raw in proptest::collection::vec(any::<u8>(), 0..60), flags: u16) {
             let raw = [&(flags & !0b11).to_be_bytes()[..], &raw].concat();
             // Cut where the properties end, so that many are whole.
             for end in 0..=raw.len() {
                 if let Some(all) = Properties::split(&raw[..end]) {
                     prop_assert_eq!(all.join(), &raw[..end]);
-                    let letter = all.letter(&[("einmal-a", b"1")]);
-                    prop_assert_eq!(Properties::split(&letter.join()), Some(letter));
+                    let dead_letter = all.dead_letter(&[("einmal-a", b"1")]);
+                    prop_assert_eq!(Properties::split(&dead_letter.join()), Some(dead_letter));
                 }
             }
         }
     }
 
     #[test]
-    fn what_the_broker_counts_is_left_out_wherever_it_stands() {
+    fn delivery_count_header_is_removed_at_any_position() {
         let (own, count) = (header(b"a\xff", b'V', b""), header(b"x-delivery-count", b'l', &[0; 8]));
         let stable = with_headers(&own).stable();
         for table in [[&*own, &count].concat(), [&*count, &own].concat()] {
@@ -231,24 +231,24 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_is_kept_goes_nowhere_else_and_has_the_headers_of_no_earlier_one() {
+    fn dead_letter_is_persistent_and_drops_cc_expiration_and_old_headers() {
         let own = header(b"a\xff", b't', b"\x01");
         let table =
             [header(b"CC", b'A', &[0; 4]), own.clone(), header(b"einmal-reason", b'S', &[0; 4])].concat();
         let mut all = with_headers(&table);
         all.0[EXPIRATION] = Some(b"1000".to_vec());
         all.0[USER_ID] = Some(b"guest".to_vec());
-        let letter = all.letter(&[("einmal-reason", b"new")]);
+        let dead_letter = all.dead_letter(&[("einmal-reason", b"new")]);
         let wanted = [header(b"einmal-reason", b'S', b"\0\0\0\x03new"), own].concat();
         let mut all = with_headers(&wanted);
         all.0[DELIVERY_MODE] = Some(vec![PERSISTENT]);
-        assert_eq!(letter, all);
+        assert_eq!(dead_letter, all);
     }
 
     #[test]
-    fn a_table_that_is_not_understood_stays_whole() {
+    fn table_with_an_unknown_type_is_left_unchanged() {
         let table = [header(b"CC", b'A', &[0; 4]), header(b"a", b'?', b"1")].concat();
-        let letter = with_headers(&table).letter(&[]);
-        assert_eq!(letter.0[HEADERS], Some(table));
+        let dead_letter = with_headers(&table).dead_letter(&[]);
+        assert_eq!(dead_letter.0[HEADERS], Some(table));
     }
 }

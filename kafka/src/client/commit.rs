@@ -16,22 +16,22 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::context::{Context, code};
+use crate::client::context::{GroupContext, code};
 use crate::offsets::NextOffset;
 use crate::source::{Command, Epoch, TopicPartition};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(crate) enum Job {
-    Commit(Vec<Due>),
+pub(crate) enum CommitJob {
+    Commit(Vec<OffsetCommit>),
     LookUp(Vec<(Arc<TopicPartition>, Epoch)>),
 }
 
 /// What to commit of one partition.
 #[derive(Clone, Debug)]
-pub(crate) struct Due {
-    pub(crate) at: Arc<TopicPartition>,
+pub(crate) struct OffsetCommit {
+    pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) next: NextOffset,
     /// Names the topic ID that the offset belongs to.
@@ -41,15 +41,15 @@ pub(crate) struct Due {
 }
 
 /// Commits what comes from `jobs` until nobody can send any more.
-pub(crate) fn run(consumer: &BaseConsumer<Context>, jobs: &Receiver<Job>, results: &Sender<Command>) {
+pub(crate) fn run(consumer: &BaseConsumer<GroupContext>, jobs: &Receiver<CommitJob>, results: &Sender<Command>) {
     let mut knows_cluster = false;
     while let Ok(first) = jobs.recv() {
         // What has come in meanwhile goes with it. Of two for one partition only the later one counts.
         let (mut last, mut lookups) = (BTreeMap::new(), Vec::new());
         for job in std::iter::once(first).chain(jobs.try_iter()) {
             match job {
-                Job::Commit(due) => last.extend(due.into_iter().map(|one| (one.at.clone(), one))),
-                Job::LookUp(partitions) => lookups.extend(partitions),
+                CommitJob::Commit(due) => last.extend(due.into_iter().map(|entry| (entry.tp.clone(), entry))),
+                CommitJob::LookUp(partitions) => lookups.extend(partitions),
             }
         }
         commit(consumer, last.into_values().collect(), results);
@@ -65,53 +65,53 @@ pub(crate) fn run(consumer: &BaseConsumer<Context>, jobs: &Receiver<Job>, result
 }
 
 fn look_up(
-    consumer: &BaseConsumer<Context>,
+    consumer: &BaseConsumer<GroupContext>,
     lookups: Vec<(Arc<TopicPartition>, Epoch)>,
     results: &Sender<Command>,
 ) {
     let mut list = TopicPartitionList::with_capacity(lookups.len());
-    for at in lookups.iter().map(|(at, _)| at).collect::<BTreeSet<_>>() {
-        list.add_partition(&at.topic, at.partition);
+    for tp in lookups.iter().map(|(tp, _)| tp).collect::<BTreeSet<_>>() {
+        list.add_partition(&tp.topic, tp.partition);
     }
     let committed = consumer.committed_offsets(list, LOOKUP_TIMEOUT);
     let committed =
         committed.inspect_err(|error| tracing::debug!(%error, "committed offsets could not be read"));
-    for (at, epoch) in lookups {
-        let found = committed.as_ref().ok().and_then(|list| list.find_partition(&at.topic, at.partition));
+    for (tp, epoch) in lookups {
+        let found = committed.as_ref().ok().and_then(|list| list.find_partition(&tp.topic, tp.partition));
         let result = found.filter(|found| found.error().is_ok()).ok_or(()).map(|found| {
             // rdkafka panics on metadata that is not UTF-8, which another client may have committed.
             let metadata =
                 || catch_unwind(AssertUnwindSafe(|| found.metadata().to_owned())).unwrap_or_default();
             matches!(found.offset(), Offset::Offset(_)).then(metadata)
         });
-        let _ = results.send(Command::LookedUp { at, epoch, result });
+        let _ = results.send(Command::LookedUp { tp, epoch, result });
     }
 }
 
-fn commit(consumer: &BaseConsumer<Context>, mut due: Vec<Due>, results: &Sender<Command>) {
-    due.retain(|one| !one.ended.is_cancelled());
+fn commit(consumer: &BaseConsumer<GroupContext>, mut due: Vec<OffsetCommit>, results: &Sender<Command>) {
+    due.retain(|entry| !entry.ended.is_cancelled());
     let result = send(consumer, &due).map_err(|error| code(&error));
     match result {
         // The client names the error of one partition, not which. Alone, each gets its own.
-        Err(code) if due.len() > 1 && is_of_one_partition(code) => {
-            for one in due {
-                commit(consumer, vec![one], results);
+        Err(code) if due.len() > 1 && is_partition_error(code) => {
+            for entry in due {
+                commit(consumer, vec![entry], results);
             }
         }
         result => {
             let error = result.err();
-            for Due { at, epoch, next, .. } in due {
-                let _ = results.send(Command::Committed { at, epoch, next, error });
+            for OffsetCommit { tp, epoch, next, .. } in due {
+                let _ = results.send(Command::Committed { tp, epoch, next, error });
             }
         }
     }
 }
 
 /// Only ever of a list: without one the client commits what it has itself seen.
-fn send(consumer: &BaseConsumer<Context>, due: &[Due]) -> KafkaResult<()> {
+fn send(consumer: &BaseConsumer<GroupContext>, due: &[OffsetCommit]) -> KafkaResult<()> {
     let mut list = TopicPartitionList::with_capacity(due.len());
-    for Due { at, next, metadata, .. } in due {
-        let mut element = list.add_partition(&at.topic, at.partition);
+    for OffsetCommit { tp, next, metadata, .. } in due {
+        let mut element = list.add_partition(&tp.topic, tp.partition);
         element.set_offset(Offset::Offset(next.get()))?;
         if let Some(metadata) = metadata {
             element.set_metadata(metadata);
@@ -120,7 +120,7 @@ fn send(consumer: &BaseConsumer<Context>, due: &[Due]) -> KafkaResult<()> {
     if list.count() == 0 { Ok(()) } else { consumer.commit(&list, CommitMode::Sync) }
 }
 
-fn is_of_one_partition(code: Code) -> bool {
+fn is_partition_error(code: Code) -> bool {
     matches!(
         code,
         Code::TopicAuthorizationFailed
@@ -141,19 +141,19 @@ mod tests {
     use rdkafka::mocking::MockCluster;
 
     use super::*;
-    use crate::client::state::State;
+    use crate::client::state::ConsumerState;
     use crate::config::KafkaConfig;
     use crate::offsets::Tracker;
     use crate::offsets::ledger::Ledger;
-    use crate::source::{Queue, WayBack};
+    use crate::source::{DeliveryQueue, AckSender};
 
-    fn due(partition: i32, ended: bool) -> Due {
+    fn due(partition: i32, ended: bool) -> OffsetCommit {
         let mut tracker = Tracker::default();
         tracker.received(4);
         tracker.done(4);
-        let at = Arc::new(TopicPartition { topic: Arc::from("topic"), partition });
-        let due = Due {
-            at,
+        let tp = Arc::new(TopicPartition { topic: Arc::from("topic"), partition });
+        let due = OffsetCommit {
+            tp,
             epoch: Epoch(1),
             next: tracker.due().unwrap(),
             metadata: None,
@@ -168,7 +168,7 @@ mod tests {
     /// It can wait here while the group gives the partition to another and takes it back: then the broker would
     /// accept it, and go back to it.
     #[test]
-    fn what_waits_for_its_commit_when_its_epoch_ends_is_not_committed() {
+    fn queued_commit_is_dropped_when_its_epoch_ends() {
         let cluster = MockCluster::new(1).unwrap();
         cluster.create_topic("topic", 2, 1).unwrap();
         let mut client = ClientConfig::new();
@@ -177,16 +177,16 @@ mod tests {
         let (commands, received) = channel();
         let (committer, jobs) = channel();
         let any = Amount { messages: 1, bytes: 1 };
-        let state = State::new(
-            Ledger::new(WayBack::new(commands.clone()), any, any),
-            Arc::new(Queue::new(1, 1)),
+        let state = ConsumerState::new(
+            Ledger::new(AckSender::new(commands.clone()), any, any),
+            Arc::new(DeliveryQueue::new(1, 1)),
             &config,
             received,
             HealthCell::default(),
         );
-        let context = Context::new(Arc::new(Mutex::new(state)), &config.client);
-        let consumer: BaseConsumer<Context> = config.client.create_with_context(context).unwrap();
-        committer.send(Job::Commit(vec![due(0, true), due(1, false)])).unwrap();
+        let context = GroupContext::new(Arc::new(Mutex::new(state)), &config.client);
+        let consumer: BaseConsumer<GroupContext> = config.client.create_with_context(context).unwrap();
+        committer.send(CommitJob::Commit(vec![due(0, true), due(1, false)])).unwrap();
         drop(committer);
         run(&consumer, &jobs, &commands);
 

@@ -14,16 +14,16 @@ use tokio::sync::oneshot;
 
 use crate::client::poll::Poller;
 use crate::client::session::{Session, spawn};
-use crate::client::state::{State, lock};
-use crate::client::topics::{self, Expected};
+use crate::client::state::{ConsumerState, lock};
+use crate::client::topics::{self, Expectations};
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::names;
 use crate::offsets::ledger::Ledger;
-use crate::source::{Command, KafkaSource, Queue, WayBack};
+use crate::source::{Command, KafkaSource, DeliveryQueue, AckSender};
 
 /// How many messages may wait for their turn, for each that may wait for the worker.
-const AHEAD: usize = 64;
+const BACKLOG_FACTOR: usize = 64;
 
 /// What closing may take beyond its budget, until the thread is left behind.
 const GRACE: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub struct KafkaConsumer {
     /// How the loop ended; comes before the client is dropped.
     ended: oneshot::Receiver<Result<(), KafkaError>>,
     /// The client is dropped.
-    gone: oneshot::Receiver<()>,
+    dropped: oneshot::Receiver<()>,
     budget: Duration,
 }
 
@@ -65,29 +65,29 @@ impl KafkaConsumer {
     pub(crate) fn start_for_worker(
         config: &KafkaConfig,
         health: HealthCell,
-        worker: Option<(Expected, Limits)>,
+        worker: Option<(Expectations, Limits)>,
     ) -> Result<(KafkaSource, Self), KafkaError> {
         let (commands, received) = channel();
-        let queue = Arc::new(Queue::new(config.limits.queue_len, config.limits.queue_bytes));
-        let out = worker.as_ref().map(|(_, limits)| (limits.deliveries, limits.bytes));
+        let queue = Arc::new(DeliveryQueue::new(config.limits.queue_len, config.limits.queue_bytes));
+        let in_flight = worker.as_ref().map(|(_, limits)| (limits.deliveries, limits.bytes));
         // Whoever has a loop of one's own takes what it likes.
-        let (messages, bytes) = out.unwrap_or((usize::MAX, usize::MAX));
-        let out = Amount { messages, bytes };
-        let waiting = Amount { messages: AHEAD * config.limits.queue_len, bytes: config.limits.queue_bytes };
-        let ledger = Ledger::new(WayBack::new(commands.clone()), out, waiting);
-        let mut state = State::new(ledger, queue.clone(), config, received, health.clone());
+        let (messages, bytes) = in_flight.unwrap_or((usize::MAX, usize::MAX));
+        let in_flight = Amount { messages, bytes };
+        let waiting = Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
+        let ledger = Ledger::new(AckSender::new(commands.clone()), in_flight, waiting);
+        let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
         let expected = worker.map(|(expected, _)| expected);
         state.topics = topics::watch(config.without_group(), expected, config.resets_to_end());
         // What a pattern finds is known once it is assigned.
-        state.look_at_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
+        state.inspect_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
         let state = Arc::new(Mutex::new(state));
         // Otherwise the threads that were started would wait forever.
-        let dismiss = |_: &KafkaError| lock(&state).dismiss();
-        let session = Session::start(config, &state, &commands).inspect_err(dismiss)?;
+        let stop_helper_threads = |_: &KafkaError| lock(&state).stop_helper_threads();
+        let session = Session::start(config, &state, &commands).inspect_err(stop_helper_threads)?;
         let (ended_tx, ended) = oneshot::channel();
-        let (gone_tx, gone) = oneshot::channel();
+        let (dropped_tx, dropped) = oneshot::channel();
         let thread =
-            Thread { config: config.clone(), state: state.clone(), commands: commands.clone(), health };
+            PollThread { config: config.clone(), state: state.clone(), commands: commands.clone(), health };
         let polling = spawn("einmal-kafka", move || {
             let mut session = Some(session);
             let _ = ended_tx.send(thread.run(&mut session));
@@ -95,11 +95,11 @@ impl KafkaConsumer {
             if let Some(session) = session {
                 session.close();
             }
-            let _ = gone_tx.send(());
+            let _ = dropped_tx.send(());
         });
-        polling.inspect_err(dismiss)?;
+        polling.inspect_err(stop_helper_threads)?;
         let source = KafkaSource { queue, commands: commands.clone() };
-        Ok((source, Self { commands, ended, gone, budget: config.limits.close }))
+        Ok((source, Self { commands, ended, dropped, budget: config.limits.close }))
     }
 
     /// Hands out nothing more. What has been handed out can still be settled, and the group is kept.
@@ -117,7 +117,7 @@ impl KafkaConsumer {
     /// Closing goes on when the future is dropped; only its result is lost.
     pub async fn close(mut self) -> Result<(), KafkaError> {
         let _ = self.commands.send(Command::Close(self.budget));
-        let left_behind = || {
+        let timed_out = || {
             tracing::error!("the Kafka client did not close in time; its thread is left behind");
             let budget = self.budget;
             KafkaError::new(
@@ -128,10 +128,10 @@ impl KafkaConsumer {
         let both = async {
             // A thread that is gone without a word can't be: its end is caught. Then there is nothing to say.
             (&mut self.ended).await.unwrap_or(Ok(()))?;
-            let _ = (&mut self.gone).await;
+            let _ = (&mut self.dropped).await;
             Ok(())
         };
-        tokio::time::timeout(self.budget + GRACE, both).await.unwrap_or_else(|_| Err(left_behind()))
+        tokio::time::timeout(self.budget + GRACE, both).await.unwrap_or_else(|_| Err(timed_out()))
     }
 }
 
@@ -155,14 +155,14 @@ impl Drop for KafkaConsumer {
 }
 
 /// The thread that polls.
-struct Thread {
+struct PollThread {
     config: KafkaConfig,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ConsumerState>>,
     commands: Sender<Command>,
     health: HealthCell,
 }
 
-impl Thread {
+impl PollThread {
     /// Runs until the consumer is closed or fails. Leaves the last session for the caller to close.
     fn run(&self, session: &mut Option<Session>) -> Result<(), KafkaError> {
         let result = catch_unwind(AssertUnwindSafe(|| self.poll(session))).unwrap_or_else(|panic| {
@@ -174,7 +174,7 @@ impl Thread {
             self.health.fatal(error.to_string());
         }
         let mut state = lock(&self.state);
-        state.dismiss();
+        state.stop_helper_threads();
         state.ledger.end_all();
         state.queue.end();
         result

@@ -12,13 +12,13 @@ use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, TopicPartitionList};
 
 use crate::client::resets::Reset;
-use crate::client::state::{State, lock, now};
+use crate::client::state::{ConsumerState, lock, now};
 use crate::client::topic_ids;
 use crate::names;
 
 #[derive(Debug)]
-pub(crate) struct Context {
-    state: Arc<Mutex<State>>,
+pub(crate) struct GroupContext {
+    state: Arc<Mutex<ConsumerState>>,
     served: AtomicU64,
     /// The client logs at debug level for its topic IDs. Only the lines that the user asked for are passed on.
     max_level: u8,
@@ -26,9 +26,9 @@ pub(crate) struct Context {
     retired: AtomicBool,
 }
 
-impl Context {
+impl GroupContext {
     /// `client` holds the user's settings.
-    pub(crate) fn new(state: Arc<Mutex<State>>, client: &ClientConfig) -> Self {
+    pub(crate) fn new(state: Arc<Mutex<ConsumerState>>, client: &ClientConfig) -> Self {
         let limit = if client.get("debug").is_some() { Level::Debug } else { Level::Info };
         let max_level = (client.log_level as u8).min(limit as u8);
         Self { state, served: AtomicU64::new(0), max_level, retired: AtomicBool::new(false) }
@@ -50,15 +50,15 @@ impl Context {
     }
 
     /// Never held while the client is polled, for it may call back into here.
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, ConsumerState> {
         lock(&self.state)
     }
 
     fn revoked(&self, consumer: &BaseConsumer<Self>, list: &TopicPartitionList) {
-        let these = names(list);
+        let partitions = names(list);
         let lost = consumer.assignment_lost();
-        tracing::info!(partitions = ?these, lost, "partitions are taken away");
-        self.state().give_up(&these, lost);
+        tracing::info!(partitions = ?partitions, lost, "partitions are taken away");
+        self.state().revoke(&partitions, lost);
         metrics::counter!(names::REBALANCES, "kind" => if lost { "lost" } else { "revoked" }).increment(1);
     }
 }
@@ -71,7 +71,7 @@ pub(crate) fn code(error: &ClientError) -> Code {
     error.rdkafka_error_code().unwrap_or(Code::Unknown)
 }
 
-impl ClientContext for Context {
+impl ClientContext for GroupContext {
     fn log(&self, level: Level, facility: &str, line: &str) {
         self.served.fetch_add(1, Ordering::Relaxed);
         if level as u8 <= self.max_level {
@@ -82,7 +82,7 @@ impl ClientContext for Context {
         }
         if let Some((topic, id)) = topic_ids::parse(facility, line) {
             self.state().observe_topic_id(topic, id);
-        } else if let Some(reset) = Reset::of(facility, line).filter(|_| !matches!(level, Level::Debug)) {
+        } else if let Some(reset) = Reset::parse(facility, line).filter(|_| !matches!(level, Level::Debug)) {
             self.state().reset(reset);
         }
     }
@@ -91,7 +91,7 @@ impl ClientContext for Context {
         self.served.fetch_add(1, Ordering::Relaxed);
         match serde_json::from_slice(json) {
             Ok(_) if self.is_retired() => {}
-            Ok(statistics) => self.state().look(&statistics),
+            Ok(statistics) => self.state().observe_statistics(&statistics),
             Err(error) => tracing::warn!(%error, "the Kafka client's statistics can't be read"),
         }
     }
@@ -99,12 +99,12 @@ impl ClientContext for Context {
     fn error(&self, error: ClientError, reason: &str) {
         self.served.fetch_add(1, Ordering::Relaxed);
         if !self.is_retired() {
-            self.state().client.reported(code(&error), reason, now());
+            self.state().client_health.reported(code(&error), reason, now());
         }
     }
 }
 
-impl ConsumerContext for Context {
+impl ConsumerContext for GroupContext {
     fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         match rebalance {
             _ if self.is_retired() => {}
@@ -131,9 +131,9 @@ impl ConsumerContext for Context {
         if let Rebalance::Assign(list) = rebalance
             && !self.is_retired()
         {
-            let these = names(list);
-            tracing::info!(partitions = ?these, "partitions are assigned");
-            self.state().assign(&these);
+            let partitions = names(list);
+            tracing::info!(partitions = ?partitions, "partitions are assigned");
+            self.state().assign(&partitions);
             metrics::counter!(names::REBALANCES, "kind" => "assigned").increment(1);
         }
     }
@@ -141,11 +141,11 @@ impl ConsumerContext for Context {
 
 /// Of a client beside the consumer: its lines go where the consumer's go, and not to another logger.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Beside;
+pub(crate) struct LogContext;
 
-impl ConsumerContext for Beside {}
+impl ConsumerContext for LogContext {}
 
-impl ClientContext for Beside {
+impl ClientContext for LogContext {
     fn log(&self, level: Level, facility: &str, line: &str) {
         log_line(level, facility, line);
     }

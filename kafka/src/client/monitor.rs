@@ -4,93 +4,93 @@ use std::time::Duration;
 
 use rdkafka::Statistics;
 
-use crate::client::ask::Question;
+use crate::client::metadata::MetadataRequest;
 use crate::client::probe::{Request, Response};
-use crate::client::state::{Restart, State, now};
-use crate::client::trouble::reading::{fetch_fault, of_partition, some_of};
-use crate::client::trouble::{COMMITS, TRANSACTION, report};
+use crate::client::state::{RestartReason, ConsumerState, now};
+use crate::client::health::partitions::{fetch_problem, partition_statistics, format_list};
+use crate::client::health::{COMMITS, TRANSACTION, report};
 use crate::names;
-use crate::offsets::partition::{Partition, Start};
+use crate::offsets::partition::{Partition, StartCheck};
 
 /// A transaction that blocks a partition for this long is reported. Producers time out after a minute by default.
 const TRANSACTION_OPEN_FOR: Duration = Duration::from_secs(30);
 
-impl State {
+impl ConsumerState {
     /// Brings the health up to date.
     pub(crate) fn check_health(&mut self) {
         let now = now();
-        self.client.expire(now);
+        self.client_health.expire(now);
         self.check_commits(now);
         self.membership.report(!self.ledger.is_empty(), now);
         if self.restart.is_none() && !self.stopping && self.membership.join_is_lost(now) {
             tracing::warn!(
                 "the JoinGroup response was lost; the consumer rejoins its group with a new client"
             );
-            self.restart = Some(Restart::JoinLost);
+            self.restart = Some(RestartReason::JoinLost);
         }
-        self.ask(now);
+        self.request_metadata(now);
     }
 
     fn check_commits(&self, now: Duration) {
-        let after = self.limits.commit_trouble_after;
+        let after = self.limits.commit_failure_timeout;
         // Of each on its own: the others' commits say nothing of one whose topic may not be written for.
         let fails = |partition: &&Partition| {
             partition.no_commit_since().is_some_and(|since| now.saturating_sub(since) >= after)
         };
-        let failing: Vec<_> = self.ledger.iter().filter(fails).map(|partition| &*partition.at).collect();
+        let failing: Vec<_> = self.ledger.iter().filter(fails).map(|partition| &*partition.tp).collect();
         if failing.is_empty() {
             return self.health.clear(COMMITS);
         }
-        let reason = format!("no offset could be committed for {after:?} of {}", some_of(&failing));
+        let reason = format!("no offset could be committed for {after:?} of {}", format_list(&failing));
         report(&self.health, COMMITS, reason, failing.len() < self.ledger.iter().count());
     }
 
     /// Evaluates the client's statistics.
-    pub(crate) fn look(&mut self, statistics: &Statistics) {
+    pub(crate) fn observe_statistics(&mut self, statistics: &Statistics) {
         let now = now();
         self.membership.observe(statistics.cgrp.as_ref().map_or("init", |group| &group.join_state), now);
-        let (mut unread, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
+        let (mut stalled, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
         let mut blocked = Vec::new();
         for partition in self.ledger.iter_mut() {
-            let at = partition.at.clone();
-            let found = of_partition(statistics, &at);
+            let tp = partition.tp.clone();
+            let found = partition_statistics(statistics, &tp);
             let measured = found.map(|found| partition.measure_lag(found)).unwrap_or_default();
             if let Some(lag) = measured.lag {
-                let (group, topic, number) = (self.group.clone(), at.topic.clone(), at.partition.to_string());
+                let (group, topic, number) = (self.group.clone(), tp.topic.clone(), tp.partition.to_string());
                 let gauge =
                     metrics::gauge!(names::LAG, "group" => group, "topic" => topic, "partition" => number);
                 partition.lag.export(gauge, lag);
             }
             // A partition without a leader would fail the request for all others.
             if found.is_some_and(|found| found.leader >= 0) {
-                with_leader.push((at.clone(), partition.epoch));
+                with_leader.push((tp.clone(), partition.epoch));
             }
-            let fault = if partition.start != Start::Checked && !partition.is_new() {
+            let problem = if partition.start != StartCheck::Checked && !partition.is_new() {
                 Some("its committed offset can't be checked")
             } else if partition.is_paused() {
                 all_fetched &= measured.advanced;
                 None
             } else {
                 let starved = measured.starved.then_some("it has lag, but the client fetches no messages");
-                fetch_fault(statistics, &at, self.fetch_timeout).or(starved)
+                fetch_problem(statistics, &tp, self.fetch_timeout).or(starved)
             };
             // Only a fetch updates the offsets in the statistics.
-            let current = found.filter(|_| fault.is_none() && !partition.is_paused());
+            let current = found.filter(|_| problem.is_none() && !partition.is_paused());
             if let Some((offset, open_for)) = partition.lag.track_transaction(current, now)
                 && open_for >= TRANSACTION_OPEN_FOR
                 && measured.lag == Some(0)
             {
-                blocked.push(format!("{at} at offset {offset}"));
+                blocked.push(format!("{tp} at offset {offset}"));
             }
-            unread.extend(fault.map(|fault| (at, fault)));
+            stalled.extend(problem.map(|problem| (tp, problem)));
         }
         self.report_open_transactions(&blocked);
         let can_work = match self.ledger.iter().count() {
             0 => self.membership.is_member(now),
-            assigned => unread.len() < assigned,
+            assigned => stalled.len() < assigned,
         };
-        self.client.can_work(can_work);
-        self.client.looked(self.membership.is_steady(), unread, all_fetched, now);
+        self.client_health.can_work(can_work);
+        self.client_health.observe_statistics(self.membership.is_steady(), stalled, all_fetched, now);
         self.probe(Request { partitions: with_leader, group_state: self.membership.needs_group_state(now) });
     }
 
@@ -101,7 +101,7 @@ impl State {
                 "a producer's open transaction has blocked {} for {TRANSACTION_OPEN_FOR:?} or longer. Later records \
                  can't be read until it is committed, is aborted or reaches its transaction.timeout.ms. Find the \
                  producer with `kafka-transactions.sh describe-producers`",
-                some_of(blocked)
+                format_list(blocked)
             )
         });
         self.health.set_degraded(TRANSACTION, reason);
@@ -116,8 +116,8 @@ impl State {
 
     pub(crate) fn probed(&mut self, response: Response) {
         self.probing = false;
-        for (at, epoch, end) in response.ends {
-            if let Some(partition) = self.ledger.live(&at, epoch) {
+        for (tp, epoch, end) in response.ends {
+            if let Some(partition) = self.ledger.live(&tp, epoch) {
                 partition.lag.probed_end = Some(end);
             }
         }
@@ -129,12 +129,12 @@ impl State {
     /// The client says when the last broker is gone, and never that one is back: where no message comes, the health
     /// would be bad for ever. For a topic that was missing it looks after minutes only, and does not say that it is
     /// there when it is another member's.
-    fn ask(&mut self, now: Duration) {
-        let Some(asker) = self.asker.as_ref().filter(|_| !self.asked) else { return };
-        let (sign, missing) = (self.client.waits_for_a_sign(), self.client.topics_to_ask_for(now));
-        if sign || !missing.is_empty() {
-            let known = self.ledger.iter().next().map(|partition| partition.at.topic.clone());
-            self.asked = asker.send(Question { sign, known, missing }).is_ok();
+    fn request_metadata(&mut self, now: Duration) {
+        let Some(metadata_thread) = self.metadata_thread.as_ref().filter(|_| !self.metadata_pending) else { return };
+        let (check_connection, missing) = (self.client_health.needs_connection_check(), self.client_health.topics_to_check(now));
+        if check_connection || !missing.is_empty() {
+            let existing_topic = self.ledger.iter().next().map(|partition| partition.tp.topic.clone());
+            self.metadata_pending = metadata_thread.send(MetadataRequest { check_connection, existing_topic, missing }).is_ok();
         }
     }
 }

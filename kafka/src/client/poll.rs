@@ -14,9 +14,9 @@ use rdkafka::message::{BorrowedMessage, Message};
 use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{Offset, TopicPartitionList};
 
-use crate::client::context::{Context, code};
-use crate::client::damage::{Place, whose};
-use crate::client::state::{LOOK_EVERY, Restart, now};
+use crate::client::context::{GroupContext, code};
+use crate::client::corrupt_batch::{PartitionPosition, describe_candidates};
+use crate::client::state::{SETTLE_POLL_INTERVAL, RestartReason, now};
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
 use crate::names;
@@ -25,7 +25,7 @@ use crate::offsets::partition::Partition;
 /// The client is polled at least so often.
 const TICK: Duration = Duration::from_millis(100);
 /// Commits, pauses and what else goes over all partitions is done at most so often.
-const CHORES_EVERY: Duration = LOOK_EVERY;
+const MAINTENANCE_INTERVAL: Duration = SETTLE_POLL_INTERVAL;
 /// As many messages are taken from the client in a row.
 const BATCH: usize = 256;
 /// The client's own thread serves a seek, without a request to the broker.
@@ -36,37 +36,37 @@ const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 const STATIC_LEAVE_GRACE: Duration = Duration::from_millis(500);
 
 pub(crate) struct Poller<'a> {
-    consumer: &'a BaseConsumer<Context>,
+    consumer: &'a BaseConsumer<GroupContext>,
     /// A static member, which the group expects back.
     is_static: bool,
-    chores_at: Duration,
-    checks_at: Duration,
+    next_maintenance: Duration,
+    next_health_check: Duration,
     /// Known once a message has arrived. The cluster's ID does not depend on the bootstrap list.
     origin: OnceCell<Origin>,
 }
 
 /// What one poll gave.
 enum Polled {
-    Something,
+    Event,
     /// A message, after which there is no room for another of its partition.
     Full,
-    Nothing,
+    Empty,
 }
 
 impl<'a> Poller<'a> {
-    pub(crate) fn new(consumer: &'a BaseConsumer<Context>, is_static: bool) -> Self {
-        let at = Duration::ZERO;
-        Self { consumer, is_static, chores_at: at, checks_at: at, origin: OnceCell::new() }
+    pub(crate) fn new(consumer: &'a BaseConsumer<GroupContext>, is_static: bool) -> Self {
+        let due = Duration::ZERO;
+        Self { consumer, is_static, next_maintenance: due, next_health_check: due, origin: OnceCell::new() }
     }
 
     /// Runs until it is told to close, until the client fails permanently, or until the client must be replaced.
-    pub(crate) fn run(&mut self) -> Result<Option<Restart>, KafkaError> {
+    pub(crate) fn run(&mut self) -> Result<Option<RestartReason>, KafkaError> {
         let mut wait = Duration::ZERO;
         loop {
             let (close_by, restart) = {
                 let mut state = self.consumer.context().state();
-                state.follow(wait);
-                state.hand_out();
+                state.process_commands(wait);
+                state.dispatch();
                 (state.close_by, state.restart.filter(|_| !state.stopping))
             };
             if let Some(close_by) = close_by {
@@ -78,22 +78,22 @@ impl<'a> Poller<'a> {
                 return Ok(Some(restart));
             }
             let more = self.intake()?;
-            self.consumer.context().state().hand_out();
+            self.consumer.context().state().dispatch();
             let now = now();
-            let chores = now >= self.chores_at;
-            if chores {
-                self.chores_at = now + CHORES_EVERY;
+            let maintenance_due = now >= self.next_maintenance;
+            if maintenance_due {
+                self.next_maintenance = now + MAINTENANCE_INTERVAL;
                 self.check_starts(now);
-                self.offer_again();
+                self.redeliver();
                 self.pause_and_resume();
                 self.commit();
                 self.check(now)?;
             }
-            wait = match (more, chores) {
+            wait = match (more, maintenance_due) {
                 (true, _) => Duration::ZERO,
-                (false, true) if self.is_busy() => LOOK_EVERY,
+                (false, true) if self.is_busy() => SETTLE_POLL_INTERVAL,
                 (false, true) => TICK,
-                (false, false) => self.chores_at.saturating_sub(now),
+                (false, false) => self.next_maintenance.saturating_sub(now),
             };
         }
     }
@@ -101,17 +101,17 @@ impl<'a> Poller<'a> {
     /// Whether a delivery may be settled, or a received message may become ready, without a command that reports it.
     fn is_busy(&self) -> bool {
         let is_busy =
-            |partition: &Partition| partition.out().messages > 0 || partition.waiting().messages > 0;
+            |partition: &Partition| partition.in_flight().messages > 0 || partition.waiting().messages > 0;
         self.consumer.context().state().ledger.iter().any(is_busy)
     }
 
     fn check_starts(&self, now: Duration) {
         let mut state = self.consumer.context().state();
-        for at in state.check_starts(now) {
+        for tp in state.check_starts(now) {
             // This fails until the client has started to fetch the partition.
-            match self.consumer.seek(&at.topic, at.partition, Offset::Beginning, SEEK_TIMEOUT) {
-                Ok(()) => state.rewound(&at),
-                Err(error) => tracing::debug!(%error, "{at} can't be rewound yet"),
+            match self.consumer.seek(&tp.topic, tp.partition, Offset::Beginning, SEEK_TIMEOUT) {
+                Ok(()) => state.rewound(&tp),
+                Err(error) => tracing::debug!(%error, "{tp} can't be rewound yet"),
             }
         }
     }
@@ -124,36 +124,36 @@ impl<'a> Poller<'a> {
             self.poll_all()?;
             return Ok(false);
         }
-        if self.has_room() { self.poll_all() } else { Ok(false) }
+        if self.has_capacity() { self.poll_all() } else { Ok(false) }
     }
 
     /// Whether there is room for the next message, whosever it is.
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         let state = self.consumer.context().state();
-        state.ledger.iter().all(|partition| partition.is_paused() || state.ledger.has_room_for(partition))
+        state.ledger.iter().all(|partition| partition.is_paused() || state.ledger.has_capacity_for(partition))
     }
 
     /// Polls until there is nothing, or no room for more. True when there may be more.
     fn poll_all(&self) -> Result<bool, KafkaError> {
-        let mut nothing = 0;
+        let mut empty_polls = 0;
         for _ in 0..BATCH {
             match self.poll(Duration::ZERO)? {
                 // The first can be an event that the client has served by itself, without a word.
-                Polled::Nothing if nothing == 0 => {
-                    nothing = 1;
+                Polled::Empty if empty_polls == 0 => {
+                    empty_polls = 1;
                     continue;
                 }
-                Polled::Nothing => return Ok(false),
+                Polled::Empty => return Ok(false),
                 Polled::Full => {
-                    self.consumer.context().state().hand_out();
+                    self.consumer.context().state().dispatch();
                     self.pause_and_resume();
-                    if !self.has_room() {
+                    if !self.has_capacity() {
                         return Ok(false);
                     }
                 }
-                Polled::Something => {}
+                Polled::Event => {}
             }
-            nothing = 0;
+            empty_polls = 0;
         }
         Ok(true)
     }
@@ -162,13 +162,13 @@ impl<'a> Poller<'a> {
         let context = self.consumer.context();
         let served = context.served();
         match self.consumer.poll(wait) {
-            None if context.served() == served => return Ok(Polled::Nothing),
+            None if context.served() == served => return Ok(Polled::Empty),
             // With `debug` set there are many lines before a message, or before an error that must be heard of.
             None => {}
             Some(Ok(message)) => return Ok(self.receive(&message)),
             Some(Err(ClientError::PartitionEOF(_))) => {}
             Some(Err(error @ ClientError::MessageConsumptionFatal(_))) => {
-                return Err(KafkaError::of_client(
+                return Err(KafkaError::from_client(
                     KafkaErrorKind::Fatal,
                     "the Kafka client has failed for good",
                     error,
@@ -177,28 +177,28 @@ impl<'a> Poller<'a> {
             // The client can't find its way in a batch whose checksum is wrong: it reads those before it again and
             // again, each time as a new pass.
             Some(Err(error)) if code(&error) == Code::BadMessage => {
-                let words = context.state().client.words(Code::BadMessage).unwrap_or_default();
-                let whose = whose(&words, &self.places());
-                let message = format!("a batch of {whose} is damaged, and is not passed over: {words}");
+                let error_text = context.state().client_health.take_reason(Code::BadMessage).unwrap_or_default();
+                let describe_candidates = describe_candidates(&error_text, &self.positions());
+                let message = format!("a batch of {describe_candidates} is damaged, and is not passed over: {error_text}");
                 return Err(KafkaError::new(KafkaErrorKind::Damaged, message));
             }
             Some(Err(error)) => {
-                context.state().client.polled(code(&error), now());
+                context.state().client_health.polled(code(&error), now());
             }
         }
-        Ok(Polled::Something)
+        Ok(Polled::Event)
     }
 
     /// Where the client is in each partition.
-    fn places(&self) -> Vec<Place> {
-        let place = |element: &TopicPartitionListElem<'_>| {
+    fn positions(&self) -> Vec<PartitionPosition> {
+        let position = |element: &TopicPartitionListElem<'_>| {
             let next = match element.offset() {
                 Offset::Offset(next) => Some(next),
                 _ => None,
             };
             (element.topic().to_owned(), element.partition(), next)
         };
-        self.consumer.position().map(|all| all.elements().iter().map(place).collect()).unwrap_or_default()
+        self.consumer.position().map(|all| all.elements().iter().map(position).collect()).unwrap_or_default()
     }
 
     fn receive(&self, message: &BorrowedMessage<'_>) -> Polled {
@@ -210,30 +210,30 @@ impl<'a> Poller<'a> {
         // The client can give out a message of a partition that it has just given up. Nobody may work on it.
         let Some(topic) = state.ledger.topic(name, number) else {
             metrics::counter!(names::UNOWNED).increment(1);
-            return Polled::Something;
+            return Polled::Event;
         };
         // Passed over, and therefore counted as never received: it is not committed past.
         if state.stopping {
-            return Polled::Something;
+            return Polled::Event;
         }
-        state.client.works();
+        state.client_health.observe_success();
         state.ledger.receive(name, detach(topic, message).with_origin(origin), now());
         match state.ledger.get(name, number) {
-            Some(one) if one.is_paused() => Polled::Something,
-            Some(one) if one.is_full(state.limits.max_span) || !state.ledger.has_room_for(one) => {
+            Some(partition) if partition.is_paused() => Polled::Event,
+            Some(partition) if partition.is_full(state.limits.max_span) || !state.ledger.has_capacity_for(partition) => {
                 Polled::Full
             }
-            _ => Polled::Something,
+            _ => Polled::Event,
         }
     }
 
     /// Offers again what came back unsettled.
-    fn offer_again(&self) {
+    fn redeliver(&self) {
         let mut state = self.consumer.context().state();
         if state.stopping {
             return;
         }
-        state.ledger.offer_again(now());
+        state.ledger.redeliver(now());
     }
 
     /// Tells the client which partitions to fetch from, where that differs from what it was told last.
@@ -247,25 +247,25 @@ impl<'a> Poller<'a> {
         let (now, limits) = (now(), state.limits);
         let any_new = state.ledger.iter().any(Partition::is_new);
         let hold = |partition: &Partition| {
-            let no_room = match partition.is_paused() {
-                true => !state.ledger.has_much_room_for(partition),
+            let is_at_capacity = match partition.is_paused() {
+                true => !state.ledger.has_capacity_to_resume(partition),
                 false => {
-                    !state.ledger.has_room_for(partition)
-                        && partition.can_wait(any_new, limits.pause_after, now)
+                    !state.ledger.has_capacity_for(partition)
+                        && partition.should_pause(any_new, limits.pause_after, now)
                 }
             };
-            state.stopping || no_room || partition.is_full(limits.max_span)
+            state.stopping || is_at_capacity || partition.is_full(limits.max_span)
         };
         let all: Vec<bool> = state.ledger.iter().map(hold).collect();
         let (mut pause, mut resume) = (TopicPartitionList::new(), TopicPartitionList::new());
         for (partition, hold) in state.ledger.iter().zip(&all) {
             if *hold != partition.is_paused() {
                 let list = if *hold { &mut pause } else { &mut resume };
-                list.add_partition(&partition.at.topic, partition.at.partition);
+                list.add_partition(&partition.tp.topic, partition.tp.partition);
             }
         }
-        let paused = pause.count() == 0 || told("pause", self.consumer.pause(&pause));
-        let resumed = resume.count() == 0 || told("resume", self.consumer.resume(&resume));
+        let paused = pause.count() == 0 || succeeded("pause", self.consumer.pause(&pause));
+        let resumed = resume.count() == 0 || succeeded("resume", self.consumer.resume(&resume));
         for (partition, hold) in state.ledger.iter_mut().zip(all) {
             if hold != partition.is_paused() && if hold { paused } else { resumed } {
                 partition.paused(hold);
@@ -278,10 +278,10 @@ impl<'a> Poller<'a> {
     }
 
     fn check(&mut self, now: Duration) -> Result<(), KafkaError> {
-        if now < self.checks_at {
+        if now < self.next_health_check {
             return Ok(());
         }
-        self.checks_at = now + Duration::from_secs(1);
+        self.next_health_check = now + Duration::from_secs(1);
         self.consumer.context().state().check_health();
         match self.consumer.client().fatal_error() {
             None => Ok(()),
@@ -293,24 +293,24 @@ impl<'a> Poller<'a> {
     }
 
     /// Gives up all partitions before the client is replaced.
-    fn leave(&self, restart: Restart) {
+    fn leave(&self, restart: RestartReason) {
         {
             let mut state = self.consumer.context().state();
             let all = state.ledger.all();
-            state.give_up(&all, restart == Restart::JoinLost);
+            state.revoke(&all, restart == RestartReason::JoinLost);
         }
-        if restart == Restart::JoinLost {
+        if restart == RestartReason::JoinLost {
             return;
         }
         // A static member leaves too, because only a rebalance assigns the new topic's additional partitions.
         self.consumer.unsubscribe();
         let deadline = now() + LEAVE_WITHIN;
         while self.consumer.assignment().is_ok_and(|assigned| assigned.count() > 0) && now() < deadline {
-            let _ = self.poll(CHORES_EVERY);
+            let _ = self.poll(MAINTENANCE_INTERVAL);
         }
         let deadline = now() + STATIC_LEAVE_GRACE;
         while self.is_static && now() < deadline {
-            let _ = self.poll(CHORES_EVERY);
+            let _ = self.poll(MAINTENANCE_INTERVAL);
         }
     }
 
@@ -318,41 +318,41 @@ impl<'a> Poller<'a> {
     /// revocation, whose callback waits for nothing that the worker has given back by now.
     fn close(&self, close_by: Duration) {
         self.pause_and_resume();
-        self.consumer.context().state().ledger.iter_mut().for_each(Partition::hurry);
+        self.consumer.context().state().ledger.iter_mut().for_each(Partition::allow_commit_now);
         // The group is told of the leaving even when nothing can be committed.
         let commit_by = now() + close_by.saturating_sub(now()).mul_f64(0.6);
         loop {
-            self.consumer.context().state().follow(Duration::ZERO);
+            self.consumer.context().state().process_commands(Duration::ZERO);
             self.commit();
-            let owing = self.consumer.context().state().ledger.iter().filter(|p| p.owes_commit()).count();
-            if owing == 0 {
+            let uncommitted = self.consumer.context().state().ledger.iter().filter(|p| p.has_uncommitted()).count();
+            if uncommitted == 0 {
                 break;
             }
             if now() >= commit_by {
                 tracing::warn!(
-                    partitions = owing,
+                    partitions = uncommitted,
                     "settled offsets could not be committed while closing: their messages are delivered again \
                      and answered by their outcomes"
                 );
                 break;
             }
             // An error ends nothing here: what can still be done is done.
-            let _ = self.poll(CHORES_EVERY);
+            let _ = self.poll(MAINTENANCE_INTERVAL);
         }
         if self.is_static {
             // To unsubscribe would be to leave. Dropped without that, the client keeps its place for whoever comes under
             // its name.
             let mut state = self.consumer.context().state();
             let all = state.ledger.all();
-            return state.give_up(&all, false);
+            return state.revoke(&all, false);
         }
         self.consumer.unsubscribe();
         while !self.consumer.context().state().ledger.is_empty() && now() < close_by {
-            let _ = self.poll(CHORES_EVERY);
+            let _ = self.poll(MAINTENANCE_INTERVAL);
         }
     }
 }
 
-fn told(what: &str, result: Result<(), ClientError>) -> bool {
-    result.inspect_err(|error| tracing::warn!(%error, "the client did not {what}")).is_ok()
+fn succeeded(action: &str, result: Result<(), ClientError>) -> bool {
+    result.inspect_err(|error| tracing::warn!(%error, "the client did not {action}")).is_ok()
 }

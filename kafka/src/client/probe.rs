@@ -11,7 +11,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::KafkaResult;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use crate::client::context::Beside;
+use crate::client::context::LogContext;
 use crate::source::{Command, Epoch, TopicPartition};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,9 +38,9 @@ pub(crate) fn run(
     requests: &Receiver<Request>,
     results: &Sender<Command>,
 ) {
-    let mut cached: Option<BaseConsumer<Beside>> = None;
+    let mut cached: Option<BaseConsumer<LogContext>> = None;
     while let Ok(request) = requests.recv() {
-        let client = cached.take().or_else(|| config.create_with_context(Beside).ok());
+        let client = cached.take().or_else(|| config.create_with_context(LogContext).ok());
         let result = client.as_ref().map(|client| serve(client, group, request));
         let response = match result {
             Some(Ok(response)) => {
@@ -58,7 +58,7 @@ pub(crate) fn run(
     }
 }
 
-fn serve(client: &BaseConsumer<Beside>, group: &str, request: Request) -> KafkaResult<Response> {
+fn serve(client: &BaseConsumer<LogContext>, group: &str, request: Request) -> KafkaResult<Response> {
     // Log lines and errors accumulate in the client until it is polled.
     let _ = client.poll(Duration::from_millis(10));
     let mut response = Response::default();
@@ -71,15 +71,15 @@ fn serve(client: &BaseConsumer<Beside>, group: &str, request: Request) -> KafkaR
         return Ok(response);
     }
     let mut list = TopicPartitionList::with_capacity(request.partitions.len());
-    for (at, _) in &request.partitions {
-        list.add_partition_offset(&at.topic, at.partition, Offset::End)?;
+    for (tp, _) in &request.partitions {
+        list.add_partition_offset(&tp.topic, tp.partition, Offset::End)?;
     }
     let list = client.offsets_for_times(list, TIMEOUT)?;
-    for (at, epoch) in request.partitions {
+    for (tp, epoch) in request.partitions {
         if let Some(Offset::Offset(end)) =
-            list.find_partition(&at.topic, at.partition).map(|found| found.offset())
+            list.find_partition(&tp.topic, tp.partition).map(|found| found.offset())
         {
-            response.ends.push((at, epoch, end));
+            response.ends.push((tp, epoch, end));
         }
     }
     Ok(response)

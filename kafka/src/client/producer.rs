@@ -11,33 +11,33 @@ use tokio::time::Instant;
 
 use crate::config::check::without_group;
 use crate::config::features::features;
-use crate::config::login::PASSWORD;
+use crate::config::credentials::PASSWORD;
 use crate::error::{KafkaError, KafkaErrorKind};
 
 /// The most that the client allows for `message.max.bytes`.
-pub(crate) const LARGEST: &str = "1000000000";
+pub(crate) const MAX_MESSAGE_BYTES: &str = "1000000000";
 /// Two names of one setting.
 pub(crate) const TIMEOUTS: [&str; 2] = ["message.timeout.ms", "delivery.timeout.ms"];
 
 /// The settings of an idempotent producer to the cluster of `client`. The topic alone says what is too large.
-pub(crate) fn confirmed_by_all(client: &ClientConfig) -> Result<ClientConfig, InvalidSetting> {
+pub(crate) fn idempotent_producer_config(client: &ClientConfig) -> Result<ClientConfig, InvalidSetting> {
     features(client)?;
-    if !is(client, "enable.idempotence", &["true", "t", "1"]) {
+    if !is_unset_or(client, "enable.idempotence", &["true", "t", "1"]) {
         return Err(InvalidSetting::new("enable.idempotence", "must be true or left out"));
     }
     for field in ["acks", "request.required.acks"] {
-        if !is(client, field, &["all", "-1"]) {
+        if !is_unset_or(client, field, &["all", "-1"]) {
             return Err(InvalidSetting::new(field, "must be all or left out"));
         }
     }
     let mut config = without_group(client);
     config.remove("message.timeout.ms").remove("request.required.acks");
-    config.set("enable.idempotence", "true").set("acks", "all").set("message.max.bytes", LARGEST);
+    config.set("enable.idempotence", "true").set("acks", "all").set("message.max.bytes", MAX_MESSAGE_BYTES);
     Ok(config)
 }
 
 /// Whether `field` is one of these, or left out.
-pub(crate) fn is(client: &ClientConfig, field: &str, allowed: &[&str]) -> bool {
+pub(crate) fn is_unset_or(client: &ClientConfig, field: &str, allowed: &[&str]) -> bool {
     client.get(field).is_none_or(|value| allowed.contains(&value.to_ascii_lowercase().as_str()))
 }
 
@@ -58,46 +58,46 @@ pub(crate) fn compaction_hint(code: Code, has_key: bool) -> Option<&'static str>
     )
 }
 
-/// Which of the producers of a [`Renewable`] one is.
+/// Which of the producers of a [`ReplaceableProducer`] one is.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Generation(u64);
 
 /// One producer after the other: an idempotent one can fail for good, and none can be given a new password.
-pub(crate) struct Renewable<C: ClientContext + 'static> {
+pub(crate) struct ReplaceableProducer<C: ClientContext + 'static> {
     config: ClientConfig,
     password: Option<Password>,
     context: C,
-    kept: Mutex<(Generation, Option<FutureProducer<C>>)>,
+    slot: Mutex<(Generation, Option<FutureProducer<C>>)>,
     /// Held by who makes one. When that last failed, and why.
-    making: AssertUnwindSafe<tokio::sync::Mutex<Option<(Instant, String)>>>,
+    creation: AssertUnwindSafe<tokio::sync::Mutex<Option<(Instant, String)>>>,
 }
 
-impl<C: ClientContext + Clone + 'static> Renewable<C> {
+impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
     pub(crate) fn new(config: ClientConfig, password: Option<Password>, context: C) -> Self {
-        Self { config, password, context, kept: Mutex::default(), making: AssertUnwindSafe::default() }
+        Self { config, password, context, slot: Mutex::default(), creation: AssertUnwindSafe::default() }
     }
 
     /// With its first producer, unless a password has to be asked for.
     pub(crate) fn started(self, purpose: &str) -> Result<Self, KafkaError> {
         if self.password.is_none() {
-            let doing = format!("the producer of {purpose} could not be made");
-            let made = self.config.create_with_context(self.context.clone());
-            self.kept().1 =
-                Some(made.map_err(|error| KafkaError::of_client(KafkaErrorKind::Setup, &doing, error))?);
+            let action = format!("the producer of {purpose} could not be made");
+            let created = self.config.create_with_context(self.context.clone());
+            self.slot().1 =
+                Some(created.map_err(|error| KafkaError::from_client(KafkaErrorKind::Setup, &action, error))?);
         }
         Ok(self)
     }
 
-    pub(crate) const fn asks_for_password(&self) -> bool {
+    pub(crate) const fn has_password_provider(&self) -> bool {
         self.password.is_some()
     }
 
-    fn kept(&self) -> MutexGuard<'_, (Generation, Option<FutureProducer<C>>)> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn slot(&self) -> MutexGuard<'_, (Generation, Option<FutureProducer<C>>)> {
+        self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn current(&self) -> Option<(Generation, FutureProducer<C>)> {
-        let (generation, producer) = &*self.kept();
+        let (generation, producer) = &*self.slot();
         Some((*generation, producer.clone()?))
     }
 
@@ -105,38 +105,38 @@ impl<C: ClientContext + Clone + 'static> Renewable<C> {
         if let Some(current) = self.current() {
             return Ok(current);
         }
-        let asked_at = Instant::now();
-        let mut failure = self.making.lock().await;
+        let requested_at = Instant::now();
+        let mut failure = self.creation.lock().await;
         if let Some(current) = self.current() {
             return Ok(current);
         }
         // A thousand that wait must not ask for the password one after the other.
-        if let Some((_, why)) = failure.as_ref().filter(|(at, _)| *at > asked_at) {
-            return Err(why.clone());
+        if let Some((_, reason)) = failure.as_ref().filter(|(at, _)| *at > requested_at) {
+            return Err(reason.clone());
         }
-        let producer = self.make().await.inspect_err(|why| *failure = Some((Instant::now(), why.clone())))?;
-        let mut kept = self.kept();
-        *kept = (Generation(kept.0.0 + 1), Some(producer.clone()));
-        Ok((kept.0, producer))
+        let producer = self.create().await.inspect_err(|reason| *failure = Some((Instant::now(), reason.clone())))?;
+        let mut slot = self.slot();
+        *slot = (Generation(slot.0.0 + 1), Some(producer.clone()));
+        Ok((slot.0, producer))
     }
 
-    async fn make(&self) -> Result<FutureProducer<C>, String> {
+    async fn create(&self) -> Result<FutureProducer<C>, String> {
         let mut config = self.config.clone();
         if let Some(password) = &self.password {
             config.set(PASSWORD, crate::client::rotation::current(password).await?);
         }
         config.create_with_context(self.context.clone()).map_err(|error| {
-            KafkaError::of_client(KafkaErrorKind::Setup, "a producer could not be made", error).to_string()
+            KafkaError::from_client(KafkaErrorKind::Setup, "a producer could not be made", error).to_string()
         })
     }
 
     /// Takes out that one, if it is still there. The next [`get`](Self::get) makes another.
     pub(crate) fn take(&self, used: Generation) -> Option<FutureProducer<C>> {
-        let (generation, producer) = &mut *self.kept();
+        let (generation, producer) = &mut *self.slot();
         producer.take_if(|_| *generation == used)
     }
 
     pub(crate) fn take_any(&self) -> Option<FutureProducer<C>> {
-        self.kept().1.take()
+        self.slot().1.take()
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rdkafka::client::{Client, ClientContext};
 
 /// How the client ends the name of the partition in its line, and what follows.
-const AT: &str = "]: offset reset (at offset ";
+const RESET_MARKER: &str = "]: offset reset (at offset ";
 
 /// A partition that is not read on from where the group was.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +21,8 @@ pub(crate) struct Reset {
 
 impl Reset {
     /// Out of a line of the client's log. It logs those only that are no choice of the application.
-    pub(crate) fn of(facility: &str, line: &str) -> Option<Self> {
-        let (name, rest) = line.split_once(AT).filter(|_| facility == "OFFSET")?;
+    pub(crate) fn parse(facility: &str, line: &str) -> Option<Self> {
+        let (name, rest) = line.split_once(RESET_MARKER).filter(|_| facility == "OFFSET")?;
         let (topic, partition) = name.rsplit_once(" [")?;
         // The name of a thread can be before it.
         let topic = topic.rsplit_once(' ').map_or(topic, |(_, topic)| topic);
@@ -31,12 +31,12 @@ impl Reset {
     }
 
     /// Warns of it, in figures if the broker gives any.
-    pub(crate) fn say<C: ClientContext>(&self, client: &Client<C>, to_end: bool, patience: Duration) {
+    pub(crate) fn log_warning<C: ClientContext>(&self, client: &Client<C>, to_end: bool, timeout: Duration) {
         let Self { topic, partition, at } = self;
-        match client.fetch_watermarks(topic, *partition, patience) {
+        match client.fetch_watermarks(topic, *partition, timeout) {
             Ok((first, end)) => {
-                let words = words(*at, first, end, to_end);
-                tracing::warn!(topic, partition, at, first, end, "{topic} [{partition}]: {words}");
+                let describe = describe(*at, first, end, to_end);
+                tracing::warn!(topic, partition, at, first, end, "{topic} [{partition}]: {describe}");
             }
             Err(error) => tracing::warn!(
                 topic,
@@ -51,32 +51,32 @@ impl Reset {
 }
 
 /// Of a group that was `at`, and a log from `first` up to `end`.
-fn words(at: i64, first: i64, end: i64, to_end: bool) -> String {
-    let goes_on = match to_end {
+fn describe(at: i64, first: i64, end: i64, to_end: bool) -> String {
+    let continuation = match to_end {
         true => format!("auto.offset.reset has it go on at the end, {end}"),
         false => format!("it goes on at {first}"),
     };
-    let passed_over = |from: i64, why: &str| {
+    let skipped = |from: i64, reason: &str| {
         // Of a compacted log it is less.
-        let most = end.saturating_sub(from);
-        format!("{why}, and up to {most} more, from offset {from} on, are passed over: {goes_on}")
+        let max = end.saturating_sub(from);
+        format!("{reason}, and up to {max} more, from offset {from} on, are passed over: {continuation}")
     };
     if at < first {
-        let gone = first - at;
-        let why =
-            format!("up to {gone} messages, from offset {at} on, were deleted before this group read them");
-        return if to_end { passed_over(first, &why) } else { format!("{why}: {goes_on}") };
+        let deleted = first - at;
+        let reason =
+            format!("up to {deleted} messages, from offset {at} on, were deleted before this group read them");
+        return if to_end { skipped(first, &reason) } else { format!("{reason}: {continuation}") };
     }
     if at > end {
-        let why = format!("the log ends at {end}, before offset {at}, where this group was");
+        let reason = format!("the log ends at {end}, before offset {at}, where this group was");
         return match to_end {
-            true => passed_over(first, &why),
+            true => skipped(first, &reason),
             false => {
-                format!("{why}: {goes_on}, and only stored outcomes keep what it reads from running again")
+                format!("{reason}: {continuation}, and only stored outcomes keep what it reads from running again")
             }
         };
     }
-    format!("the log did not have offset {at}, where this group was: {goes_on}")
+    format!("the log did not have offset {at}, where this group was: {continuation}")
 }
 
 #[cfg(test)]
@@ -84,31 +84,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_client_is_understood_with_and_without_its_thread() {
+    fn log_line_is_parsed_with_and_without_a_thread_name() {
         let line = "a.b-c [3]: offset reset (at offset 10 (leader epoch 0), broker 1) to offset BEGINNING \
                     (leader epoch -1): fetch failed due to requested offset not available on the broker: \
                     Broker: Offset out of range";
         let reset = Some(Reset { topic: "a.b-c".to_owned(), partition: 3, at: 10 });
-        assert_eq!(Reset::of("OFFSET", line), reset);
-        assert_eq!(Reset::of("OFFSET", &format!("[thrd:main]: {line}")), reset);
-        assert_eq!(Reset::of("FETCH", line), None);
+        assert_eq!(Reset::parse("OFFSET", line), reset);
+        assert_eq!(Reset::parse("OFFSET", &format!("[thrd:main]: {line}")), reset);
+        assert_eq!(Reset::parse("FETCH", line), None);
         assert_eq!(
-            Reset::of("OFFSET", "a [0]: offset reset (at offset INVALID (leader epoch -1), ..."),
+            Reset::parse("OFFSET", "a [0]: offset reset (at offset INVALID (leader epoch -1), ..."),
             None
         );
-        assert_eq!(Reset::of("OFFSET", ""), None);
+        assert_eq!(Reset::parse("OFFSET", ""), None);
     }
 
     #[test]
-    fn what_is_lost_and_what_is_read_again_is_counted() {
-        let says = |at, to_end, parts: &[&str]| {
-            let words = words(at, 200, 500, to_end);
-            assert!(parts.iter().all(|part| words.contains(part)), "{words}");
+    fn description_counts_skipped_messages_and_mentions_rereading() {
+        let check = |at, to_end, parts: &[&str]| {
+            let describe = describe(at, 200, 500, to_end);
+            assert!(parts.iter().all(|part| describe.contains(part)), "{describe}");
         };
-        says(10, false, &["up to 190 messages, from offset 10 on, were deleted", "goes on at 200"]);
-        says(10, true, &["up to 190 messages", "up to 300 more, from offset 200 on", "at the end, 500"]);
-        says(5_000, false, &["the log ends at 500, before offset 5000", "goes on at 200", "running again"]);
-        says(5_000, true, &["before offset 5000", "up to 300 more, from offset 200 on", "at the end, 500"]);
-        says(300, false, &["did not have offset 300"]);
+        check(10, false, &["up to 190 messages, from offset 10 on, were deleted", "goes on at 200"]);
+        check(10, true, &["up to 190 messages", "up to 300 more, from offset 200 on", "at the end, 500"]);
+        check(5_000, false, &["the log ends at 500, before offset 5000", "goes on at 200", "running again"]);
+        check(5_000, true, &["before offset 5000", "up to 300 more, from offset 200 on", "at the end, 500"]);
+        check(300, false, &["did not have offset 300"]);
     }
 }

@@ -14,36 +14,36 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::topics::Expected;
-use crate::client::trouble::{ISSUES, SECURITY};
+use crate::client::topics::Expectations;
+use crate::client::health::{ISSUES, SECURITY};
 use crate::{KafkaAck, KafkaConfig, KafkaConsumer, KafkaError, KafkaErrorKind, KafkaSource};
 
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For the function of a password.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PASSWORD_TIMEOUT: Duration = Duration::from_secs(10);
 const NO_PASSWORD: &str = "kafka password";
 
 /// The current password, or why there is none.
 pub(crate) async fn current(password: &Password) -> Result<String, String> {
-    let late = |_| format!("the function of the password has not answered in {PATIENCE:?}");
-    timeout(PATIENCE, password.get()).await.map_err(late)?.map_err(|error| error.to_string())
+    let timed_out = |_| format!("the function of the password has not answered in {PASSWORD_TIMEOUT:?}");
+    timeout(PASSWORD_TIMEOUT, password.get()).await.map_err(timed_out)?.map_err(|error| error.to_string())
 }
 
-pub(crate) struct Rotation {
+pub(crate) struct PasswordRotation {
     pub(crate) config: KafkaConfig,
     pub(crate) password: Password,
     pub(crate) worker: Arc<Worker>,
-    pub(crate) told: (Expected, Limits),
+    pub(crate) worker_settings: (Expectations, Limits),
 }
 
-impl Rotation {
-    pub(crate) fn start(self) -> (Sources, Members) {
+impl PasswordRotation {
+    pub(crate) fn start(self) -> (RotatingSource, RotatingMember) {
         let (sources, next) = mpsc::unbounded_channel();
         let close = CancellationToken::new();
         let stop_intake = close.child_token();
         let task =
             AbortOnDropHandle::new(tokio::spawn(self.run(sources, stop_intake.clone(), close.clone())));
-        (Sources { current: None, next }, Members { stop_intake, close, task })
+        (RotatingSource { current: None, next }, RotatingMember { stop_intake, close, task })
     }
 
     async fn run(
@@ -57,8 +57,8 @@ impl Rotation {
             return Ok(());
         };
         loop {
-            let (config, told) = (self.config.with_password(&used), Some(self.told.clone()));
-            let (source, consumer) = KafkaConsumer::start_for_worker(&config, health.clone(), told)
+            let (config, worker_settings) = (self.config.with_password(&used), Some(self.worker_settings.clone()));
+            let (source, consumer) = KafkaConsumer::start_for_worker(&config, health.clone(), worker_settings)
                 .inspect_err(|error| health.fatal(error.to_string()))?;
             let _ = sources.send(source);
             let next = stop_intake.run_until_cancelled(self.next_password(Some(&used))).await;
@@ -88,39 +88,39 @@ impl Rotation {
         let health = self.worker.health();
         while health.read().live {
             let is_due = used.is_none() || health.troubles().iter().any(|name| name == SECURITY);
-            let answer = if is_due { current(&self.password).await.map(Some) } else { Ok(None) };
-            match answer {
+            let result = if is_due { current(&self.password).await.map(Some) } else { Ok(None) };
+            match result {
                 Ok(password) => {
                     health.clear(NO_PASSWORD);
                     if password.is_some() && password.as_deref() != used {
                         return password;
                     }
                 }
-                Err(why) => {
-                    tracing::warn!("{why}");
-                    health.trouble(NO_PASSWORD, why);
+                Err(reason) => {
+                    tracing::warn!("{reason}");
+                    health.trouble(NO_PASSWORD, reason);
                 }
             }
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
         }
         None
     }
 
     async fn idle(&self) {
         while self.worker.summary().in_flight > 0 {
-            sleep(LOOK / 20).await;
+            sleep(CHECK_INTERVAL / 20).await;
         }
     }
 }
 
 /// The deliveries of one consumer after the other.
-pub(crate) struct Sources {
+pub(crate) struct RotatingSource {
     current: Option<KafkaSource>,
     next: mpsc::UnboundedReceiver<KafkaSource>,
 }
 
 #[async_trait]
-impl Source for Sources {
+impl Source for RotatingSource {
     type Ack = KafkaAck;
 
     async fn next(&mut self) -> Option<Incoming<KafkaAck>> {
@@ -136,14 +136,14 @@ impl Source for Sources {
 }
 
 /// The handle of whichever consumer there is.
-pub(crate) struct Members {
+pub(crate) struct RotatingMember {
     stop_intake: CancellationToken,
     close: CancellationToken,
     task: AbortOnDropHandle<Result<(), KafkaError>>,
 }
 
 #[async_trait]
-impl Member for Members {
+impl Member for RotatingMember {
     type Error = KafkaError;
 
     fn stop_intake(&self) {

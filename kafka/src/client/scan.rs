@@ -11,16 +11,16 @@ use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext, Message, Offset, TopicPartitionList};
 use tokio::sync::mpsc::Sender;
 
-use crate::client::context::{Beside, code};
+use crate::client::context::{LogContext, code};
 use crate::client::state::now;
 use crate::collect::CollectError;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
 
 /// How long the broker may take to tell of the topic.
-const ANSWER: Duration = Duration::from_secs(10);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long nothing may come, while there is more to read.
-const SILENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
 /// A batch ends at so many messages, or with the one that passes so many bytes.
 const BATCH: usize = 512;
@@ -28,17 +28,17 @@ const BATCH_BYTES: usize = 8 << 20;
 
 /// Keeps the client's last complaint: a call that times out does not say why.
 #[derive(Default)]
-struct Complaints(Mutex<Option<String>>);
+struct LastErrorContext(Mutex<Option<String>>);
 
-impl Complaints {
+impl LastErrorContext {
     fn last(&self) -> MutexGuard<'_, Option<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl ClientContext for Complaints {
+impl ClientContext for LastErrorContext {
     fn log(&self, level: Level, facility: &str, line: &str) {
-        Beside.log(level, facility, line);
+        LogContext.log(level, facility, line);
     }
 
     fn error(&self, error: ClientError, reason: &str) {
@@ -48,10 +48,10 @@ impl ClientContext for Complaints {
     }
 }
 
-impl ConsumerContext for Complaints {}
+impl ConsumerContext for LastErrorContext {}
 
 struct Scan {
-    consumer: BaseConsumer<Complaints>,
+    consumer: BaseConsumer<LastErrorContext>,
     topic: Arc<str>,
 }
 
@@ -65,8 +65,8 @@ pub(crate) fn run(
     client.set("enable.partition.eof", "true").set("auto.offset.reset", "earliest");
     client.set("allow.auto.create.topics", "false").set("statistics.interval.ms", "0");
     client.remove("group.instance.id");
-    let consumer = client.create_with_context(Complaints::default()).map_err(|error| {
-        KafkaError::of_client(KafkaErrorKind::Setup, "the Kafka client could not be made", error)
+    let consumer = client.create_with_context(LastErrorContext::default()).map_err(|error| {
+        KafkaError::from_client(KafkaErrorKind::Setup, "the Kafka client could not be made", error)
     })?;
     let scan = Scan { consumer, topic };
     scan.read(scan.assign()?, batches)
@@ -76,17 +76,17 @@ impl Scan {
     /// The end of each partition that has anything.
     fn assign(&self) -> Result<BTreeMap<i32, i64>, CollectError> {
         let (topic, failed) = (&*self.topic, |error: ClientError| self.failed(&error.to_string()));
-        let metadata = self.consumer.fetch_metadata(Some(topic), ANSWER).map_err(failed)?;
+        let metadata = self.consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).map_err(failed)?;
         let missing = || CollectError::NoTopic(topic.to_owned());
-        let told = metadata.topics().iter().find(|told| told.name() == topic).ok_or_else(missing)?;
-        match told.error().map(Code::from) {
+        let topic_metadata = metadata.topics().iter().find(|topic_metadata| topic_metadata.name() == topic).ok_or_else(missing)?;
+        match topic_metadata.error().map(Code::from) {
             Some(Code::UnknownTopicOrPartition) => return Err(missing()),
             Some(code) => return Err(self.failed(&code.to_string())),
             None => {}
         }
         let (mut ends, mut list) = (BTreeMap::new(), TopicPartitionList::new());
-        for partition in told.partitions().iter().map(|partition| partition.id()) {
-            let (start, end) = self.consumer.fetch_watermarks(topic, partition, ANSWER).map_err(failed)?;
+        for partition in topic_metadata.partitions().iter().map(|partition| partition.id()) {
+            let (start, end) = self.consumer.fetch_watermarks(topic, partition, METADATA_TIMEOUT).map_err(failed)?;
             if start < end {
                 ends.insert(partition, end);
                 list.add_partition_offset(topic, partition, Offset::Beginning).map_err(failed)?;
@@ -101,23 +101,23 @@ impl Scan {
         mut ends: BTreeMap<i32, i64>,
         batches: &Sender<Vec<Delivery>>,
     ) -> Result<(), CollectError> {
-        let (mut batch, mut bytes, mut moved_at) = (Vec::new(), 0, now());
+        let (mut batch, mut bytes, mut last_progress) = (Vec::new(), 0, now());
         while !ends.is_empty() && !batches.is_closed() {
             let ended = match self.consumer.poll(POLL) {
                 Some(Ok(message)) => {
                     let Some(end) = ends.get(&message.partition()) else { continue };
                     if message.offset() < *end {
-                        let letter = detach(Arc::clone(&self.topic), &message);
-                        bytes += letter.size();
-                        batch.push(letter);
+                        let dead_letter = detach(Arc::clone(&self.topic), &message);
+                        bytes += dead_letter.size();
+                        batch.push(dead_letter);
                     }
                     (message.offset() >= end - 1).then(|| message.partition())
                 }
                 Some(Err(ClientError::PartitionEOF(partition))) => Some(partition),
                 // The client would go on behind a batch that it can't unpack.
-                Some(Err(error)) if !passes(code(&error)) => return Err(self.failed(&error.to_string())),
-                _ if now() - moved_at > SILENCE => {
-                    return Err(self.failed(&format!("nothing came for {SILENCE:?}")));
+                Some(Err(error)) if !is_transient(code(&error)) => return Err(self.failed(&error.to_string())),
+                _ if now() - last_progress > IDLE_TIMEOUT => {
+                    return Err(self.failed(&format!("nothing came for {IDLE_TIMEOUT:?}")));
                 }
                 _ => continue,
             };
@@ -132,7 +132,7 @@ impl Scan {
                 let _ = batches.blocking_send(std::mem::take(&mut batch));
                 bytes = 0;
             }
-            moved_at = now();
+            last_progress = now();
         }
         Ok(())
     }
@@ -142,14 +142,14 @@ impl Scan {
         for _ in 0..100 {
             let _ = self.consumer.poll(Duration::ZERO);
         }
-        let complaint = self.consumer.context().last().take();
-        let problem = complaint.map_or_else(|| problem.to_owned(), |last| format!("{problem}; {last}"));
+        let last_error = self.consumer.context().last().take();
+        let problem = last_error.map_or_else(|| problem.to_owned(), |last| format!("{problem}; {last}"));
         CollectError::Unread { topic: self.topic.to_string(), problem }
     }
 }
 
 /// Whether reading goes on by itself, and leaves nothing out. The client asks for its group though it never joins it.
-const fn passes(code: Code) -> bool {
+const fn is_transient(code: Code) -> bool {
     matches!(
         code,
         Code::BrokerTransportFailure

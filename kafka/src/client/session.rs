@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, Consumer};
 
-use crate::client::context::Context;
-use crate::client::state::{LOOK_EVERY, State, now};
-use crate::client::{ask, commit, probe};
+use crate::client::context::GroupContext;
+use crate::client::state::{SETTLE_POLL_INTERVAL, ConsumerState, now};
+use crate::client::{metadata, commit, probe};
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::source::Command;
@@ -19,23 +19,23 @@ use crate::source::Command;
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
 
 pub(crate) struct Session {
-    pub(crate) consumer: Arc<BaseConsumer<Context>>,
+    pub(crate) consumer: Arc<BaseConsumer<GroupContext>>,
     threads: [JoinHandle<()>; 2],
 }
 
 impl Session {
     /// Creates a client, subscribes it and starts its threads. After an error, the caller must
-    /// [dismiss](State::dismiss) the threads that were started.
+    /// [dismiss](ConsumerState::stop_helper_threads) the threads that were started.
     pub(crate) fn start(
         config: &KafkaConfig,
-        state: &Arc<Mutex<State>>,
+        state: &Arc<Mutex<ConsumerState>>,
         commands: &Sender<Command>,
     ) -> Result<Self, KafkaError> {
         let setup =
-            |doing: &'static str| move |error| KafkaError::of_client(KafkaErrorKind::Setup, doing, error);
-        let mut consumer: BaseConsumer<Context> = config
+            |action: &'static str| move |error| KafkaError::from_client(KafkaErrorKind::Setup, action, error);
+        let mut consumer: BaseConsumer<GroupContext> = config
             .with_topic_id_log()
-            .create_with_context(Context::new(state.clone(), &config.client))
+            .create_with_context(GroupContext::new(state.clone(), &config.client))
             .map_err(setup("the Kafka client could not be made"))?;
         let wake = commands.clone();
         // Called by the client's own threads: it must not wait.
@@ -50,18 +50,18 @@ impl Session {
         );
 
         let consumer = Arc::new(consumer);
-        let ((committer, jobs), (asker, questions), (prober, requests)) = (channel(), channel(), channel());
+        let ((committer, jobs), (metadata_thread, metadata_requests), (prober, requests)) = (channel(), channel(), channel());
         {
             let mut state = consumer.context().state();
-            (state.committer, state.asker, state.prober) = (Some(committer), Some(asker), Some(prober));
+            (state.committer, state.metadata_thread, state.prober) = (Some(committer), Some(metadata_thread), Some(prober));
         }
         let (committing, results) = (consumer.clone(), commands.clone());
         let committer = spawn("einmal-kafka-commit", move || commit::run(&committing, &jobs, &results))?;
-        let (asking, answers, patience) = (consumer.clone(), commands.clone(), ask::patience(&config.client));
-        let asker = spawn("einmal-kafka-ask", move || ask::run(&asking, &questions, patience, &answers))?;
+        let (metadata_client, responses, timeout) = (consumer.clone(), commands.clone(), metadata::response_timeout(&config.client));
+        let metadata_thread = spawn("einmal-kafka-ask", move || metadata::run(&metadata_client, &metadata_requests, timeout, &responses))?;
         let (client, group, results) = (config.for_probe(), config.group.clone(), commands.clone());
         spawn("einmal-kafka-probe", move || probe::run(&client, &group, &requests, &results))?;
-        Ok(Self { consumer, threads: [committer, asker] })
+        Ok(Self { consumer, threads: [committer, metadata_thread] })
     }
 
     /// Closes this session in the background, and waits for that for a limited time.
@@ -73,7 +73,7 @@ impl Session {
         let deadline = now() + CLOSE_WITHIN;
         let mut state = context.state();
         while !closing.is_finished() && now() < deadline && state.close_by.is_none() {
-            state.follow(LOOK_EVERY);
+            state.process_commands(SETTLE_POLL_INTERVAL);
         }
         state.membership.client_replaced(now());
         Ok(())

@@ -15,28 +15,28 @@ use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, OwnedResourceSpe
 use rdkafka::config::FromClientConfigAndContext;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use crate::client::context::Beside;
+use crate::client::context::LogContext;
 use crate::client::resets::Reset;
 use crate::dead_letter::DeadLetterTopic;
 
 /// How long the broker may take to tell.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a letter can be larger by than its message: Einmal's headers, of which each value is bounded.
-const ROOM: u64 = 16 * 1024;
+const HEADER_OVERHEAD: u64 = 16 * 1024;
 
 /// What a worker relies on.
 #[derive(Clone, Debug)]
-pub(crate) struct Expected {
+pub(crate) struct Expectations {
     /// How long outcomes are remembered.
-    pub(crate) remembered: Duration,
+    pub(crate) outcome_retention: Duration,
     /// Where dead letters go.
-    pub(crate) letters: Option<DeadLetterTopic>,
+    pub(crate) dead_letters: Option<DeadLetterTopic>,
 }
 
 /// What the thread is told.
 #[derive(Debug)]
-pub(crate) enum Told {
+pub(crate) enum TopicEvent {
     /// This topic is consumed.
     Topic(String),
     /// A partition is not read on from where the group was.
@@ -45,9 +45,9 @@ pub(crate) enum Told {
 
 /// Starts the thread that asks for the topics that it is told of, each once if anything is expected of them. It
 /// ends when nobody can tell it of more, and holds nothing up until then.
-pub(crate) fn watch(client: ClientConfig, expected: Option<Expected>, to_end: bool) -> Option<Sender<Told>> {
-    let (topics, told) = channel();
-    let watch = move || follow(&client, &told, expected.as_ref(), to_end);
+pub(crate) fn watch(client: ClientConfig, expected: Option<Expectations>, to_end: bool) -> Option<Sender<TopicEvent>> {
+    let (topics, events) = channel();
+    let watch = move || run(&client, &events, expected.as_ref(), to_end);
     match std::thread::Builder::new().name("einmal-kafka-topics".to_owned()).spawn(watch) {
         Ok(_) => Some(topics),
         Err(error) => {
@@ -57,67 +57,67 @@ pub(crate) fn watch(client: ClientConfig, expected: Option<Expected>, to_end: bo
     }
 }
 
-fn follow(client: &ClientConfig, told: &Receiver<Told>, expected: Option<&Expected>, to_end: bool) {
-    let (mut known, mut of_letters) = (BTreeSet::new(), BTreeMap::new());
-    while let Ok(first) = told.recv() {
+fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&Expectations>, to_end: bool) {
+    let (mut known, mut dead_letter_limits) = (BTreeSet::new(), BTreeMap::new());
+    while let Ok(first) = events.recv() {
         let (mut new, mut resets) = (Vec::new(), Vec::new());
-        for one in std::iter::once(first).chain(told.try_iter()) {
-            match one {
-                Told::Topic(topic) if expected.is_some() && known.insert(topic.clone()) => new.push(topic),
-                Told::Topic(_) => {}
-                Told::Reset(reset) => resets.push(reset),
+        for event in std::iter::once(first).chain(events.try_iter()) {
+            match event {
+                TopicEvent::Topic(topic) if expected.is_some() && known.insert(topic.clone()) => new.push(topic),
+                TopicEvent::Topic(_) => {}
+                TopicEvent::Reset(reset) => resets.push(reset),
             }
         }
         if !resets.is_empty() {
             match admin(client) {
-                Ok(admin) => resets.iter().for_each(|reset| reset.say(admin.inner(), to_end, PATIENCE)),
+                Ok(admin) => resets.iter().for_each(|reset| reset.log_warning(admin.inner(), to_end, REQUEST_TIMEOUT)),
                 Err(error) => tracing::warn!(error, ?resets, "logs did not have the offsets of this group"),
             }
         }
         let Some(expected) = expected.filter(|_| !new.is_empty()) else { continue };
         let sizes = RefCell::new(BTreeMap::new());
-        if let Err(error) = look(client, &new, |answer| match answer {
-            Ok(answer) => {
-                judge(&answer, expected.remembered);
-                if let (OwnedResourceSpecifier::Topic(topic), Some(most)) =
-                    (&answer.specifier, largest(&answer))
+        if let Err(error) = describe_configs(client, &new, |config| match config {
+            Ok(config) => {
+                check_retention(&config, expected.outcome_retention);
+                if let (OwnedResourceSpecifier::Topic(topic), Some(max)) =
+                    (&config.specifier, max_message_bytes(&config))
                 {
-                    sizes.borrow_mut().insert(topic.clone(), most);
+                    sizes.borrow_mut().insert(topic.clone(), max);
                 }
             }
-            Err(code) => untold(&new, &code.to_string()),
+            Err(code) => log_unknown_retention(&new, &code.to_string()),
         }) {
-            untold(&new, &error);
+            log_unknown_retention(&new, &error);
         }
         let sizes = sizes.into_inner();
         for topic in &new {
-            let Some(letters) = expected.letters.as_ref().map(|letters| letters.of(topic)) else { continue };
-            let taken =
-                *of_letters.entry(letters.clone()).or_insert_with(|| look_at_letters(client, &letters));
-            if let (Some(most), Some(taken)) = (sizes.get(topic), taken)
-                && taken < most.saturating_add(ROOM)
+            let Some(dead_letters) = expected.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(topic)) else { continue };
+            let dead_letter_max =
+                *dead_letter_limits.entry(dead_letters.clone()).or_insert_with(|| inspect_dead_letter_topic(client, &dead_letters));
+            if let (Some(max), Some(dead_letter_max)) = (sizes.get(topic), dead_letter_max)
+                && dead_letter_max < max.saturating_add(HEADER_OVERHEAD)
             {
-                too_small(topic, *most, &letters, taken);
+                warn_too_small(topic, *max, &dead_letters, dead_letter_max);
             }
         }
     }
 }
 
 /// How large a letter this topic takes, if that is told. What can't be told now is told by the first letter.
-fn look_at_letters(client: &ClientConfig, letters: &String) -> Option<u64> {
-    let taken = Cell::new(None);
-    let _ = look(client, std::slice::from_ref(letters), |answer| {
+fn inspect_dead_letter_topic(client: &ClientConfig, dead_letters: &String) -> Option<u64> {
+    let dead_letter_max = Cell::new(None);
+    let _ = describe_configs(client, std::slice::from_ref(dead_letters), |config| {
         // The error of a single topic does not come through the client: nothing is said of it.
-        let Ok(answer) = answer else { return };
-        if answer.entries.is_empty() {
-            no_letters(letters);
+        let Ok(config) = config else { return };
+        if config.entries.is_empty() {
+            warn_missing(dead_letters);
         }
-        if is_compacted(&answer) {
-            warn_compacted(letters);
+        if is_compacted(&config) {
+            warn_compacted(dead_letters);
         }
-        taken.set(largest(&answer));
+        dead_letter_max.set(max_message_bytes(&config));
     });
-    taken.get()
+    dead_letter_max.get()
 }
 
 fn is_compacted(config: &ConfigResource) -> bool {
@@ -125,12 +125,12 @@ fn is_compacted(config: &ConfigResource) -> bool {
     policy.is_some_and(|policy| policy.split(',').any(|part| part.trim() == "compact"))
 }
 
-fn largest(answer: &ConfigResource) -> Option<u64> {
-    answer.get("max.message.bytes")?.value.as_deref()?.trim().parse().ok()
+fn max_message_bytes(config: &ConfigResource) -> Option<u64> {
+    config.get("max.message.bytes")?.value.as_deref()?.trim().parse().ok()
 }
 
 /// A client of its own for each look, for the consumer's must not be held by anybody but its threads.
-fn look(
+fn describe_configs(
     client: &ClientConfig,
     topics: &[String],
     each: impl Fn(Result<ConfigResource, Code>),
@@ -139,18 +139,18 @@ fn look(
     let admin = admin(client)?;
     let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|error| error.to_string())?;
     let resources: Vec<_> = topics.iter().map(|topic| ResourceSpecifier::Topic(topic)).collect();
-    let options = AdminOptions::new().request_timeout(Some(PATIENCE));
-    let answers = runtime.block_on(admin.describe_configs(&resources, &options)).map_err(failed)?;
-    answers.into_iter().for_each(each);
+    let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
+    let configs = runtime.block_on(admin.describe_configs(&resources, &options)).map_err(failed)?;
+    configs.into_iter().for_each(each);
     Ok(())
 }
 
-fn admin(client: &ClientConfig) -> Result<AdminClient<Beside>, String> {
+fn admin(client: &ClientConfig) -> Result<AdminClient<LogContext>, String> {
     // Not the client's own text, which shows the value of a setting.
-    AdminClient::from_config_and_context(client, Beside).map_err(|_| "no client".to_owned())
+    AdminClient::from_config_and_context(client, LogContext).map_err(|_| "no client".to_owned())
 }
 
-fn no_letters(topic: &str) {
+fn warn_missing(topic: &str) {
     tracing::warn!(
         topic,
         "the topic {topic} for dead letters is not there, or can't be seen: unless the broker makes it by itself, \
@@ -167,17 +167,17 @@ fn warn_compacted(topic: &str) {
     );
 }
 
-fn too_small(topic: &str, most: u64, letters: &str, taken: u64) {
+fn warn_too_small(topic: &str, max: u64, dead_letters: &str, dead_letter_max: u64) {
     tracing::warn!(
         topic,
-        "topic {topic} takes messages of {most} bytes, but {letters}, where its dead letters go, only of {taken}: \
+        "topic {topic} takes messages of {max} bytes, but {dead_letters}, where its dead letters go, only of {dead_letter_max}: \
          of a message near that size the letter, which has headers of its own, would not fit, and hold its \
-         partition's offset. Raise max.message.bytes of {letters} to {} or more",
-        most.saturating_add(ROOM)
+         partition's offset. Raise max.message.bytes of {dead_letters} to {} or more",
+        max.saturating_add(HEADER_OVERHEAD)
     );
 }
 
-fn untold(topics: &[String], error: &str) {
+fn log_unknown_retention(topics: &[String], error: &str) {
     tracing::info!(
         ?topics,
         error,
@@ -186,51 +186,51 @@ fn untold(topics: &[String], error: &str) {
     );
 }
 
-fn judge(answer: &ConfigResource, remembered: Duration) {
-    let OwnedResourceSpecifier::Topic(topic) = &answer.specifier else { return };
-    let setting = |name: &str| answer.get(name).and_then(|entry| entry.value.as_deref());
+fn check_retention(config: &ConfigResource, outcome_retention: Duration) {
+    let OwnedResourceSpecifier::Topic(topic) = &config.specifier else { return };
+    let setting = |name: &str| config.get(name).and_then(|entry| entry.value.as_deref());
     let (cleanup_policy, retention_ms) = (setting("cleanup.policy"), setting("retention.ms"));
-    let kept = match kept(cleanup_policy, retention_ms) {
-        Kept::Untold => return untold(std::slice::from_ref(topic), "no such setting in its answer"),
-        Kept::For(time) if time <= remembered => {
+    let retention = match retention(cleanup_policy, retention_ms) {
+        Retention::Unknown => return log_unknown_retention(std::slice::from_ref(topic), "no such setting in its answer"),
+        Retention::For(time) if time <= outcome_retention => {
             return tracing::debug!(
                 topic,
                 "topic {topic} keeps messages for {time:?}, and no longer than outcomes"
             );
         }
-        Kept::For(time) => format!("for {time:?}"),
-        Kept::Ever => "for ever".to_owned(),
+        Retention::For(time) => format!("for {time:?}"),
+        Retention::Forever => "for ever".to_owned(),
     };
     tracing::warn!(
         topic,
         cleanup_policy,
         retention_ms,
-        "topic {topic} keeps messages {kept}, but their outcomes are remembered for {remembered:?}: what is \
+        "topic {topic} keeps messages {retention}, but their outcomes are remembered for {outcome_retention:?}: what is \
          delivered again after that, as when offsets are reset or expire, runs again. Give the worker's policy \
          a longer retention, or the topic a shorter one"
     );
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Kept {
+enum Retention {
     For(Duration),
-    Ever,
-    Untold,
+    Forever,
+    Unknown,
 }
 
 /// How long a topic of these settings keeps its messages. A compacted one keeps the last of each key, unless it
 /// deletes as well.
-fn kept(cleanup_policy: Option<&str>, retention_ms: Option<&str>) -> Kept {
-    let Some(policy) = cleanup_policy else { return Kept::Untold };
+fn retention(cleanup_policy: Option<&str>, retention_ms: Option<&str>) -> Retention {
+    let Some(policy) = cleanup_policy else { return Retention::Unknown };
     if !policy.split(',').any(|part| part.trim() == "delete") {
-        return Kept::Ever;
+        return Retention::Forever;
     }
     match retention_ms.map(|text| text.trim().parse::<i64>()) {
         // Below zero there is no limit.
         Some(Ok(millis)) => {
-            u64::try_from(millis).map_or(Kept::Ever, |millis| Kept::For(Duration::from_millis(millis)))
+            u64::try_from(millis).map_or(Retention::Forever, |millis| Retention::For(Duration::from_millis(millis)))
         }
-        Some(Err(_)) | None => Kept::Untold,
+        Some(Err(_)) | None => Retention::Unknown,
     }
 }
 
@@ -239,16 +239,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_long_a_topic_keeps_its_messages() {
+    fn retention_follows_cleanup_policy_and_retention_ms() {
         let hour = Duration::from_secs(3_600);
-        assert_eq!(kept(Some("delete"), Some("3600000")), Kept::For(hour));
-        assert_eq!(kept(Some("compact, delete"), Some("3600000")), Kept::For(hour));
-        assert_eq!(kept(Some("compact"), Some("3600000")), Kept::Ever);
-        assert_eq!(kept(Some("delete"), Some("-1")), Kept::Ever);
+        assert_eq!(retention(Some("delete"), Some("3600000")), Retention::For(hour));
+        assert_eq!(retention(Some("compact, delete"), Some("3600000")), Retention::For(hour));
+        assert_eq!(retention(Some("compact"), Some("3600000")), Retention::Forever);
+        assert_eq!(retention(Some("delete"), Some("-1")), Retention::Forever);
         // Neither: nothing is ever deleted.
-        assert_eq!(kept(Some(""), Some("3600000")), Kept::Ever);
-        assert_eq!(kept(Some("delete"), None), Kept::Untold);
-        assert_eq!(kept(Some("delete"), Some("soon")), Kept::Untold);
-        assert_eq!(kept(None, Some("3600000")), Kept::Untold);
+        assert_eq!(retention(Some(""), Some("3600000")), Retention::Forever);
+        assert_eq!(retention(Some("delete"), None), Retention::Unknown);
+        assert_eq!(retention(Some("delete"), Some("soon")), Retention::Unknown);
+        assert_eq!(retention(None, Some("3600000")), Retention::Unknown);
     }
 }

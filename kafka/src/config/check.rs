@@ -13,7 +13,7 @@ use rdkafka::types::RDKafkaType;
 use rdkafka::util::get_rdkafka_version;
 
 use super::Limits;
-use crate::client::context::Beside;
+use crate::client::context::LogContext;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -21,7 +21,7 @@ pub(super) fn limits(limits: &Limits) -> Result<(), InvalidSetting> {
     let millis = Duration::from_millis;
     within("close", &limits.close, SECOND..=SECOND * 600)?;
     within("commit_every", &limits.commit_every, millis(10)..=SECOND * 60)?;
-    within("commit_trouble_after", &limits.commit_trouble_after, SECOND..=SECOND * 3_600)?;
+    within("commit_trouble_after", &limits.commit_failure_timeout, SECOND..=SECOND * 3_600)?;
     within("queue messages", &limits.queue_len, 1..=100_000)?;
     within("queue bytes", &limits.queue_bytes, 1 << 10..=1 << 30)?;
     within("pause_after", &limits.pause_after, Duration::ZERO..=SECOND * 10)?;
@@ -37,19 +37,19 @@ pub(crate) fn within<T: PartialOrd + Debug>(
 }
 
 /// Whether a broker can have a topic of this name.
-pub(crate) fn is_topic(name: &str) -> bool {
+pub(crate) fn is_valid_topic_name(name: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     !["", ".", ".."].contains(&name) && name.len() <= 249 && name.chars().all(allowed)
 }
 
-/// What [`is_topic`] asks for.
-pub(crate) const OF_TOPICS: &str = "of 1 to 249 letters, digits, dots, underscores and dashes";
+/// What [`is_valid_topic_name`] asks for.
+pub(crate) const TOPIC_NAME_RULE: &str = "of 1 to 249 letters, digits, dots, underscores and dashes";
 
 pub(super) fn topics(topics: &[String]) -> Result<(), InvalidSetting> {
     let is_pattern = |topic: &str| topic.starts_with('^') && !topic.contains('\0');
-    match topics.iter().find(|topic| !is_topic(topic) && !is_pattern(topic)) {
+    match topics.iter().find(|topic| !is_valid_topic_name(topic) && !is_pattern(topic)) {
         Some(topic) => {
-            let problem = format!("must be names {OF_TOPICS}, or patterns that begin with ^, not {topic:?}");
+            let problem = format!("must be names {TOPIC_NAME_RULE}, or patterns that begin with ^, not {topic:?}");
             Err(InvalidSetting::new("topics", problem))
         }
         None if topics.is_empty() => Err(InvalidSetting::new("topics", "must name at least one topic")),
@@ -205,7 +205,7 @@ pub(super) fn intervals(
 }
 
 /// Asks the client for its own view: of each setting, and of all together, which it gives only when it is made.
-pub(crate) fn known(client: &ClientConfig, kind: RDKafkaType) -> Result<(), InvalidSetting> {
+pub(crate) fn accepted_by_client(client: &ClientConfig, kind: RDKafkaType) -> Result<(), InvalidSetting> {
     let refused = |problem: String| Err(InvalidSetting::new("client", problem));
     let mut trial = client.clone();
     // It must talk to nobody.
@@ -213,17 +213,17 @@ pub(crate) fn known(client: &ClientConfig, kind: RDKafkaType) -> Result<(), Inva
         trial.remove(field);
     }
     trial.set_log_level(RDKafkaLogLevel::Emerg);
-    let made = client
+    let created = client
         .create_native_config()
         .and_then(|_| trial.create_native_config())
-        .and_then(|settings| Client::new(&trial, settings, kind, Beside));
-    match made {
+        .and_then(|settings| Client::new(&trial, settings, kind, LogContext));
+    match created {
         // Its words hold the value.
         Err(ClientError::ClientConfig(_, _, field, _)) => {
             refused(format!("must not have `{field}`, or not with its value: the Kafka client refuses it"))
         }
-        Err(ClientError::ClientCreation(why)) => {
-            refused(format!("must be accepted by the Kafka client: {why}"))
+        Err(ClientError::ClientCreation(reason)) => {
+            refused(format!("must be accepted by the Kafka client: {reason}"))
         }
         // What else goes wrong is no fault of the settings.
         Ok(_) | Err(_) => Ok(()),
@@ -245,14 +245,14 @@ pub(crate) fn millis(
 /// The settings of a client of the same cluster that joins no group.
 pub(crate) fn without_group(client: &ClientConfig) -> ClientConfig {
     let mut config = client.clone();
-    for field in CONSUMERS {
+    for field in CONSUMER_SETTINGS {
         config.remove(field);
     }
     config
 }
 
 /// Settings that mean nothing to a client without a group, which would warn of each.
-const CONSUMERS: [&str; 25] = [
+const CONSUMER_SETTINGS: [&str; 25] = [
     "allow.auto.create.topics",
     "auto.commit.interval.ms",
     "auto.offset.reset",
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_commit_early_is_refused_and_forced_off() {
+    fn auto_commit_settings_are_rejected_and_forced_off() {
         for value in ["true", "True", "1", "t", "yes"] {
             assert_eq!(refused(&[("enable.auto.commit", value)]), "enable.auto.commit");
             assert_eq!(refused(&[("auto.commit.enable", value)]), "auto.commit.enable");
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_client_does_not_know_is_named_without_its_value() {
+    fn unknown_setting_is_named_without_its_value() {
         for (field, value) in [("sasl.passwort", "hunter2"), ("fetch.min.bytes", "hunter2")] {
             let error = build(&[(field, value)]).unwrap_err();
             assert_eq!(error.field(), "client");
@@ -347,18 +347,18 @@ mod tests {
 
     /// The client says so only when it is made, and by then a worker runs.
     #[test]
-    fn what_the_client_refuses_as_a_whole_is_found_when_building() {
-        for (field, value, says) in [
+    fn invalid_combination_of_settings_fails_the_build() {
+        for (field, value, expected) in [
             ("partition.assignment.strategy", "nonsense", "nonsense"),
             ("receive.message.max.bytes", "1000", "receive.message.max.bytes"),
         ] {
             let error = build(&[(field, value)]).unwrap_err();
-            assert!(error.field() == "client" && error.to_string().contains(says), "{error}");
+            assert!(error.field() == "client" && error.to_string().contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn contradictions_are_named() {
+    fn invalid_or_contradictory_setting_is_named_in_the_error() {
         assert_eq!(
             KafkaConfig::builder(ClientConfig::new()).topics(["t"]).build().unwrap_err().field(),
             "group.id"

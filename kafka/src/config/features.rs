@@ -15,8 +15,8 @@ pub(crate) fn features(client: &ClientConfig) -> Result<(), InvalidSetting> {
 /// The parts of the client, by the names that it gives them. None if it does not tell: then it says itself, when
 /// it is made, what it can't do.
 fn built_in() -> BTreeSet<String> {
-    let told = ClientConfig::new().create_native_config().and_then(|native| native.get("builtin.features"));
-    let text = told.unwrap_or_default();
+    let reported = ClientConfig::new().create_native_config().and_then(|native| native.get("builtin.features"));
+    let text = reported.unwrap_or_default();
     // It may end with a zero.
     text.trim_end_matches('\0').split(',').map(|part| part.trim().to_owned()).collect()
 }
@@ -24,9 +24,9 @@ fn built_in() -> BTreeSet<String> {
 fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), InvalidSetting> {
     let has = |part: &str| built_in.contains(part);
     let value = |field: &str| client.get(field).unwrap_or_default().to_ascii_lowercase();
-    let without = |what: &str, feature: &str| {
+    let without = |capability: &str, feature: &str| {
         format!(
-            "can't be used, for this build has no {what}: turn on the feature `{feature}` of einmal-kafka"
+            "can't be used, for this build has no {capability}: turn on the feature `{feature}` of einmal-kafka"
         )
     };
 
@@ -35,8 +35,8 @@ fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), Inval
         return Err(InvalidSetting::new("security.protocol", without("TLS", "tls")));
     }
     let mut fields = client.config_map().into_keys();
-    let of_tls = |field: &str| field.starts_with("ssl.") || field.starts_with("enable.ssl.");
-    if let Some(field) = fields.find(|field| of_tls(field)).filter(|_| !has("ssl")) {
+    let is_tls_setting = |field: &str| field.starts_with("ssl.") || field.starts_with("enable.ssl.");
+    if let Some(field) = fields.find(|field| is_tls_setting(field)).filter(|_| !has("ssl")) {
         return Err(InvalidSetting::new("client", format!("has `{field}`, which {}", without("TLS", "tls"))));
     }
     if protocol.starts_with("sasl") {
@@ -110,30 +110,30 @@ mod tests {
     }
 
     #[test]
-    fn what_a_build_can_not_do_is_refused_by_the_name_of_the_feature() {
-        let says = |part, settings: &[(&str, &str)], feature: &str| {
-            let said = without(part, settings);
-            let whole = said.contains(&format!("the feature `{feature}`")) && !said.contains("hush");
-            assert!(whole && !said.contains('\n'), "{said}");
+    fn setting_that_needs_a_missing_feature_is_rejected_with_its_name() {
+        let expected = |part, settings: &[(&str, &str)], feature: &str| {
+            let error = without(part, settings);
+            let whole = error.contains(&format!("the feature `{feature}`")) && !error.contains("hush");
+            assert!(whole && !error.contains('\n'), "{error}");
         };
-        says("ssl", &[("security.protocol", "SSL")], "tls");
-        says("ssl", &[("security.protocol", "sasl_ssl"), ("sasl.mechanism", "PLAIN")], "tls");
-        says("ssl", &[("ssl.key.pem", "hush")], "tls");
-        says("ssl", &[("enable.ssl.certificate.verification", "true")], "tls");
+        expected("ssl", &[("security.protocol", "SSL")], "tls");
+        expected("ssl", &[("security.protocol", "sasl_ssl"), ("sasl.mechanism", "PLAIN")], "tls");
+        expected("ssl", &[("ssl.key.pem", "hush")], "tls");
+        expected("ssl", &[("enable.ssl.certificate.verification", "true")], "tls");
         let over = ("security.protocol", "SASL_PLAINTEXT");
-        says("sasl_scram", &[over, ("sasl.mechanisms", "SCRAM-SHA-256"), ("sasl.password", "hush")], "sasl");
-        says("sasl_scram", &[over, ("sasl.mechanism", "scram-sha-512")], "sasl");
-        says("sasl_gssapi", &[over], "gssapi");
-        says("sasl_gssapi", &[over, ("sasl.mechanism", "GSSAPI")], "gssapi");
+        expected("sasl_scram", &[over, ("sasl.mechanisms", "SCRAM-SHA-256"), ("sasl.password", "hush")], "sasl");
+        expected("sasl_scram", &[over, ("sasl.mechanism", "scram-sha-512")], "sasl");
+        expected("sasl_gssapi", &[over], "gssapi");
+        expected("sasl_gssapi", &[over, ("sasl.mechanism", "GSSAPI")], "gssapi");
         let oidc = [over, ("sasl.mechanism", "OAUTHBEARER"), ("sasl.oauthbearer.method", "oidc")];
-        says("sasl_oauthbearer", &oidc, "sasl");
-        says("oidc", &oidc, "curl");
-        says("zstd", &[("compression.codec", "zstd")], "zstd");
-        says("zstd", &[("compression.type", "ZSTD")], "zstd");
+        expected("sasl_oauthbearer", &oidc, "sasl");
+        expected("oidc", &oidc, "curl");
+        expected("zstd", &[("compression.codec", "zstd")], "zstd");
+        expected("zstd", &[("compression.type", "ZSTD")], "zstd");
     }
 
     #[test]
-    fn a_token_that_nobody_would_bring_is_refused() {
+    fn oauthbearer_without_a_token_source_is_rejected() {
         let parts = BTreeSet::from(ALL.map(str::to_owned));
         let mut client = ClientConfig::new();
         client.set("security.protocol", "sasl_plaintext").set("sasl.mechanism", "OAUTHBEARER");
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_every_build_can_do_is_accepted_in_every_build() {
+    fn plain_and_lz4_are_accepted_in_every_build() {
         let mut client = ClientConfig::new();
         client.set("security.protocol", "SASL_PLAINTEXT").set("sasl.mechanism", "PLAIN");
         client.set("sasl.username", "u").set("sasl.password", "p").set("compression.type", "lz4");

@@ -6,8 +6,8 @@ use rdkafka::message::{Header, OwnedHeaders};
 use crate::message::UNREADABLE;
 
 /// Those of the message as they are, then Einmal's own.
-pub(super) fn headers(letter: &DeadLetter) -> OwnedHeaders {
-    let delivery = &letter.delivery;
+pub(super) fn headers(dead_letter: &DeadLetter) -> OwnedHeaders {
+    let delivery = &dead_letter.delivery;
     let mut headers = OwnedHeaders::new();
     for (name, value) in delivery.headers() {
         // Nothing is known of an unreadable one but that it was there.
@@ -15,22 +15,22 @@ pub(super) fn headers(letter: &DeadLetter) -> OwnedHeaders {
             headers = headers.insert(Header { key: name, value: value.as_deref() });
         }
     }
-    for (name, value) in letter.headers() {
+    for (name, value) in dead_letter.headers() {
         headers = headers.insert(Header { key: name, value: Some(value.as_bytes()) });
     }
     headers
 }
 
 /// A bound on its bytes in the log, in a batch of its own and without compression.
-pub(super) fn size(letter: &DeadLetter) -> usize {
+pub(super) fn size(dead_letter: &DeadLetter) -> usize {
     // Lengths and deltas are numbers of up to 10 bytes.
-    const OF_BATCH: usize = 128;
-    const OF_HEADER: usize = 20;
-    let delivery = &letter.delivery;
+    const BATCH_OVERHEAD: usize = 128;
+    const HEADER_OVERHEAD: usize = 20;
+    let delivery = &dead_letter.delivery;
     let len = |bytes: Option<usize>| bytes.unwrap_or_default();
     let given =
         delivery.headers().iter().map(|(name, value)| name.len() + len(value.as_ref().map(|v| v.len())));
-    let own = letter.headers().into_iter().map(|(name, value)| name.len() + value.len());
-    let headers: usize = given.chain(own).map(|bytes| bytes + OF_HEADER).sum();
-    OF_BATCH + headers + len(delivery.key().map(|key| key.len())) + len(delivery.payload().map(|p| p.len()))
+    let own = dead_letter.headers().into_iter().map(|(name, value)| name.len() + value.len());
+    let headers: usize = given.chain(own).map(|bytes| bytes + HEADER_OVERHEAD).sum();
+    BATCH_OVERHEAD + headers + len(delivery.key().map(|key| key.len())) + len(delivery.payload().map(|p| p.len()))
 }

@@ -7,35 +7,35 @@ use rdkafka::ClientConfig;
 use rdkafka::types::RDKafkaType;
 
 use super::KafkaDestinationBuilder;
-use crate::client::producer::{TIMEOUTS, confirmed_by_all, is};
-use crate::config::check::{self, OF_TOPICS, is_topic, millis, within};
-use crate::config::{login, tidy};
+use crate::client::producer::{TIMEOUTS, idempotent_producer_config, is_unset_or};
+use crate::config::check::{self, TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
+use crate::config::{credentials, tidy};
 
 /// The client finds what has timed out up to a second late.
-const LATE: Duration = Duration::from_millis(1250);
+const TIMEOUT_DETECTION_DELAY: Duration = Duration::from_millis(1250);
 const LINGER: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
 
 pub(super) struct Settings {
     pub(super) batched: ClientConfig,
-    pub(super) alone: ClientConfig,
-    pub(super) alone_within: Duration,
+    pub(super) unbatched: ClientConfig,
+    pub(super) unbatched_deadline: Duration,
 }
 
 impl Settings {
-    pub(super) fn of(builder: &KafkaDestinationBuilder) -> Result<Self, InvalidSetting> {
+    pub(super) fn new(builder: &KafkaDestinationBuilder) -> Result<Self, InvalidSetting> {
         let KafkaDestinationBuilder { client, topic, tls, password, policy } = builder;
         policy.check()?;
         within("time_limit", &policy.time_limit, Duration::from_secs(2)..=Duration::from_secs(600))?;
-        if !is_topic(topic) {
-            return Err(InvalidSetting::new("topic", format!("must be a name {OF_TOPICS}, not {topic:?}")));
+        if !is_valid_topic_name(topic) {
+            return Err(InvalidSetting::new("topic", format!("must be a name {TOPIC_NAME_RULE}, not {topic:?}")));
         }
         let mut client = client.clone();
         tidy(&mut client)?;
-        login::set(&mut client, tls, password.as_ref())?;
+        credentials::set(&mut client, tls, password.as_ref())?;
         check::brokers(&client)?;
-        refuse_contrary(&client)?;
+        reject_incompatible(&client)?;
 
-        let mut batched = confirmed_by_all(&client)?;
+        let mut batched = idempotent_producer_config(&client)?;
         for (field, default) in [
             ("partitioner", "murmur2_random"),
             ("allow.auto.create.topics", "false"),
@@ -59,21 +59,21 @@ impl Settings {
             }
         }
         batched.set("delivery.timeout.ms", timeout.as_millis().to_string());
-        check::known(&batched, RDKafkaType::RD_KAFKA_PRODUCER)?;
+        check::accepted_by_client(&batched, RDKafkaType::RD_KAFKA_PRODUCER)?;
 
-        let mut alone = batched.clone();
+        let mut unbatched = batched.clone();
         for field in LINGER.into_iter().chain(["message.send.max.retries"]) {
-            alone.remove(field);
+            unbatched.remove(field);
         }
-        alone.set("batch.num.messages", "1").set("linger.ms", "0");
+        unbatched.set("batch.num.messages", "1").set("linger.ms", "0");
         // An idempotent one would start its sequence anew at each refusal. This one repeats nothing instead.
-        alone.set("enable.idempotence", "false").set("retries", "0");
-        alone.set("delivery.timeout.ms", (timeout / 2).as_millis().to_string());
-        Ok(Self { batched, alone, alone_within: timeout / 2 })
+        unbatched.set("enable.idempotence", "false").set("retries", "0");
+        unbatched.set("delivery.timeout.ms", (timeout / 2).as_millis().to_string());
+        Ok(Self { batched, unbatched, unbatched_deadline: timeout / 2 })
     }
 }
 
-fn refuse_contrary(client: &ClientConfig) -> Result<(), InvalidSetting> {
+fn reject_incompatible(client: &ClientConfig) -> Result<(), InvalidSetting> {
     if client.get("transactional.id").is_some() {
         return Err(InvalidSetting::new(
             "transactional.id",
@@ -84,7 +84,7 @@ fn refuse_contrary(client: &ClientConfig) -> Result<(), InvalidSetting> {
         ("delivery.report.only.error", "must be false or left out: each confirmation is waited for"),
         ("enable.gapless.guarantee", "must be false or left out: one refused record would end the producer"),
     ] {
-        if !is(client, field, &["false", "f", "0"]) {
+        if !is_unset_or(client, field, &["false", "f", "0"]) {
             return Err(InvalidSetting::new(field, problem));
         }
     }
@@ -93,7 +93,7 @@ fn refuse_contrary(client: &ClientConfig) -> Result<(), InvalidSetting> {
 
 /// A longer one that is set may be meant for the dead letters of a consumer with the same settings.
 fn timeout(client: &ClientConfig, time_limit: Duration) -> Result<Duration, InvalidSetting> {
-    let mut timeout = time_limit.saturating_sub(LATE).max(time_limit / 2);
+    let mut timeout = time_limit.saturating_sub(TIMEOUT_DETECTION_DELAY).max(time_limit / 2);
     for field in TIMEOUTS {
         let set = millis(client, field, 0)?;
         if !set.is_zero() {

@@ -24,7 +24,7 @@ pub(crate) struct Lag {
 
 /// The result of one measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Measured {
+pub(crate) struct LagSample {
     pub(crate) lag: Option<i64>,
     pub(crate) advanced: bool,
     /// The worker has nothing of this partition to do, and the client does not fetch the messages that exist.
@@ -32,7 +32,7 @@ pub(crate) struct Measured {
 }
 
 impl Lag {
-    pub(crate) fn measure(&mut self, statistics: &Statistics, tracker: &Tracker, paused: bool) -> Measured {
+    pub(crate) fn measure(&mut self, statistics: &Statistics, tracker: &Tracker, paused: bool) -> LagSample {
         // librdkafka uses negative offsets for unknown ones.
         let known = |offset: i64| (offset >= 0).then_some(offset);
         let fetch_position = known(statistics.next_offset).filter(|_| statistics.fetch_state == "active");
@@ -51,7 +51,7 @@ impl Lag {
         let lag = end.zip(position).map(|(end, position)| end.saturating_sub(position).max(0));
         let advanced = std::mem::replace(&mut self.position, position) != position;
         let starved = idle && !advanced && lag > Some(0) && fetch_position < end;
-        Measured { lag, advanced, starved }
+        LagSample { lag, advanced, starved }
     }
 
     /// Returns the first offset of the oldest open transaction, and for how long it has been seen. `statistics` is

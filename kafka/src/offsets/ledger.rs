@@ -11,22 +11,22 @@ use einmal::Delivery;
 use einmal::worker::Incoming;
 use einmal::worker::quota::{Amount, Quota};
 
-use crate::client::commit::Due;
+use crate::client::commit::OffsetCommit;
 use crate::names;
 use crate::offsets::NextOffset;
-use crate::offsets::partition::{Partition, Start};
-use crate::source::{Epoch, KafkaAck, Ticket, TopicPartition, WayBack};
+use crate::offsets::partition::{Partition, StartCheck};
+use crate::source::{Epoch, KafkaAck, Ticket, TopicPartition, AckSender};
 
 /// Partitions by topic and number.
-pub(crate) type These = [(String, i32)];
+pub(crate) type PartitionList = [(String, i32)];
 
 #[derive(Debug)]
 pub(crate) struct Ledger {
     partitions: BTreeMap<Arc<str>, BTreeMap<i32, Partition>>,
     last_epoch: Epoch,
-    back: WayBack,
+    acks: AckSender,
     /// What is handed out and not settled, against what the worker takes.
-    out: Quota,
+    in_flight: Quota,
     /// What is received and waits to be handed out.
     waiting: Quota,
     /// Who is first to be handed out of.
@@ -34,26 +34,26 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub(crate) fn new(back: WayBack, out: Amount, waiting: Amount) -> Self {
-        let (out, waiting) = (Quota::new(out), Quota::new(waiting));
-        Self { partitions: BTreeMap::new(), last_epoch: Epoch(0), back, out, waiting, turn: 0 }
+    pub(crate) fn new(acks: AckSender, in_flight: Amount, waiting: Amount) -> Self {
+        let (in_flight, waiting) = (Quota::new(in_flight), Quota::new(waiting));
+        Self { partitions: BTreeMap::new(), last_epoch: Epoch(0), acks, in_flight, waiting, turn: 0 }
     }
 
     /// A partition was assigned: a new epoch of it begins.
-    pub(crate) fn assign(&mut self, topic: &str, partition: i32, start: Start) {
+    pub(crate) fn assign(&mut self, topic: &str, partition: i32, start: StartCheck) {
         self.end(topic, partition);
         self.last_epoch = Epoch(self.last_epoch.0 + 1);
         let topic = match self.partitions.get_key_value(topic) {
             Some((topic, _)) => topic.clone(),
             None => Arc::from(topic),
         };
-        let at = Arc::new(TopicPartition { topic: topic.clone(), partition });
-        let new = Partition::new(at, self.last_epoch, start, self.back.clone());
+        let tp = Arc::new(TopicPartition { topic: topic.clone(), partition });
+        let new = Partition::new(tp, self.last_epoch, start, self.acks.clone());
         self.partitions.entry(topic).or_default().insert(partition, new);
     }
 
     /// Begins a new epoch within the same assignment. The client retains its pause, so the new epoch must know of it.
-    pub(crate) fn begin_pass(&mut self, topic: &str, partition: i32, start: Start) {
+    pub(crate) fn begin_pass(&mut self, topic: &str, partition: i32, start: StartCheck) {
         let Some(paused) = self.get(topic, partition).map(Partition::is_paused) else { return };
         self.assign(topic, partition, start);
         self.change(topic, partition, |partition| partition.paused(paused));
@@ -61,13 +61,13 @@ impl Ledger {
 
     /// The partition's epoch is over, and with it the right to settle what is out of it.
     pub(crate) fn end(&mut self, topic: &str, partition: i32) {
-        let Some(of_topic) = self.partitions.get_mut(topic) else { return };
-        if let Some(old) = of_topic.remove(&partition) {
+        let Some(topic_partitions) = self.partitions.get_mut(topic) else { return };
+        if let Some(old) = topic_partitions.remove(&partition) {
             old.lose();
-            self.out.changed(old.out(), Amount::default());
+            self.in_flight.changed(old.in_flight(), Amount::default());
             self.waiting.changed(old.waiting(), Amount::default());
         }
-        if of_topic.is_empty() {
+        if topic_partitions.is_empty() {
             self.partitions.remove(topic);
         }
     }
@@ -77,13 +77,13 @@ impl Ledger {
         for (_, partition) in std::mem::take(&mut self.partitions).into_values().flatten() {
             partition.lose();
         }
-        self.out.changed(self.out.used(), Amount::default());
+        self.in_flight.changed(self.in_flight.used(), Amount::default());
         self.waiting.changed(self.waiting.used(), Amount::default());
     }
 
     /// All that are assigned.
     pub(crate) fn all(&self) -> Vec<(String, i32)> {
-        self.iter().map(|partition| (partition.at.topic.to_string(), partition.at.partition)).collect()
+        self.iter().map(|partition| (partition.tp.topic.to_string(), partition.tp.partition)).collect()
     }
 
     /// The topic's name as it is kept here, if the partition has a live epoch.
@@ -100,98 +100,98 @@ impl Ledger {
             // The log was cut, made anew or rewound. Old offsets mean other messages now: what is out of
             // the old pass can't be settled, and the new one is counted from its own beginning.
             tracing::warn!(position = %delivery.position(), "offsets went backwards: a new pass begins");
-            let checked = self.get(topic, number).is_some_and(|partition| partition.start == Start::Checked);
+            let checked = self.get(topic, number).is_some_and(|partition| partition.start == StartCheck::Checked);
             self.begin_pass(
                 topic,
                 number,
-                if checked { Start::Checked } else { Start::Unchecked { retry_at: now } },
+                if checked { StartCheck::Checked } else { StartCheck::Unchecked { retry_at: now } },
             );
             self.change(topic, number, |partition| partition.receive(delivery, now));
         }
     }
 
-    /// Hands out of all partitions, one after the other, what they may have out, until `room` is used up.
-    pub(crate) fn hand_out(&mut self, mut room: Amount) -> Vec<Incoming<KafkaAck>> {
-        let (alone, mut handed) = (self.is_alone(), Vec::new());
-        let Self { partitions, out, waiting, turn, .. } = self;
+    /// Hands out of all partitions, one after the other, what they may have out, until `capacity` is used up.
+    pub(crate) fn dispatch(&mut self, mut capacity: Amount) -> Vec<Incoming<KafkaAck>> {
+        let (is_only, mut dispatched) = (self.has_single_partition(), Vec::new());
+        let Self { partitions, in_flight, waiting, turn, .. } = self;
         let all = partitions.values_mut().flat_map(BTreeMap::values_mut);
         let mut all: VecDeque<_> = all.filter(|partition| partition.waiting().messages > 0).collect();
         all.rotate_left(*turn % all.len().max(1));
-        while !room.is_used_up()
+        while !capacity.is_used_up()
             && let Some(partition) = all.pop_front()
         {
-            let before = (partition.out(), partition.waiting());
-            if out.may_take(before.0, alone)
-                && let Some(incoming) = partition.hand_out()
+            let before = (partition.in_flight(), partition.waiting());
+            if in_flight.may_take(before.0, is_only)
+                && let Some(incoming) = partition.dispatch()
             {
-                out.changed(before.0, partition.out());
+                in_flight.changed(before.0, partition.in_flight());
                 waiting.changed(before.1, partition.waiting());
-                room = room - Amount::of_one(incoming.delivery.size());
-                handed.push(incoming);
+                capacity = capacity - Amount::of_one(incoming.delivery.size());
+                dispatched.push(incoming);
                 all.push_back(partition);
             }
         }
         // Nobody is always the first, in case that there is room for one only.
-        *turn = turn.wrapping_add(usize::from(!handed.is_empty()));
-        handed
+        *turn = turn.wrapping_add(usize::from(!dispatched.is_empty()));
+        dispatched
     }
 
-    fn is_alone(&self) -> bool {
-        self.partitions.len() == 1 && self.partitions.values().all(|of_topic| of_topic.len() == 1)
+    fn has_single_partition(&self) -> bool {
+        self.partitions.len() == 1 && self.partitions.values().all(|topic_partitions| topic_partitions.len() == 1)
     }
 
     /// Whether the next message of the partition has a place here. There is always one for the first.
-    pub(crate) fn has_room_for(&self, partition: &Partition) -> bool {
+    pub(crate) fn has_capacity_for(&self, partition: &Partition) -> bool {
         let waiting = partition.waiting();
-        waiting.messages == 0 || self.waiting.may_take(waiting, self.is_alone())
+        waiting.messages == 0 || self.waiting.may_take(waiting, self.has_single_partition())
     }
 
     /// Whether there is so much room for the partition that it is worth while to fetch of it again.
-    pub(crate) fn has_much_room_for(&self, partition: &Partition) -> bool {
+    pub(crate) fn has_capacity_to_resume(&self, partition: &Partition) -> bool {
         let waiting = partition.waiting();
-        waiting.messages == 0 || self.waiting.may_take(waiting.twice(), self.is_alone())
+        waiting.messages == 0 || self.waiting.may_take(waiting.twice(), self.has_single_partition())
     }
 
-    fn change<T>(&mut self, topic: &str, partition: i32, how: impl FnOnce(&mut Partition) -> T) -> Option<T> {
+    fn change<T>(&mut self, topic: &str, partition: i32, update: impl FnOnce(&mut Partition) -> T) -> Option<T> {
         let found = self.partitions.get_mut(topic)?.get_mut(&partition)?;
-        let before = (found.out(), found.waiting());
-        let done = how(found);
-        self.out.changed(before.0, found.out());
+        let before = (found.in_flight(), found.waiting());
+        let done = update(found);
+        self.in_flight.changed(before.0, found.in_flight());
         self.waiting.changed(before.1, found.waiting());
         Some(done)
     }
 
     /// The partition, unless `epoch` of it has ended: then what was handed out in it is somebody else's by
     /// now, and settling that moves no offset.
-    pub(crate) fn live(&mut self, at: &TopicPartition, epoch: Epoch) -> Option<&mut Partition> {
-        let partition = self.partitions.get_mut(&at.topic)?.get_mut(&at.partition)?;
+    pub(crate) fn live(&mut self, tp: &TopicPartition, epoch: Epoch) -> Option<&mut Partition> {
+        let partition = self.partitions.get_mut(&tp.topic)?.get_mut(&tp.partition)?;
         (partition.epoch == epoch).then_some(partition)
     }
 
     /// Notes what has been settled meanwhile.
-    pub(crate) fn note_settled(&mut self) {
-        for ticket in self.back.take_settled() {
+    pub(crate) fn apply_settled(&mut self) {
+        for ticket in self.acks.take_settled() {
             self.settled(&ticket);
         }
     }
 
     fn settled(&mut self, ticket: &Ticket) {
-        if self.live(&ticket.at, ticket.epoch).is_none() {
+        if self.live(&ticket.tp, ticket.epoch).is_none() {
             return metrics::counter!(names::STALE_SETTLES).increment(1);
         }
-        let TopicPartition { topic, partition } = &*ticket.at;
+        let TopicPartition { topic, partition } = &*ticket.tp;
         self.change(topic, *partition, |partition| partition.settled(ticket.offset));
     }
 
     /// A delivery came back unsettled.
     pub(crate) fn dropped(&mut self, ticket: &Ticket, now: Duration, drain: Duration) {
-        if self.live(&ticket.at, ticket.epoch).is_none() {
+        if self.live(&ticket.tp, ticket.epoch).is_none() {
             return;
         }
-        let TopicPartition { topic, partition } = &*ticket.at;
-        let called_in =
+        let TopicPartition { topic, partition } = &*ticket.tp;
+        let recalled =
             self.change(topic, *partition, |partition| partition.dropped(ticket.offset, now, drain));
-        if called_in == Some(true) {
+        if recalled == Some(true) {
             tracing::warn!(
                 topic = &**topic,
                 partition,
@@ -202,31 +202,31 @@ impl Ledger {
     }
 
     /// Has what came back wait to be handed out again, where it is time for that.
-    pub(crate) fn offer_again(&mut self, now: Duration) {
+    pub(crate) fn redeliver(&mut self, now: Duration) {
         let Self { partitions, waiting, .. } = self;
         for partition in partitions.values_mut().flat_map(BTreeMap::values_mut) {
             let before = partition.waiting();
-            partition.offer_again(now);
+            partition.redeliver(now);
             waiting.changed(before, partition.waiting());
         }
     }
 
-    /// Nothing more of `these` is to be started.
-    pub(crate) fn close(&mut self, these: &These) {
-        for (topic, number) in these {
+    /// Nothing more of `partitions` is to be started.
+    pub(crate) fn close(&mut self, partitions: &PartitionList) {
+        for (topic, number) in partitions {
             self.change(topic, *number, |partition| partition.close());
         }
     }
 
-    /// How many deliveries of `these` are out.
-    pub(crate) fn out(&self, these: &These) -> usize {
-        let found = these.iter().filter_map(|(topic, number)| self.get(topic, *number));
-        found.map(|partition| partition.out().messages).sum()
+    /// How many deliveries of `partitions` are out.
+    pub(crate) fn in_flight(&self, partitions: &PartitionList) -> usize {
+        let found = partitions.iter().filter_map(|(topic, number)| self.get(topic, *number));
+        found.map(|partition| partition.in_flight().messages).sum()
     }
 
-    /// Whether a commit of one of `these` waits for its answer.
-    pub(crate) fn is_committing(&self, these: &These) -> bool {
-        these.iter().any(|(topic, number)| self.get(topic, *number).is_some_and(Partition::is_committing))
+    /// Whether a commit of one of `partitions` waits for its answer.
+    pub(crate) fn is_committing(&self, partitions: &PartitionList) -> bool {
+        partitions.iter().any(|(topic, number)| self.get(topic, *number).is_some_and(Partition::is_committing))
     }
 
     pub(crate) fn get(&self, topic: &str, partition: i32) -> Option<&Partition> {
@@ -234,14 +234,14 @@ impl Ledger {
     }
 
     /// What may be committed of all partitions now.
-    pub(crate) fn commit(&mut self, now: Duration, every: Duration) -> Vec<Due> {
+    pub(crate) fn commit(&mut self, now: Duration, every: Duration) -> Vec<OffsetCommit> {
         self.iter_mut().filter_map(|partition| partition.commit(now, every)).collect()
     }
 
-    /// What is to be committed of `these` before they are given up.
-    pub(crate) fn last_commit(&mut self, these: &These, now: Duration) -> Vec<Due> {
+    /// What is to be committed of `partitions` before they are given up.
+    pub(crate) fn last_commit(&mut self, partitions: &PartitionList, now: Duration) -> Vec<OffsetCommit> {
         let mut due = Vec::new();
-        for (topic, number) in these {
+        for (topic, number) in partitions {
             due.extend(self.change(topic, *number, |partition| partition.last_commit(now)).flatten());
         }
         due
@@ -250,13 +250,13 @@ impl Ledger {
     /// Notes how the commit of `next` ended, unless its epoch has.
     pub(crate) fn committed(
         &mut self,
-        at: &TopicPartition,
+        tp: &TopicPartition,
         epoch: Epoch,
         next: NextOffset,
         ok: bool,
         retry_at: Duration,
     ) {
-        if let Some(partition) = self.live(at, epoch) {
+        if let Some(partition) = self.live(tp, epoch) {
             partition.committed(next, ok, retry_at);
         }
     }
@@ -282,19 +282,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_take_turns_where_there_is_room_for_one() {
+    fn partitions_take_turns_when_the_worker_has_one_slot() {
         let [one, many] = [1, 100].map(|messages| Amount { messages, bytes: 1 });
-        let mut ledger = Ledger::new(WayBack::new(std::sync::mpsc::channel().0), one, many);
-        (0..2).for_each(|partition| ledger.assign("t", partition, Start::Checked));
+        let mut ledger = Ledger::new(AckSender::new(std::sync::mpsc::channel().0), one, many);
+        (0..2).for_each(|partition| ledger.assign("t", partition, StartCheck::Checked));
         for offset in 0..8 {
             let position = Position::in_log("t", offset % 2, offset.into());
             ledger.receive("t", Delivery::new(position, None), Duration::ZERO);
         }
         for partition in [0, 1, 0, 1] {
-            let Incoming { delivery, ack, .. } = ledger.hand_out(many).pop().unwrap();
-            assert_eq!((delivery.position().partition(), ledger.hand_out(many).len()), (Some(partition), 0));
+            let Incoming { delivery, ack, .. } = ledger.dispatch(many).pop().unwrap();
+            assert_eq!((delivery.position().partition(), ledger.dispatch(many).len()), (Some(partition), 0));
             ack.settle();
-            ledger.note_settled();
+            ledger.apply_settled();
         }
     }
 }

@@ -9,32 +9,32 @@ use einmal::worker::Incoming;
 use einmal::worker::quota::Amount;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::commit::Due;
-use crate::offsets::lag::{Lag, Measured};
+use crate::client::commit::OffsetCommit;
+use crate::offsets::lag::{Lag, LagSample};
 use crate::offsets::{NextOffset, Received, Tracker};
-use crate::source::{Epoch, KafkaAck, Span, Ticket, TopicPartition, WayBack};
+use crate::source::{Epoch, KafkaAck, DispatchRound, Ticket, TopicPartition, AckSender};
 
 /// A delivery that came back unsettled is offered again after this time.
-const OFFER_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const REDELIVERY_DELAY: Duration = Duration::from_secs(1);
 
 /// An answer to a commit that has not come by then will not come.
-const UNANSWERED_AFTER: Duration = Duration::from_secs(120);
+const COMMIT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
 pub(crate) struct Partition {
-    pub(crate) at: Arc<TopicPartition>,
+    pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
-    pub(crate) start: Start,
+    pub(crate) start: StartCheck,
     pub(crate) lag: Lag,
     /// Cancelled with the epoch. Spans within it can end earlier.
     ended: CancellationToken,
-    span: Arc<Span>,
+    round: Arc<DispatchRound>,
     stage: Stage,
     tracker: Tracker,
     /// Received and not settled, to be offered again if they come back.
     held: BTreeMap<i64, Delivery>,
     /// Of these, what somebody still holds the right to settle.
-    out: Amount,
+    in_flight: Amount,
     /// Of these, what has yet to be handed out, in its order, each with when it came.
     waiting: VecDeque<(i64, Duration)>,
     waiting_bytes: usize,
@@ -50,7 +50,7 @@ pub(crate) struct Partition {
 /// The progress of the check that the committed offset belongs to the current topic. No message is handed out before
 /// it is complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum StartCheck {
     Unchecked {
         retry_at: Duration,
     },
@@ -68,27 +68,27 @@ enum Stage {
     Open,
     /// A delivery came back unsettled though nothing was being closed. All that is out of this partition is
     /// called in, and then offered again from the first unfinished one on, so that its order holds.
-    CallingIn {
+    Recalling {
         lost_at: Duration,
-        again_at: Duration,
+        redeliver_at: Duration,
     },
     /// The partition is being given up.
     Closing,
 }
 
 impl Partition {
-    pub(crate) fn new(at: Arc<TopicPartition>, epoch: Epoch, start: Start, back: WayBack) -> Self {
+    pub(crate) fn new(tp: Arc<TopicPartition>, epoch: Epoch, start: StartCheck, acks: AckSender) -> Self {
         Self {
-            at,
+            tp,
             epoch,
             start,
             lag: Lag::default(),
             ended: CancellationToken::new(),
-            span: Span::new(back),
+            round: DispatchRound::new(acks),
             stage: Stage::Open,
             tracker: Tracker::default(),
             held: BTreeMap::new(),
-            out: Amount::default(),
+            in_flight: Amount::default(),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             paused: false,
@@ -115,49 +115,49 @@ impl Partition {
     }
 
     /// Hands out the next that waits, if this is the time for it.
-    pub(crate) fn hand_out(&mut self) -> Option<Incoming<KafkaAck>> {
-        if self.stage != Stage::Open || self.start != Start::Checked {
+    pub(crate) fn dispatch(&mut self) -> Option<Incoming<KafkaAck>> {
+        if self.stage != Stage::Open || self.start != StartCheck::Checked {
             return None;
         }
         let (offset, _) = self.waiting.pop_front()?;
         let delivery = self.held.get(&offset)?.clone();
         let size = delivery.size();
         self.waiting_bytes = self.waiting_bytes.saturating_sub(size);
-        self.out = self.out + Amount::of_one(size);
-        let ticket = Ticket { at: self.at.clone(), epoch: self.epoch, offset };
-        Some(self.span.incoming(delivery, ticket))
+        self.in_flight = self.in_flight + Amount::of_one(size);
+        let ticket = Ticket { tp: self.tp.clone(), epoch: self.epoch, offset };
+        Some(self.round.incoming(delivery, ticket))
     }
 
     pub(crate) fn settled(&mut self, offset: i64) {
         if self.tracker.done(offset)
             && let Some(delivery) = self.held.remove(&offset)
         {
-            self.out = self.out - Amount::of_one(delivery.size());
+            self.in_flight = self.in_flight - Amount::of_one(delivery.size());
         }
     }
 
     /// A delivery came back. True when all of this partition is now called in.
     pub(crate) fn dropped(&mut self, offset: i64, now: Duration, drain: Duration) -> bool {
-        self.out = self.out - Amount::of_one(self.held.get(&offset).map_or(0, Delivery::size));
+        self.in_flight = self.in_flight - Amount::of_one(self.held.get(&offset).map_or(0, Delivery::size));
         if self.stage != Stage::Open {
             return false;
         }
-        self.span.assignment.closing.cancel();
-        self.stage = Stage::CallingIn { lost_at: now + drain, again_at: now + OFFER_AGAIN_AFTER };
+        self.round.assignment.closing.cancel();
+        self.stage = Stage::Recalling { lost_at: now + drain, redeliver_at: now + REDELIVERY_DELAY };
         true
     }
 
     /// Has all that was called in wait to be handed out again, in its order and in a new span, once it is time.
-    pub(crate) fn offer_again(&mut self, now: Duration) {
-        let Stage::CallingIn { lost_at, again_at } = self.stage else { return };
+    pub(crate) fn redeliver(&mut self, now: Duration) {
+        let Stage::Recalling { lost_at, redeliver_at } = self.stage else { return };
         if now >= lost_at {
-            self.span.assignment.lost.cancel();
+            self.round.assignment.lost.cancel();
         }
-        if self.out.messages > 0 || now < again_at {
+        if self.in_flight.messages > 0 || now < redeliver_at {
             return;
         }
-        self.span.assignment.lost.cancel();
-        self.span = Span::new(self.span.back.clone());
+        self.round.assignment.lost.cancel();
+        self.round = DispatchRound::new(self.round.acks.clone());
         self.stage = Stage::Open;
         self.waiting = self.held.keys().map(|offset| (*offset, now)).collect();
         self.waiting_bytes = self.held.values().map(Delivery::size).sum();
@@ -166,25 +166,25 @@ impl Partition {
     /// Nothing more of it is to be started; what runs may end.
     pub(crate) fn close(&mut self) {
         self.stage = Stage::Closing;
-        self.span.assignment.closing.cancel();
+        self.round.assignment.closing.cancel();
     }
 
     /// Nothing of it can be settled any more.
     pub(crate) fn lose(&self) {
         self.ended.cancel();
-        self.span.assignment.closing.cancel();
-        self.span.assignment.lost.cancel();
+        self.round.assignment.closing.cancel();
+        self.round.assignment.lost.cancel();
     }
 
-    pub(crate) const fn out(&self) -> Amount {
-        self.out
+    pub(crate) const fn in_flight(&self) -> Amount {
+        self.in_flight
     }
 
     pub(crate) fn waiting(&self) -> Amount {
         Amount { messages: self.waiting.len(), bytes: self.waiting_bytes }
     }
 
-    pub(crate) fn measure_lag(&mut self, statistics: &rdkafka::statistics::Partition) -> Measured {
+    pub(crate) fn measure_lag(&mut self, statistics: &rdkafka::statistics::Partition) -> LagSample {
         self.lag.measure(statistics, &self.tracker, self.paused)
     }
 
@@ -205,9 +205,9 @@ impl Partition {
 
     /// Whether the client may go on behind it when there is no room for it: it has never been passed over while
     /// others wait for their first message, or what waits of it lasts for so long, as its next message has.
-    pub(crate) fn can_wait(&self, others_are_new: bool, lasting: Duration, now: Duration) -> bool {
-        let lasts = |(_, came): &(i64, Duration)| now.saturating_sub(*came) >= lasting;
-        (others_are_new && !self.was_paused) || self.waiting.front().is_some_and(lasts)
+    pub(crate) fn should_pause(&self, others_are_new: bool, pause_after: Duration, now: Duration) -> bool {
+        let has_waited = |(_, received_at): &(i64, Duration)| now.saturating_sub(*received_at) >= pause_after;
+        (others_are_new && !self.was_paused) || self.waiting.front().is_some_and(has_waited)
     }
 
     /// Whether nothing more should be fetched of it, whatever the others do.
@@ -216,30 +216,30 @@ impl Partition {
     }
 
     /// What to commit now, marked as under way.
-    pub(crate) fn commit(&mut self, now: Duration, every: Duration) -> Option<Due> {
-        if self.commit_sent.is_some_and(|sent| now.saturating_sub(sent) >= UNANSWERED_AFTER) {
-            self.tracker.unanswered();
+    pub(crate) fn commit(&mut self, now: Duration, every: Duration) -> Option<OffsetCommit> {
+        if self.commit_sent.is_some_and(|sent| now.saturating_sub(sent) >= COMMIT_RESPONSE_TIMEOUT) {
+            self.tracker.abandon_commit();
         }
         let next = self.tracker.due().filter(|_| now >= self.commit_from)?;
         Some(self.sent(next, now, every))
     }
 
     /// The next commit need not keep its distance from the last one.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn allow_commit_now(&mut self) {
         self.commit_from = Duration::ZERO;
     }
 
     /// What to commit before the partition is given up.
-    pub(crate) fn last_commit(&mut self, now: Duration) -> Option<Due> {
-        let next = self.tracker.due_at_last()?;
+    pub(crate) fn last_commit(&mut self, now: Duration) -> Option<OffsetCommit> {
+        let next = self.tracker.final_commit_due()?;
         Some(self.sent(next, now, Duration::ZERO))
     }
 
-    fn sent(&mut self, next: NextOffset, now: Duration, every: Duration) -> Due {
+    fn sent(&mut self, next: NextOffset, now: Duration, every: Duration) -> OffsetCommit {
         self.tracker.committing(next);
         self.commit_sent = Some(now);
         self.commit_from = now + every;
-        Due { at: self.at.clone(), epoch: self.epoch, next, metadata: None, ended: self.ended.clone() }
+        OffsetCommit { tp: self.tp.clone(), epoch: self.epoch, next, metadata: None, ended: self.ended.clone() }
     }
 
     /// Notes how the commit of `next` ended; after a failure the next one not before `retry_at`.
@@ -262,12 +262,12 @@ impl Partition {
     }
 
     /// Whether something settled is not known to be committed.
-    pub(crate) fn owes_commit(&self) -> bool {
-        self.tracker.in_flight().is_some() || self.tracker.due_at_last().is_some()
+    pub(crate) fn has_uncommitted(&self) -> bool {
+        self.tracker.in_flight().is_some() || self.tracker.final_commit_due().is_some()
     }
 
     /// Since when something waits to be committed, and commits fail or are not answered.
     pub(crate) fn no_commit_since(&self) -> Option<Duration> {
-        self.failing_since.or(self.commit_sent).filter(|_| self.owes_commit())
+        self.failing_since.or(self.commit_sent).filter(|_| self.has_uncommitted())
     }
 }

@@ -17,89 +17,89 @@ use crate::source::TopicPartition;
 pub(super) const READING: &str = "kafka reading";
 
 /// A partition that is not read for so long is a trouble, whatever the client says.
-const UNREAD_FOR: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// So many partitions are named.
-const NAMED: usize = 10;
+const MAX_LISTED: usize = 10;
 
 /// A partition that is not read, and the best known cause.
-pub(crate) type Unread = (Arc<TopicPartition>, &'static str);
+pub(crate) type StalledPartition = (Arc<TopicPartition>, &'static str);
 
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct PartitionHealth {
     health: HealthCell,
     /// While this is true, the issue does not fail readiness.
     pub(super) can_work: bool,
     /// What the client has reported.
     reported: Option<String>,
     /// Nothing was wrong in the statistics before: those alone can be older than the report.
-    was_fine: bool,
+    was_healthy: bool,
     /// Partitions that are not read, since when, and why.
-    unread: BTreeMap<Arc<TopicPartition>, (Duration, &'static str)>,
+    stalled: BTreeMap<Arc<TopicPartition>, (Duration, &'static str)>,
 }
 
-impl Reading {
+impl PartitionHealth {
     pub(super) const fn new(health: HealthCell) -> Self {
-        Self { health, can_work: false, reported: None, was_fine: false, unread: BTreeMap::new() }
+        Self { health, can_work: false, reported: None, was_healthy: false, stalled: BTreeMap::new() }
     }
 
     /// Notes what the client reports. It holds until the statistics show that everything is read.
-    pub(super) fn reported(&mut self, sentence: String, now: Duration) {
-        (self.reported, self.was_fine) = (Some(sentence), false);
-        self.tell(now);
+    pub(super) fn reported(&mut self, message: String, now: Duration) {
+        (self.reported, self.was_healthy) = (Some(message), false);
+        self.update_health(now);
     }
 
     /// Notes what the statistics show: whether the client `is_member` of its group, and what it does not read.
-    pub(super) fn looked(&mut self, is_member: bool, unread: Vec<Unread>, now: Duration) {
+    pub(super) fn observe_statistics(&mut self, is_member: bool, stalled: Vec<StalledPartition>, now: Duration) {
         let since =
-            |partition: &Arc<TopicPartition>| self.unread.get(partition).map_or(now, |(since, _)| *since);
-        self.unread = unread.into_iter().map(|(at, cause)| (at.clone(), (since(&at), cause))).collect();
-        let is_fine = is_member && self.unread.is_empty();
-        if std::mem::replace(&mut self.was_fine, is_fine) && is_fine {
+            |partition: &Arc<TopicPartition>| self.stalled.get(partition).map_or(now, |(since, _)| *since);
+        self.stalled = stalled.into_iter().map(|(tp, cause)| (tp.clone(), (since(&tp), cause))).collect();
+        let is_healthy = is_member && self.stalled.is_empty();
+        if std::mem::replace(&mut self.was_healthy, is_healthy) && is_healthy {
             self.reported = None;
         }
-        self.tell(now);
+        self.update_health(now);
     }
 
-    fn tell(&self, now: Duration) {
-        let counts = |since: Duration| self.reported.is_some() || now.saturating_sub(since) >= UNREAD_FOR;
-        let unread = || self.unread.iter().filter(|(_, (since, _))| counts(*since));
-        let names = some_of(&unread().map(|(partition, _)| &**partition).collect::<Vec<_>>());
-        let sentence = match (&self.reported, unread().next()) {
+    fn update_health(&self, now: Duration) {
+        let counts = |since: Duration| self.reported.is_some() || now.saturating_sub(since) >= STALL_TIMEOUT;
+        let stalled = || self.stalled.iter().filter(|(_, (since, _))| counts(*since));
+        let names = format_list(&stalled().map(|(partition, _)| &**partition).collect::<Vec<_>>());
+        let message = match (&self.reported, stalled().next()) {
             (None, None) => return self.health.clear(READING),
             (None, Some((first, (_, cause)))) => {
-                format!("nothing can be read of {names}, for {UNREAD_FOR:?} or longer ({first}: {cause})")
+                format!("nothing can be read of {names}, for {STALL_TIMEOUT:?} or longer ({first}: {cause})")
             }
             (Some(reported), None) => reported.clone(),
             (Some(reported), Some(_)) => format!("{reported}; nothing is read of {names}"),
         };
         if !self.can_work && self.reported.is_none() && !self.health.has_issue(READING) {
-            tracing::warn!(issue = READING, "{sentence}");
+            tracing::warn!(issue = READING, "{message}");
         }
-        report(&self.health, READING, sentence, self.can_work);
+        report(&self.health, READING, message, self.can_work);
     }
 }
 
 /// Their names, but for those that are too many.
-pub(crate) fn some_of(partitions: &[impl ToString]) -> String {
-    let some: Vec<_> = partitions.iter().take(NAMED).map(ToString::to_string).collect();
+pub(crate) fn format_list(partitions: &[impl ToString]) -> String {
+    let some: Vec<_> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
     let some = some.join(", ");
-    match partitions.len().saturating_sub(NAMED) {
+    match partitions.len().saturating_sub(MAX_LISTED) {
         0 => some,
         more => format!("{some} and {more} more"),
     }
 }
 
-pub(crate) fn of_partition<'a>(statistics: &'a Statistics, at: &TopicPartition) -> Option<&'a Partition> {
-    statistics.topics.get(&*at.topic)?.partitions.get(&at.partition)
+pub(crate) fn partition_statistics<'a>(statistics: &'a Statistics, tp: &TopicPartition) -> Option<&'a Partition> {
+    statistics.topics.get(&*tp.topic)?.partitions.get(&tp.partition)
 }
 
 /// Why the client can't fetch from this partition, if its statistics show a cause.
-pub(crate) fn fetch_fault(
+pub(crate) fn fetch_problem(
     statistics: &Statistics,
-    at: &TopicPartition,
+    tp: &TopicPartition,
     timeout: Duration,
 ) -> Option<&'static str> {
-    let Some(partition) = of_partition(statistics, at).filter(|partition| partition.broker >= 0) else {
+    let Some(partition) = partition_statistics(statistics, tp).filter(|partition| partition.broker >= 0) else {
         return Some("it has no leader");
     };
     let is_up = |broker: &&Broker| {
@@ -125,52 +125,52 @@ mod tests {
     use super::super::tests::{SECOND, only_reason};
     use super::*;
 
-    fn new() -> (HealthCell, Reading) {
+    fn new() -> (HealthCell, PartitionHealth) {
         let health = HealthCell::default();
-        (health.clone(), Reading::new(health))
+        (health.clone(), PartitionHealth::new(health))
     }
 
-    fn some(count: i32) -> Vec<Unread> {
+    fn some(count: i32) -> Vec<StalledPartition> {
         let one = |partition| (Arc::new(TopicPartition { topic: "orders".into(), partition }), "no leader");
         (0..count).map(one).collect()
     }
 
     #[test]
-    fn what_is_reported_holds_until_everything_is_read() {
-        let (health, mut reading) = new();
-        reading.reported("no offset".to_owned(), SECOND);
+    fn client_error_is_reported_until_no_partition_is_stalled() {
+        let (health, mut partition_health) = new();
+        partition_health.reported("no offset".to_owned(), SECOND);
         // They can be older than the report.
-        reading.looked(true, some(0), 2 * SECOND);
+        partition_health.observe_statistics(true, some(0), 2 * SECOND);
         assert_eq!(only_reason(&health), "no offset");
         for minute in 1..100 {
-            reading.looked(true, some(2), minute * 60 * SECOND);
+            partition_health.observe_statistics(true, some(2), minute * 60 * SECOND);
             assert_eq!(only_reason(&health), "no offset; nothing is read of orders [0], orders [1]");
         }
-        reading.looked(false, some(0), 6_000 * SECOND);
-        reading.looked(false, some(0), 6_005 * SECOND);
-        reading.looked(true, some(0), 6_010 * SECOND);
+        partition_health.observe_statistics(false, some(0), 6_000 * SECOND);
+        partition_health.observe_statistics(false, some(0), 6_005 * SECOND);
+        partition_health.observe_statistics(true, some(0), 6_010 * SECOND);
         assert_eq!(only_reason(&health), "no offset");
-        reading.looked(true, some(0), 6_015 * SECOND);
+        partition_health.observe_statistics(true, some(0), 6_015 * SECOND);
         assert!(health.read().reasons.is_empty());
     }
 
     #[test]
-    fn a_partition_that_stands_still_in_silence_is_said_too() {
-        let (health, mut reading) = new();
-        reading.looked(true, some(12), SECOND);
-        reading.looked(true, some(12), 30 * SECOND);
+    fn partition_that_stalls_without_an_error_is_reported_after_30_seconds() {
+        let (health, mut partition_health) = new();
+        partition_health.observe_statistics(true, some(12), SECOND);
+        partition_health.observe_statistics(true, some(12), 30 * SECOND);
         assert!(health.read().reasons.is_empty());
-        reading.looked(true, some(12), 31 * SECOND);
+        partition_health.observe_statistics(true, some(12), 31 * SECOND);
         let reason = only_reason(&health);
         assert!(reason.contains("orders [0], orders [1], orders [2]") && reason.contains("and 2 more"));
         assert!(reason.contains("no leader") && !health.read().ready);
-        reading.can_work = true;
-        reading.looked(true, some(12), 31 * SECOND);
+        partition_health.can_work = true;
+        partition_health.observe_statistics(true, some(12), 31 * SECOND);
         assert!(health.read().is_degraded());
-        reading.looked(true, some(0), 32 * SECOND);
+        partition_health.observe_statistics(true, some(0), 32 * SECOND);
         assert!(health.read().reasons.is_empty());
         // A new one, so that it counts anew.
-        reading.looked(true, some(1), 33 * SECOND);
+        partition_health.observe_statistics(true, some(1), 33 * SECOND);
         assert!(health.read().reasons.is_empty());
     }
 }

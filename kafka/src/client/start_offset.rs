@@ -5,15 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::commit::Job;
-use crate::client::state::{Restart, State, now};
-use crate::offsets::partition::Start;
+use crate::client::commit::CommitJob;
+use crate::client::state::{RestartReason, ConsumerState, now};
+use crate::offsets::partition::StartCheck;
 use crate::source::{Epoch, TopicPartition};
 
 /// The delay before a failed lookup or seek is repeated.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-impl State {
+impl ConsumerState {
     /// Records a topic's ID. If the topic was recreated, gives up its partitions and asks for a new client: the old one
     /// keeps the positions and leader epochs of the deleted topic, and ignores the lower epochs of the new one.
     pub(crate) fn observe_topic_id(&mut self, topic: &str, id: &str) {
@@ -27,37 +27,37 @@ impl State {
              group and reads the new topic from the start"
         );
         let partitions: Vec<_> = self.ledger.all().into_iter().filter(|(name, _)| name == topic).collect();
-        self.give_up(&partitions, true);
-        self.restart = Some(Restart::TopicRecreated);
+        self.revoke(&partitions, true);
+        self.restart = Some(RestartReason::TopicRecreated);
     }
 
     /// Advances the checks, and returns the partitions that the client must now seek to their start.
     pub(crate) fn check_starts(&mut self, now: Duration) -> Vec<Arc<TopicPartition>> {
         let (mut lookups, mut rewinds) = (Vec::new(), Vec::new());
         for partition in self.ledger.iter_mut() {
-            let topic = &*partition.at.topic;
+            let topic = &*partition.tp.topic;
             // The ID is logged before the first message arrives, unless the broker has no topic IDs.
             let can_compare = || self.topic_ids.is_known(topic) || !partition.is_new();
             partition.start = match &partition.start {
-                Start::Unchecked { retry_at } if now >= *retry_at => {
-                    lookups.push((partition.at.clone(), partition.epoch));
-                    Start::LookingUp
+                StartCheck::Unchecked { retry_at } if now >= *retry_at => {
+                    lookups.push((partition.tp.clone(), partition.epoch));
+                    StartCheck::LookingUp
                 }
-                Start::Found(metadata) if can_compare() => {
+                StartCheck::Found(metadata) if can_compare() => {
                     match self.topic_ids.must_rewind(topic, metadata.as_deref()) {
-                        true => Start::Rewind { retry_at: now },
-                        false => Start::Checked,
+                        true => StartCheck::Rewind { retry_at: now },
+                        false => StartCheck::Checked,
                     }
                 }
-                Start::Rewind { retry_at } if now >= *retry_at => {
-                    rewinds.push(partition.at.clone());
-                    Start::Rewind { retry_at: now + RETRY_AFTER }
+                StartCheck::Rewind { retry_at } if now >= *retry_at => {
+                    rewinds.push(partition.tp.clone());
+                    StartCheck::Rewind { retry_at: now + RETRY_AFTER }
                 }
                 _ => continue,
             };
         }
         if let Some(committer) = self.committer.as_ref().filter(|_| !lookups.is_empty()) {
-            let _ = committer.send(Job::LookUp(lookups));
+            let _ = committer.send(CommitJob::LookUp(lookups));
         }
         rewinds
     }
@@ -65,23 +65,23 @@ impl State {
     /// Records the result of a lookup: the metadata of the committed offset, if the partition has one.
     pub(crate) fn looked_up(
         &mut self,
-        at: &TopicPartition,
+        tp: &TopicPartition,
         epoch: Epoch,
         result: Result<Option<String>, ()>,
     ) {
-        if let Some(partition) = self.ledger.live(at, epoch) {
-            partition.start = result.map_or(Start::Unchecked { retry_at: now() + RETRY_AFTER }, Start::Found);
+        if let Some(partition) = self.ledger.live(tp, epoch) {
+            partition.start = result.map_or(StartCheck::Unchecked { retry_at: now() + RETRY_AFTER }, StartCheck::Found);
         }
     }
 
     /// Discards what was fetched before the client was told to read this partition from its start.
-    pub(crate) fn rewound(&mut self, at: &TopicPartition) {
-        let TopicPartition { topic, partition } = at;
+    pub(crate) fn rewound(&mut self, tp: &TopicPartition) {
+        let TopicPartition { topic, partition } = tp;
         tracing::warn!(
             topic = &**topic,
             partition,
-            "{at} is read from its start, because the topic was recreated and the group has no offset for the new topic"
+            "{tp} is read from its start, because the topic was recreated and the group has no offset for the new topic"
         );
-        self.ledger.begin_pass(topic, *partition, Start::Checked);
+        self.ledger.begin_pass(topic, *partition, StartCheck::Checked);
     }
 }

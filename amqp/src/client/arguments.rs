@@ -17,9 +17,9 @@ use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ErrorKind};
 
-use crate::client::connection::{Broker, Trouble};
+use crate::client::connection::{Broker, BrokerError};
 use crate::client::delivery_limit::{self, Limit};
-use crate::client::queues::is_from;
+use crate::client::queues::is_at_least;
 use crate::client::subscription::WhenUnused;
 use crate::client::wire::Wire;
 use crate::config::{AmqpConfig, short};
@@ -27,51 +27,51 @@ use crate::config::{AmqpConfig, short};
 /// What keeps a declaration from making a queue: also one for which it is meant, for this is no time.
 const GUARD: (&str, &str) = ("x-max-age", "1einmal");
 /// More than the arguments that a queue can have.
-const TRIES: usize = 30;
+const MAX_PROBES: usize = 30;
 
 /// What a worker relies on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Expected {
+pub(crate) struct Expectations {
     attempts: u32,
     max_run: Duration,
     /// All back-offs of one message, at their longest.
-    waits: Duration,
+    total_backoff: Duration,
 }
 
-impl Expected {
-    pub(crate) fn of(policy: &Policy) -> Self {
+impl Expectations {
+    pub(crate) fn from_policy(policy: &Policy) -> Self {
         let rules = policy.rules();
-        let waits = (1..rules.max_failures).map(|failures| policy.backoff().ceiling(failures)).sum();
-        Self { attempts: rules.max_failures.max(rules.max_crashes), max_run: policy.max_run(), waits }
+        let total_backoff = (1..rules.max_failures).map(|failures| policy.backoff().ceiling(failures)).sum();
+        Self { attempts: rules.max_failures.max(rules.max_crashes), max_run: policy.max_run(), total_backoff }
     }
 
     /// What is wrong where order is kept, and the broker takes messages back after `timeout`.
-    pub(crate) fn judge_order(self, timeout: Duration) -> Option<String> {
-        (self.waits >= timeout).then(|| {
+    pub(crate) fn check_ordered_backoff(self, timeout: Duration) -> Option<String> {
+        (self.total_backoff >= timeout).then(|| {
             format!(
                 "a message that fails keeps its place in the order for up to {:?}, and the broker takes all messages \
                  back after {timeout:?}: raise its consumer_timeout, or shorten the back-off",
-                self.waits
+                self.total_backoff
             )
         })
     }
 
     /// What is wrong with a queue of these arguments.
-    fn judge(self, arguments: &Arguments) -> Vec<String> {
+    fn check_arguments(self, arguments: &Arguments) -> Vec<String> {
         let number = |name| number(arguments, name);
-        let mut faults = Vec::new();
+        let mut warnings = Vec::new();
         let limit = number("x-delivery-limit");
         if let Some(limit) = limit.filter(|limit| *limit < self.attempts.into()) {
-            faults.push(format!(
+            warnings.push(format!(
                 "the queue gives a message up after {limit} returns, and the worker after {} attempts: the broker can \
                  be first, and then knows nothing of attempts. Raise x-delivery-limit",
                 self.attempts
             ));
         }
         let deletes = ["x-delivery-limit", "x-message-ttl"].into_iter().filter(|name| number(name).is_some());
-        let deletes: Vec<_> = deletes.chain(drops_by(arguments)).collect();
+        let deletes: Vec<_> = deletes.chain(drop_head_limits(arguments)).collect();
         if !deletes.is_empty() && !arguments.contains_key("x-dead-letter-exchange") {
-            faults.push(format!(
+            warnings.push(format!(
                 "the queue has no dead-letter exchange, so that the broker deletes what it gives up by {}. Give the \
                  queue x-dead-letter-exchange",
                 deletes.join(", ")
@@ -79,19 +79,19 @@ impl Expected {
         }
         let timeout = number("x-consumer-timeout").map(Duration::from_millis);
         if let Some(timeout) = timeout.filter(|timeout| *timeout <= self.max_run) {
-            faults.push(format!(
+            warnings.push(format!(
                 "the queue takes a message back after {timeout:?}, and a handler may run for {:?}. Raise \
                  x-consumer-timeout, or give the worker's policy a shorter max_run",
                 self.max_run
             ));
         }
-        faults
+        warnings
     }
 }
 
 /// What a queue says that the consumer goes by.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Known {
+pub(crate) struct QueueProperties {
     /// How often it delivers a message once more.
     pub(crate) deliveries: Limit,
     /// After which it takes back what is not acknowledged.
@@ -105,34 +105,34 @@ pub(crate) struct Known {
 
 /// Reads the queue's arguments, and lists those that are not as `expected`. If they can't be read, the precautions of
 /// the `previous` result stay in force.
-pub(crate) async fn look(
+pub(crate) async fn read_queue(
     broker: &Broker,
     connection: &Connection,
     config: &AmqpConfig,
-    expected: Option<Expected>,
-    previous: Option<Known>,
-) -> (Known, Vec<String>) {
+    expected: Option<Expectations>,
+    previous: Option<QueueProperties>,
+) -> (QueueProperties, Vec<String>) {
     let queue = &*config.queue;
-    let Some((arguments, is_auto_delete)) = ask(broker, connection, config, queue).await else {
+    let Some((arguments, is_auto_delete)) = probe(broker, connection, config, queue).await else {
         tracing::debug!(queue, "the broker does not tell the arguments of the queue");
         let (single_active, when_unused) = (None, WhenUnused::KeepConsumer);
         let known = match previous {
-            Some(known) => Known { single_active, when_unused: known.when_unused.max(when_unused), ..known },
+            Some(known) => QueueProperties { single_active, when_unused: known.when_unused.max(when_unused), ..known },
             None => {
                 let deliveries = default_deliveries(broker).await;
-                Known { deliveries, timeout: None, drops: false, single_active, when_unused }
+                QueueProperties { deliveries, timeout: None, drops: false, single_active, when_unused }
             }
         };
         return (known, Vec::new());
     };
-    let faults = expected.map(|expected| expected.judge(&arguments)).unwrap_or_default();
+    let warnings = expected.map(|expected| expected.check_arguments(&arguments)).unwrap_or_default();
     tracing::debug!(queue, ?arguments, "read the arguments of the queue");
     let deliveries = match arguments.get("x-delivery-limit") {
         // A negative one is none.
-        Some(limit) => Limit::Told(limit.parse().unwrap_or(u64::MAX)),
+        Some(limit) => Limit::Declared(limit.parse().unwrap_or(u64::MAX)),
         None => default_deliveries(broker).await,
     };
-    let drops = drops_by(&arguments).next().is_some();
+    let drops = drop_head_limits(&arguments).next().is_some();
     let single_active = Some(arguments.get("x-single-active-consumer").is_some_and(|value| value != "false"));
     // A message does not expire while a consumer holds it.
     let expires =
@@ -147,12 +147,12 @@ pub(crate) async fn look(
         WhenUnused::Stays
     };
     let timeout = number(&arguments, "x-consumer-timeout").map(Duration::from_millis);
-    (Known { deliveries, timeout, drops, single_active, when_unused }, faults)
+    (QueueProperties { deliveries, timeout, drops, single_active, when_unused }, warnings)
 }
 
 /// What quorum queues have that say nothing else.
 async fn default_deliveries(broker: &Broker) -> Limit {
-    let is_old = Wire::version(broker).await.is_ok_and(|version| !is_from(&version, (4, 0)));
+    let is_old = Wire::version(broker).await.is_ok_and(|version| !is_at_least(&version, (4, 0)));
     Limit::Assumed((!is_old).then_some(delivery_limit::DEFAULT))
 }
 
@@ -160,7 +160,7 @@ async fn default_deliveries(broker: &Broker) -> Limit {
 pub(crate) type Arguments = BTreeMap<String, String>;
 
 /// The bounds at which the queue drops its oldest message for each new one.
-pub(crate) fn drops_by(arguments: &Arguments) -> impl Iterator<Item = &'static str> {
+pub(crate) fn drop_head_limits(arguments: &Arguments) -> impl Iterator<Item = &'static str> {
     let drops = arguments.get("x-overflow").is_none_or(|overflow| overflow == "drop-head");
     ["x-max-length", "x-max-length-bytes"]
         .into_iter()
@@ -178,7 +178,7 @@ pub(crate) async fn is_missing(broker: &Broker, connection: &Connection, queue: 
 }
 
 /// The queue's arguments and whether it is auto-delete, if the broker tells them in words that are understood.
-pub(crate) async fn ask(
+pub(crate) async fn probe(
     broker: &Broker,
     connection: &Connection,
     config: &AmqpConfig,
@@ -186,21 +186,21 @@ pub(crate) async fn ask(
 ) -> Option<(Arguments, bool)> {
     let mut options = QueueDeclareOptions::durable();
     let mut known: BTreeMap<String, AMQPValue> = BTreeMap::new();
-    for _ in 0..TRIES {
+    for _ in 0..MAX_PROBES {
         let mut table = FieldTable::default();
         table.insert(GUARD.0.into(), AMQPValue::LongString(GUARD.1.into()));
         for (name, value) in &known {
             table.insert(short(name), value.clone());
         }
-        let words = match declare(broker, connection, queue, options, table).await? {
+        let reply_text = match declare(broker, connection, queue, options, table).await? {
             Ok(()) => {
                 let arguments = known.into_iter().map(|(name, value)| (name, text(&value)));
                 return Some((arguments.collect(), options.auto_delete));
             }
-            Err((AMQPSoftError::PRECONDITIONFAILED, words)) => words,
+            Err((AMQPSoftError::PRECONDITIONFAILED, reply_text)) => reply_text,
             Err(_) => return None,
         };
-        let (name, value) = difference(&words, queue, &config.address.first.vhost)?;
+        let (name, value) = parse_mismatch(&reply_text, queue, &config.address.first.vhost)?;
         match (name, value) {
             (name, _) if name == GUARD.0 => return None,
             ("durable", value) => options.durable = value == Some(AMQPValue::LongString("true".into())),
@@ -222,13 +222,13 @@ async fn declare(
     options: QueueDeclareOptions,
     arguments: FieldTable,
 ) -> Option<Result<(), (AMQPSoftError, String)>> {
-    let channel = broker.answer(connection.create_channel()).await.ok()?;
-    match broker.answer(channel.queue_declare(short(queue), options, arguments)).await {
+    let channel = broker.with_timeout(connection.create_channel()).await.ok()?;
+    match broker.with_timeout(channel.queue_declare(short(queue), options, arguments)).await {
         Ok(_) => {
-            let _ = broker.answer(channel.close(200, "done".into())).await;
+            let _ = broker.with_timeout(channel.close(200, "done".into())).await;
             Some(Ok(()))
         }
-        Err(Trouble::Client(error)) => match error.kind() {
+        Err(BrokerError::Client(error)) => match error.kind() {
             ErrorKind::ProtocolError(refusal) => match refusal.kind() {
                 AMQPErrorKind::Soft(kind) => Some(Err((kind.clone(), refusal.get_message().to_string()))),
                 AMQPErrorKind::Hard(_) => None,
@@ -241,8 +241,8 @@ async fn declare(
 
 /// Which argument differs, and the queue's own value, out of words like `inequivalent arg 'x-message-ttl' for queue 'q'
 /// in vhost '/': received none but current is the value '1000' of type 'signedint'`.
-fn difference<'a>(words: &'a str, queue: &str, vhost: &str) -> Option<(&'a str, Option<AMQPValue>)> {
-    let (_, rest) = words.split_once("inequivalent arg '")?;
+fn parse_mismatch<'a>(reply_text: &'a str, queue: &str, vhost: &str) -> Option<(&'a str, Option<AMQPValue>)> {
+    let (_, rest) = reply_text.split_once("inequivalent arg '")?;
     let (name, rest) = rest.split_once(&format!("' for queue '{queue}' in vhost '{vhost}': received "))?;
     let (_, current) = rest.split_once(" but current is ")?;
     if current == "none" {
@@ -276,49 +276,49 @@ mod tests {
     use super::*;
 
     fn read(rest: &str) -> Option<(String, Option<AMQPValue>)> {
-        let words = format!("PRECONDITION_FAILED - inequivalent arg {rest}");
-        difference(&words, "it's", "/").map(|(name, value)| (name.to_owned(), value))
+        let reply_text = format!("PRECONDITION_FAILED - inequivalent arg {rest}");
+        parse_mismatch(&reply_text, "it's", "/").map(|(name, value)| (name.to_owned(), value))
     }
 
     #[test]
-    fn back_offs_in_order_are_compared_with_the_brokers_time() {
-        let judged = |seconds| Expected::of(&Policy::default()).judge_order(Duration::from_secs(seconds));
+    fn ordered_backoff_longer_than_the_consumer_timeout_is_reported() {
+        let judged = |seconds| Expectations::from_policy(&Policy::default()).check_ordered_backoff(Duration::from_secs(seconds));
         assert!(judged(10).unwrap().contains("for up to 15s"));
         assert_eq!(judged(16), None);
     }
 
     #[test]
-    fn the_words_of_the_broker_are_understood_or_nothing_is_said() {
-        let of = "for queue 'it's' in vhost '/': received";
+    fn mismatch_reply_is_parsed_and_unknown_text_is_ignored() {
+        let middle = "for queue 'it's' in vhost '/': received";
         let found = |name: &str, value| Some((name.to_owned(), value));
         let text = |text: &str| Some(AMQPValue::LongString(text.into()));
         let cases = [
             (
                 format!(
-                    "'x-dead-letter-exchange' {of} none but current is the value 'a of type b' of type 'longstr'"
+                    "'x-dead-letter-exchange' {middle} none but current is the value 'a of type b' of type 'longstr'"
                 ),
                 found("x-dead-letter-exchange", text("a of type b")),
             ),
             (
-                format!("'x-message-ttl' {of} none but current is the value '1000' of type 'signedint'"),
+                format!("'x-message-ttl' {middle} none but current is the value '1000' of type 'signedint'"),
                 found("x-message-ttl", Some(AMQPValue::LongLongInt(1_000))),
             ),
             (
                 format!(
-                    "'x-single-active-consumer' {of} none but current is the value 'true' of type 'bool'"
+                    "'x-single-active-consumer' {middle} none but current is the value 'true' of type 'bool'"
                 ),
                 found("x-single-active-consumer", Some(AMQPValue::Boolean(true))),
             ),
             (
-                format!("'x-queue-type' {of} 'classic' but current is 'quorum'"),
+                format!("'x-queue-type' {middle} 'classic' but current is 'quorum'"),
                 found("x-queue-type", text("quorum")),
             ),
             (
-                format!("'x-max-age' {of} the value 'a' of type 'longstr' but current is none"),
+                format!("'x-max-age' {middle} the value 'a' of type 'longstr' but current is none"),
                 found("x-max-age", None),
             ),
-            (format!("'x-message-ttl' {of} none but current is the value '10"), None),
-            (format!("'x-message-ttl' {of} none but current is the value 'soon' of type 'signedint'"), None),
+            (format!("'x-message-ttl' {middle} none but current is the value '10"), None),
+            (format!("'x-message-ttl' {middle} none but current is the value 'soon' of type 'signedint'"), None),
             (
                 "'x-message-ttl' for queue 'other' in vhost '/': received none but current is none"
                     .to_owned(),
@@ -326,17 +326,17 @@ mod tests {
             ),
             ("in other words".to_owned(), None),
         ];
-        for (words, wanted) in cases {
-            assert_eq!(read(&words), wanted, "{words}");
+        for (reply_text, wanted) in cases {
+            assert_eq!(read(&reply_text), wanted, "{reply_text}");
         }
     }
 
     #[test]
-    fn a_queue_that_gives_up_too_early_or_deletes_is_told_from_a_good_one() {
+    fn arguments_that_can_lose_messages_produce_a_warning() {
         let policy = Policy::builder().max_run(Duration::from_secs(60)).build().unwrap();
-        let faults = |arguments: &[(&str, &str)]| {
+        let warnings = |arguments: &[(&str, &str)]| {
             let arguments = arguments.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-            Expected::of(&policy).judge(&arguments.collect())
+            Expectations::from_policy(&policy).check_arguments(&arguments.collect())
         };
         let exchange = ("x-dead-letter-exchange", "");
         let good: [&[(&str, &str)]; 5] = [
@@ -348,7 +348,7 @@ mod tests {
             &[("x-consumer-timeout", "60001")],
         ];
         for arguments in good {
-            assert_eq!(faults(arguments), Vec::<String>::new(), "{arguments:?}");
+            assert_eq!(warnings(arguments), Vec::<String>::new(), "{arguments:?}");
         }
         let bad: [(&[(&str, &str)], &str); 5] = [
             (&[exchange, ("x-delivery-limit", "4")], "after 4 returns"),
@@ -358,8 +358,8 @@ mod tests {
             (&[("x-consumer-timeout", "60000")], "after 60s"),
         ];
         for (arguments, wanted) in bad {
-            let faults = faults(arguments);
-            assert!(faults.len() == 1 && faults.iter().all(|fault| fault.contains(wanted)), "{faults:?}");
+            let warnings = warnings(arguments);
+            assert!(warnings.len() == 1 && warnings.iter().all(|fault| fault.contains(wanted)), "{warnings:?}");
         }
     }
 }

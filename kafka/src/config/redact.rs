@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use rdkafka::ClientConfig;
 
 /// The client's settings, with secrets left out.
-pub(crate) fn shown(client: &ClientConfig) -> BTreeMap<&str, &str> {
+pub(crate) fn redacted(client: &ClientConfig) -> BTreeMap<&str, &str> {
     let settings = client.config_map().into_iter();
     let is_hidden = |field: &str, value: &str| {
         is_secret(&field.to_ascii_lowercase())
-            || super::pasted::has_login(value)
+            || super::normalize::has_credentials(value)
             || value.contains("PRIVATE KEY")
     };
     settings.map(|(field, value)| (field, if is_hidden(field, value) { "(hidden)" } else { value })).collect()

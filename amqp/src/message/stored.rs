@@ -8,12 +8,12 @@ use einmal::{Delivery, KeptOriginal};
 use lapin::BasicProperties;
 
 use crate::message::properties::{Properties, Reader, length};
-use crate::message::{AmqpMessage, again};
+use crate::message::{AmqpMessage, republish_properties};
 
 const VERSION: u8 = 1;
 
 /// `properties` are in place of those of `message`.
-pub(crate) fn kept(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {
+pub(crate) fn encode(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {
     let mut bytes = vec![VERSION, u8::from(message.redelivered)];
     for name in [&message.exchange, &message.routing_key] {
         bytes.extend(length(name.as_bytes()));
@@ -23,30 +23,30 @@ pub(crate) fn kept(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {
     KeptOriginal(bytes.into())
 }
 
-pub(crate) fn keep(delivery: Delivery) -> Delivery {
+pub(crate) fn to_stored(delivery: Delivery) -> Delivery {
     let Some(message) = delivery.original::<AmqpMessage>() else { return delivery };
     // The client reads texts that it does not write: then they are as in a letter on the broker.
-    let properties = written(&message.properties).or_else(|| written(&again(&delivery, [])));
-    let kept = kept(message, &properties.unwrap_or_default());
-    delivery.with_original(kept)
+    let properties = encode_properties(&message.properties).or_else(|| encode_properties(&republish_properties(&delivery, [])));
+    let encode = encode(message, &properties.unwrap_or_default());
+    delivery.with_original(encode)
 }
 
 /// What a later version has kept stays as it is, and so is kept again when it fails again.
-pub(crate) fn restore(delivery: Delivery) -> Delivery {
+pub(crate) fn from_stored(delivery: Delivery) -> Delivery {
     match delivery.original().and_then(|KeptOriginal(bytes)| read(bytes)) {
         Some(message) => delivery.with_original(message),
         None => delivery,
     }
 }
 
-fn written(properties: &BasicProperties) -> Option<Vec<u8>> {
+fn encode_properties(properties: &BasicProperties) -> Option<Vec<u8>> {
     Some(gen_properties(properties)(Vec::new().into()).ok()?.into_inner().0)
 }
 
 fn read(bytes: &[u8]) -> Option<AmqpMessage> {
     let mut reader = Reader(bytes);
     let &[VERSION, redelivered] = reader.take(2)? else { return None };
-    let mut text = || String::from_utf8(reader.counted::<4>()?.to_vec()).ok();
+    let mut text = || String::from_utf8(reader.length_prefixed::<4>()?.to_vec()).ok();
     let (exchange, routing_key) = (text()?, text()?);
     let properties = Properties::split(reader.0).map(Properties::readable).unwrap_or_default();
     Some(AmqpMessage { exchange, routing_key, redelivered: redelivered != 0, properties })
@@ -69,27 +69,27 @@ mod tests {
 
     /// What one version has stored is given back by the next.
     #[test]
-    fn golden_original() {
+    fn stored_format_matches_golden_bytes() {
         let mut headers = FieldTable::default();
         headers.insert("n".into(), AMQPValue::LongInt(7));
         let sent = message(
             BasicProperties::default().with_headers(headers).with_priority(3).with_message_id("m".into()),
         );
         let golden: &[u8] = b"\x01\x01\0\0\0\x04shop\0\0\0\x02eu\x28\x80\0\0\0\x07\x01nI\0\0\0\x07\x03\x01m";
-        assert_eq!(keep(delivery(sent.clone())).original::<KeptOriginal>().unwrap().0, golden);
-        assert_eq!(restore(delivery(KeptOriginal(golden.into()))).original(), Some(&sent));
+        assert_eq!(to_stored(delivery(sent.clone())).original::<KeptOriginal>().unwrap().0, golden);
+        assert_eq!(from_stored(delivery(KeptOriginal(golden.into()))).original(), Some(&sent));
 
         for cut in 0..golden.len() {
-            restore(delivery(KeptOriginal(golden[..cut].into())));
+            from_stored(delivery(KeptOriginal(golden[..cut].into())));
         }
         let later = KeptOriginal([&[2], &golden[1..]].concat().into());
-        assert_eq!(keep(restore(delivery(later.clone()))).original::<KeptOriginal>().unwrap().0, later.0);
+        assert_eq!(to_stored(from_stored(delivery(later.clone()))).original::<KeptOriginal>().unwrap().0, later.0);
     }
 
     #[test]
-    fn a_text_that_the_client_does_not_write_costs_no_other_property() {
+    fn nul_in_one_property_does_not_lose_the_others() {
         let sent = message(BasicProperties::default().with_message_id("m\0".into()).with_priority(3));
-        let back = restore(keep(delivery(sent)));
+        let back = from_stored(to_stored(delivery(sent)));
         let properties = &back.original::<AmqpMessage>().unwrap().properties;
         assert_eq!(properties.message_id().as_ref().unwrap().as_str(), "m\\0");
         assert_eq!(*properties.priority(), Some(3));

@@ -7,7 +7,7 @@ use rdkafka::ClientConfig;
 const BROKERS: [&str; 2] = ["bootstrap.servers", "metadata.broker.list"];
 
 /// How names of Java's client begin, and what is meant here. The first that fits counts.
-const OF_JAVA: [(&str, &str); 20] = [
+const JAVA_SETTINGS: [(&str, &str); 20] = [
     ("sasl.jaas.config", "set `sasl.username` and `sasl.password`"),
     ("sasl.client.callback", "set `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`"),
     ("sasl.login.", "set `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`"),
@@ -41,10 +41,10 @@ const OF_JAVA: [(&str, &str); 20] = [
 pub fn tidy(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     let given = client.clone();
     for (field, value) in given.config_map() {
-        if let Some(cure) = instead(field, value) {
+        if let Some(fix) = suggested_fix(field, value) {
             return Err(InvalidSetting::new(
                 "client",
-                format!("has `{field}` as another client wants it: {cure}"),
+                format!("has `{field}` as another client wants it: {fix}"),
             ));
         }
     }
@@ -57,19 +57,19 @@ pub fn tidy(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
         given.get(field).map(|value| client.set(field, unquoted(value)));
     }
     let protocol = client.get("security.protocol").unwrap_or("plaintext");
-    match BROKERS.iter().find_map(|field| unusable(client.get(field)?, protocol)) {
+    match BROKERS.iter().find_map(|field| broker_list_problem(client.get(field)?, protocol)) {
         Some(problem) => Err(InvalidSetting::new("bootstrap.servers", problem)),
         None => Ok(()),
     }
 }
 
-fn instead(field: &str, value: &str) -> Option<String> {
+fn suggested_fix(field: &str, value: &str) -> Option<String> {
     // As Spring, Python and the environment write it.
     let dotted = trimmed(field).to_ascii_lowercase().replace(['_', '-'], ".");
     let prefixes = ["spring.", "kafka.", "consumer.", "properties."];
     let name =
         prefixes.iter().fold(dotted.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
-    let cure = match name {
+    let fix = match name {
         "partition.assignment.strategy" if value.contains("Assignor") => {
             "write range, roundrobin or cooperative-sticky"
         }
@@ -77,26 +77,26 @@ fn instead(field: &str, value: &str) -> Option<String> {
         "ssl.endpoint.identification.algorithm" if value.is_empty() => "write `none`, or `https`",
         "sasl.plain.username" | "sasl.plain.password" => "set `sasl.username` and `sasl.password`",
         "ssl.cafile" => "set `ssl.ca.location`",
-        _ => match OF_JAVA.iter().find(|(java, _)| name.starts_with(java)) {
-            Some((_, cure)) => cure,
+        _ => match JAVA_SETTINGS.iter().find(|(java, _)| name.starts_with(java)) {
+            Some((_, fix)) => fix,
             None => {
-                let is_taken = |name| ClientConfig::new().set(name, value).create_native_config().is_ok();
-                return (name != field && !is_taken(field) && is_taken(name))
+                let is_accepted = |name| ClientConfig::new().set(name, value).create_native_config().is_ok();
+                return (name != field && !is_accepted(field) && is_accepted(name))
                     .then(|| format!("set `{name}`"));
             }
         },
     };
-    Some(cure.to_owned())
+    Some(fix.to_owned())
 }
 
 /// Whether a list of brokers has more in it than places: that can be a secret.
-pub(super) fn has_login(list: &str) -> bool {
+pub(super) fn has_credentials(list: &str) -> bool {
     list.contains(['@', '=', '?'])
 }
 
 /// Why the client would find no broker in `list`. It would say so in its log only, and wait.
-fn unusable(list: &str, protocol: &str) -> Option<String> {
-    if has_login(list) {
+fn broker_list_problem(list: &str, protocol: &str) -> Option<String> {
+    if has_credentials(list) {
         return Some(
             "must have only host:port: a login belongs into `sasl.username` and `sasl.password`".to_owned(),
         );
@@ -109,14 +109,14 @@ fn unusable(list: &str, protocol: &str) -> Option<String> {
         }
         let scheme = broker.split_once("://")?.0.to_ascii_lowercase();
         let is_encrypted = ["ssl", "tls", "https", "kafkas"].iter().any(|word| scheme.contains(word));
-        let meant = match (scheme.contains("sasl"), is_encrypted) {
+        let intended = match (scheme.contains("sasl"), is_encrypted) {
             _ if scheme.eq_ignore_ascii_case(protocol) => return None,
             (true, true) => "SASL_SSL",
             (true, false) => "SASL_PLAINTEXT",
             (false, true) => "SSL",
             (false, false) => "PLAINTEXT",
         };
-        Some(format!("must have host:port without `{scheme}://`: that is `security.protocol={meant}`"))
+        Some(format!("must have host:port without `{scheme}://`: that is `security.protocol={intended}`"))
     };
     let faults: Option<Vec<_>> =
         list.split([',', ' ']).filter(|broker| !broker.is_empty()).map(fault).collect();
@@ -135,9 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_meant_for_another_client_gets_the_name_that_is_meant() {
+    fn setting_of_another_client_is_rejected_with_the_librdkafka_name() {
         let servers = "bootstrap.servers";
-        for (field, value, cure) in [
+        for (field, value, fix) in [
             (servers, "kafka+ssl://a:9096,kafka+ssl://b:9096", "`security.protocol=SSL`"),
             (servers, "SASL_SSL://a:9092", "`security.protocol=SASL_SSL`"),
             (servers, "kafka://app:hush@a:9092", "`sasl.password`"),
@@ -156,20 +156,20 @@ mod tests {
             ("partition.assignment.strategy", "CooperativeStickyAssignor", "cooperative-sticky"),
         ] {
             let builder = with(field, value);
-            let said = format!("{builder:?} {}", builder.clone().build().unwrap_err());
-            assert!(said.contains(cure) && !said.contains("hush"), "{said}");
+            let error = format!("{builder:?} {}", builder.clone().build().unwrap_err());
+            assert!(error.contains(fix) && !error.contains("hush"), "{said}");
         }
     }
 
     #[test]
-    fn what_files_leave_around_a_value_is_taken_off() {
-        for (field, value, meant) in [
+    fn newlines_and_quotes_around_a_value_are_stripped() {
+        for (field, value, intended) in [
             ("sasl.password", "hush\n", "hush"),
             ("bootstrap.servers", "\"a:1, [::1]:2\"\r\n", "a:1, [::1]:2"),
             ("bootstrap.servers", "PLAINTEXT://a:1", "PLAINTEXT://a:1"),
             ("log_level", "3", "3"),
         ] {
-            assert_eq!(with(field, value).build().unwrap().client.get(field), Some(meant));
+            assert_eq!(with(field, value).build().unwrap().client.get(field), Some(intended));
         }
     }
 }

@@ -8,8 +8,8 @@ use lapin::types::FieldTable;
 use lapin::{Channel, Queue};
 use tokio::time::{Instant, sleep};
 
-use crate::client::channel::{Serving, UNREADABLE};
-use crate::client::lost::Lost;
+use crate::client::channel::{ConsumerState, UNREADABLE};
+use crate::client::channel_error::ChannelError;
 use crate::client::publisher::BLOCKED;
 use crate::client::starvation::{Poll, Starvation};
 use crate::client::subscription::Subscription;
@@ -17,35 +17,35 @@ use crate::config::short;
 use crate::names;
 
 /// How often the broker is asked whether the queue, and a consumer of it, are still there.
-pub(crate) const LOOK: Duration = Duration::from_secs(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// For so long the health names a time-out at the most: the next consumer takes fewer messages, and works.
 const TIMED_OUT_FOR: Duration = Duration::from_secs(60);
 /// Names of troubles in the health: the broker takes messages back, since they are out for too long;
 pub(crate) const TIMED_OUT: &str = "consumer timeout";
 /// it is about to delete one, since it came back too often;
-pub(crate) const SPENT: &str = "deliveries";
+pub(crate) const DELIVERY_LIMIT: &str = "deliveries";
 /// all that it hands out waits for its retry.
 const WAITING: &str = "waiting";
 /// The health issue of a consumer that receives nothing although messages are ready.
 const STARVED: &str = "no deliveries";
 
-impl Serving {
-    pub(crate) async fn ask(&self, channel: &Channel) -> Result<Queue, Lost> {
+impl ConsumerState {
+    pub(crate) async fn queue_stats(&self, channel: &Channel) -> Result<Queue, ChannelError> {
         let options = QueueDeclareOptions::default().passive();
         let found = channel.queue_declare(short(&self.config.queue), options, FieldTable::default());
-        Ok(self.broker.answer(found).await?)
+        Ok(self.broker.with_timeout(found).await?)
     }
 
     /// Ends when the broker does not answer, or has no consumer for the queue: a consumer can be lost in silence. Or
     /// when a new one would do better.
-    pub(crate) async fn watch(&self, channel: &Channel, subscription: &Subscription) -> Lost {
-        let (queue, window, began) = (&self.config.queue, &self.means.window, Instant::now());
+    pub(crate) async fn monitor(&self, channel: &Channel, subscription: &Subscription) -> ChannelError {
+        let (queue, window, began) = (&self.config.queue, &self.ack_context.window, Instant::now());
         let mut starvation = Starvation::new(self.config.limits.connect, self.single_active());
         let mut inspected_at = began;
         loop {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             let tag = subscription.tag();
-            let found = match self.ask(channel).await {
+            let found = match self.queue_stats(channel).await {
                 Ok(found) => found,
                 Err(lost) => return lost,
             };
@@ -65,16 +65,16 @@ impl Serving {
                 }
                 inspected_at = Instant::now();
             }
-            if !window.is_spent() {
-                self.health.clear(SPENT);
+            if !window.has_at_risk() {
+                self.health.clear(DELIVERY_LIMIT);
             }
             if window.was_crowded() && found.message_count() > 0 {
-                let cure = match self.means.returns.makes_copies() {
+                let fix = match self.ack_context.requeuer.makes_copies() {
                     true => "give them queues to wait in (`delays`)",
                     false => "give the queue x-overflow reject-publish, so that they can go back to it",
                 };
                 let problem = format!(
-                    "so many messages of {queue:?} wait for their retry that they hold up the others: {cure}, or set a \
+                    "so many messages of {queue:?} wait for their retry that they hold up the others: {fix}, or set a \
                      larger prefetch"
                 );
                 self.health.degrade(WAITING, problem);
@@ -99,13 +99,13 @@ impl Serving {
             }
             // A quorum queue whose leader is slow to answer is said to have neither messages nor consumers.
             if found.consumer_count() == 0 && found.message_count() > 0 {
-                return Lost::Forgotten;
+                return ChannelError::ConsumerMissing;
             }
-            if found.consumer_count() > 0 && found.message_count() == 0 && !window.is_spent() {
+            if found.consumer_count() > 0 && found.message_count() == 0 && !window.has_at_risk() {
                 self.rescue.report_missing();
             }
             if window.widen() {
-                return Lost::Narrow;
+                return ChannelError::PrefetchIncreased;
             }
         }
     }

@@ -8,41 +8,41 @@ use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext};
 
-use crate::client::context::{Beside, code};
+use crate::client::context::{LogContext, code};
 use crate::client::producer::{compaction_hint, size_setting};
-use crate::client::trouble::is_refusal;
+use crate::client::health::is_refusal;
 
 /// What the producers of one destination have reported since a record was last confirmed.
 #[derive(Clone)]
-pub(super) struct Causes {
-    noted: Arc<Mutex<Noted>>,
+pub(super) struct ProducerErrors {
+    state: Arc<Mutex<ErrorState>>,
     /// The client does not always name them.
     brokers: Arc<str>,
 }
 
 #[derive(Default)]
-struct Noted {
+struct ErrorState {
     last: Option<String>,
     is_refused: bool,
     /// Why a producer was ended, for the records that it still had.
-    ended_for: Option<String>,
+    closed_reason: Option<String>,
 }
 
-impl ClientContext for Causes {
+impl ClientContext for ProducerErrors {
     fn log(&self, level: Level, facility: &str, line: &str) {
-        Beside.log(level, facility, line);
+        LogContext.log(level, facility, line);
     }
 
     fn error(&self, error: ClientError, reason: &str) {
         tracing::debug!(%error, reason, "the producer of a destination reports an error");
-        let (code, mut noted) = (code(&error), self.noted());
+        let (code, mut state) = (code(&error), self.state());
         // It follows the error that says more.
-        if code == Code::AllBrokersDown && noted.last.is_some() {
+        if code == Code::AllBrokersDown && state.last.is_some() {
             return;
         }
-        noted.is_refused = is_refusal(code, reason);
-        noted.last = Some(match code {
-            _ if noted.is_refused => format!("the broker and this client do not accept each other: {reason}"),
+        state.is_refused = is_refusal(code, reason);
+        state.last = Some(match code {
+            _ if state.is_refused => format!("the broker and this client do not accept each other: {reason}"),
             Code::AllBrokersDown => {
                 "no broker answers: check bootstrap.servers and security.protocol".to_owned()
             }
@@ -51,42 +51,42 @@ impl ClientContext for Causes {
     }
 }
 
-impl Causes {
-    pub(super) fn of(client: &ClientConfig) -> Self {
+impl ProducerErrors {
+    pub(super) fn new(client: &ClientConfig) -> Self {
         let list = client.get("bootstrap.servers").or(client.get("metadata.broker.list")).unwrap_or_default();
         // Nothing that may be a password.
-        Self { noted: Arc::default(), brokers: list.rsplit('@').next().unwrap_or_default().into() }
+        Self { state: Arc::default(), brokers: list.rsplit('@').next().unwrap_or_default().into() }
     }
 
-    fn noted(&self) -> MutexGuard<'_, Noted> {
-        self.noted.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, ErrorState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn clear(&self) {
-        *self.noted() = Noted::default();
+        *self.state() = ErrorState::default();
     }
 
     pub(super) fn is_refused(&self) -> bool {
-        self.noted().is_refused
+        self.state().is_refused
     }
 
     pub(super) fn fatal(&self, code: Code, reason: &str) {
-        self.ended_for(format!("the producer has failed, and a new one is made ({code}): {reason}"));
+        self.set_closed_reason(format!("the producer has failed, and a new one is made ({code}): {reason}"));
     }
 
-    pub(super) fn ended_for(&self, why: String) {
-        self.noted().ended_for = Some(why);
+    pub(super) fn set_closed_reason(&self, reason: String) {
+        self.state().closed_reason = Some(reason);
     }
 
     /// Of a record that ended with `code` through no fault of its own.
-    pub(super) fn words(&self, code: Code, topic: &str) -> String {
-        let (noted, brokers) = (self.noted(), &self.brokers);
+    pub(super) fn describe(&self, code: Code, topic: &str) -> String {
+        let (state, brokers) = (self.state(), &self.brokers);
         match code {
             Code::UnknownTopic | Code::UnknownTopicOrPartition | Code::UnknownPartition => {
                 format!("there is no topic {topic}: make it, or correct its name")
             }
             Code::TopicAuthorizationFailed => format!("this user may not write to {topic}: grant it WRITE"),
-            Code::MessageTimedOut | Code::OperationTimedOut => match &noted.last {
+            Code::MessageTimedOut | Code::OperationTimedOut => match &state.last {
                 Some(cause) => format!("no confirmation for the topic {topic} at {brokers}: {cause}"),
                 None => format!(
                     "no confirmation for the topic {topic} at {brokers}: no broker answers, a partition's leader \
@@ -94,7 +94,7 @@ impl Causes {
                 ),
             },
             Code::Fatal | Code::PurgeQueue | Code::PurgeInflight => {
-                noted.ended_for.clone().unwrap_or_else(|| "the producer is replaced by a new one".to_owned())
+                state.closed_reason.clone().unwrap_or_else(|| "the producer is replaced by a new one".to_owned())
             }
             _ => format!("the topic {topic} takes nothing: {code}"),
         }
@@ -102,7 +102,7 @@ impl Causes {
 }
 
 /// Whether it is said of a batch for what is in it.
-pub(super) fn is_of_a_record(code: Code) -> bool {
+pub(super) fn is_record_error(code: Code) -> bool {
     matches!(
         code,
         Code::MessageSizeTooLarge
@@ -115,7 +115,7 @@ pub(super) fn is_of_a_record(code: Code) -> bool {
 }
 
 /// Of a record that was refused in a batch of its own.
-pub(super) fn refusal(code: Code, topic: &str, message: &Outgoing) -> String {
+pub(super) fn describe_rejection(code: Code, topic: &str, message: &Outgoing) -> String {
     match size_setting(code) {
         Some(setting) => {
             let bytes = message.payload().map_or(0, |payload| payload.len());

@@ -4,22 +4,22 @@ use einmal::{Delivery, Scope};
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 
-use crate::client::unreadable::Raw;
+use crate::client::unreadable::RawMessage;
 use crate::config::OrderKey;
 use crate::dead_letter::DeadLetterQueue;
-use crate::message::kept::kept;
+use crate::message::stored::encode;
 use crate::message::properties::Properties;
 use crate::message::{AmqpMessage, EXCHANGE, ORDER_HEADER, ROUTING_KEY, delivery};
 
 /// The letter, and the scope of the queue that it came from. `order_key` is for one that does not say what orders it.
-pub(crate) fn read(raw: Raw, lies_in: &str, order_key: &OrderKey) -> (Delivery, Option<Scope>) {
+pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -> (Delivery, Option<Scope>) {
     let split = Properties::split(&raw.properties).map(|properties| properties.stable());
     let properties = split.clone().map(Properties::readable).unwrap_or_default();
     let (header, death) = (|name| text(field(properties.headers().as_ref(), name)), last_death(&properties));
     // Not the first death, if there is another: that can be the end of a delay.
     let named = [header("einmal-queue"), text(field(death, "queue")), header("x-first-death-queue")];
-    let by_name = lies_in.strip_suffix(&DeadLetterQueue::default().of("")).map(str::to_owned);
-    let sources = named.into_iter().chain([by_name, Some(lies_in.to_owned())]).flatten();
+    let by_name = current_queue.strip_suffix(&DeadLetterQueue::default().for_source("")).map(str::to_owned);
+    let sources = named.into_iter().chain([by_name, Some(current_queue.to_owned())]).flatten();
     let scope = sources.into_iter().find_map(|queue| Scope::new(queue).ok());
 
     let first_key = field(death, "routing-keys").and_then(|keys| keys.as_array()?.as_slice().first());
@@ -31,8 +31,8 @@ pub(crate) fn read(raw: Raw, lies_in: &str, order_key: &OrderKey) -> (Delivery, 
         redelivered: false,
         properties,
     };
-    let original = kept(&message, &split.map_or(raw.properties, |split| split.without_ours().join()));
-    let source = scope.as_ref().map_or(lies_in, Scope::as_str);
+    let original = encode(&message, &split.map_or(raw.properties, |split| split.without_einmal_headers().join()));
+    let source = scope.as_ref().map_or(current_queue, Scope::as_str);
     (delivery(source.into(), &order_key, message, raw.body.into()).with_original(original), scope)
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use einmal::KeptOriginal;
 
     use super::*;
-    use crate::message::kept::restore;
+    use crate::message::stored::from_stored;
 
     fn table(fields: &[(&str, AMQPValue)]) -> FieldTable {
         let mut table = FieldTable::default();
@@ -69,18 +69,18 @@ mod tests {
         AMQPValue::LongString(text.into())
     }
 
-    fn raw(headers: &[(&str, AMQPValue)]) -> Raw {
+    fn raw(headers: &[(&str, AMQPValue)]) -> RawMessage {
         let properties = BasicProperties::default().with_headers(table(headers)).with_message_id("m#".into());
         let properties = gen_properties(&properties)(Vec::new().into()).unwrap().into_inner().0;
-        Raw { exchange: Vec::new(), routing_key: b"letters".to_vec(), properties, body: b"hi".to_vec() }
+        RawMessage { exchange: Vec::new(), routing_key: b"letters".to_vec(), properties, body: b"hi".to_vec() }
     }
 
-    fn scope(headers: &[(&str, AMQPValue)], lies_in: &str) -> String {
-        read(raw(headers), lies_in, &OrderKey::default()).1.unwrap().as_str().to_owned()
+    fn scope(headers: &[(&str, AMQPValue)], current_queue: &str) -> String {
+        read(raw(headers), current_queue, &OrderKey::default()).1.unwrap().as_str().to_owned()
     }
 
     #[test]
-    fn each_letter_has_a_scope_and_one_of_the_broker_says_how_it_was_published() {
+    fn scope_and_routing_are_derived_from_headers_or_the_queue_name() {
         let death = |queue| {
             let keys = AMQPValue::FieldArray(vec![long("eu")].into());
             AMQPValue::FieldTable(table(&[
@@ -98,21 +98,21 @@ mod tests {
         assert_eq!(scopes, ["own", "last", "first", "named"]);
         assert_eq!([scope(&[], "letters"), scope(&[], ".dead-letter")], ["letters", ".dead-letter"]);
 
-        let back = restore(read(raw(&all[1..]), "letters", &OrderKey::default()).0);
+        let back = from_stored(read(raw(&all[1..]), "letters", &OrderKey::default()).0);
         let message = back.original::<AmqpMessage>().unwrap();
         assert_eq!((&*message.exchange, &*message.routing_key), ("shop", "eu"));
         assert_eq!(back.key().unwrap(), "eu");
     }
 
     #[test]
-    fn what_the_client_cannot_read_is_kept_and_hides_nothing_else() {
+    fn unparsable_properties_are_stored_and_the_rest_stays_readable() {
         let mut raw = raw(&[("einmal-reason", long("unreadable")), ("a#", long("1")), ("b", long("2"))]);
         raw.properties.iter_mut().filter(|byte| **byte == b'#').for_each(|byte| *byte = 0xff);
-        let (letter, _) = read(raw, "letters", &OrderKey::default());
-        let names: Vec<_> = letter.headers().iter().map(|(name, _)| &**name).collect();
+        let (dead_letter, _) = read(raw, "letters", &OrderKey::default());
+        let names: Vec<_> = dead_letter.headers().iter().map(|(name, _)| &**name).collect();
         assert_eq!(names, ["b", "einmal-reason"]);
-        assert!(letter.original::<KeptOriginal>().unwrap().0.ends_with(b"m\xff"));
-        let back = restore(letter);
+        assert!(dead_letter.original::<KeptOriginal>().unwrap().0.ends_with(b"m\xff"));
+        let back = from_stored(dead_letter);
         assert_eq!(
             back.original::<AmqpMessage>().unwrap().properties.headers(),
             &Some(table(&[("b", long("2"))]))

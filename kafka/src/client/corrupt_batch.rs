@@ -1,0 +1,45 @@
+//! Whose batch is damaged. The client says at which offset, and not of which partition.
+
+/// A partition, and the offset that is read next if any was read.
+pub(crate) type PartitionPosition = (String, i32, Option<i64>);
+
+/// The partitions that `error_text` of the client can be about. What came before the damage in its partition has been
+/// read by now, so that the next offset there is the damaged one, or less where the log has holes.
+pub(crate) fn describe_candidates(error_text: &str, positions: &[PartitionPosition]) -> String {
+    let number = error_text.split_once("offset ").map(|(_, rest)| rest.split(' ').next().unwrap_or_default());
+    let Some(offset) = number.and_then(|number| number.parse::<i64>().ok()) else {
+        return "a partition".to_owned();
+    };
+    let named = |fits: &dyn Fn(Option<i64>) -> bool| {
+        let fitting = positions.iter().filter(|(_, _, next)| fits(*next));
+        fitting.map(|(topic, number, _)| format!("{topic} [{number}]")).collect::<Vec<_>>()
+    };
+    let exactly = named(&|next| next == Some(offset));
+    let all =
+        if exactly.is_empty() { named(&|next| next.is_none_or(|next| next <= offset)) } else { exactly };
+    match all.len() {
+        0 => "a partition".to_owned(),
+        1..=8 => all.join(" or "),
+        more => format!("one of {more} partitions"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_read_up_to_the_corrupt_offset_are_named() {
+        let position = |number, next| ("t".to_owned(), number, next);
+        let error_text =
+            "MessageSet at offset 40 (900 bytes) failed CRC32C check (original 0x1 != calculated 0x2)";
+        let check = |positions: &[PartitionPosition], named: &str| assert_eq!(describe_candidates(error_text, positions), named);
+        check(&[position(0, Some(7)), position(1, Some(40)), position(2, Some(41)), position(3, None)], "t [1]");
+        check(&[position(0, Some(40)), position(1, Some(40))], "t [0] or t [1]");
+        // Holes before it, or nothing read so far.
+        check(&[position(0, Some(7)), position(2, Some(41)), position(3, None)], "t [0] or t [3]");
+        check(&[position(2, Some(41))], "a partition");
+        check(&(0..9).map(|number| position(number, None)).collect::<Vec<_>>(), "one of 9 partitions");
+        assert_eq!(describe_candidates("something else", &[position(0, Some(40))]), "a partition");
+    }
+}
