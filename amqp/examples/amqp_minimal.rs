@@ -1,16 +1,16 @@
-//! A RabbitMQ worker to copy: it handles each payment in the queue `payments` once.
+//! A minimal RabbitMQ worker to copy. It handles each payment in the queue `payments` once.
 //!
-//! Run `cargo run -p einmal-amqp --example amqp_minimal`. `EINMAL_AMQP_URL` names another broker.
+//! Run `cargo run -p einmal-amqp --example amqp_minimal`. Set `EINMAL_AMQP_URL` to use another broker.
 
 use einmal::{Context, Failure, IdSource, Identify, SledConfig, SledStore};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// `Ok` means done. After an error the message is retried, and in the end becomes a dead letter.
+/// Books one payment. If this returns an error, the message is retried and eventually dead-lettered.
 async fn book(context: Context) -> Result<(), Failure> {
     let payment: serde_json::Value = context.json()?;
-    // The same on every attempt: pass it to the service that you call.
+    // This key is the same on every attempt. Pass it as the idempotency key to the service that you call.
     let key = context.downstream_key("transfer", 64)?;
     println!("booked {payment} under {key}");
     Ok(())
@@ -22,12 +22,12 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_env_filter("info,lapin=off").init();
 
     let url = std::env::var("EINMAL_AMQP_URL").unwrap_or_else(|_| "amqp://localhost".to_owned());
-    // Creates the queue, and those for dead letters and delays, if they are missing.
+    // Declares the queue, its dead-letter queue and its delay queues if they are missing.
     let config = AmqpConfig::builder(url, "payments").declare(Queues::quorum()).build()?;
 
     let store = SledStore::open(SledConfig::new("payments-amqp.sled")?).await?;
     let worker = AmqpWorker::builder(config)
-        // The message id: the property `message_id`, or else `id` in the JSON payload.
+        // The message ID is the property `message_id`, or else the field `id` of the JSON payload.
         .identify(Identify::new([IdSource::header("message-id"), IdSource::json_pointer("/id")]))
         .build(store.clone(), book)?;
 
@@ -37,7 +37,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A token that Ctrl-C and SIGTERM cancel. The worker then finishes what it has started.
+/// Returns a token that Ctrl-C or SIGTERM cancels, which shuts the worker down gracefully.
 fn stop_on_signal() -> std::io::Result<CancellationToken> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

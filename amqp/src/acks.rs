@@ -1,14 +1,15 @@
-//! Which deliveries of one channel may be acknowledged, and in how few words.
+//! Computes which acknowledgements to send on a channel. This is pure arithmetic, without a client.
 //!
-//! An acknowledgement of many says "this one and all before it". So it is sent for the last one before which all are
-//! settled, and never past one that is not. Whoever is settled behind an unsettled one, a straggler, is
-//! acknowledged alone. Who is given back is told so first: an acknowledgement of many would take it along.
+//! An ack with `multiple` set covers its delivery and all earlier ones. So it is sent for the longest settled prefix,
+//! and never passes an unsettled delivery. A settled delivery behind an unsettled one is a *straggler*, and is
+//! acknowledged individually. Requeues are sent first, because a multiple ack would otherwise cover those deliveries
+//! too.
 
 use std::collections::VecDeque;
 use std::mem;
 
-/// What one channel has delivered, from the first on that is not acknowledged. `A` acknowledges one delivery, or it
-/// and all before it.
+/// Tracks the deliveries of one channel, from the first unacknowledged one on. `A` is the handle that acknowledges a
+/// delivery.
 #[derive(Debug)]
 pub(crate) struct Acks<A> {
     /// The tag of the first entry.
@@ -20,8 +21,8 @@ pub(crate) struct Acks<A> {
 
 #[derive(Debug)]
 enum Entry<A> {
-    Out(A),
-    /// `late`: it was so at the last look at stragglers too.
+    Unsettled(A),
+    /// `late` is true if the entry was already settled at the previous check for stragglers.
     Settled {
         ack: A,
         late: bool,
@@ -29,23 +30,23 @@ enum Entry<A> {
     Acknowledged,
 }
 
-/// What to tell the broker of one delivery.
+/// An ack, nack or reject that is ready to be sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PendingAck<A> {
     pub(crate) ack: A,
     pub(crate) kind: AckKind,
 }
 
-/// See [`PendingAck`].
+/// The AMQP method to send for a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckKind {
-    /// It is settled.
+    /// `basic.ack` for this delivery only.
     Single,
-    /// It is, and so are all before it.
+    /// `basic.ack` for this delivery and all earlier ones.
     Multiple,
-    /// It is wanted again.
+    /// `basic.nack` with requeue.
     Nack,
-    /// It is wanted again, after an attempt that failed.
+    /// `basic.reject` with requeue, after a failed attempt.
     Reject,
 }
 
@@ -56,42 +57,42 @@ impl<A> Default for Acks<A> {
 }
 
 impl<A> Acks<A> {
-    /// The next delivery has come. A channel numbers them from 1, without holes.
+    /// Records the next delivery. A channel numbers its deliveries from 1, without gaps.
     pub(crate) fn delivered(&mut self, ack: A) {
-        self.entries.push_back(Entry::Out(ack));
+        self.entries.push_back(Entry::Unsettled(ack));
     }
 
-    /// The tag that the next delivery must have.
+    /// Returns the tag that the next delivery must have.
     pub(crate) fn next_tag(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    /// The delivery is settled, and may be acknowledged.
+    /// Records that the delivery is settled and may be acknowledged.
     pub(crate) fn settle(&mut self, tag: u64) {
         let index = tag.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
-        let Some(entry @ Entry::Out(_)) = index.and_then(|index| self.entries.get_mut(index)) else { return };
-        if let Entry::Out(ack) = mem::replace(entry, Entry::Acknowledged) {
+        let Some(entry @ Entry::Unsettled(_)) = index.and_then(|index| self.entries.get_mut(index)) else { return };
+        if let Entry::Unsettled(ack) = mem::replace(entry, Entry::Acknowledged) {
             *entry = Entry::Settled { ack, late: false };
             self.settled += 1;
         }
     }
 
-    /// The delivery goes back to the broker.
+    /// Records that the delivery must be requeued.
     pub(crate) fn requeue(&mut self, tag: u64, failed: bool) {
         let index = tag.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
-        let Some(entry @ Entry::Out(_)) = index.and_then(|index| self.entries.get_mut(index)) else { return };
-        if let Entry::Out(ack) = mem::replace(entry, Entry::Acknowledged) {
+        let Some(entry @ Entry::Unsettled(_)) = index.and_then(|index| self.entries.get_mut(index)) else { return };
+        if let Entry::Unsettled(ack) = mem::replace(entry, Entry::Acknowledged) {
             self.returned.push(PendingAck { ack, kind: if failed { AckKind::Reject } else { AckKind::Nack } });
         }
     }
 
-    /// Whether there is something that the broker must be told.
+    /// Returns whether any ack or requeue has yet to be sent.
     pub(crate) const fn has_pending(&self) -> bool {
         self.settled > 0 || !self.returned.is_empty()
     }
 
-    /// What is to be written next, and before anything else is taken out: all that goes back, or else all that is
-    /// settled before the first unsettled one.
+    /// Returns all pending requeues or, if there are none, one ack for the settled prefix. The caller must send the
+    /// result before it takes anything else.
     pub(crate) fn take_next(&mut self) -> Vec<PendingAck<A>> {
         if self.returned.is_empty() {
             return self.take_prefix().into_iter().collect();
@@ -99,13 +100,13 @@ impl<A> Acks<A> {
         mem::take(&mut self.returned)
     }
 
-    /// All that is settled before the first unsettled one, in one acknowledgement.
+    /// Returns one ack for all settled deliveries before the first unsettled one.
     fn take_prefix(&mut self) -> Option<PendingAck<A>> {
         let (mut last, mut count) = (None, 0);
         while let Some(Entry::Settled { .. } | Entry::Acknowledged) = self.entries.front() {
             self.first += 1;
             if let Some(Entry::Settled { ack, .. }) = self.entries.pop_front() {
-                // The broker knows only unacknowledged tags, so it must be one of these that is named.
+                // The ack must name an unacknowledged tag, because the broker has forgotten the others.
                 (last, count) = (Some(ack), count + 1);
             }
         }
@@ -114,7 +115,7 @@ impl<A> Acks<A> {
         last.map(|ack| PendingAck { ack, kind })
     }
 
-    /// What has been settled since before the last call, and is still behind an unsettled one: each on its own.
+    /// Returns individual acks for the stragglers that were already settled at the previous call.
     pub(crate) fn take_stragglers(&mut self) -> Vec<PendingAck<A>> {
         let mut ready = Vec::new();
         for entry in &mut self.entries {
@@ -141,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    /// What a broker makes of acknowledgements: it closes the channel for a tag that it does not know.
+    /// A model of the broker, which closes the channel when it receives an ack for an unknown tag.
     #[derive(Default)]
     struct Broker {
         delivered: u64,
@@ -187,8 +188,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes in whatever order: only what is settled is acknowledged, once, by tags that the broker
-        /// knows; and in the end all of it is.
+        /// Also checks, for any order of events, that the broker knows each tag and that no delivery is left in the
+        /// end.
         #[test]
         fn only_settled_deliveries_are_acknowledged_and_each_once(steps in prop::collection::vec(step(), 0..200)) {
             let (mut broker, mut acks) = (Broker::default(), Acks::default());
@@ -199,8 +200,8 @@ mod tests {
                     let is_requeue = matches!(ready.kind, AckKind::Nack | AckKind::Reject);
                     for tag in broker.acknowledge(&ready) {
                         prop_assert!(is_requeue || settled.contains(&tag), "{} is not settled", tag);
-                        prop_assert!(!is_requeue || !settled.contains(&tag), "{} is settled and goes back", tag);
-                        prop_assert!(acknowledged.insert(tag), "{} twice", tag);
+                        prop_assert!(!is_requeue || !settled.contains(&tag), "{} is settled but was requeued", tag);
+                        prop_assert!(acknowledged.insert(tag), "{} was acknowledged twice", tag);
                     }
                 }
                 Ok(())
@@ -217,14 +218,14 @@ mod tests {
                         let tag = open.swap_remove(which.index(open.len()));
                         settled.insert(tag);
                         acks.settle(tag);
-                        // Said twice, it changes nothing.
+                        // Settling twice has no effect.
                         acks.settle(tag);
                     }
                     Step::Requeue(which) if !open.is_empty() => {
                         let tag = open.swap_remove(which.index(open.len()));
                         returned.insert(tag);
                         acks.requeue(tag, tag % 2 == 0);
-                        // Too late.
+                        // Settling after a requeue has no effect.
                         acks.settle(tag);
                     }
                     Step::Settle(_) | Step::Requeue(_) => acks.settle(broker.delivered + 1),
@@ -252,7 +253,7 @@ mod tests {
         assert_eq!((acks.take_next(), acks.take_stragglers()), (Vec::new(), Vec::new()));
         assert_eq!(acks.take_stragglers(), [PendingAck { ack: 4, kind: AckKind::Single }]);
         [3, 5].into_iter().for_each(|tag| acks.settle(tag));
-        // 4 is unknown to the broker by now.
+        // The broker has forgotten tag 4 by now.
         assert_eq!(acks.take_next(), [PendingAck { ack: 5, kind: AckKind::Multiple }]);
         assert!(!acks.has_pending());
     }

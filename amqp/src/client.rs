@@ -1,11 +1,15 @@
-//! All that talks to the broker.
+//! All code that communicates with the broker.
 //!
-//! `consumer` serves one `channel` after the other. Beside it stand `prefetch`, `delivery_limit`, `watch`, and `lost` (why a
-//! channel ended). `replies` and `returns` go out by the `publisher`. `queues` are declared, or are as `expected`. What the
-//! client finds `unreadable` is fetched over the `wire`, and so are the letters that a `drain` takes.
-//!
-//! The `subscription` follows the store's availability, `rescue` saves messages from the delivery limit, and `starvation`
-//! reports a consumer that receives nothing. `inspect` reads the arguments of the queues before each subscription.
+//! - `consumer` runs the reconnect loop. For each `connection`, `channel` receives and acknowledges deliveries, until
+//!   it fails with a `channel_error` or is shut down by `close`.
+//! - `subscription` consumes only while the store is available. `monitor` polls the queue, `starvation` detects a
+//!   consumer that receives nothing, and `prefetch` adapts the prefetch count.
+//! - `queues` declares queues. For queues that others declared, `inspect` reads their `arguments` before each
+//!   subscription.
+//! - `rescue` saves messages that approach the `delivery_limit` of a quorum queue.
+//! - `publisher` publishes dead letters and `replies`, and the delayed messages of `requeue`.
+//! - `wire` is a frame-level connection for messages that lapin can't parse. `unreadable` uses it to dead-letter
+//!   them, and `drain` to collect dead letters.
 
 pub(crate) mod channel;
 mod close;

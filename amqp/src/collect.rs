@@ -1,7 +1,7 @@
-//! Moves the letters of a queue into the store, where operators put them back.
+//! Moves the dead letters of a queue into the store, from where operators can redrive them.
 //!
-//! A quorum queue deletes what has come back too often. So nothing is taken before the store has answered, and what is
-//! taken is held until the store has it.
+//! A quorum queue drops a message that is requeued too often. So no message is taken before the store has responded,
+//! and a taken message is held until it is stored.
 
 use einmal::operator::{Collected, Operator, OperatorError, Reading};
 use einmal::{Delivery, Scope};
@@ -17,35 +17,36 @@ use crate::config::{AmqpConfig, short};
 use crate::error::AmqpError;
 use crate::message::dead_letter;
 
-/// So many letters are on their way to the store at once.
+/// The number of dead letters that are written to the store concurrently.
 const STORE_CONCURRENCY: usize = 32;
 
-/// What [`AmqpCollector::collect`] has done.
+/// The counts of dead letters that [`AmqpCollector::collect`] has processed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Moved {
-    /// They are in the store, and no longer in the queue.
+    /// Dead letters that were stored and removed from the queue.
     pub stored: u64,
-    /// They were counted, and did not come: they have expired, or another consumer has them.
+    /// Dead letters that were counted but never arrived, because they expired or another consumer took them.
     pub missed: u64,
 }
 
-/// Why not all letters were moved. Each is in the queue, in the store, or in both.
+/// The reason why not all dead letters were moved. Each is in the queue, in the store, or in both.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CollectError {
     /// The broker has no such queue.
     #[error("there is no queue {0:?}")]
     NoQueue(String),
-    /// The broker can't be reached, or refuses.
+    /// The broker is unreachable or denies access.
     #[error(transparent)]
     Amqp(#[from] AmqpError),
-    /// The store does not answer, or has no queue. Nothing was taken.
+    /// The store is unavailable, or does not support queues. No message was taken.
     #[error(transparent)]
     Store(#[from] OperatorError),
 }
 
-/// Moves the dead letters of a queue into the store: as many as it had when it was [opened](Self::open).
+/// Moves dead letters from a queue into the store, up to the number that the queue had when it was
+/// [opened](Self::open).
 #[derive(Debug)]
 pub struct AmqpCollector {
     config: AmqpConfig,
@@ -54,10 +55,10 @@ pub struct AmqpCollector {
 }
 
 impl AmqpCollector {
-    /// Counts the letters in the queue of `config`. It takes none, and makes no queue.
+    /// Counts the dead letters in the queue of `config`. This takes no message and declares no queue.
     ///
     /// # Errors
-    /// When the queue is not there, or the broker does not tell.
+    /// Fails if the queue does not exist, or if the broker does not return its counts.
     pub async fn open(config: AmqpConfig) -> Result<Self, CollectError> {
         let broker = Broker::new(&config);
         let connection = broker.connect("counting").await.map_err(failed)?;
@@ -77,43 +78,45 @@ impl AmqpCollector {
         }
     }
 
-    /// How many letters were waiting.
+    /// Returns the number of dead letters that the queue had.
     #[must_use]
     pub const fn count(&self) -> u32 {
         self.count
     }
 
-    /// How many consumers it had. A queue that has any is more likely one of live messages.
+    /// Returns the number of consumers that the queue had. A queue with consumers probably holds live messages.
     #[must_use]
     pub const fn consumers(&self) -> u32 {
         self.consumers
     }
 
-    /// The broker, without its password.
+    /// Returns the broker's address without its password.
     #[must_use]
     pub fn broker(&self) -> String {
         self.config.address.shown(self.config.address.nodes())
     }
 
-    /// Stores the letters, and acknowledges each when the store has it. A store that fails on the way is tried again for
-    /// ever, and `on_error` is told each time.
+    /// Stores the dead letters, and acknowledges each once it is stored. If the store fails during this, the write is
+    /// retried forever, and each error is passed to `on_error`.
     ///
-    /// `scope` is for letters that name none. Without it such a letter belongs to the queue that it came from, as its own
-    /// headers or the broker's say; or else to this queue's name without `.dead-dead_letter`.
+    /// `scope` is the default for dead letters that name no scope. Without it, such a dead letter gets the name of
+    /// the queue that it came from, according to Einmal's or the broker's headers. Failing that, it gets this queue's
+    /// name without the suffix `.dead-letter`.
     ///
     /// # Errors
-    /// When the store does not answer at the start, or the broker fails.
+    /// Fails if the store is unavailable at the start, or if the broker fails.
     ///
     /// # Cancel safety
-    /// Dropped, up to the [prefetch](crate::AmqpConfigBuilder::prefetch) of letters go back, which a quorum queue counts
-    /// once. One that was on its way can be stored twice, and still runs once.
+    /// Dropping the future requeues up to one [prefetch](crate::AmqpConfigBuilder::prefetch) of dead letters, which a
+    /// quorum queue counts as one return. A dead letter that was in flight can be stored twice, but still runs only
+    /// once.
     pub async fn collect(
         self,
         operator: &Operator,
         scope: Option<&Scope>,
         on_error: impl Fn(&OperatorError) + Sync,
     ) -> Result<Moved, CollectError> {
-        // The first fails where the store has no queue, the second where it is away.
+        // The first call fails if the store does not support queues, and the second if it is unavailable.
         operator.collect(&[], scope, Reading::Moves).await?;
         operator.overview().await?;
 
@@ -126,7 +129,7 @@ impl AmqpCollector {
                 break;
             }
             let on_error = &on_error;
-            // One call for each: a batch that is given again would store its good ones again.
+            // Store each separately, because retrying a batch would store its successful entries twice.
             let calls = stream::iter(taken).map(|(tag, raw)| async move {
                 let (dead_letter, own) = dead_letter::read(raw, config.queue(), &config.order_key);
                 (tag, store(operator, &[dead_letter], scope.or(own.as_ref()), on_error).await)
@@ -134,7 +137,7 @@ impl AmqpCollector {
             let mut results = calls.buffer_unordered(STORE_CONCURRENCY);
             while let Some((tag, is_stored)) = results.next().await {
                 if !is_stored {
-                    let problem = "a letter names no scope, and the queue's name can't be one";
+                    let problem = "a dead letter names no scope, and the queue's name is not a valid scope";
                     return Err(failed(BrokerError::Other(problem.to_owned())));
                 }
                 drain.acknowledge(tag).await.map_err(failed)?;
@@ -146,7 +149,7 @@ impl AmqpCollector {
     }
 }
 
-/// Whether the store has it. It has not only where no scope is known.
+/// Stores a dead letter, retrying until the store responds. Returns false if the dead letter has no scope.
 async fn store(
     operator: &Operator,
     dead_letter: &[Delivery],
@@ -165,7 +168,7 @@ async fn store(
 }
 
 fn failed(error: BrokerError) -> CollectError {
-    error.into_error("the letters can't be read").into()
+    error.into_error("the dead letters can't be read").into()
 }
 
 fn is_not_found(error: &BrokerError) -> bool {

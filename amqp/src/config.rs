@@ -1,4 +1,4 @@
-//! Settings of a consumer, checked once, when they are built.
+//! [`AmqpConfig`], the settings of a consumer. They are validated once, when the configuration is built.
 
 pub(crate) mod address;
 
@@ -14,10 +14,10 @@ use crate::client::queues::{Delays, Queues};
 use crate::config::address::Address;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// What a queue's name may have, which is a short string of the protocol. Room for what Einmal puts behind it.
+/// The maximum length of a queue name. AMQP allows 255 bytes, and the rest is reserved for Einmal's suffixes.
 const MAX_NAME: usize = 220;
 
-/// Settings of a consumer. Made by [`AmqpConfig::builder`].
+/// The settings of a consumer, created with [`AmqpConfig::builder`].
 ///
 /// `Debug` shows the address without its password.
 #[derive(Clone)]
@@ -35,7 +35,7 @@ pub struct AmqpConfig {
     pub(crate) tls: Tls,
 }
 
-/// What is set beside the address.
+/// The login settings that are given separately from the address.
 #[derive(Clone, Default)]
 pub(crate) struct Login {
     user: Option<String>,
@@ -52,25 +52,26 @@ pub(crate) struct Limits {
     pub(crate) consumer_timeout: Duration,
 }
 
-/// What orders messages among each other, where the worker keeps order by key ([`Lanes::Key`]).
+/// The source of a message's ordering key, for a worker that preserves order by key ([`Lanes::Key`]).
 ///
 /// [`Lanes::Key`]: einmal::worker::Lanes::Key
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderKey {
-    /// The routing key, which is the queue's name for all that is published to it directly. The default.
+    /// The routing key. This is the default. For messages that are published directly to a queue, it is the queue's
+    /// name.
     #[default]
     RoutingKey,
-    /// The header of this name. A message without it needs no order.
+    /// The value of the header with this name. A message without the header is not ordered.
     Header(String),
 }
 
 impl AmqpConfig {
-    /// Begins with the broker's address, as in `amqp://user:password@host:5672/vhost`, and the queue.
+    /// Returns a builder for a consumer of `queue`. The address has the form `amqp://user:password@host:5672/vhost`.
     ///
-    /// The virtual host `/` is written as `%2f`, or left out with its slash. The address can carry `heartbeat` (in
-    /// seconds; 30 by default), `frame_max`, `channel_max`, `auth_mechanism`, `cacertfile`, `certfile` and `keyfile` as a
-    /// query. Several hosts, as in `amqp://one,two:5673/vhost`, or several addresses between commas, are tried in turn.
+    /// For the virtual host `/`, write `%2f` or omit the path. The query can set `heartbeat` (in seconds, 30 by
+    /// default), `frame_max`, `channel_max`, `auth_mechanism`, `cacertfile`, `certfile` and `keyfile`. Several hosts,
+    /// as in `amqp://one,two:5673/vhost`, or several comma-separated addresses are tried in turn.
     pub fn builder(address: impl Into<String>, queue: impl Into<String>) -> AmqpConfigBuilder {
         let limits = Limits {
             prefetch: 256,
@@ -92,16 +93,16 @@ impl AmqpConfig {
         }
     }
 
-    /// The queue.
+    /// Returns the name of the queue.
     #[must_use]
     pub fn queue(&self) -> &str {
         &self.queue
     }
 
-    /// Checks that a handler that may run for `max_run` ends before the broker takes its message away.
+    /// Checks that a handler that runs for `max_run` finishes before the broker requeues its message.
     ///
     /// # Errors
-    /// When `max_run` reaches the [`consumer_timeout`](AmqpConfigBuilder::consumer_timeout).
+    /// Fails if `max_run` reaches the [`consumer_timeout`](AmqpConfigBuilder::consumer_timeout).
     pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
         let limit = self.limits.consumer_timeout;
         if max_run < limit {
@@ -139,105 +140,120 @@ pub struct AmqpConfigBuilder {
 }
 
 impl AmqpConfigBuilder {
-    /// The user, in place of the address's. Nothing in it needs escaping.
+    /// Sets the user name, overriding the one in the address. It needs no URL escaping.
     pub fn user(mut self, user: impl AsRef<str>) -> Self {
         self.login.user = Some(trimmed(user.as_ref()).to_owned());
         self
     }
 
-    /// The password, in place of the address's: a text, or a [`Password`] that is asked at each new connection.
+    /// Sets the password, overriding the one in the address. Pass a string, or a [`Password`], which is fetched for
+    /// each new connection.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.login.password = Some(password.into());
         self
     }
 
-    /// The virtual host, in place of the address's: `/` is written as it is.
+    /// Sets the virtual host, overriding the one in the address. It needs no URL escaping.
     pub fn vhost(mut self, vhost: impl AsRef<str>) -> Self {
         self.login.vhost = Some(trimmed(vhost.as_ref()).to_owned());
         self
     }
 
-    /// Ends the consumer with an error when the broker refuses its first login: a wrong password, user or virtual
-    /// host. Off by default: it goes on trying, and says why in the health and the log. So it always does later on.
+    /// Sets whether the consumer stops with an error if the broker refuses its first login, because of a wrong user,
+    /// password or virtual host.
+    ///
+    /// This is off by default: the consumer keeps retrying, and reports the cause in its health and its log. After
+    /// one successful login it always does that.
     pub const fn fail_on_refusal(mut self, fail: bool) -> Self {
         self.login.fail_on_refusal = fail;
         self
     }
 
-    /// How many messages the broker hands out that are not acknowledged: 256 by default, 1 to 65,535. They are in
-    /// memory, so this times your largest message is what the consumer can need. With fewer than the worker has
-    /// handlers, some of these have nothing to do.
+    /// Sets the maximum number of unacknowledged deliveries. The default is 256, and the range is 1 to 65,535.
+    ///
+    /// They are held in memory, so the consumer can need this number times the size of your largest message. A
+    /// prefetch below the worker's number of handlers leaves some handlers idle.
     pub const fn prefetch(mut self, messages: u16) -> Self {
         self.limits.prefetch = messages;
         self
     }
 
-    /// How the connections are called in the broker's lists: `einmal <queue>` by default.
+    /// Sets the name of the connections in the broker's management UI. The default is `einmal <queue>`.
     pub fn connection_name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// How long connecting, and each answer of the broker, may take: 10 s by default, 1 s to 5 min.
+    /// Sets the timeout for connecting and for each response of the broker. The default is 10 s, and the range is 1 s
+    /// to 5 min.
     pub const fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.limits.connect = timeout;
         self
     }
 
-    /// How long closing may take: the last acknowledgements and replies. 20 s by default, 1 s to 10 min.
+    /// Sets the timeout for closing, which covers the last acks and replies. The default is 20 s, and the range is 1
+    /// s to 10 min.
+    #[doc(alias = "close_timeout")]
     pub const fn close(mut self, budget: Duration) -> Self {
         self.limits.close = budget;
         self
     }
 
-    /// The broker's `consumer_timeout`, after which it takes back what is not acknowledged: 30 min by default, as
-    /// the broker has it, 1 s to 365 days. A handler's `max_run` must stay below it. Say here what you changed there.
+    /// Declares the broker's `consumer_timeout`, after which it requeues unacknowledged messages. Set this if you
+    /// changed it on the broker.
+    ///
+    /// The default is the broker's default of 30 min, and the range is 1 s to 365 days. A handler's `max_run` must
+    /// stay below it.
     pub const fn consumer_timeout(mut self, timeout: Duration) -> Self {
         self.limits.consumer_timeout = timeout;
         self
     }
 
-    /// Makes the queue, one for its dead letters and those for [delays](Self::delays) when they are not there. By
-    /// default nothing is made, and the queue is waited for.
+    /// Declares the queue, its dead-letter queue and its [delay queues](Self::delays) if they don't exist. By default
+    /// nothing is declared, and the consumer waits for the queue to appear.
     pub fn declare(mut self, queues: Queues) -> Self {
         self.queues = Some(queues);
         self
     }
 
-    /// Where messages wait that are to come again later, as those that are handled in another process: see
-    /// [`Delays`]. By default there are none unless queues are [declared](Self::declare), and such messages wait in
-    /// the worker, or at the end of their queue when others need their place.
+    /// Sets the [`Delays`] for messages that must be redelivered later, for example because another process is
+    /// handling the same ID.
+    ///
+    /// Delay queues are used by default only if queues are [declared](Self::declare). Without them, such messages
+    /// wait in the worker, or are republished to the end of their queue when prefetch slots are scarce.
     pub fn delays(mut self, delays: Delays) -> Self {
         self.delays = Some(delays);
         self
     }
 
-    /// What orders messages, where order is kept by key.
+    /// Sets the source of the ordering key, for a worker that preserves order by key.
     pub fn order_key(mut self, key: OrderKey) -> Self {
         self.order_key = key;
         self
     }
 
-    /// Answers requests: the handler's result goes to the queue in `reply_to`, with the request's `correlation_id`,
-    /// before the request is acknowledged; a repeat gets the stored result. Off by default. A handler without a
-    /// result, and one that gives up, answer nothing.
+    /// Sets whether to reply to requests. This is off by default.
+    ///
+    /// The handler's result is published to the queue in `reply_to`, with the request's `correlation_id`, before the
+    /// request is acknowledged. A duplicate request gets the stored result. No reply is sent if the handler returns
+    /// no result or fails permanently.
     pub const fn replies(mut self, replies: bool) -> Self {
         self.replies = replies;
         self
     }
 
-    /// What an `amqps` address is trusted by, and what the client shows. To log in by that certificate, the address
-    /// has `auth_mechanism=external`.
+    /// Sets the trusted CA certificates and the client certificate for an `amqps` address. To log in with the client
+    /// certificate, add `auth_mechanism=external` to the address.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
         self
     }
 
-    /// Checks the settings.
+    /// Validates the settings and builds the configuration.
     ///
     /// # Errors
-    /// When one is missing or outside its bounds, or needs a feature of this crate that is not turned on. The error
-    /// names the field, and never shows the address, which holds a password.
+    /// Fails if a setting is missing or out of range, or needs a feature of this crate that is not enabled. The error
+    /// names the setting, and never shows the address, which contains a password.
     pub fn build(self) -> Result<AmqpConfig, InvalidSetting> {
         let Self { address, login, queue, limits, name, queues, delays, order_key, replies, tls } = self;
         let within = InvalidSetting::unless_within::<Duration>;
@@ -287,7 +303,7 @@ impl fmt::Debug for AmqpConfigBuilder {
     }
 }
 
-/// A name that was checked to fit.
+/// Converts a name, whose length has been validated, to an AMQP short string.
 pub(crate) fn short(text: &str) -> ShortString {
     ShortString::truncated(text)
 }

@@ -1,4 +1,4 @@
-//! Dead letters as messages of a queue.
+//! Publishes dead letters as messages of a RabbitMQ queue.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use crate::client::publisher::Publisher;
 use crate::config::{AmqpConfig, OrderKey};
 use crate::message::{ORDER_HEADER, republish_properties};
 
-/// The queue that dead letters of a queue go to. Make it yourself, or have it
-/// [declared](crate::AmqpConfigBuilder::declare).
+/// The queue that receives the dead letters of a consumed queue. Create it yourself, or let Einmal
+/// [declare](crate::AmqpConfigBuilder::declare) it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterQueue {
-    /// The message's own queue with this behind it. The default, with `.dead-dead_letter`.
+    /// The name of the message's queue with this suffix appended. The default is the suffix `.dead-letter`.
     Suffix(String),
-    /// The same for all.
+    /// One queue for all dead letters.
     Fixed(String),
 }
 
@@ -36,7 +36,7 @@ impl DeadLetterQueue {
         }
     }
 
-    /// Whether letters would be consumed by who writes them, and become letters again, without end.
+    /// Checks that the queue name is legal, and that the worker would not consume its own dead letters in a loop.
     pub(crate) fn check(&self, consumed: &str) -> Result<(), InvalidSetting> {
         let queue = self.for_source(consumed);
         let problem = match queue.len() {
@@ -51,11 +51,13 @@ impl DeadLetterQueue {
 
 /// Publishes dead letters to a queue of the same broker.
 ///
-/// A letter's payload is that of its message, byte for byte, and so are its properties and headers, but for
-/// `expiration`, `user_id`, and the headers `CC` and `BCC`, which would end it, forbid it, or send it elsewhere.
-/// Einmal's own headers are those of [`DeadLetter::headers`], and `einmal-exchange` and `einmal-routing-key` say how the
-/// message was published at first; `einmal-order-header` names an [`OrderKey::Header`]. Those that an earlier dead letter
-/// left in a message that was sent again are replaced.
+/// A dead letter has the payload, properties and headers of its message, byte for byte. The exceptions are
+/// `expiration`, which would expire it, `user_id`, which the broker would reject, and the headers `CC` and `BCC`,
+/// which would route it elsewhere.
+///
+/// Einmal adds the headers of [`DeadLetter::headers`]. `einmal-exchange` and `einmal-routing-key` record how the
+/// message was first published, and `einmal-order-header` names an [`OrderKey::Header`]. If the message is itself a
+/// resent dead letter, its old `einmal-` headers are replaced.
 pub struct AmqpDeadLetters {
     publisher: Arc<Publisher>,
     queue: DeadLetterQueue,
@@ -63,10 +65,10 @@ pub struct AmqpDeadLetters {
 }
 
 impl AmqpDeadLetters {
-    /// A publisher to the broker of `config`. It connects with the first letter.
+    /// Creates a publisher for the broker of `config`. It connects when the first dead letter is published.
     ///
     /// # Errors
-    /// When letters would go to the queue that is consumed, or to none.
+    /// Fails if the dead-letter queue is the consumed queue, or if its name is invalid.
     pub fn new(config: &AmqpConfig, queue: DeadLetterQueue) -> Result<Self, InvalidSetting> {
         queue.check(config.queue())?;
         Ok(Self::with_publisher(Arc::new(Publisher::new(Broker::new(config))), config, queue))

@@ -1,7 +1,7 @@
-//! An exchange or a queue as the destination of a relay.
+//! [`AmqpDestination`], through which a relay publishes outbox messages to an exchange or a queue.
 //!
-//! Each message has a channel to itself while it is under way. So what the broker returns is that message, and a channel
-//! that it closes over one takes no other with it.
+//! Each message in flight has its own channel. So a returned message is attributed correctly, and a channel that the
+//! broker closes because of one message affects no other.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,15 +18,15 @@ use crate::client::publisher::{PublishError, Publisher, Route, fits};
 use crate::config::{AmqpConfig, AmqpConfigBuilder, short};
 use crate::message::PERSISTENT;
 
-/// The most messages under way, and so the most channels: hosted brokers allow a connection few.
+/// The maximum number of messages in flight, and so of channels. Hosted brokers allow few channels per connection.
 const CHANNELS: usize = 128;
-/// How the headers of a CloudEvent's attributes begin.
+/// The prefix of the headers that carry a CloudEvent's attributes.
 const CLOUD_EVENTS_PREFIX: &str = "cloudEvents_";
 const ACCESS_REFUSED: u16 = 403;
 const NOT_FOUND: u16 = 404;
 const PRECONDITION_FAILED: u16 = 406;
 
-/// Publishes what a [`Relay`](einmal::relay::Relay) delivers to an exchange, or to a queue. It makes neither.
+/// Publishes the messages of a [`Relay`](einmal::relay::Relay) to an exchange or a queue. It declares neither.
 ///
 /// ```
 /// use einmal::relay::Relay;
@@ -39,12 +39,12 @@ const PRECONDITION_FAILED: u16 = 406;
 /// # }
 /// ```
 ///
-/// A message is persistent, and has its `message_id`, its content type, its headers and, of a CloudEvent, the headers
-/// `cloudEvents_…`. It is delivered when the broker has confirmed that a queue has it.
+/// A message is persistent, and has its `message_id`, content type and headers, plus the headers `cloudEvents_…` for
+/// a CloudEvent. It counts as delivered when the broker has confirmed that a queue has it.
 ///
-/// What the broker refuses for its size or its headers has [failed](Undelivered::failed). What no queue takes under an
-/// [address](Outgoing::address) of its own is [postponed](Undelivered::postponed). At all else the destination is
-/// [down](Undelivered::down).
+/// A message has [failed](Undelivered::failed) if the broker rejects its size or its headers. It is
+/// [postponed](Undelivered::postponed) if it has its own [address](Outgoing::address) and no queue accepts it. Any
+/// other error marks the destination as [down](Undelivered::down).
 pub struct AmqpDestination {
     publisher: Publisher,
     exchange: String,
@@ -66,7 +66,7 @@ pub struct AmqpDestinationBuilder {
 impl AmqpDestinationBuilder {
     fn new(address: String, exchange: Option<String>, routing_key: String) -> Self {
         let name = format!("einmal relay to {}", exchange.as_ref().unwrap_or(&routing_key));
-        // Only for its broker: nothing is consumed.
+        // Only the connection settings are used, so the queue name is a placeholder.
         let broker = AmqpConfig::builder(address, "none").connection_name(name);
         Self { broker, exchange, routing_key, policy: DeliveryPolicy::default() }
     }
@@ -91,20 +91,21 @@ impl AmqpDestinationBuilder {
         Self { broker: self.broker.tls(tls), ..self }
     }
 
-    /// How the connection is called in the broker's lists: `einmal relay to <name>` by default.
+    /// Sets the name of the connection in the broker's management UI. The default is `einmal relay to <name>`.
     pub fn connection_name(self, name: impl Into<String>) -> Self {
         Self { broker: self.broker.connection_name(name), ..self }
     }
 
-    /// Times and limits. Of `at_once` at most 128 count: each delivery needs a channel.
+    /// Sets the delivery policy. Its `at_once` is capped at 128, because each delivery needs a channel.
     pub fn policy(self, policy: DeliveryPolicy) -> Self {
         Self { policy, ..self }
     }
 
-    /// Checks the settings. It connects with the first message.
+    /// Validates the settings and builds the destination. It connects when the first message is delivered.
     ///
     /// # Errors
-    /// When a setting is wrong, or needs a feature of this crate that is not turned on. The error never shows the address.
+    /// Fails if a setting is invalid, or needs a feature of this crate that is not enabled. The error never shows the
+    /// address.
     pub fn build(self) -> Result<AmqpDestination, InvalidSetting> {
         let Self { broker, exchange, routing_key, mut policy } = self;
         policy.check()?;
@@ -118,7 +119,7 @@ impl AmqpDestinationBuilder {
             return Err(InvalidSetting::new("routing_key", "must have at most 255 bytes, and no NUL"));
         }
         let mut config = broker.build()?;
-        // A host that is silent must leave time for the next one.
+        // Divide the time among the hosts, so that an unresponsive host leaves time for the next one.
         let hosts = u32::try_from(config.address.nodes().count()).unwrap_or(u32::MAX);
         config.limits.connect = confirm_timeout(&policy).mul_f32(0.9) / hosts;
         let publisher = Publisher::with_channels(Broker::new(&config), policy.at_once);
@@ -134,19 +135,20 @@ impl fmt::Debug for AmqpDestinationBuilder {
     }
 }
 
-/// Whether the protocol has room for it as a name.
+/// Returns whether `text` is a valid AMQP short string.
 fn is_short(text: &str) -> bool {
     text.len() <= 255 && !text.contains('\0')
 }
 
-/// A delivery ends by itself a little before the relay's time limit, and can still say why.
+/// Returns a timeout slightly below the relay's time limit, so that a delivery can still report the cause.
 fn confirm_timeout(policy: &DeliveryPolicy) -> Duration {
     policy.time_limit - policy.time_limit / 20
 }
 
 impl AmqpDestination {
-    /// To `exchange`, with `routing_key` where a message has no [address](einmal::outbox::Message::address) of its own. The
-    /// broker's `address` is written as for [`AmqpConfig::builder`].
+    /// Returns a builder for a destination that publishes to `exchange`. `routing_key` is the default for messages
+    /// without their own [address](einmal::outbox::Message::address). The broker's `address` has the same form as for
+    /// [`AmqpConfig::builder`].
     pub fn exchange(
         address: impl Into<String>,
         exchange: impl Into<String>,
@@ -155,26 +157,27 @@ impl AmqpDestination {
         AmqpDestinationBuilder::new(address.into(), Some(exchange.into()), routing_key.into())
     }
 
-    /// Straight to `queue`, by the default exchange. A message's own address names another queue.
+    /// Returns a builder for a destination that publishes to `queue` through the default exchange. A message with its
+    /// own address goes to the queue of that name instead.
     pub fn queue(address: impl Into<String>, queue: impl Into<String>) -> AmqpDestinationBuilder {
         AmqpDestinationBuilder::new(address.into(), None, queue.into())
     }
 
     fn blocked(&self) -> Option<Undelivered> {
         let reason = self.publisher.blocked()?;
-        Some(Undelivered::down(format!("the broker takes no messages: {reason}")))
+        Some(Undelivered::down(format!("the broker has blocked publishing: {reason}")))
     }
 
     fn classify(&self, error: PublishError, key: &str) -> Undelivered {
         let exchange = &self.exchange;
-        // Under another key the destination may well take messages.
+        // If only the message's own routing key fails, the destination can still accept other messages.
         let for_key = if key == self.routing_key { Undelivered::down } else { Undelivered::postponed };
         match error {
             PublishError::Unroutable(_) if exchange.is_empty() => {
-                for_key(format!("there is no queue {key:?}: make it, or correct its name"))
+                for_key(format!("there is no queue {key:?}: create it, or correct its name"))
             }
             PublishError::Unroutable(_) => {
-                for_key(format!("no queue takes {key:?} from the exchange {exchange:?}: bind one"))
+                for_key(format!("no queue is bound with {key:?} to the exchange {exchange:?}: bind one"))
             }
             PublishError::Refused if exchange.is_empty() => {
                 for_key(format!("the queue {key:?} refuses messages: it is full, or its node is down"))
@@ -183,18 +186,18 @@ impl AmqpDestination {
                 "a queue that the exchange {exchange:?} routes {key:?} to refuses messages: it is full, or its node is down"
             )),
             PublishError::Unwritable => Undelivered::failed(
-                "its headers are larger than a frame: send fewer, or raise the broker's frame_max",
+                "the message's headers are larger than a frame: send fewer, or raise the broker's frame_max",
             ),
             PublishError::Broker(error) => match close_reason(&error) {
                 Some((PRECONDITION_FAILED, reply_text)) if reply_text.contains("message size") => Undelivered::failed(
-                    format!("it is too large: raise the broker's max_message_size ({reply_text})"),
+                    format!("the message is too large: raise the broker's max_message_size ({reply_text})"),
                 ),
-                // The broker's words repeat a header's value.
+                // Drop the broker's error text, because it quotes a header's value.
                 Some((PRECONDITION_FAILED, _)) => Undelivered::failed(
-                    "the broker refuses one of its headers, such as `CC` or `BCC`: see the broker's log",
+                    "the broker rejects one of the message's headers, such as `CC` or `BCC`: see the broker's log",
                 ),
                 Some((NOT_FOUND, reply_text)) => {
-                    Undelivered::down(format!("{reply_text}: make the exchange, or correct its name"))
+                    Undelivered::down(format!("{reply_text}: create the exchange, or correct its name"))
                 }
                 Some((ACCESS_REFUSED, reply_text)) if reply_text.contains("access to topic") => {
                     for_key(format!("{reply_text}: let this user write with that routing key"))
@@ -210,7 +213,7 @@ impl AmqpDestination {
     }
 }
 
-/// The code and the words with which the broker has closed a channel.
+/// Returns the reply code and text with which the broker closed a channel.
 fn close_reason(error: &BrokerError) -> Option<(u16, &str)> {
     let BrokerError::Client(error) = error else { return None };
     let ErrorKind::ProtocolError(close_reason) = error.kind() else { return None };
@@ -220,7 +223,7 @@ fn close_reason(error: &BrokerError) -> Option<(u16, &str)> {
 fn properties(message: &Outgoing) -> Result<BasicProperties, Undelivered> {
     let mut headers = FieldTable::default();
     for (name, value) in message.headers() {
-        // Other clients decode a string as UTF-8.
+        // Other clients decode a string as UTF-8, so send any other value as a byte array.
         let value = match std::str::from_utf8(value) {
             Ok(text) => AMQPValue::LongString(text.into()),
             Err(_) => AMQPValue::ByteArray(value.to_vec().into()),
@@ -254,10 +257,10 @@ impl Destination for AmqpDestination {
         let key = message.address().unwrap_or(&self.routing_key);
         if !is_short(key) {
             return Err(Undelivered::rejected(
-                "its address is no routing key: at most 255 bytes, and no NUL",
+                "the message's address is not a valid routing key: at most 255 bytes, and no NUL",
             ));
         }
-        // It would wait in the socket, and arrive whenever the broker reads again.
+        // On a blocked connection the message would wait in the socket, and arrive at an unknown later time.
         if let Some(blocked) = self.blocked() {
             return Err(blocked);
         }

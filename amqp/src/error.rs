@@ -1,34 +1,34 @@
-//! Why a consumer of RabbitMQ can't start, or can't go on.
+//! [`AmqpError`], the reason why a RabbitMQ consumer can't start or continue.
 
 use std::error::Error;
 use std::fmt;
 
-/// What kind of thing went wrong, by what the caller can do about it.
+/// The kind of an [`AmqpError`], which determines what the caller can do about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum AmqpErrorKind {
-    /// A queue is there with other arguments than those that it was to be made with. Change the settings, or delete
-    /// the queue.
+    /// A queue exists with other arguments than Einmal would declare it with. Change the settings, or delete the
+    /// queue.
     Queues,
-    /// The broker could not be reached, or did not do what it was asked. Only for what is asked for once: a consumer
-    /// goes on trying.
+    /// The broker was unreachable, or a request failed. Only one-off operations return this, because a consumer keeps
+    /// retrying.
     Broker,
-    /// The task that talks to the broker panicked: a fault of this crate. Nothing unsettled is lost.
+    /// The consumer's task panicked, which is a bug in this crate. No unsettled message is lost.
     Panicked,
-    /// The connection did not close within its budget and was left behind. Acknowledgements may be missing: their
-    /// messages come again and are answered by their stored outcomes.
+    /// The connection did not close within its timeout and was abandoned. Some acks may not have been sent. Their
+    /// messages are redelivered and recognized as duplicates.
     NotClosed,
-    /// The queue is a stream, which keeps its messages and has no place for a consumer that comes back: read as a
-    /// queue, it has gaps. Consume a quorum or a classic queue.
+    /// The queue is a stream. A stream retains its messages and does not track a consumer's position, so consuming it
+    /// like a queue would skip messages. Consume a quorum or classic queue instead.
     Stream,
-    /// The broker does not take the user, the password or the virtual host. A consumer ends by it only
-    /// [on request](crate::AmqpConfigBuilder::fail_on_refusal).
+    /// The broker refuses the user, the password or the virtual host. A consumer stops with this error only if
+    /// [`fail_on_refusal`](crate::AmqpConfigBuilder::fail_on_refusal) is set.
     Refused,
 }
 
-/// A consumer's failure. No message is lost by it: what was not settled is delivered again.
+/// A failure of a consumer. It loses no message, because unsettled messages are redelivered.
 ///
-/// A broker that can't be reached is no such failure: the consumer goes on trying, and the health says why.
+/// An unreachable broker is not such a failure. The consumer keeps retrying, and reports the cause in its health.
 pub struct AmqpError {
     kind: AmqpErrorKind,
     message: String,
@@ -45,13 +45,13 @@ impl AmqpError {
         self
     }
 
-    /// What kind of thing went wrong.
+    /// Returns the kind of the error.
     #[must_use]
     pub const fn kind(&self) -> AmqpErrorKind {
         self.kind
     }
 
-    /// Whether the same consumer, started again in the same process, can succeed.
+    /// Returns whether restarting the same consumer in the same process can succeed.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self.kind, AmqpErrorKind::Broker | AmqpErrorKind::NotClosed)
@@ -64,10 +64,10 @@ impl fmt::Display for AmqpError {
         f.write_str(match self.kind {
             AmqpErrorKind::Queues => "; change the settings, or delete the queue",
             AmqpErrorKind::Stream => "; bind a quorum queue to the same exchange, and consume that",
-            AmqpErrorKind::Refused => "; check user, password and vhost, and the user's rights there",
+            AmqpErrorKind::Refused => "; check user, password and vhost, and the user's permissions on the vhost",
             AmqpErrorKind::Broker => "; try again",
             AmqpErrorKind::Panicked => "; restart the process and report this",
-            AmqpErrorKind::NotClosed => "; what it had settled is delivered again",
+            AmqpErrorKind::NotClosed => "; messages whose acks were not sent will be redelivered",
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Einmal for RabbitMQ: a message is acknowledged only after its outcome is stored.
 //!
-//! # The usual way
-//! [`AmqpWorker`] consumes a queue and runs a handler once for each message id:
+//! # Running a worker
+//! [`AmqpWorker`] consumes a queue and runs a handler once for each message ID:
 //!
 //! ```no_run
 //! use einmal::{Context, Failure, MemoryStore};
@@ -21,44 +21,46 @@
 //! # }
 //! ```
 //!
-//! # With a loop of your own
-//! [`AmqpConsumer::start`] gives an [`AmqpSource`] of deliveries, each with an [`AmqpAck`]. Settle in any order. For a
-//! loop on lapin's own consumer there is [`delivery_of`].
+//! # Writing your own consumer loop
+//! [`AmqpConsumer::start`] returns an [`AmqpSource`] of deliveries, each with an [`AmqpAck`]. You can settle them in
+//! any order. For a loop on lapin's own consumer, use [`delivery_of`].
 //!
 //! # Sending
-//! [`AmqpDestination`] is an exchange or a queue that a [relay](einmal::relay) delivers to.
+//! [`AmqpDestination`] publishes the messages of a [relay](einmal::relay) to an exchange or a queue.
 //!
-//! # Putting dead letters back
-//! [`AmqpCollector`] moves those of a queue into the store, from where [operators](einmal::operator) redrive them.
+//! # Redriving dead letters
+//! [`AmqpCollector`] moves the dead letters of a queue into the store, from where [operators](einmal::operator) can
+//! redrive them.
 //!
-//! # What holds
-//! - A message is acknowledged on the channel that delivered it, after it is settled, once. All that is settled before
-//!   the first unsettled one goes in one acknowledgement.
-//! - When the connection is lost, handlers that run go on. Their messages come again, wait for them, and are answered by
-//!   their outcomes.
-//! - The consumer connects again for ever, and looks every few seconds whether the broker still has it.
-//! - A message is a dead letter, a reply or given back for later only when the broker has confirmed it.
-//! - A message that the client can't read, as one whose `message_id` is not UTF-8, is a dead letter with the reason
-//!   `unreadable`, its properties and its payload byte by byte. Without a queue for dead letters it stays, and the
-//!   health says so.
-//! - What is published goes over a connection of its own: a broker that is short of memory stops that one, and not the
-//!   acknowledgements.
+//! # Guarantees
+//! - A message is acknowledged once, after it is settled, on the channel that delivered it. One ack covers all
+//!   settled messages before the first unsettled one.
+//! - Running handlers continue when the connection is lost. The redeliveries of their messages wait for them, and are
+//!   then recognized as duplicates.
+//! - The consumer reconnects forever, and checks every few seconds that the broker still has its subscription.
+//! - A dead letter, a reply or a delayed requeue counts only after the broker has confirmed it.
+//! - A message that lapin can't parse, such as one whose `message_id` is not UTF-8, is dead-lettered with the reason
+//!   `unreadable` and with all bytes of its properties and payload. Without a dead-letter queue it stays in its
+//!   queue, and a health issue is reported.
+//! - Publishing uses a separate connection, so that a memory alarm on the broker does not block acks.
 //!
-//! # At start
-//! A worker looks at queues that it does not [declare](AmqpConfigBuilder::declare), and warns when there is no queue for
-//! dead letters, when the broker gives a message up before the worker does or deletes what it gives up, and when it takes
-//! a message back while its handler may run. It asks by declarations that the broker refuses, which its log shows. What
-//! can't be seen there: policies, and the limit of 20 returns that quorum queues have by default from RabbitMQ 4 on.
-//! Names of more than about 50 bytes leave no room for the broker's answer.
+//! # Checks of existing queues
+//! Before it subscribes, a worker inspects the queues that it does not [declare](AmqpConfigBuilder::declare). It
+//! warns if the dead-letter queue is missing, if the broker drops a message before its attempts are used up, if the
+//! broker deletes the messages that it drops, or if the consumer timeout is shorter than a handler may run.
+//!
+//! The worker reads a queue's arguments through declarations that the broker rejects, and these appear in the
+//! broker's log. It can't see policies, or the default delivery limit of 20 that quorum queues have since RabbitMQ 4.
+//! It also can't inspect a queue whose name exceeds about 50 bytes, because the broker then truncates its error text.
 //!
 //! # Features
-//! | feature | what |
+//! | feature | enables |
 //! |---|---|
-//! | `tls` | `amqps` addresses, by rustls; off by default |
+//! | `tls` | `amqps` addresses, using rustls (off by default) |
 //!
-//! # What can repeat
-//! An acknowledgement that is lost means another delivery, which the stored outcome answers. A store that is one
-//! process's alone does not follow a message to another consumer: there the message runs once more.
+//! # Redeliveries
+//! If an ack is lost, the message is redelivered and recognized as a duplicate by its stored outcome. An embedded
+//! store is private to its process, so such a message runs again if it is redelivered to another process.
 
 mod acks;
 mod client;
@@ -84,5 +86,5 @@ pub use message::{AmqpMessage, delivery_of};
 pub use source::{AmqpAck, AmqpSource};
 pub use worker::{AmqpWorker, AmqpWorkerBuilder, AmqpWorkerError};
 
-/// The client, whose types stand in this crate's.
+/// The AMQP client library, whose types appear in this crate's API.
 pub use lapin;

@@ -1,4 +1,4 @@
-//! A message of the broker as Einmal's delivery, and back.
+//! Converts an AMQP message into Einmal's [`Delivery`], and a delivery back into properties for republishing.
 
 pub(crate) mod stored;
 pub(crate) mod dead_letter;
@@ -14,16 +14,16 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use crate::config::{OrderKey, short};
 
-/// Where a message came from at first, in headers of one that was published again.
+/// The headers in which a republished message records its original exchange and routing key.
 pub(crate) const EXCHANGE: &str = "einmal-exchange";
 pub(crate) const ROUTING_KEY: &str = "einmal-routing-key";
-/// In a dead letter: the name of the header that orders its message, where it is not the routing key.
+/// The header in which a dead letter names its ordering header, if it is not ordered by routing key.
 pub(crate) const ORDER_HEADER: &str = "einmal-order-header";
 
-/// `delivery_mode` of a message that survives a restart of the broker.
+/// The `delivery_mode` of a message that survives a restart of the broker.
 pub(crate) const PERSISTENT: u8 = 2;
 
-/// A message as the broker's client has it: what [`Delivery::original`] gives for deliveries of RabbitMQ.
+/// The AMQP details of a message. [`Delivery::original`] returns this for deliveries from RabbitMQ.
 ///
 /// ```
 /// # fn example(context: &einmal::Context) -> Option<&str> {
@@ -34,17 +34,17 @@ pub(crate) const PERSISTENT: u8 = 2;
 #[derive(Clone, PartialEq)]
 #[non_exhaustive]
 pub struct AmqpMessage {
-    /// The exchange that it was published to at first.
+    /// The exchange that the message was first published to.
     pub exchange: String,
-    /// The routing key that it was published with at first.
+    /// The routing key that the message was first published with.
     pub routing_key: String,
-    /// Whether the broker says that it was delivered before. Only a hint: it can be wrong both ways.
+    /// The broker's redelivered flag. It is only a hint, and can be wrong in both directions.
     pub redelivered: bool,
-    /// All properties, with the typed headers.
+    /// All properties, including the headers with their AMQP types.
     pub properties: BasicProperties,
 }
 
-/// Headers can hold what the payload holds.
+/// Omits the properties, because headers can be as sensitive as the payload.
 impl std::fmt::Debug for AmqpMessage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { exchange, routing_key, redelivered, .. } = self;
@@ -54,17 +54,18 @@ impl std::fmt::Debug for AmqpMessage {
     }
 }
 
-/// A message of lapin as Einmal's delivery, for a loop of your own around [`Idempotent::process`]: with its properties
-/// as headers, so that ids are found in them, and with all that a dead letter or a reply needs.
+/// Converts a lapin message into a [`Delivery`], for your own loop around [`Idempotent::process`].
 ///
-/// Payload and properties are moved out of `message`; what acknowledges it stays.
+/// The delivery exposes the properties as headers, so that message IDs are found in them, and has everything that a
+/// dead letter or a reply needs. The payload and properties are moved out of `message`, and its acker stays usable.
 ///
 /// [`Idempotent::process`]: einmal::Idempotent::process
+#[doc(alias = "to_delivery")]
 pub fn delivery_of(queue: impl Into<Arc<str>>, message: &mut Native) -> Delivery {
     take(queue.into(), &OrderKey::default(), message)
 }
 
-/// What the client has delivered from `queue`, without its right to acknowledge.
+/// Moves the contents of a message from `queue` into a delivery, leaving its acker in place.
 pub(crate) fn take(queue: Arc<str>, order_key: &OrderKey, native: &mut Native) -> Delivery {
     let payload = Bytes::from(std::mem::take(&mut native.data));
     let properties = std::mem::take(&mut native.properties);
@@ -88,7 +89,7 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
         OrderKey::RoutingKey => Some(Bytes::copy_from_slice(message.routing_key.as_bytes())),
         OrderKey::Header(name) => headers.iter().find(|header| *header.0 == **name).and_then(|h| h.1.clone()),
     };
-    // Of a quorum queue: how often it was delivered before.
+    // A quorum queue records how often the message was delivered before.
     let before =
         message.properties.headers().as_ref().and_then(|table| table.inner().get("x-delivery-count"));
     let attempt = before.and_then(integer).and_then(|before| u32::try_from(before.saturating_add(1)).ok());
@@ -101,8 +102,8 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
         .with_original(message)
 }
 
-/// The properties that say what a message is, under the names that they have elsewhere, and then the headers as text.
-/// Tables and arrays in these are no text: they are in [`AmqpMessage::properties`] only.
+/// Returns the descriptive properties under their usual header names, followed by the headers as text. Headers that
+/// hold tables or arrays are available only in [`AmqpMessage::properties`].
 fn headers(properties: &BasicProperties) -> Vec<Header> {
     let known = [
         ("message-id", properties.message_id()),
@@ -121,7 +122,7 @@ fn headers(properties: &BasicProperties) -> Vec<Header> {
     known.chain(table).collect()
 }
 
-/// `Some(None)` is a header without a value, `None` what can't be written as text.
+/// Converts a header value to text. Returns `Some(None)` for a void value, and `None` if there is no text form.
 fn text(value: &AMQPValue) -> Option<Option<Bytes>> {
     let bytes = match value {
         AMQPValue::LongString(text) => Bytes::copy_from_slice(text.as_bytes()),
@@ -151,7 +152,7 @@ fn integer(value: &AMQPValue) -> Option<i64> {
     })
 }
 
-/// The client reads a text with a NUL in it, and does not write one: it stands as `\0` in a copy.
+/// Escapes NUL as `\0`, because lapin reads strings that contain it but refuses to write them.
 fn writable(text: &ShortString) -> ShortString {
     match text.as_str().contains('\0') {
         true => ShortString::truncated(text.as_str().replace('\0', "\\0")),
@@ -161,9 +162,10 @@ fn writable(text: &ShortString) -> ShortString {
 
 type Set = fn(BasicProperties, ShortString) -> BasicProperties;
 
-/// Headers that tell the broker what to do, or are its own counts, and are not for a copy: by the first two it would
-/// send more copies elsewhere, and by the last ones it would take one that comes back from its delay for a message that
-/// goes in circles, and lose it.
+/// Returns whether the broker interprets or maintains this header, so that it must not be republished.
+///
+/// `CC` and `BCC` would route further copies elsewhere. With the `x-death` headers, the broker would mistake a
+/// message that returns from its delay queue for a dead-letter cycle, and drop it.
 pub(crate) fn is_broker_header(name: &str) -> bool {
     ["CC", "BCC", "x-delivery-count", "x-acquired-count"].contains(&name)
         || name.starts_with("x-death")
@@ -171,8 +173,8 @@ pub(crate) fn is_broker_header(name: &str) -> bool {
         || name.starts_with("x-last-death-")
 }
 
-/// The properties of `delivery` for publishing it once more, with `extra_headers` headers. What an earlier letter or return
-/// left in them is not for this one.
+/// Returns the properties for republishing `delivery`, with `extra_headers` added. Headers that Einmal or the broker
+/// added earlier are left out.
 pub(crate) fn republish_properties<'a>(
     delivery: &Delivery,
     extra_headers: impl IntoIterator<Item = (&'a str, String)>,
@@ -193,7 +195,8 @@ pub(crate) fn republish_properties<'a>(
             table.insert(writable(name), value.clone());
         }
     }
-    // Not `expiration`, which would end it where it waits, nor `user_id`, which the broker holds against our own.
+    // `expiration` is not copied, because the copy could expire while it waits. Neither is `user_id`, which the
+    // broker checks against the publishing user.
     let copied: [(_, Set); 7] = [
         (properties.content_type(), BasicProperties::with_content_type),
         (properties.content_encoding(), BasicProperties::with_content_encoding),

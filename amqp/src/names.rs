@@ -1,20 +1,21 @@
-//! The names of this crate's metrics. Those of the worker are in [`einmal::names`]. All carry the label `queue`.
+//! The names of this crate's metrics, which all have the label `queue`. The worker's metrics are in
+//! [`einmal::names`].
 
-/// Gauge: 1 while the consumer has its queue, 0 while it is without.
+/// Gauge: 1 while the consumer is subscribed to its queue, and 0 otherwise.
 pub const CONSUMING: &str = "einmal_amqp_consuming";
-/// Counter: times that the consumer lost its channel or connection, and began anew.
+/// Counter: reconnects after the consumer lost its channel or connection.
 pub const RECONNECTS: &str = "einmal_amqp_reconnects_total";
-/// Counter: acknowledgements written, by label `result`: `ok`, or `lost` when the channel had ended. Messages whose
-/// acknowledgement is lost come again, and are answered by their outcomes. One can be for many messages.
+/// Counter: acks written, by label `result`: `ok`, or `lost` if the channel had ended. One ack can cover many
+/// messages. The messages of a lost ack are redelivered and recognized as duplicates.
 pub const ACKS: &str = "einmal_amqp_acks_total";
-/// Counter: messages settled after their channel had ended. They come again, and are answered by their outcomes.
+/// Counter: messages settled after their channel had ended. They are redelivered and recognized as duplicates.
 pub const STALE_SETTLES: &str = "einmal_amqp_stale_settles_total";
-/// Gauge: messages in the queue that are with no consumer.
+/// Gauge: ready messages in the queue, which have not been delivered to any consumer.
 pub const READY: &str = "einmal_amqp_queue_ready";
-/// Counter: replies, by label `result`: `ok`, `unroutable` when nobody waits for it any more, or `error`, after which
-/// it is tried again.
+/// Counter: replies, by label `result`: `ok`, `unroutable` if the reply queue no longer exists, or `error`, after
+/// which the reply is retried.
 pub const REPLIES: &str = "einmal_amqp_replies_total";
-/// Counter: messages given back for later, by label `result`: `ok` or `error`.
+/// Counter: messages republished to a delay queue or to the end of their queue, by label `result`: `ok` or `error`.
 pub const RETURNS: &str = "einmal_amqp_returns_total";
-/// Counter: messages that the client can't read, and that were put aside byte by byte.
+/// Counter: messages that lapin can't parse, and that were dead-lettered unchanged.
 pub const UNREADABLE: &str = "einmal_amqp_unreadable_total";

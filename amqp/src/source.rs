@@ -1,4 +1,5 @@
-//! Both ends of what lies between the worker and the task that talks to the broker.
+//! The connection between the consumer's task and the worker: a queue of deliveries in one direction, and acks in the
+//! other.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,8 +18,8 @@ use crate::client::replies::Replies;
 use crate::client::requeue::Requeuer;
 use crate::names;
 
-/// One channel of the consumer. Its deliveries can be acknowledged on it and nowhere else, so that all that is to be
-/// said of them is said to it; when it has ended nobody listens.
+/// Collects the ack events of one channel. A delivery can be acknowledged only on the channel that delivered it, so
+/// events that arrive after the channel has ended are ignored.
 #[derive(Debug)]
 pub(crate) struct Generation {
     queue: Arc<str>,
@@ -27,13 +28,13 @@ pub(crate) struct Generation {
     ended: CancellationToken,
 }
 
-/// What the task that talks to the broker is told of its deliveries.
+/// The events that the consumer's task has not yet processed, as delivery tags.
 #[derive(Debug, Default)]
 pub(crate) struct AckEvents {
     pub(crate) settled: Vec<u64>,
-    /// Wanted again later, by the broker's own delay; and whether an attempt has just failed.
+    /// Deliveries to requeue with the broker's retry delay, each with whether an attempt has just failed.
     pub(crate) returned: Vec<(u64, bool)>,
-    /// Given back unsettled, with their tags.
+    /// Deliveries that were dropped without being settled.
     pub(crate) dropped: Vec<(u64, Delivery)>,
 }
 
@@ -47,7 +48,7 @@ impl Generation {
         self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What it was told since the last call.
+    /// Returns the events since the last call.
     pub(crate) fn take(&self) -> AckEvents {
         std::mem::take(&mut *self.events())
     }
@@ -75,26 +76,26 @@ impl Generation {
     }
 }
 
-/// What an acknowledgement can do beside being sent.
+/// The services that an [`AmqpAck`] uses to reply or to requeue.
 #[derive(Debug)]
 pub(crate) struct AckContext {
     pub(crate) replies: Replies,
     pub(crate) requeuer: Requeuer,
     pub(crate) window: Arc<PrefetchWindow>,
-    /// Nothing more is wanted.
+    /// Cancelled when shutdown begins.
     pub(crate) closing: CancellationToken,
 }
 
-/// The right to settle one message, on the channel that delivered it.
+/// The handle that settles one message, on the channel that delivered it.
 #[derive(Debug)]
 pub struct AmqpAck {
-    /// `None` once it is used.
+    /// The delivery tag, or `None` once it has been used.
     tag: Option<u64>,
     delivery: Delivery,
     generation: Arc<Generation>,
     ack_context: Arc<AckContext>,
     delivered: Instant,
-    /// Its place among those that wait for their retry here.
+    /// Counts the message while it waits for its retry in this process.
     waiting: Option<RetryWait>,
 }
 
@@ -104,10 +105,11 @@ impl AmqpAck {
         Self { tag, delivery, generation, ack_context, delivered, waiting }
     }
 
+    /// Requeues the message for a retry after `delay`. Returns false if it must wait in this process instead.
     async fn requeue(&mut self, delay: Duration, failed: bool) -> bool {
         let requeuer = &self.ack_context.requeuer;
         if requeuer.uses_broker_delays() {
-            // ChannelError with its channel, it means another delivery all the same.
+            // If the nack is lost with its channel, the broker redelivers the message anyway.
             if let Some(tag) = self.tag.take() {
                 self.generation.requeue(tag, failed);
             }
@@ -120,8 +122,8 @@ impl AmqpAck {
         returned
     }
 
-    /// Where it has no queue to wait in: whether it went behind the others of its own, after it waited here for as long
-    /// as it may.
+    /// Handles a retry without a delay queue. If the message can't wait in this process for the whole `delay`, it
+    /// waits as long as it may and is then republished to the end of its queue. Returns whether it was republished.
     async fn wait_then_republish(&mut self, delay: Duration) -> bool {
         let window = Arc::clone(&self.ack_context.window);
         self.waiting = None;
@@ -137,7 +139,7 @@ impl AmqpAck {
                 Ok(()) => return true,
                 Err(error) => tracing::warn!(
                     queue = %self.generation.queue, %error,
-                    "a message that waits for its retry could not go behind the others, and keeps its place"
+                    "a message that waits for its retry could not be republished, and keeps its prefetch slot"
                 ),
             }
         }
@@ -154,7 +156,7 @@ impl Ack for AmqpAck {
         }
     }
 
-    /// Where something is to be published first, as the reply to a request, after that is confirmed.
+    /// Settles the message, after any publish that must precede the ack, such as a reply, is confirmed.
     fn settle_as(mut self, settled: &Settled) {
         let Some(tag) = self.tag.take() else { return };
         match self.ack_context.replies.outgoing_for(&self.delivery, settled) {
@@ -183,7 +185,7 @@ impl Drop for AmqpAck {
     }
 }
 
-/// What waits for the worker: at most what the broker hands out at once.
+/// The deliveries that wait for the worker. The prefetch limits their number.
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryQueue {
     waiting: Mutex<QueueState>,
@@ -210,10 +212,10 @@ impl DeliveryQueue {
         }
     }
 
-    /// Takes back what waits: its channel has ended, or nothing more is wanted.
+    /// Drops the waiting deliveries, because their channel has ended or the consumer is shutting down.
     pub(crate) fn clear(&self) {
         let waiting = std::mem::take(&mut self.lock().deliveries);
-        // Each says that it was given back, which must not happen under the lock.
+        // Dropping an ack reports it to its channel, which must not happen while this lock is held.
         drop(waiting);
     }
 
@@ -225,7 +227,7 @@ impl DeliveryQueue {
     }
 }
 
-/// The deliveries of a consumer, for the worker.
+/// The stream of deliveries from an [`AmqpConsumer`](crate::AmqpConsumer).
 #[derive(Debug)]
 pub struct AmqpSource(pub(crate) Arc<DeliveryQueue>);
 
@@ -235,7 +237,7 @@ impl Source for AmqpSource {
 
     async fn next(&mut self) -> Option<Incoming<AmqpAck>> {
         loop {
-            // Nothing is taken that is not returned at once, so that nothing is lost when this is dropped.
+            // This is cancel safe, because there is no await between taking a delivery and returning it.
             {
                 let mut waiting = self.0.lock();
                 if let Some(incoming) = waiting.deliveries.pop_front() {

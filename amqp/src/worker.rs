@@ -1,6 +1,4 @@
-//! Joins a consumer of a queue to Einmal's worker.
-//!
-//! By default nothing is kept in order: a queue with several consumers has no order to keep.
+//! [`AmqpWorker`], which connects a RabbitMQ consumer to Einmal's worker.
 
 use std::sync::Arc;
 
@@ -19,19 +17,19 @@ use crate::dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 use crate::error::AmqpError;
 use crate::message::stored::{to_stored, from_stored};
 
-/// Why an [`AmqpWorker`] stopped by itself.
+/// The error with which an [`AmqpWorker`] stopped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AmqpWorkerError {
-    /// The consumer could not go on, or did not close.
+    /// The consumer failed permanently, or did not close in time.
     #[error(transparent)]
     Amqp(#[from] AmqpError),
-    /// The worker could not go on.
+    /// The worker failed permanently.
     #[error(transparent)]
     Worker(#[from] WorkerError),
 }
 
-/// Consumes a queue, and runs a handler once for each message id.
+/// Consumes a queue, and runs a handler once for each message ID.
 #[derive(Debug)]
 pub struct AmqpWorker {
     config: AmqpConfig,
@@ -43,24 +41,24 @@ pub struct AmqpWorker {
 }
 
 impl AmqpWorker {
-    /// Begins with the settings of the consumer.
+    /// Returns a builder for a worker with these consumer settings.
     pub fn builder(config: AmqpConfig) -> AmqpWorkerBuilder {
         AmqpWorkerBuilder::new(config, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() })
     }
 
-    /// Consumes until `shutdown` is cancelled, which gives what runs the time to end, and acknowledges it. A worker
-    /// runs once.
+    /// Processes messages until `shutdown` is cancelled. It then lets running handlers finish and acknowledges their
+    /// messages. A worker can run only once.
     ///
-    /// A broker that can't be reached or goes away is waited for, for ever; the [`health`](AmqpWorker::health) says so.
-    /// While the store is unavailable, the worker does not subscribe to the queue.
+    /// The worker waits indefinitely for an unavailable broker, and reports that in its
+    /// [`health`](AmqpWorker::health). While the store is unavailable, it does not subscribe to the queue.
     ///
     /// # Errors
-    /// When a queue is there with other arguments than it was to be made with, when the store has failed for good, or
-    /// when the connection did not close in time. Nothing that is not settled is lost.
+    /// Fails if a queue exists with other arguments than the worker declares, if the store fails permanently, or if
+    /// the connection does not close in time. No unsettled message is lost.
     ///
     /// # Cancel safety
-    /// Dropping the future stops all handlers, and drops the connection; claims are not given back. Cancel `shutdown`
-    /// instead.
+    /// Dropping the future stops all handlers without releasing their claims, and drops the connection. Cancel
+    /// `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
         let (health, publisher) = (self.worker.health().clone(), Arc::clone(&self.publisher));
         let (dead_letters, expected) = (self.dead_letters.clone(), self.expected);
@@ -77,24 +75,26 @@ impl AmqpWorker {
         self.worker.run_member(source, consumer, shutdown).await
     }
 
-    /// How worker and consumer are.
+    /// Returns the health of the worker and its consumer.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         self.worker.health()
     }
 
-    /// What has been answered so far.
+    /// Returns the counts of the deliveries so far, by result.
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.worker.summary()
     }
 }
 
-/// Builds an [`AmqpWorker`]. Its scope is the queue, unless you set another.
+/// Builds an [`AmqpWorker`].
 ///
-/// By default nothing is processed in order ([`Lanes::None`]): a queue with several consumers has none. For a queue's
-/// own order there is [`Lanes::Partition`] with one consumer, or [one at a time](crate::Queues::single_active_consumer).
-/// Among the places for message ids the property `message_id` is the header `message-id`.
+/// The default scope is the queue. ID sources see the property `message_id` as the header `message-id`.
+///
+/// By default, messages are processed in no particular order ([`Lanes::None`]), because a queue with several
+/// consumers has no order to preserve. To preserve the queue's order, use [`Lanes::Partition`] with one consumer or
+/// with a [single active consumer](crate::Queues::single_active_consumer).
 pub type AmqpWorkerBuilder = WorkerBuilder<AmqpConfig>;
 
 impl Adapter for AmqpConfig {

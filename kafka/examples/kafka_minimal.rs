@@ -1,7 +1,7 @@
-//! A Kafka worker to copy: it handles each payment in the topic `payments` once.
+//! A minimal Kafka worker to copy. It handles each payment in the topic `payments` once.
 //!
 //! Create the topics `payments` and `payments.dead-letter`, then run
-//! `cargo run -p einmal-kafka --example kafka_minimal`. `EINMAL_KAFKA_BROKERS` names another broker.
+//! `cargo run -p einmal-kafka --example kafka_minimal`. Set `EINMAL_KAFKA_BROKERS` to use another broker.
 
 use einmal::{Context, Failure, IdSource, Identify, SledConfig, SledStore};
 use einmal_kafka::rdkafka::ClientConfig;
@@ -9,10 +9,10 @@ use einmal_kafka::{KafkaConfig, KafkaWorker};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// `Ok` means done. After an error the message is retried, and in the end becomes a dead letter.
+/// Books one payment. If this returns an error, the message is retried and eventually dead-lettered.
 async fn book(context: Context) -> Result<(), Failure> {
     let payment: serde_json::Value = context.json()?;
-    // The same on every attempt: pass it to the service that you call.
+    // This key is the same on every attempt. Pass it as the idempotency key to the service that you call.
     let key = context.downstream_key("transfer", 64)?;
     println!("booked {payment} under {key}");
     Ok(())
@@ -29,7 +29,7 @@ async fn main() -> anyhow::Result<()> {
 
     let store = SledStore::open(SledConfig::new("payments.sled")?).await?;
     let worker = KafkaWorker::builder(config)
-        // The message id: the header `event-id`, or else `id` in the JSON payload.
+        // The message ID is the header `event-id`, or else the field `id` of the JSON payload.
         .identify(Identify::new([IdSource::header("event-id"), IdSource::json_pointer("/id")]))
         .build(store.clone(), book)?;
 
@@ -39,7 +39,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A token that Ctrl-C and SIGTERM cancel. The worker then finishes what it has started.
+/// Returns a token that Ctrl-C or SIGTERM cancels, which shuts the worker down gracefully.
 fn stop_on_signal() -> std::io::Result<CancellationToken> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -1,12 +1,15 @@
-//! All that talks to the broker.
+//! All code that communicates with the broker through librdkafka.
 //!
-//! `consumer` starts and ends the threads. One of them owns the client: it runs `poll`, is called back in `context`, and
-//! knows the `state`. Others `commit`, `ask` what must not hold up the polling, and look at `topics`. `trouble`, `resets`
-//! and `damage` say what is wrong, and `rotation` replaces the consumer when its password changes. Dead letters
-//! and a relay's messages go out by a `producer`. A `scan` reads a topic of letters, outside the group.
-//!
-//! A `session` is one librdkafka client, which is replaced when `topic_ids` finds a recreated topic or `membership`
-//! finds a lost join. `start` checks the offset of a new assignment. `monitor` derives health and lag, with a `probe`.
+//! - `consumer` starts and stops the threads. A `session` is one librdkafka client with its threads.
+//! - The poll thread owns the client. It runs the loop in `poll`, receives the callbacks in `context`, and keeps the
+//!   `state`.
+//! - Helper threads make the blocking calls: `commit`, `metadata`, `probe` and `topics`.
+//! - `monitor` derives consumer lag and health issues, which `health` and `membership` track. `resets` and
+//!   `corrupt_batch` explain two specific errors.
+//! - The session is replaced when `topic_ids` detects a recreated topic or `membership` detects a lost join.
+//!   `start_offset` validates the committed offset of a new assignment.
+//! - `rotation` replaces the consumer when its password changes.
+//! - `producer` publishes dead letters and relayed messages. `scan` reads a dead-letter topic outside the group.
 
 pub(crate) mod metadata;
 pub(crate) mod commit;

@@ -1,4 +1,4 @@
-//! Copies the letters of a topic into the store, where operators put them back.
+//! Copies the dead letters of a topic into the store, from where operators can redrive them.
 
 use einmal::Scope;
 use einmal::operator::{Collected, Operator, OperatorError, Reading};
@@ -9,59 +9,62 @@ use crate::client::scan;
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 
-/// What came of the letters that [`collect_letters`] has read.
+/// The counts of dead letters that [`collect_dead_letters`] has read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Copied {
-    /// They are in the store now.
+    /// Dead letters that this call stored.
     pub stored: u64,
-    /// They were copied before.
+    /// Dead letters that an earlier call had already stored.
     pub known: u64,
-    /// They don't say whose they are, and no scope was given. They are not stored.
+    /// Dead letters that were skipped, because they name no scope and no default scope was given.
     pub without_scope: u64,
 }
 
-/// Why not all letters were copied. Those that were are known to the next call.
+/// The reason why not all dead letters were copied. The next call skips those that were.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CollectError {
     /// The broker has no such topic.
     #[error("there is no topic {0:?}")]
     NoTopic(String),
-    /// The broker can't be reached, refuses, or has what the client can't unpack.
+    /// The topic can't be read: the broker is unreachable, denies access, or has a batch that can't be decompressed.
     #[error("the topic {topic:?} can't be read: {problem}")]
+    #[doc(alias = "ReadFailed")]
     Unread {
-        /// Which.
+        /// The name of the topic.
         topic: String,
-        /// Why.
+        /// The cause of the failure.
         problem: String,
     },
-    /// The client can't be made of its settings.
+    /// The client can't be created from its settings.
     #[error(transparent)]
     Kafka(#[from] KafkaError),
-    /// The store failed, or has no queue.
+    /// The store failed, or does not support queues.
     #[error(transparent)]
     Store(#[from] OperatorError),
 }
 
-/// Copies the dead letters in the topics of `config` into the store: all that each has when its turn comes. The store
-/// remembers them, so that each comes once, however often this is called. `scope` is for letters that name none.
+/// Copies the dead letters in the topics of `config` into the store.
 ///
-/// The group of `config` is not joined, nothing is committed, and no topic is made.
+/// Each topic is read up to the end that it has when its scan starts. The store remembers the copied dead letters, so
+/// repeated calls store each one once. `scope` is the default for dead letters that name no scope.
+///
+/// This does not join the group of `config`, commit offsets or create topics.
 ///
 /// # Errors
-/// When a topic is a pattern, is not there or can't be read, or when the store failed.
+/// Fails if a topic is a pattern, does not exist or can't be read, or if the store fails.
 ///
 /// # Cancel safety
-/// Nothing is lost when it is dropped. A letter that was on its way can be stored twice, and still runs once.
-pub async fn collect_letters(
+/// Dropping the future loses nothing. A dead letter that was in flight can be stored twice, but still runs only once.
+pub async fn collect_dead_letters(
     config: &KafkaConfig,
     operator: &Operator,
     scope: Option<&Scope>,
 ) -> Result<Copied, CollectError> {
     let setup = |problem: String| KafkaError::new(KafkaErrorKind::Setup, problem);
     if let Some(pattern) = config.topics().iter().find(|topic| topic.starts_with('^')) {
-        return Err(setup(format!("letters are collected by a topic's name, not by {pattern:?}")).into());
+        return Err(setup(format!("dead letters are collected from a topic name, not from the pattern {pattern:?}")).into());
     }
     let client = match &config.password {
         Some(password) => config.with_password(&current(password).await.map_err(setup)?).client,
@@ -84,4 +87,14 @@ pub async fn collect_letters(
         reading.await.map_err(|error| KafkaError::new(KafkaErrorKind::Panicked, error.to_string()))??;
     }
     Ok(copied)
+}
+
+/// The former name of [`collect_dead_letters`].
+#[doc(hidden)]
+pub async fn collect_letters(
+    config: &KafkaConfig,
+    operator: &Operator,
+    scope: Option<&Scope>,
+) -> Result<Copied, CollectError> {
+    collect_dead_letters(config, operator, scope).await
 }

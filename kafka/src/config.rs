@@ -1,4 +1,4 @@
-//! Settings of a consumer, checked once, when they are built.
+//! [`KafkaConfig`], the settings of a consumer. They are validated once, when the configuration is built.
 
 pub(crate) mod check;
 pub(crate) mod features;
@@ -19,14 +19,14 @@ pub use self::normalize::tidy;
 use self::redact::redacted;
 use crate::client::topic_ids::DEBUG_CONTEXT;
 
-/// Settings of a consumer. Made by [`KafkaConfig::builder`].
+/// The settings of a consumer, created with [`KafkaConfig::builder`].
 ///
 /// `Debug` shows the client's settings without passwords, keys and tokens.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct KafkaConfig {
     pub(crate) client: ClientConfig,
-    /// Until it is put into `client`.
+    /// The password provider, until its value is written to `client`.
     pub(crate) password: Option<Password>,
     pub(crate) topics: Vec<String>,
     pub(crate) group: String,
@@ -35,7 +35,7 @@ pub struct KafkaConfig {
     pub(crate) session_timeout: Duration,
 }
 
-/// What is Einmal's own, beside the settings of the client.
+/// Einmal's own limits and timeouts, as opposed to librdkafka's settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) drain: Duration,
@@ -64,21 +64,21 @@ impl Default for Limits {
 }
 
 impl KafkaConfig {
-    /// Begins with the settings of librdkafka, among them `bootstrap.servers`, `group.id` and what the
-    /// broker asks for as credentials.
+    /// Returns a builder that starts from librdkafka's settings, including `bootstrap.servers`, `group.id` and any
+    /// credentials.
     ///
-    /// Forced, because they would commit offsets of messages that nobody has handled: `enable.auto.commit`
-    /// and `enable.auto.offset.store` are false; and so is `enable.partition.eof`.
+    /// `enable.auto.commit` and `enable.auto.offset.store` are forced to false, because they would commit the offsets
+    /// of unprocessed messages. `enable.partition.eof` is forced to false too.
     ///
-    /// Where nothing is set: `auto.offset.reset` is `earliest`, `isolation.level` is `read_committed`,
-    /// `check.crcs` is true, `max.poll.interval.ms` is 600000, `queued.max.messages.kbytes` is 16384,
-    /// `queued.min.messages` is 1000, `fetch.queue.backoff.ms` is 10, `allow.auto.create.topics` is false,
+    /// These defaults apply unless you set them: `auto.offset.reset` is `earliest`, `isolation.level` is
+    /// `read_committed`, `check.crcs` is true, `max.poll.interval.ms` is 600000, `queued.max.messages.kbytes` is
+    /// 16384, `queued.min.messages` is 1000, `fetch.queue.backoff.ms` is 10, `allow.auto.create.topics` is false, and
     /// `topic.metadata.refresh.interval.ms` is 30000.
     ///
-    /// `group.instance.id` makes a static member: one that stops in order commits and stays in its group, so that
-    /// nobody else's partitions move when it is back within `session.timeout.ms`. Until then nobody reads its own. A
-    /// second member under the same one fences the first, which then ends with a fatal error: give one to each
-    /// replica, never one to all.
+    /// `group.instance.id` makes the consumer a static member. On a graceful shutdown it commits and stays in its
+    /// group, so there is no rebalance if it is back within `session.timeout.ms`. Its partitions are not consumed in
+    /// the meantime. A second member with the same ID fences the first, which stops with a fatal error, so give each
+    /// replica its own ID.
     pub fn builder(client: ClientConfig) -> KafkaConfigBuilder {
         KafkaConfigBuilder {
             client,
@@ -89,29 +89,29 @@ impl KafkaConfig {
         }
     }
 
-    /// The consumer group.
+    /// Returns the consumer group.
     #[must_use]
     pub fn group(&self) -> &str {
         &self.group
     }
 
-    /// The topics, or patterns of topics.
+    /// Returns the subscribed topics and topic patterns.
     #[must_use]
     pub fn topics(&self) -> &[String] {
         &self.topics
     }
 
-    /// Whether the client goes on at the end of a log that does not have the group's offset.
+    /// Returns whether `auto.offset.reset` moves the consumer to the end of the log.
     pub(crate) fn resets_to_end(&self) -> bool {
         check::resets_to_end(&self.client)
     }
 
-    /// Whether a partition without a valid offset is an error.
+    /// Returns whether a partition without a valid offset is an error.
     pub(crate) fn needs_offset(&self) -> bool {
         self.client.get("auto.offset.reset").is_some_and(|reset| reset.eq_ignore_ascii_case("error"))
     }
 
-    /// The client's settings, extended so that it logs topic IDs.
+    /// Returns the client's settings, extended so that it logs topic IDs.
     pub(crate) fn with_topic_id_log(&self) -> ClientConfig {
         let contexts = self.client.get("debug").filter(|set| !set.trim().is_empty());
         let contexts =
@@ -121,7 +121,7 @@ impl KafkaConfig {
         client
     }
 
-    /// The settings of a client outside the group that sees the same ends of logs as the consumer.
+    /// Returns the settings of a client outside the group that sees the same end offsets as the consumer.
     pub(crate) fn for_probe(&self) -> ClientConfig {
         let mut client = self.without_group();
         if let Some(level) = self.client.get("isolation.level") {
@@ -132,34 +132,34 @@ impl KafkaConfig {
         client
     }
 
-    /// Whether the group knows this member by a name of its own, and expects it back.
+    /// Returns whether the consumer is a static member (`group.instance.id`).
     pub(crate) fn is_static(&self) -> bool {
         self.client.get("group.instance.id").is_some_and(|name| !name.is_empty())
     }
 
-    /// Keeps topics that this pattern finds from being seen by the consumer.
+    /// Hides the topics that match `pattern` from the consumer.
     pub(crate) fn blacklist(&mut self, pattern: &str) {
         const FIELD: &str = "topic.blacklist";
         let all = self.client.get(FIELD).map_or_else(|| pattern.to_owned(), |set| format!("{set},{pattern}"));
         self.client.set(FIELD, all);
     }
 
-    /// With this as its password from now on.
+    /// Returns a copy that uses this fixed password.
     pub(crate) fn with_password(&self, password: &str) -> Self {
         let mut config = Self { password: None, ..self.clone() };
         config.client.set(credentials::PASSWORD, password);
         config
     }
 
-    /// The settings of another client of the same cluster.
+    /// Returns the settings for an auxiliary client of the same cluster.
     pub(crate) fn without_group(&self) -> ClientConfig {
         check::without_group(&self.client)
     }
 
-    /// Checks that a handler that may run for `max_run` ends before the broker gives its partition away.
+    /// Checks that a handler that runs for `max_run` finishes before the group reassigns its partition.
     ///
     /// # Errors
-    /// When `max_run` and the drain budget together reach `max.poll.interval.ms`.
+    /// Fails if `max_run` plus the drain timeout reaches `max.poll.interval.ms`.
     pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
         let (drain, limit) = (self.limits.drain, self.max_poll_interval);
         if max_run.saturating_add(drain) < limit {
@@ -168,8 +168,8 @@ impl KafkaConfig {
         Err(InvalidSetting::new(
             "max_run",
             format!(
-                "must, with the drain budget of {drain:?}, stay below max.poll.interval.ms of {limit:?}, \
-                 and is {max_run:?}"
+                "plus the drain timeout of {drain:?} must stay below max.poll.interval.ms of {limit:?}, but is \
+                 {max_run:?}"
             ),
         ))
     }
@@ -195,10 +195,10 @@ pub struct KafkaConfigBuilder {
 }
 
 impl KafkaConfigBuilder {
-    /// Consumes `topics`. One that begins with `^` is a pattern.
+    /// Subscribes to `topics`. A name that starts with `^` is a regular expression.
     pub fn topics<T: Into<String>>(mut self, topics: impl IntoIterator<Item = T>) -> Self {
         for topic in topics.into_iter().map(Into::into) {
-            // The client refuses a list that names one twice, and does not say why.
+            // The client rejects a list with duplicates, without reporting why.
             if !self.topics.contains(&topic) {
                 self.topics.push(topic);
             }
@@ -206,85 +206,106 @@ impl KafkaConfigBuilder {
         self
     }
 
-    /// The user of PLAIN and SCRAM, in place of `sasl.username`.
+    /// Sets the user name for PLAIN and SCRAM, overriding `sasl.username`.
     pub fn user(mut self, user: impl AsRef<str>) -> Self {
         self.client.set("sasl.username", trimmed(user.as_ref()));
         self
     }
 
-    /// Its password, in place of `sasl.password`: a text, or a [`Password`].
+    /// Sets the password, overriding `sasl.password`. Pass a string or a [`Password`].
     ///
-    /// A [`KafkaWorker`](crate::KafkaWorker) asks for it at its start, and while the broker refuses it. With a new one it
-    /// joins its group anew. A [`KafkaConsumer`](crate::KafkaConsumer) keeps the one that it was started with.
+    /// A [`KafkaWorker`](crate::KafkaWorker) fetches the password at start-up, and again while the broker refuses the
+    /// login. When the password has changed, it rejoins its group. A [`KafkaConsumer`](crate::KafkaConsumer) keeps
+    /// the password that it was started with.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.password = Some(password.into());
         self
     }
 
-    /// What a broker is trusted by, and what the client shows, in place of the settings `ssl.…`.
+    /// Sets the trusted CA certificates and the client certificate, overriding the `ssl.…` settings.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
         self
     }
 
-    /// How long a partition that is taken away waits for the work that is under way in it: 10 s by default,
-    /// 0 to below `session.timeout.ms`. All members wait for it. What doesn't end in time is cancelled and
-    /// runs again elsewhere.
+    /// Sets how long a revocation waits for the partition's deliveries in flight. The default is 10 s, and the value
+    /// must be below `session.timeout.ms`.
+    ///
+    /// The whole group waits during this time. Handlers that don't finish in time are cancelled, and their messages
+    /// run again on the partition's next owner.
+    #[doc(alias = "drain_timeout")]
     pub const fn drain(mut self, budget: Duration) -> Self {
         self.limits.drain = budget;
         self
     }
 
-    /// How long closing may take: the last commit, and leaving the group. 20 s by default, 1 s to 10 min.
+    /// Sets the timeout for closing, which covers the final commit and leaving the group. The default is 20 s, and
+    /// the range is 1 s to 10 min.
+    #[doc(alias = "close_timeout")]
     pub const fn close(mut self, budget: Duration) -> Self {
         self.limits.close = budget;
         self
     }
 
-    /// The least time between two commits of a partition: 100 ms by default, 10 ms to 1 min. What is settled
-    /// in between is delivered again after a crash, and answered by its outcome.
+    /// Sets the minimum interval between two commits of a partition. The default is 100 ms, and the range is 10 ms to
+    /// 1 min.
+    ///
+    /// Messages that were settled since the last commit are redelivered after a crash, and recognized as duplicates.
+    #[doc(alias = "commit_interval")]
     pub const fn commit_every(mut self, interval: Duration) -> Self {
         self.limits.commit_every = interval;
         self
     }
 
-    /// How long commits may fail until the health says so: 30 s by default, 1 s to 1 h.
+    /// Sets how long commits may keep failing before a health issue is reported. The default is 30 s, and the range
+    /// is 1 s to 1 h.
     pub const fn commit_failure_timeout(mut self, after: Duration) -> Self {
         self.limits.commit_failure_timeout = after;
         self
     }
 
-    /// The bounds of what waits for the worker: 256 messages and 16 MiB by default, 1 to 100,000 messages and
-    /// 1 KiB to 1 GiB. Beside it at most 64 times as many messages, and as many bytes again, wait for their
-    /// partition's turn: of what the worker takes, and of what waits, a partition has at most as much as is left
-    /// for the others, so that one which stands still leaves them room. A larger single message passes.
+    /// The former name of [`commit_failure_timeout`](Self::commit_failure_timeout).
+    #[doc(hidden)]
+    pub const fn commit_trouble_after(self, after: Duration) -> Self {
+        self.commit_failure_timeout(after)
+    }
+
+    /// Sets the size of the queue between the consumer and the worker. The default is 256 messages and 16 MiB, and
+    /// the ranges are 1 to 100,000 messages and 1 KiB to 1 GiB. A single larger message is still delivered.
+    ///
+    /// In addition, the partitions' backlogs together hold up to 64 times as many messages and the same number of
+    /// bytes. One partition may use at most as much of the backlog, and of the worker's capacity, as it leaves free
+    /// for the others. A stalled partition therefore can't starve them.
     pub const fn queue(mut self, messages: usize, bytes: usize) -> Self {
         self.limits.queue_len = messages;
         self.limits.queue_bytes = bytes;
         self
     }
 
-    /// When a partition has all the room that there is for it, its fetching is paused if its next message has waited
-    /// for so long: 500 ms by default, 0 to 10 s. A pause throws away what the client has fetched ahead; until then
-    /// that waits in the client, and so does what lies behind it of other partitions, and a rebalance.
+    /// Sets how long the next message of a partition without capacity may wait before the partition is paused. The
+    /// default is 500 ms, and the range is 0 to 10 s.
+    ///
+    /// A pause discards the partition's prefetched messages. Until the pause, they stay in the client's queue, where
+    /// they block the messages of other partitions and rebalances.
     pub const fn pause_after(mut self, after: Duration) -> Self {
         self.limits.pause_after = after;
         self
     }
 
-    /// How many messages of a partition may be received from its first unfinished one on: 10,000 by default,
-    /// 1 to 10 million. One message that doesn't end holds back its own partition at this bound, and no other.
+    /// Sets how many messages of a partition may be received, counting from its first unsettled one. The default is
+    /// 10,000, and the range is 1 to 10 million.
+    ///
+    /// A stuck message pauses its own partition at this limit, and does not affect other partitions.
     pub const fn max_span(mut self, messages: usize) -> Self {
         self.limits.max_span = messages;
         self
     }
 
-    /// Checks the settings.
+    /// Validates the settings and builds the configuration.
     ///
     /// # Errors
-    /// When one is missing or outside its bounds, when two contradict each other, when one would make offsets
-    /// be committed before outcomes are stored, or when one needs a feature of this crate that is not turned
-    /// on. The error names the field, and the feature.
+    /// Fails if a setting is missing or out of range, contradicts another, would commit offsets before outcomes are
+    /// stored, or needs a feature of this crate that is not enabled. The error names the setting and the feature.
     pub fn build(self) -> Result<KafkaConfig, InvalidSetting> {
         let Self { mut client, tls, password, topics, limits } = self;
         normalize::tidy(&mut client)?;
@@ -298,7 +319,7 @@ impl KafkaConfigBuilder {
         check::defaults(&mut client);
         check::strategy(&client)?;
         let (session_timeout, max_poll_interval) = check::intervals(&client, &limits)?;
-        // Last, for the checks above have better words.
+        // This check comes last, because the checks above give clearer errors.
         check::accepted_by_client(&client, RDKafkaType::RD_KAFKA_CONSUMER)?;
         Ok(KafkaConfig { client, password, topics, group, limits, max_poll_interval, session_timeout })
     }

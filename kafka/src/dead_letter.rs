@@ -1,6 +1,4 @@
-//! Dead letters as records of a Kafka topic.
-
-mod letter;
+//! Publishes dead letters as records of a Kafka topic.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,6 +7,7 @@ use async_trait::async_trait;
 use einmal::{DeadLetter, DeadLetterError, DeadLetters, InvalidSetting, Password};
 use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
+use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
 use crate::client::context::{LogContext, code};
@@ -17,22 +16,25 @@ use crate::client::producer::{
 };
 use crate::config::check::{TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::error::{KafkaError, KafkaErrorKind};
+use crate::message::UNREADABLE;
 
 type DeadLetterProducer = FutureProducer<LogContext>;
 
-/// How long a full queue of the producer is waited for, between two looks at it.
+/// The delay before a send is retried when the producer's queue is full.
 const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The client gives up on its own; this is for a client that doesn't.
+/// How long to wait beyond `delivery.timeout.ms`, in case the client does not enforce that timeout.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// The topic that dead letters of a topic go to. Make it yourself: Einmal does not, and a broker that makes
-/// topics by itself (`auto.create.topics.enable`) gives it its defaults, and a mistyped one too.
+/// The topic that receives the dead letters of a consumed topic.
+///
+/// Create it yourself, because Einmal does not. A broker with `auto.create.topics.enable` creates it with default
+/// settings, even if its name is mistyped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterTopic {
-    /// The message's own topic with this behind it. The default, with `.dead-dead_letter`.
+    /// The name of the message's topic with this suffix appended. The default is the suffix `.dead-letter`.
     Suffix(String),
-    /// The same for all.
+    /// One topic for all dead letters.
     Fixed(String),
 }
 
@@ -43,7 +45,7 @@ impl Default for DeadLetterTopic {
 }
 
 impl DeadLetterTopic {
-    /// Whether letters would be consumed by who writes them, and become letters again, without end.
+    /// Checks that the topic names are legal, and that the worker would not consume its own dead letters in a loop.
     pub(crate) fn check(&self, consumed: &[String]) -> Result<(), InvalidSetting> {
         let (Self::Suffix(name) | Self::Fixed(name)) = self;
         if !is_valid_topic_name(name) {
@@ -58,15 +60,15 @@ impl DeadLetterTopic {
         match exact().map(|topic| self.for_source(topic)).find(|target| consumed.contains(target)) {
             Some(target) => {
                 let problem =
-                    format!("must not go to {target:?}, which is consumed: each would become another one");
+                    format!("must not go to {target:?}, which is consumed: each dead letter would be consumed and dead-lettered again");
                 Err(InvalidSetting::new("dead_letters", problem))
             }
             None => Ok(()),
         }
     }
 
-    /// With a pattern among `consumed`: the pattern of the letters' topics, which it must not find. None if one of
-    /// them is consumed by its name, as by who sends letters again: that must be seen.
+    /// Returns a pattern for the dead-letter topics, to hide them from a pattern subscription. Returns `None` if
+    /// there is no such subscription, or if a dead-letter topic is subscribed by name and so must stay visible.
     pub(crate) fn blacklist_pattern(&self, consumed: &[String]) -> Option<String> {
         let literal = |name: &str| name.replace('.', "[.]");
         let pattern = match self {
@@ -77,7 +79,7 @@ impl DeadLetterTopic {
         (!patterns.is_empty() && !names.into_iter().any(|topic| self.matches(topic))).then_some(pattern)
     }
 
-    /// Whether letters go to this topic.
+    /// Returns whether `topic` is one of the dead-letter topics.
     fn matches(&self, topic: &str) -> bool {
         match self {
             Self::Suffix(suffix) => topic.ends_with(suffix.as_str()),
@@ -95,30 +97,33 @@ impl DeadLetterTopic {
 
 /// Publishes dead letters to a topic of the same cluster.
 ///
-/// A letter's payload, key and headers are those of its message, byte for byte, and no payload stays none.
-/// Einmal's own headers come behind them: `einmal-dead_letter-id` (equal when a letter is published twice),
-/// `einmal-reason`, `einmal-detail`, `einmal-scope`, `einmal-id`, `einmal-topic`, `einmal-partition`,
-/// `einmal-offset`, `einmal-attempts`, `einmal-sent-at`, `einmal-first-at` and `einmal-last-at` (microseconds
-/// since 1970). Those that an earlier dead letter left in a message that was sent again are replaced. A header
-/// whose name is not UTF-8 can't be read through the client, nor copied.
+/// A dead letter has the payload, key and headers of its message, byte for byte, and a null payload stays null.
+/// Einmal appends these headers: `einmal-letter-id` (the same if a dead letter is published twice), `einmal-reason`,
+/// `einmal-detail`, `einmal-scope`, `einmal-id`, `einmal-topic`, `einmal-partition`, `einmal-offset`,
+/// `einmal-attempts`, `einmal-sent-at`, `einmal-first-at` and `einmal-last-at` (microseconds since 1970).
+///
+/// If the message is itself a resent dead letter, its old `einmal-` headers are replaced. A header whose name is not
+/// UTF-8 is not copied, because the client can't read it.
 pub struct KafkaDeadLetters {
     topic: DeadLetterTopic,
-    /// With a pattern: the topics that are consumed by their own name.
+    /// The topics that are subscribed by name. `None` if the subscription has no pattern.
     by_name: Option<Vec<String>>,
     timeout: Duration,
     producer: ReplaceableProducer<LogContext>,
 }
 
 impl KafkaDeadLetters {
-    /// A publisher to the cluster that `client` names. Settings of a consumer in it are left out.
+    /// Creates a publisher for the cluster that `client` names. Consumer settings in `client` are ignored.
     ///
-    /// `enable.idempotence` and `acks` are set, and `delivery.timeout.ms` is 30000 if it isn't: until then a
-    /// letter is either confirmed or reported as not. `message.max.bytes` is at the client's most, so that the
-    /// letters' topic alone says what is too large, and `compression.type` is `gzip` if it isn't set: a letter
-    /// has to fit where its message has, with Einmal's headers and without the batch it came in.
+    /// The producer is idempotent and uses `acks=all`. A dead letter is confirmed or fails within
+    /// `delivery.timeout.ms`, which defaults to 30000.
+    ///
+    /// A dead letter must fit wherever its message did, although it has more headers and is not compressed together
+    /// with a batch. So `message.max.bytes` is set to its maximum, which leaves the size limit to the topic, and
+    /// `compression.type` defaults to `gzip`.
     ///
     /// # Errors
-    /// When a setting contradicts that, or the client can't be made of them.
+    /// Fails if a setting contradicts these, or if the client can't be created.
     pub fn new(client: &ClientConfig, topic: DeadLetterTopic) -> Result<Self, KafkaError> {
         Self::with_password(client, None, topic)
     }
@@ -133,7 +138,7 @@ impl KafkaDeadLetters {
         Ok(Self { topic, by_name: None, timeout, producer: create_producer(config, password)? })
     }
 
-    /// Of a worker that consumes these: a pattern among them can find the topics of its own letters.
+    /// Records the worker's subscription, because a pattern in it can match the worker's own dead-letter topics.
     pub(crate) fn consuming(mut self, topics: &[String]) -> Self {
         let (patterns, names): (Vec<_>, Vec<_>) =
             topics.iter().cloned().partition(|topic| topic.starts_with('^'));
@@ -141,14 +146,14 @@ impl KafkaDeadLetters {
         self
     }
 
-    /// Whether a pattern has found a topic of letters.
+    /// Returns whether `source` is a dead-letter topic that is consumed only because a pattern matched it.
     fn is_dead_letter_topic(&self, source: &str) -> bool {
         self.topic.matches(source)
             && self.by_name.as_ref().is_some_and(|names| !names.iter().any(|name| name == source))
     }
 
     fn discard_if_failed(&self, generation: Generation, used: &DeadLetterProducer, error: &ClientError) {
-        // That is all that it says of a refused login.
+        // A refused login appears only as a delivery timeout.
         let may_be_refused = self.producer.has_password_provider() && code(error) == Code::MessageTimedOut;
         if may_be_refused || used.client().fatal_error().is_some() {
             self.producer.take(generation);
@@ -160,10 +165,10 @@ impl KafkaDeadLetters {
         let topic = self.topic.for_source(delivery.position().source());
         loop {
             let mut record: FutureRecord<'_, [u8], [u8]> =
-                FutureRecord::to(&topic).headers(letter::headers(dead_letter));
+                FutureRecord::to(&topic).headers(headers(dead_letter));
             record.key = delivery.key().map(AsRef::as_ref);
             record.payload = delivery.payload().map(AsRef::as_ref);
-            // Not the timestamp: by an old one the topic's retention could delete the letter at once.
+            // The timestamp is not copied, because the topic's retention could delete an old record immediately.
             let sent = match producer.send_result(record) {
                 Ok(sent) => sent,
                 Err((ClientError::MessageProduction(Code::QueueFull), _)) => {
@@ -185,7 +190,7 @@ impl DeadLetters for KafkaDeadLetters {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         let source = dead_letter.delivery.position().source();
         if self.is_dead_letter_topic(source) {
-            // Each letter would be consumed, and become another, without end.
+            // Each dead letter would be consumed and dead-lettered again, in an endless loop.
             let problem =
                 format!("{source} holds dead letters itself: leave it out of the pattern that found it");
             return Err(DeadLetterError::new(problem));
@@ -199,14 +204,14 @@ impl DeadLetters for KafkaDeadLetters {
                 let topic = self.topic.for_source(dead_letter.delivery.position().source());
                 Err(DeadLetterError::new(problem(&error, &topic, &dead_letter)).with_source(error))
             }
-            Err(_) => Err(DeadLetterError::new(format!("no answer of the broker in {limit:?}"))),
+            Err(_) => Err(DeadLetterError::new(format!("the broker did not respond within {limit:?}"))),
         }
     }
 }
 
 impl Drop for KafkaDeadLetters {
-    /// What somebody awaits is confirmed to them. Whatever else is on its way gets a little time, on another
-    /// thread, for dropping a producer throws it away.
+    /// Flushes the records in flight on another thread for a short time, because dropping a producer discards them.
+    /// These records belong to calls that were cancelled.
     fn drop(&mut self) {
         let Some(producer) = self.producer.take_any() else { return };
         if producer.in_flight_count() > 0 {
@@ -224,16 +229,16 @@ impl fmt::Debug for KafkaDeadLetters {
     }
 }
 
-/// What is wrong, and what to do where that is known: a letter that is too large never becomes smaller.
+/// Describes a failed publish, with the fix if it is known. A retry never helps a dead letter that is too large.
 fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter) -> String {
     if let Some(hint) = compaction_hint(code(error), dead_letter.delivery.key().is_some()) {
         return format!("{error} (topic {topic}). {hint}. Set cleanup.policy=delete on that topic");
     }
     let Some(setting) = size_setting(code(error)) else { return format!("{error} (topic {topic})") };
-    let (size, position) = (letter::size(dead_letter), dead_letter.delivery.position());
+    let (size, position) = (size(dead_letter), dead_letter.delivery.position());
     format!(
-        "the letter of {position} is too large for the topic {topic}: raise that topic's {setting}, to {size} at \
-         most"
+        "the dead letter of {position} is too large for the topic {topic}: raise that topic's {setting}, to {size} \
+         at most"
     )
 }
 
@@ -248,11 +253,41 @@ fn producer_settings(client: &ClientConfig) -> Result<(ClientConfig, Duration), 
     let bounds = Duration::from_secs(1)..=Duration::from_secs(300);
     within("delivery.timeout.ms", &timeout, bounds)?;
     config.set("delivery.timeout.ms", timeout.as_millis().to_string());
-    // Not the fastest, but the smallest that every build has, and every reader.
+    // gzip is not the fastest codec, but it is the most compact one that every build and every consumer supports.
     if ["compression.type", "compression.codec"].iter().all(|field| config.get(field).is_none()) {
         config.set("compression.type", "gzip");
     }
     Ok((config, timeout))
+}
+
+/// Returns the message's headers unchanged, followed by Einmal's own.
+fn headers(dead_letter: &DeadLetter) -> OwnedHeaders {
+    let delivery = &dead_letter.delivery;
+    let mut headers = OwnedHeaders::new();
+    for (name, value) in delivery.headers() {
+        // The name and value of an unreadable header are unknown, so it can't be copied.
+        if &**name != UNREADABLE && !name.starts_with(DeadLetter::HEADER_PREFIX) {
+            headers = headers.insert(Header { key: name, value: value.as_deref() });
+        }
+    }
+    for (name, value) in dead_letter.headers() {
+        headers = headers.insert(Header { key: name, value: Some(value.as_bytes()) });
+    }
+    headers
+}
+
+/// Returns an upper bound for the size of a dead letter in the log, uncompressed and in a batch of its own.
+fn size(dead_letter: &DeadLetter) -> usize {
+    // Lengths and deltas are varints of up to 10 bytes.
+    const BATCH_OVERHEAD: usize = 128;
+    const HEADER_OVERHEAD: usize = 20;
+    let delivery = &dead_letter.delivery;
+    let len = |bytes: Option<usize>| bytes.unwrap_or_default();
+    let given =
+        delivery.headers().iter().map(|(name, value)| name.len() + len(value.as_ref().map(|v| v.len())));
+    let own = dead_letter.headers().into_iter().map(|(name, value)| name.len() + value.len());
+    let headers: usize = given.chain(own).map(|bytes| bytes + HEADER_OVERHEAD).sum();
+    BATCH_OVERHEAD + headers + len(delivery.key().map(|key| key.len())) + len(delivery.payload().map(|p| p.len()))
 }
 
 #[cfg(test)]
@@ -299,7 +334,7 @@ mod tests {
     fn dead_letter_topic_name_is_derived_and_validated() {
         assert_eq!(DeadLetterTopic::default().for_source("orders"), "orders.dead-letter");
         assert_eq!(DeadLetterTopic::Fixed("all".to_owned()).for_source("orders"), "all");
-        // With the suffix it is longer than a topic's name can be.
+        // With the suffix, the name exceeds the maximum length.
         let long = "a".repeat(240);
         assert_eq!(
             DeadLetterTopic::default().check(std::slice::from_ref(&long)).unwrap_err().field(),
@@ -316,8 +351,8 @@ mod tests {
         let suffix = DeadLetterTopic::default();
         assert_eq!(hidden(&suffix, &["^a.*"]).as_deref(), Some("[.]dead-letter$"));
         assert_eq!(hidden(&suffix, &["a"]), None);
-        assert_eq!(hidden(&suffix, &["^a.*", "b.dead-letter"]), None, "it is meant");
-        let fixed = DeadLetterTopic::Fixed("all.letters".to_owned());
-        assert_eq!(hidden(&fixed, &["^a.*", "b.dead-letter"]).as_deref(), Some("^all[.]letters$"));
+        assert_eq!(hidden(&suffix, &["^a.*", "b.dead-letter"]), None, "a topic that is subscribed by name must stay visible");
+        let fixed = DeadLetterTopic::Fixed("all.dlq".to_owned());
+        assert_eq!(hidden(&fixed, &["^a.*", "b.dead-letter"]).as_deref(), Some("^all[.]dlq$"));
     }
 }

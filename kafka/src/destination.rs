@@ -1,7 +1,6 @@
-//! A topic as the destination of a relay.
+//! [`KafkaDestination`], through which a relay publishes outbox messages to a topic.
 
 mod errors;
-mod settings;
 
 use std::fmt;
 use std::time::Duration;
@@ -9,24 +8,29 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::connect::trimmed;
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
-use einmal::{Password, Tls};
+use einmal::{InvalidSetting, Password, Tls};
 use rdkafka::ClientConfig;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
+use rdkafka::types::RDKafkaType;
 use tokio::time::{Instant, timeout_at};
 
 use self::errors::ProducerErrors;
-use self::settings::Settings;
 use crate::client::context::code;
-use crate::client::producer::{Generation, ReplaceableProducer};
+use crate::client::producer::{Generation, ReplaceableProducer, TIMEOUTS, idempotent_producer_config, is_unset_or};
+use crate::config::check::{self, TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
+use crate::config::{credentials, tidy};
 use crate::config::redact::redacted;
 use crate::worker::KafkaBuildError;
 
-/// So long before the relay's time limit a delivery ends by itself, and can still say why.
+/// A delivery times out this long before the relay's time limit, so that it can still report the cause.
 const MARGIN: Duration = Duration::from_millis(100);
+/// The client detects a timed-out record up to a second late.
+const TIMEOUT_DETECTION_DELAY: Duration = Duration::from_millis(1250);
+const LINGER: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
 
-/// Publishes what a [`Relay`](einmal::relay::Relay) delivers to one topic.
+/// Publishes the messages of a [`Relay`](einmal::relay::Relay) to one topic.
 ///
 /// ```no_run
 /// use einmal::relay::Relay;
@@ -42,23 +46,25 @@ const MARGIN: Duration = Duration::from_millis(100);
 /// # }
 /// ```
 ///
-/// A record has its message's [key](Outgoing::key), partition and headers, and the headers `message-id`, `content-type`
-/// and, of a CloudEvent, `ce_…`. It is delivered when all replicas in sync have it.
+/// A record has the [key](Outgoing::key), partition and headers of its message, plus the headers `message-id`,
+/// `content-type` and, for a CloudEvent, `ce_…`. It counts as delivered when all in-sync replicas have it.
 ///
-/// What the broker refuses for its size or its form, and what names a partition that is not there, has
-/// [failed](Undelivered::failed). At all else the destination is [down](Undelivered::down).
+/// A message has [failed](Undelivered::failed) if the broker rejects its size or format, or if it names a partition
+/// that does not exist. It is [postponed](Undelivered::postponed) while the producer's queue is full. Any other error
+/// marks the destination as [down](Undelivered::down).
 pub struct KafkaDestination {
     topic: String,
     policy: DeliveryPolicy,
     errors: ProducerErrors,
     batched: ReplaceableProducer<ProducerErrors>,
-    /// A broker refuses a whole batch for one record. This one sends each alone, and is made when that first happens.
+    /// A broker rejects a whole batch because of one record. This producer then retries each record in its own batch.
+    /// It is created on first use.
     unbatched: ReplaceableProducer<ProducerErrors>,
-    /// How far into a delivery there is still time for that.
+    /// The time into a delivery after which it is too late for an unbatched retry.
     unbatched_deadline: Duration,
 }
 
-/// Builds a [`KafkaDestination`]. `Debug` shows no passwords, keys and tokens.
+/// Builds a [`KafkaDestination`]. Its `Debug` output hides passwords, keys and tokens.
 #[derive(Clone)]
 #[must_use]
 pub struct KafkaDestinationBuilder {
@@ -70,37 +76,39 @@ pub struct KafkaDestinationBuilder {
 }
 
 impl KafkaDestinationBuilder {
-    /// The user of PLAIN and SCRAM, in place of `sasl.username`.
+    /// Sets the user name for PLAIN and SCRAM, overriding `sasl.username`.
     pub fn user(mut self, user: impl AsRef<str>) -> Self {
         self.client.set("sasl.username", trimmed(user.as_ref()));
         self
     }
 
-    /// Its password, in place of `sasl.password`: a text, or a [`Password`] that is asked again when it is refused.
+    /// Sets the password, overriding `sasl.password`. Pass a string, or a [`Password`], which is fetched again when
+    /// the broker refuses the login.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.password = Some(password.into());
         self
     }
 
-    /// What a broker is trusted by, and what the client shows, in place of the settings `ssl.…`.
+    /// Sets the trusted CA certificates and the client certificate, overriding the `ssl.…` settings.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
         self
     }
 
-    /// Times and limits. Its `time_limit` is at least 2 s: the client looks at its own time-outs once a second.
+    /// Sets the delivery policy. Its `time_limit` must be at least 2 s, because the client checks its timeouts once a
+    /// second.
     pub const fn policy(mut self, policy: DeliveryPolicy) -> Self {
         self.policy = policy;
         self
     }
 
-    /// Checks the settings. A broker that is away is no error here.
+    /// Validates the settings and builds the destination. This succeeds even if the broker is unavailable.
     ///
     /// # Errors
-    /// When a setting is missing or out of bounds, would let a record count as delivered that is not safe, or needs a
-    /// feature of this crate that is not turned on.
+    /// Fails if a setting is missing or out of range, would count a record as delivered before it is durable, or
+    /// needs a feature of this crate that is not enabled.
     pub fn build(self) -> Result<KafkaDestination, KafkaBuildError> {
-        let Settings { batched, unbatched, unbatched_deadline } = Settings::new(&self)?;
+        let ProducerSettings { batched, unbatched, unbatched_deadline } = ProducerSettings::new(&self)?;
         let (Self { topic, password, policy, .. }, errors) = (self, ProducerErrors::new(&batched));
         Ok(KafkaDestination {
             batched: ReplaceableProducer::new(batched, password.clone(), errors.clone()).started("a destination")?,
@@ -122,26 +130,26 @@ impl fmt::Debug for KafkaDestinationBuilder {
 }
 
 enum SendError {
-    /// For its size or its form, or for those of another record in its batch.
+    /// The broker rejected the size or format of this record, or of another record in its batch.
     RecordRejected(Code),
     Other(Undelivered),
 }
 
 impl KafkaDestination {
-    /// To `topic` of the cluster that `client` names, with the default policy.
+    /// Creates a destination for `topic` in the cluster that `client` names, with the default policy.
     ///
     /// # Errors
-    /// As for [`KafkaDestinationBuilder::build`].
+    /// See [`KafkaDestinationBuilder::build`].
     pub fn new(client: ClientConfig, topic: impl Into<String>) -> Result<Self, KafkaBuildError> {
         Self::builder(client, topic).build()
     }
 
-    /// Begins with the settings of librdkafka. Those of a consumer among them are left out.
+    /// Returns a builder that starts from librdkafka's settings. Consumer settings in `client` are ignored.
     ///
-    /// Forced: `acks` is `all`, `enable.idempotence` is true, `delivery.timeout.ms` stays below the policy's time limit, and
-    /// `message.max.bytes` is at the client's most, so that the topic alone says what is too large.
+    /// These settings are forced: `acks` is `all`, `enable.idempotence` is true, `delivery.timeout.ms` stays below
+    /// the policy's time limit, and `message.max.bytes` is at its maximum, which leaves the size limit to the topic.
     ///
-    /// Where nothing is set: `partitioner` is `murmur2_random`, which chooses as Java's client does,
+    /// These defaults apply unless you set them: `partitioner` is `murmur2_random` (as in the Java client),
     /// `allow.auto.create.topics` is false, and `topic.metadata.propagation.max.ms` is 0.
     pub fn builder(client: ClientConfig, topic: impl Into<String>) -> KafkaDestinationBuilder {
         let (tls, policy) = (Tls::default(), DeliveryPolicy::default());
@@ -152,10 +160,10 @@ impl KafkaDestination {
         let down = |reason: String| SendError::Other(Undelivered::down(reason));
         let (generation, producer) = match timeout_at(until, producers.get()).await {
             Ok(created) => created.map_err(down)?,
-            Err(_) => return Err(down("the function of the password has not answered in time".to_owned())),
+            Err(_) => return Err(down("the password function did not return in time".to_owned())),
         };
         let sent = producer.send_result(self.record(message)).map_err(|(error, _)| code(&error));
-        // Who waits must not keep a producer alive that is to end.
+        // A waiting delivery must not keep a replaced producer alive.
         drop(producer);
         let code = match sent {
             Ok(sent) => match timeout_at(until, sent).await {
@@ -182,11 +190,12 @@ impl KafkaDestination {
             (Code::QueueFull, _) => Undelivered::postponed(
                 "the producer's queue is full: raise queue.buffering.max.messages or queue.buffering.max.kbytes",
             ),
-            // The client goes on trying by itself, but not with another password.
+            // Keep the producer, which retries by itself, unless it needs a new password.
             (Code::MessageTimedOut, _) if !(producers.has_password_provider() && self.errors.is_refused()) => {
                 Undelivered::down(self.errors.describe(code, topic))
             }
-            // A new one asks for the topic and its rights at once, and the old one sends nothing late.
+            // Replace the producer. The new one rechecks the topic and its ACLs immediately, and the old one can't
+            // send records late.
             _ => {
                 let producer = producers.take(used);
                 if let Some((code, reason)) = producer.as_ref().and_then(|old| old.client().fatal_error()) {
@@ -211,7 +220,8 @@ impl KafkaDestination {
     }
 }
 
-/// Einmal's, then the sender's own that have another name: of two, readers differ in which one counts.
+/// Returns Einmal's headers, followed by the sender's headers with other names. Names are not repeated, because
+/// consumers disagree on which of two equal names counts.
 fn headers(message: &Outgoing) -> OwnedHeaders {
     let id = message.id().to_string();
     let event: Vec<_> =
@@ -227,7 +237,7 @@ fn headers(message: &Outgoing) -> OwnedHeaders {
         .fold(OwnedHeaders::new(), |all, (key, value)| all.insert(Header { key, value: Some(value) }))
 }
 
-/// Throws away what it has not sent. On another thread, for that waits for the client's own.
+/// Drops a producer and its unsent records on another thread, because dropping it joins librdkafka's threads.
 fn close_in_background(producer: FutureProducer<ProducerErrors>) {
     let _ = std::thread::Builder::new().name("einmal-kafka-end".to_owned()).spawn(move || drop(producer));
 }
@@ -244,7 +254,7 @@ impl Destination for KafkaDestination {
         let mut sent = self.send(&self.batched, message, until).await;
         if let Err(SendError::RecordRejected(code)) = sent {
             if began.elapsed() > self.unbatched_deadline {
-                return Err(Undelivered::postponed(format!("its batch was refused: {code}")));
+                return Err(Undelivered::postponed(format!("the broker rejected the record's batch: {code}")));
             }
             sent = self.send(&self.unbatched, message, until).await;
         }
@@ -260,4 +270,95 @@ impl fmt::Debug for KafkaDestination {
         let mut debug = f.debug_struct("KafkaDestination");
         debug.field("topic", &self.topic).field("policy", &self.policy).finish_non_exhaustive()
     }
+}
+
+/// The settings of a destination's two producers.
+struct ProducerSettings {
+    batched: ClientConfig,
+    unbatched: ClientConfig,
+    unbatched_deadline: Duration,
+}
+
+impl ProducerSettings {
+    fn new(builder: &KafkaDestinationBuilder) -> Result<Self, InvalidSetting> {
+        let KafkaDestinationBuilder { client, topic, tls, password, policy } = builder;
+        policy.check()?;
+        within("time_limit", &policy.time_limit, Duration::from_secs(2)..=Duration::from_secs(600))?;
+        if !is_valid_topic_name(topic) {
+            return Err(InvalidSetting::new("topic", format!("must be a name {TOPIC_NAME_RULE}, not {topic:?}")));
+        }
+        let mut client = client.clone();
+        tidy(&mut client)?;
+        credentials::set(&mut client, tls, password.as_ref())?;
+        check::brokers(&client)?;
+        reject_incompatible(&client)?;
+
+        let mut batched = idempotent_producer_config(&client)?;
+        for (field, default) in [
+            ("partitioner", "murmur2_random"),
+            ("allow.auto.create.topics", "false"),
+            // Otherwise the client waits for a missing topic beyond the time limit, and never reports it as missing.
+            ("topic.metadata.propagation.max.ms", "0"),
+        ] {
+            batched.set(field, client.get(field).unwrap_or(default));
+        }
+        check::metadata_refresh(&mut batched);
+        let timeout = delivery_timeout(&client, policy.time_limit)?;
+        for field in LINGER {
+            if client
+                .get(field)
+                .and_then(|millis| millis.parse::<f64>().ok())
+                .is_some_and(|millis| millis >= timeout.as_secs_f64() * 1e3)
+            {
+                let problem = format!(
+                    "must be below {timeout:?}, the delivery timeout of a record: lower it, or raise the policy's time_limit"
+                );
+                return Err(InvalidSetting::new(field, problem));
+            }
+        }
+        batched.set("delivery.timeout.ms", timeout.as_millis().to_string());
+        check::accepted_by_client(&batched, RDKafkaType::RD_KAFKA_PRODUCER)?;
+
+        let mut unbatched = batched.clone();
+        for field in LINGER.into_iter().chain(["message.send.max.retries"]) {
+            unbatched.remove(field);
+        }
+        unbatched.set("batch.num.messages", "1").set("linger.ms", "0");
+        // An idempotent producer would restart its sequence numbers at each rejection. Disable retries instead.
+        unbatched.set("enable.idempotence", "false").set("retries", "0");
+        unbatched.set("delivery.timeout.ms", (timeout / 2).as_millis().to_string());
+        Ok(Self { batched, unbatched, unbatched_deadline: timeout / 2 })
+    }
+}
+
+fn reject_incompatible(client: &ClientConfig) -> Result<(), InvalidSetting> {
+    if client.get("transactional.id").is_some() {
+        return Err(InvalidSetting::new(
+            "transactional.id",
+            "must be left out: a relay does not use transactions",
+        ));
+    }
+    for (field, problem) in [
+        ("delivery.report.only.error", "must be false or left out: the relay waits for each delivery report"),
+        ("enable.gapless.guarantee", "must be false or left out: one rejected record would be fatal for the producer"),
+    ] {
+        if !is_unset_or(client, field, &["false", "f", "0"]) {
+            return Err(InvalidSetting::new(field, problem));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the delivery timeout. A longer configured timeout is shortened instead of rejected, because it may be
+/// meant for the dead letters of a consumer that shares these settings.
+fn delivery_timeout(client: &ClientConfig, time_limit: Duration) -> Result<Duration, InvalidSetting> {
+    let mut timeout = time_limit.saturating_sub(TIMEOUT_DETECTION_DELAY).max(time_limit / 2);
+    for field in TIMEOUTS {
+        let set = millis(client, field, 0)?;
+        if !set.is_zero() {
+            within(field, &set, Duration::from_secs(1)..=Duration::MAX)?;
+            timeout = timeout.min(set);
+        }
+    }
+    Ok(timeout)
 }

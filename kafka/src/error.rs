@@ -1,34 +1,35 @@
-//! Why a consumer of Kafka can't start, or can't go on.
+//! [`KafkaError`], the reason why a Kafka consumer can't start or continue.
 
 use std::error::Error;
 use std::fmt;
 
 use rdkafka::error::KafkaError as ClientError;
 
-/// What kind of thing went wrong, by what the caller can do about it.
+/// The kind of a [`KafkaError`], which determines what the caller can do about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum KafkaErrorKind {
-    /// The client could not be made of its settings, or could not subscribe. Change the settings.
+    /// The client could not be created from its settings, or could not subscribe. Change the settings.
     Setup,
-    /// The client has failed for good: it was fenced, or its group protocol broke down. What was not settled
-    /// is delivered again, to another member or to this one after a restart.
+    /// The client has failed permanently, because it was fenced or its group protocol broke down. Unsettled messages
+    /// are redelivered to another member, or to this one after a restart.
     Fatal,
-    /// The broker has a batch that is damaged: its checksum is wrong (`check.crcs`, which is on unless it is
-    /// set to false). Nothing behind it in its partition is read, and a restart meets it again. The other
-    /// partitions end with it, for the client does not tell which one it is: the words name those that were
-    /// read up to there, mostly one. Restore it from another replica, or move the group past it: what it held
-    /// is lost then.
+    /// The broker has a corrupt batch, whose checksum is wrong (see `check.crcs`, which is on by default).
+    ///
+    /// No later message of its partition is read, and a restart hits the same batch. The whole consumer stops,
+    /// because the client does not report the partition. The error lists the partitions that were read up to the
+    /// corrupt offset, usually one. Restore the batch from another replica, or move the group's offset past it, which
+    /// loses its messages.
+    #[doc(alias = "Corrupt")]
     Damaged,
-    /// The thread that talks to the broker panicked: a fault of this crate. As for [`Self::Fatal`], nothing
-    /// unsettled is lost.
+    /// The poll thread panicked, which is a bug in this crate. As with [`Self::Fatal`], no unsettled message is lost.
     Panicked,
-    /// The client did not close within its budget and was left behind. Offsets of settled messages may not
-    /// have been committed: these are delivered again and answered by their stored outcomes.
+    /// The client did not close within its timeout and was abandoned. The offsets of settled messages may not have
+    /// been committed. Those messages are redelivered and recognized as duplicates.
     NotClosed,
 }
 
-/// A consumer's failure. No message is lost by it: what was not settled is delivered again.
+/// A failure of a consumer. It loses no message, because unsettled messages are redelivered.
 pub struct KafkaError {
     kind: KafkaErrorKind,
     message: String,
@@ -40,24 +41,23 @@ impl KafkaError {
         Self { kind, message: message.into(), source: None }
     }
 
-    /// Of an error of the client, whose text names the value of a bad setting: that could be a password, so
-    /// that only the setting's name is kept.
+    /// Wraps a client error. Of an invalid setting only the name is kept, because its value could be a password.
     pub(crate) fn from_client(kind: KafkaErrorKind, action: &str, error: ClientError) -> Self {
         match error {
             ClientError::ClientConfig(_, _, field, _) => {
-                Self::new(kind, format!("{action}: the client refuses the setting `{field}` or its value"))
+                Self::new(kind, format!("{action}: the client rejects the setting `{field}` or its value"))
             }
             error => Self { kind, message: format!("{action}: {error}"), source: Some(Box::new(error)) },
         }
     }
 
-    /// What kind of thing went wrong.
+    /// Returns the kind of the error.
     #[must_use]
     pub const fn kind(&self) -> KafkaErrorKind {
         self.kind
     }
 
-    /// Whether the same consumer, started again in the same process, can succeed.
+    /// Returns whether restarting the same consumer in the same process can succeed.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self.kind, KafkaErrorKind::Fatal)
@@ -101,8 +101,8 @@ mod tests {
         let mut config = ClientConfig::new();
         config.set("sasl.mechanisms", "PLAIN").set("sasl.passwort", "hunter2");
         let error = config.create::<BaseProducer>().map(drop).unwrap_err();
-        assert!(error.to_string().contains("hunter2"), "the client's own text shows it: {error}");
-        let error = KafkaError::from_client(KafkaErrorKind::Setup, "could not make the client", error);
+        assert!(error.to_string().contains("hunter2"), "rdkafka's error is expected to show the value: {error}");
+        let error = KafkaError::from_client(KafkaErrorKind::Setup, "could not create the client", error);
         let shown = format!("{error} {error:?} {:?}", error.source().map(ToString::to_string));
         assert!(shown.contains("`sasl.passwort`") && !shown.contains("hunter2"), "{shown}");
     }

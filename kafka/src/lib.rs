@@ -1,7 +1,7 @@
 //! Einmal for Apache Kafka: a message's offset is committed only after its outcome is stored.
 //!
-//! # The usual way
-//! [`KafkaWorker`] joins a consumer group and runs a handler once for each message id:
+//! # Running a worker
+//! [`KafkaWorker`] joins a consumer group and runs a handler once for each message ID:
 //!
 //! ```no_run
 //! use einmal::{Context, Failure, MemoryStore};
@@ -24,46 +24,48 @@
 //! # }
 //! ```
 //!
-//! Message ids come from where producers put them ([`einmal::Identify::default`]) unless you say where; never
-//! from the record's key.
+//! By default, the message ID is read from the headers and fields that producers commonly use
+//! ([`einmal::Identify::default`]), and never from the record's key.
 //!
-//! # With a loop of your own
-//! [`KafkaConsumer::start`] gives a [`KafkaSource`] of deliveries, each with a [`KafkaAck`]. Settle in any
-//! order: what is committed is the first message that is not settled.
+//! # Writing your own consumer loop
+//! [`KafkaConsumer::start`] returns a [`KafkaSource`] of deliveries, each with a [`KafkaAck`]. You can settle them in
+//! any order. The committed offset is that of the first unsettled message.
 //!
 //! # Sending
-//! [`KafkaDestination`] is a topic that a [relay](einmal::relay) delivers to.
+//! [`KafkaDestination`] publishes the messages of a [relay](einmal::relay) to a topic.
 //!
-//! # Putting dead letters back
-//! [`collect_letters`] copies those of a topic into the store, from where [operators](einmal::operator) redrive them.
+//! # Redriving dead letters
+//! [`collect_dead_letters`] copies the dead letters of a topic into the store, from where
+//! [operators](einmal::operator) can redrive them.
 //!
-//! # What holds
-//! - A committed offset never lies past an unsettled message and never goes back while a partition is
-//!   assigned; holes in the log don't stop it.
-//! - Nothing of an assignment that has ended is committed. When a partition is taken away, nothing more of it
-//!   is started, what runs may end within a budget, and only then is it given up.
-//! - The client is polled at all times, on a thread of its own, however slow the handlers are. What waits is
-//!   bounded; at the bound the broker is held back and the membership kept.
-//! - A delivery that comes back unsettled is offered again, with all that followed it, in order.
+//! # Guarantees
+//! - A committed offset never passes an unsettled message, and never goes backwards while the partition is assigned.
+//!   Gaps in the log don't hold it back.
+//! - Nothing is committed for an assignment that has ended. When a partition is revoked, no further handler starts
+//!   for it, and running handlers get the drain timeout to finish before the partition is released.
+//! - A dedicated thread polls the client, however slow the handlers are. Buffers are bounded. When they are full, the
+//!   consumer applies backpressure and stays in its group.
+//! - A delivery that is dropped unsettled is redelivered in order, together with the unsettled ones after it.
 //! - A topic that is deleted and recreated is read from its new start, if the broker has topic IDs.
-//! - A message is a dead letter only when the broker has confirmed the letter.
+//! - A message counts as dead-lettered only after the broker has confirmed the dead letter.
 //!
 //! # Features
 //! None is on by default.
 //!
-//! | feature | what | needs |
+//! | feature | enables | needs |
 //! |---|---|---|
-//! | `tls` | `security.protocol` SSL and SASL_SSL | OpenSSL of the system, with headers |
-//! | `sasl` | SCRAM; PLAIN is always there | the same: librdkafka takes its hashes from it |
-//! | `zstd` | messages compressed with zstd; gzip, snappy and lz4 are always there | nothing |
-//! | `schema-registry` | `SchemaRegistry`, for JSON Schema, Avro and Protobuf | `tls` too for an `https` address |
+//! | `tls` | `security.protocol` SSL and SASL_SSL | the system's OpenSSL, with headers |
+//! | `sasl` | SCRAM (PLAIN is always available) | OpenSSL too, for its hash functions |
+//! | `zstd` | zstd compression (gzip, snappy and lz4 are always available) | nothing |
+//! | `schema-registry` | `SchemaRegistry`, for JSON Schema, Avro and Protobuf | `tls` for an `https` address |
 //!
-//! Kerberos and OIDC are features of `rdkafka` itself, `gssapi` and `curl`.
+//! For Kerberos and OIDC, enable the features `gssapi` and `curl` of `rdkafka`.
 //!
-//! # What can repeat
-//! Between an outcome and its commit lie up to 100 ms, and a broker refuses commits at times, as while a group
-//! forms anew. What was settled by then is delivered again, and answered by its stored outcome. A store that
-//! is one process's alone does not follow a partition to another: there the message runs once more.
+//! # Redeliveries
+//! By default, an offset is committed up to 100 ms after its outcome is stored, and the broker sometimes rejects
+//! commits, for example during a rebalance. Messages that were settled but not committed are redelivered, and
+//! recognized as duplicates by their stored outcome. An embedded store is private to its process, so such a message
+//! runs again if its partition moves to another process.
 
 mod client;
 mod collect;
@@ -80,7 +82,7 @@ mod source;
 mod worker;
 
 pub use client::consumer::KafkaConsumer;
-pub use collect::{CollectError, Copied, collect_letters};
+pub use collect::{CollectError, Copied, collect_dead_letters, collect_letters};
 pub use config::{KafkaConfig, KafkaConfigBuilder, tidy};
 pub use dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 pub use destination::{KafkaDestination, KafkaDestinationBuilder};
@@ -91,5 +93,5 @@ pub use worker::{KafkaBuildError, KafkaWorker, KafkaWorkerBuilder, KafkaWorkerEr
 #[cfg(feature = "schema-registry")]
 pub use {registry::SchemaRegistry, schema_registry_converter::async_impl::schema_registry::SrSettings};
 
-/// The client, whose types stand in this crate's.
+/// The Kafka client library, whose types appear in this crate's API.
 pub use rdkafka;

@@ -1,4 +1,4 @@
-//! A message of the broker as Einmal's delivery.
+//! Converts a Kafka record into Einmal's [`Delivery`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use bytes::Bytes;
 use einmal::{Delivery, Header, Position, Timestamp};
 use rdkafka::message::{BorrowedMessage, Headers, Message};
 
-/// What stands for the name of a header whose name is not UTF-8.
+/// The placeholder for a header name that is not UTF-8.
 pub(crate) const UNREADABLE: &str = "\u{fffd}";
 
-/// Copies `message` of `topic` at once: held as it is, it would pin the whole fetch it came in.
+/// Copies `message` into a delivery. Holding the borrowed message would keep its whole fetch response in memory.
 pub(crate) fn detach(topic: Arc<str>, message: &BorrowedMessage<'_>) -> Delivery {
     let bytes = |bytes: &[u8]| Bytes::copy_from_slice(bytes);
     let position = Position::in_log(topic, message.partition(), message.offset());
-    // A tombstone has no payload, which is not an empty one: the one deletes, the other is a value.
+    // A tombstone has no payload. That differs from an empty payload, which is a value and deletes nothing.
     Delivery::new(position, message.payload().map(bytes))
         .with_key(message.key().map(bytes))
         .with_headers(message.headers().map(headers).unwrap_or_default())
@@ -25,8 +25,8 @@ fn headers(source: &impl Headers) -> Vec<Header> {
     (0..source.count()).map(|index| header(source, index)).collect()
 }
 
-/// The client panics on a header whose *name* is not UTF-8, and offers no other way to read it. One such
-/// message must not end the thread that all partitions depend on; and no id is looked for under such a name.
+/// Reads one header. rdkafka panics on a header *name* that is not UTF-8, and has no other way to read it. The panic
+/// is caught, because one such message must not stop the poll thread. No message ID is read from such a header.
 fn header(source: &impl Headers, index: usize) -> Header {
     let read =
         || source.try_get(index).map(|header| (Arc::from(header.key), header.value.map(Bytes::copy_from_slice)));
@@ -55,7 +55,7 @@ mod tests {
         }
 
         fn try_get(&self, index: usize) -> Option<Native<'_, &[u8]>> {
-            assert_ne!(index, 1, "a panic that this test is about");
+            assert_ne!(index, 1, "simulated panic of the client");
             self.0.try_get(index)
         }
     }

@@ -1,8 +1,8 @@
-//! Which offset may be committed: pure arithmetic, without a client.
+//! Computes which offset may be committed for a partition. This is pure arithmetic, without a client.
 //!
-//! A committed offset says "everything before me is settled". So it is never one past an unfinished message,
-//! in whatever order messages finish. The arithmetic counts only messages *received*: a log has holes, left
-//! by compaction and by the markers of transactions, and no message will ever come for them.
+//! A committed offset means that all earlier messages are settled, so it must never pass an unsettled message, in
+//! whatever order messages finish. Only *received* messages count, because compaction and transaction markers leave
+//! gaps in a log for which no message ever arrives.
 
 pub(crate) mod lag;
 pub(crate) mod ledger;
@@ -10,17 +10,17 @@ pub(crate) mod partition;
 
 use std::collections::VecDeque;
 
-/// The offset to commit: that of the first message to read next, which is one more than the last settled.
+/// An offset to commit. As in Kafka, this is the offset of the next message to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NextOffset(i64);
 
 impl NextOffset {
-    /// To read `offset` next.
+    /// Returns the commit that makes `offset` the next message to read.
     const fn at(offset: i64) -> Self {
         Self(offset)
     }
 
-    /// To read what follows `offset` next. The one place where the one is added.
+    /// Returns the commit that follows `offset`. No other code adds one to an offset.
     const fn after(offset: i64) -> Self {
         Self(offset.saturating_add(1))
     }
@@ -30,28 +30,29 @@ impl NextOffset {
     }
 }
 
-/// What a received offset is to a tracker.
+/// How a received offset relates to the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Received {
-    /// It follows all received before.
+    /// The offset is higher than all earlier ones.
     New,
-    /// It does not: the log was rewound, cut or made anew. A tracker counts one pass over a log only.
+    /// The log was rewound, truncated or recreated. A tracker covers only one pass over a log, so it must be
+    /// replaced.
     Backwards,
 }
 
-/// What was received of one partition in one assignment, and how far it is settled.
+/// Tracks the received and settled offsets of one partition during one assignment.
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
-    /// From the first unfinished on, by offset, each with whether it is done.
+    /// The received offsets from the first unsettled one on, each with whether it is settled.
     window: VecDeque<(i64, bool)>,
     last: Option<i64>,
-    /// Nothing below is asked for: the first offset received, later the last committed.
+    /// Only higher offsets are committed. This is the first received offset, and later the last committed one.
     floor: Option<NextOffset>,
     in_flight: Option<NextOffset>,
 }
 
 impl Tracker {
-    /// Notes that `offset` was received.
+    /// Records that `offset` was received.
     pub(crate) fn received(&mut self, offset: i64) -> Received {
         if self.last.is_some_and(|last| offset <= last) {
             return Received::Backwards;
@@ -62,12 +63,12 @@ impl Tracker {
         Received::New
     }
 
-    /// Whether nothing was received yet.
+    /// Returns whether nothing has been received yet.
     pub(crate) const fn is_new(&self) -> bool {
         self.last.is_none()
     }
 
-    /// Notes that `offset` is settled. False when it was so already, or never received.
+    /// Records that `offset` is settled. Returns false if it was already settled or never received.
     pub(crate) fn done(&mut self, offset: i64) -> bool {
         let Ok(index) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else { return false };
         let was_open = self.window.get_mut(index).is_some_and(|(_, done)| !std::mem::replace(done, true));
@@ -77,12 +78,12 @@ impl Tracker {
         was_open
     }
 
-    /// Messages received from the first unfinished one on: what a slow one makes this tracker remember.
+    /// Returns the number of messages received from the first unsettled one on. A slow message makes this grow.
     pub(crate) fn span(&self) -> usize {
         self.window.len()
     }
 
-    /// The low-water mark: the first unfinished message, or what follows the last one received.
+    /// Returns the low-water mark: the first unsettled offset, or the offset after the last received one.
     fn mark(&self) -> Option<NextOffset> {
         match self.window.front() {
             Some((first_unfinished, _)) => Some(NextOffset::at(*first_unfinished)),
@@ -90,30 +91,30 @@ impl Tracker {
         }
     }
 
-    /// What to commit, if it is more than what is committed already. `None` while a commit is under way: a
-    /// second one could overtake it, or be overtaken by its repetition.
+    /// Returns the offset to commit, if it is higher than the committed one. Returns `None` while a commit is in
+    /// flight, because two commits could be reordered by a retry.
     pub(crate) fn due(&self) -> Option<NextOffset> {
         if self.in_flight.is_some() { None } else { self.final_commit_due() }
     }
 
-    /// What to commit now or never, a commit under way or not: before the partition is given up.
+    /// Returns the offset to commit before the partition is released, even if another commit is in flight.
     pub(crate) fn final_commit_due(&self) -> Option<NextOffset> {
         let mark = self.mark().filter(|mark| Some(*mark) > self.floor)?;
         (Some(mark) > self.in_flight).then_some(mark)
     }
 
-    /// Notes that a commit of `next` is under way.
+    /// Records that a commit of `next` is in flight.
     pub(crate) fn committing(&mut self, next: NextOffset) {
         self.in_flight = Some(next);
     }
 
-    /// The commit under way.
+    /// Returns the commit in flight.
     pub(crate) const fn in_flight(&self) -> Option<NextOffset> {
         self.in_flight
     }
 
-    /// Notes how the commit of `next` ended. After a failure nothing is kept to be sent again: the mark is
-    /// computed anew. False when this was not the commit under way, but one that it has replaced.
+    /// Records the result of the commit of `next`. A failed commit is not resent, because the next one is computed
+    /// from the current mark. Returns false if a later commit has superseded this one.
     pub(crate) fn committed(&mut self, next: NextOffset, ok: bool) -> bool {
         if ok && self.mark().is_some_and(|mark| next <= mark) {
             self.floor = self.floor.max(Some(next));
@@ -125,7 +126,7 @@ impl Tracker {
         ours
     }
 
-    /// Notes that nothing will be heard of the commit under way.
+    /// Stops waiting for the result of the commit in flight.
     pub(crate) fn abandon_commit(&mut self) {
         self.in_flight = None;
     }
@@ -154,14 +155,14 @@ mod tests {
         Some(next.get())
     }
 
-    /// Committed is the *next* offset: after one message of offset 5, a restart reads 6, not 5 and not 7.
+    /// After the message at offset 5, a restarted consumer must read offset 6, not 5 or 7.
     #[test]
     fn commit_names_the_offset_after_the_last_settled_message() {
         let mut tracker = received([5]);
         assert_eq!(tracker.due(), None, "nothing is settled");
         assert!(tracker.done(5));
         assert_eq!(commit(&mut tracker), Some(6));
-        assert_eq!(commit(&mut tracker), None, "nothing more");
+        assert_eq!(commit(&mut tracker), None, "no further commit is due");
     }
 
     #[test]
@@ -199,11 +200,11 @@ mod tests {
         tracker.done(1);
         assert_eq!(tracker.due(), None);
         assert_eq!(tracker.final_commit_due().map(NextOffset::get), Some(2));
-        assert!(!tracker.committed(NextOffset::at(7), true), "not ours, and past the mark");
+        assert!(!tracker.committed(NextOffset::at(7), true), "a commit that was never sent must be ignored");
         assert_eq!(tracker.final_commit_due().map(NextOffset::get), Some(2));
         assert!(tracker.committed(first, false));
-        assert_eq!(commit(&mut tracker), Some(2), "not the 1 that failed");
-        assert!(!tracker.committed(first, true), "a late answer changes nothing");
+        assert_eq!(commit(&mut tracker), Some(2), "the failed commit of offset 1 must not be resent");
+        assert!(!tracker.committed(first, true), "a late response must be ignored");
         assert_eq!(tracker.due(), None);
     }
 
@@ -240,13 +241,12 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-        /// Against a model that remembers everything: whatever the broker has been told never lies past an
-        /// unfinished message and never goes back in one assignment; and when all is done, a commit brings it
-        /// to the end.
+        /// Compares the tracker with a model that remembers every offset. Also checks that, once all messages are
+        /// settled, a commit reaches the end.
         #[test]
         fn commit_never_passes_an_unsettled_message_or_goes_backwards(steps in proptest::collection::vec(step(), 0..120)) {
             let mut log_end = 0i64;
-            // What this assignment received, and whether it is done.
+            // The offsets received in this assignment, and whether each is settled.
             let mut model = BTreeMap::<i64, bool>::new();
             let mut tracker = Tracker::default();
             let (mut broker, mut confirmed) = (0i64, 0i64);
@@ -274,9 +274,9 @@ mod tests {
                             prop_assert!(unfinished.is_none_or(|first| next.get() <= first));
                             let last = model.keys().next_back().copied();
                             prop_assert!(last.is_some_and(|last| next.get() <= last + 1));
-                            prop_assert!(next.get() > confirmed, "backwards or for nothing");
+                            prop_assert!(next.get() > confirmed, "the commit does not advance the offset");
                             tracker.committing(next);
-                            // A commit can be applied and its answer be lost.
+                            // The broker can apply a commit whose response is then lost.
                             broker = if ok { next.get() } else { broker };
                             pending_commit = Some(next);
                         }

@@ -1,4 +1,4 @@
-//! Payloads behind the prefix of a schema registry: JSON Schema, Avro and Protobuf.
+//! Decodes payloads in the schema registry wire format, for JSON Schema, Avro and Protobuf.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::RwLock;
 
-/// Reads payloads as Confluent's serializers write them, by the schemas of a registry. Each schema is fetched when it is
-/// first met. Cloning gives another handle of the same.
+/// Decodes payloads that Confluent's serializers wrote, using the schemas of a registry. Each schema is fetched on
+/// first use. Clones share the schema cache.
 ///
 /// ```no_run
 /// use einmal::{Context, Failure, Identify};
@@ -43,36 +43,39 @@ struct RegistryInner {
 }
 
 impl SchemaRegistry {
-    /// Of the registry that `settings` name. It connects to nothing yet.
+    /// Creates a decoder for the registry that `settings` name, without connecting to it.
     #[must_use]
     pub fn new(settings: SrSettings) -> Self {
         let (avro, protobuf) = (AvroDecoder::new(settings.clone()), ProtoDecoder::new(settings.clone()));
         Self(Arc::new(RegistryInner { settings, types: RwLock::default(), avro, protobuf }))
     }
 
-    /// The field at `pointer` is a message's id, by its name in the schema. While the registry is away or refuses the
-    /// login, messages of a new schema wait, and spend no attempt.
+    /// Returns an ID source that reads the message ID from the field at `pointer`, using the schema's field names.
+    ///
+    /// While the registry is unavailable or refuses the login, messages with an uncached schema wait. That does not
+    /// count as an attempt.
     #[must_use]
     pub fn id_at(&self, pointer: impl Into<Arc<str>>) -> IdSource {
         let registry = self.clone();
         IdSource::decoded(pointer, move |delivery| {
             let registry = registry.clone();
-            // An id that Protobuf has left out is none: many messages would share its 0.
+            // Skip Protobuf defaults, because all messages without an ID would otherwise share the ID 0.
             async move { registry.decode(&delivery, false).await }
         })
     }
 
-    /// The payload as `T`. JSON is not checked against its schema.
+    /// Decodes the payload as `T`. JSON is not validated against its schema.
     ///
     /// # Errors
-    /// A rejection when it can't be read; a failure that is tried again while the registry is away.
+    /// Returns a rejection if the payload can't be decoded, and a retryable failure while the registry is
+    /// unavailable.
     pub async fn read<T: DeserializeOwned>(&self, context: &Context) -> Result<T, Failure> {
         let reject = |reason: &str| Failure::reject(format!("the payload can't be read: {reason}"));
         match self.decode(context.delivery(), true).await {
             Ok(value) => serde_json::from_value(value).map_err(|error| match error.to_string() {
-                // Other errors repeat a value.
+                // Only this error is safe to show, because the others can quote a value from the payload.
                 message if message.starts_with("missing field `") => reject(&message),
-                _ => reject("a value is not of the type that is wanted"),
+                _ => reject("a value does not have the expected type"),
             }),
             Err(Undecoded::Unreadable(reason)) => Err(reject(&reason)),
             Err(Undecoded::NotNow(reason)) => Err(Failure::retry(reason.to_string())),
@@ -82,7 +85,7 @@ impl SchemaRegistry {
     async fn decode(&self, delivery: &Delivery, with_defaults: bool) -> Result<Value, Undecoded> {
         let (RegistryInner { avro, protobuf, .. }, payload) = (&*self.0, delivery.payload().map(AsRef::as_ref));
         let BytesResult::Valid(id, content) = get_bytes_result(payload) else {
-            return Err(Undecoded::Unreadable("it has no prefix of a schema registry".to_owned()));
+            return Err(Undecoded::Unreadable("it has no schema registry prefix".to_owned()));
         };
         let decoded = match self.type_of(id).await? {
             SchemaType::Json => Ok(einmal::json::read(content).ok()),
@@ -97,7 +100,7 @@ impl SchemaRegistry {
         };
         match decoded {
             Ok(Some(value)) => Ok(value),
-            // The client keeps what went wrong with a schema, and nothing that did with a payload.
+            // The decoders cache schema errors but not payload errors, so a cached error is not the message's fault.
             Err(error) if error.retriable || error.cached => {
                 avro.remove_errors_from_cache();
                 protobuf.remove_errors_from_cache();
@@ -115,7 +118,7 @@ impl SchemaRegistry {
         }
         match Box::pin(get_schema_by_id(id, &self.0.settings)).await {
             Ok(schema) => Ok(self.0.types.write().await.entry(id).or_insert(schema.schema_type).clone()),
-            // Any other 404 is of a wrong address, for which no message is to blame.
+            // Any other 404 means that the registry's address is wrong, which is not the message's fault.
             Err(error) if error.cause.as_ref().is_some_and(|cause| cause.contains("error_code: 40403")) => {
                 Err(Undecoded::Unreadable(format!("the registry does not know its schema {id}")))
             }
@@ -124,12 +127,13 @@ impl SchemaRegistry {
     }
 }
 
-/// Without its cause, which can hold the address.
+/// Returns the error for a schema that can't be fetched. It omits the cause, which can contain the registry's
+/// address.
 fn unavailable(id: u32, error: &SRCError) -> Undecoded {
-    Undecoded::NotNow(NotNow::new(format!("the schema {id} can't be had: {}", error.error)))
+    Undecoded::NotNow(NotNow::new(format!("the schema {id} could not be fetched: {}", error.error)))
 }
 
-/// Its settings can hold a password.
+/// Hides the settings, because they can contain a password.
 impl fmt::Debug for SchemaRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SchemaRegistry").finish_non_exhaustive()

@@ -1,4 +1,5 @@
-//! Both ends of what lies between the worker and the thread that talks to the broker.
+//! The connection between the poll thread and the worker: a queue of deliveries in one direction, and acks and
+//! commands in the other.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,7 +17,7 @@ use tokio::sync::Notify;
 use crate::client::probe;
 use crate::offsets::NextOffset;
 
-/// Which partition.
+/// Identifies a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct TopicPartition {
     pub(crate) topic: Arc<str>,
@@ -29,11 +30,11 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// One assignment of one partition: no two ever share a number.
+/// Identifies one assignment of one partition. Epoch numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Epoch(pub(crate) u64);
 
-/// Which delivery.
+/// Identifies a delivery within an assignment.
 #[derive(Clone, Debug)]
 pub(crate) struct Ticket {
     pub(crate) tp: Arc<TopicPartition>,
@@ -41,14 +42,14 @@ pub(crate) struct Ticket {
     pub(crate) offset: i64,
 }
 
-/// What the thread that talks to the broker is told.
+/// A message to the poll thread.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// A delivery was given back unsettled.
+    /// A delivery was dropped without being settled.
     Dropped(Ticket),
-    /// How the commit of one partition ended.
+    /// The result of the commit for one partition.
     Committed { tp: Arc<TopicPartition>, epoch: Epoch, next: NextOffset, error: Option<RDKafkaErrorCode> },
-    /// What the broker answered to a question: whether it did, and which of the missing topics are there.
+    /// The metadata thread's response: whether the broker responded, and which missing topics exist now.
     Metadata { is_reachable: bool, found_topics: Vec<String> },
     /// The metadata of a partition's committed offset if it has one, or an error if the lookup failed.
     LookedUp { tp: Arc<TopicPartition>, epoch: Epoch, result: Result<Option<String>, ()> },
@@ -56,20 +57,20 @@ pub(crate) enum Command {
     Cluster(String),
     /// The probe's response.
     Probed(probe::Response),
-    /// There is room, or much is settled: look for what can be handed out.
+    /// The queue has capacity again, or many deliveries were settled, so more can be dispatched.
     CapacityFreed,
-    /// The client has something to be polled for.
+    /// The client has events to poll.
     Poll,
-    /// Hand out nothing more.
+    /// Stop dispatching.
     StopIntake,
-    /// Commit, leave the group and end, within this budget.
+    /// Commit, leave the group and stop, within this timeout.
     Close(Duration),
 }
 
-/// The thread is woken when so many are settled.
+/// The poll thread is woken when this many settled deliveries have accumulated.
 const WAKE_THRESHOLD: usize = 128;
 
-/// The way back from what is handed out. Cloning gives another handle of the same.
+/// Reports settled and dropped deliveries to the poll thread. Clones share the same buffer.
 #[derive(Clone, Debug)]
 pub(crate) struct AckSender(Arc<AckSenderInner>);
 
@@ -88,22 +89,24 @@ impl AckSender {
         self.0.settled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What has been settled since the last call. Nothing wakes the thread for a single one, which would cost
-    /// more than all else that is done for a message: it looks often enough for its commits, and is woken for
-    /// every [`WAKE_THRESHOLD`], so that the worker does not wait for that look.
+    /// Returns the deliveries that were settled since the last call.
+    ///
+    /// A single settle does not wake the poll thread, because that would cost more than all other work for a message.
+    /// The thread polls often enough for its commits, and is woken at [`WAKE_THRESHOLD`] so that a fast worker does
+    /// not wait for it.
     pub(crate) fn take_settled(&self) -> Vec<Ticket> {
         std::mem::take(&mut *self.settled())
     }
 }
 
-/// The right to settle one message: its offset may be committed once all before it are settled too.
+/// The handle that settles one message. Its offset is committed once all earlier messages are settled too.
 #[derive(Debug)]
 pub struct KafkaAck {
     ticket: Option<Ticket>,
     round: Arc<DispatchRound>,
 }
 
-/// What all deliveries share that are handed out of a partition until it is called in.
+/// The state shared by the deliveries of a partition that are dispatched between two recalls.
 #[derive(Debug)]
 pub(crate) struct DispatchRound {
     pub(crate) assignment: Assignment,
@@ -137,15 +140,16 @@ impl Ack for KafkaAck {
 impl Drop for KafkaAck {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket.take() {
-            // At once: what comes behind it in its partition must not be handed out before it.
+            // Cancel immediately, so that no later message of the partition is delivered before this one.
             self.round.assignment.closing.cancel();
-            // No receiver: the consumer has ended, and the message will be delivered again.
+            // If the send fails, the consumer has stopped and the broker will redeliver the message.
             let _ = self.round.acks.0.commands.send(Command::Dropped(ticket));
         }
     }
 }
 
-/// What waits for the worker. Unlike a channel's, its entries can be taken back when their partition is lost.
+/// The deliveries that wait for the worker. Unlike with a channel, entries can be removed when their partition is
+/// revoked.
 #[derive(Debug)]
 pub(crate) struct DeliveryQueue {
     waiting: Mutex<QueueState>,
@@ -158,11 +162,11 @@ pub(crate) struct DeliveryQueue {
 struct QueueState {
     deliveries: VecDeque<Incoming<KafkaAck>>,
     bytes: usize,
-    /// The thread wants to hear of room.
+    /// Whether the poll thread must be woken when there is capacity again.
     wake_on_capacity: bool,
-    /// Nothing will come any more.
+    /// Whether the consumer has stopped.
     ended: bool,
-    /// Nothing will be taken any more.
+    /// Whether the source was dropped.
     abandoned: bool,
 }
 
@@ -178,14 +182,14 @@ impl DeliveryQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        // Nothing panics while it holds the lock, so there is no half-done change to be afraid of.
+        // No code panics while it holds the lock, so the state is always consistent.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds what `take` gives for the room that there is, and wakes the worker once for all of it.
+    /// Adds the deliveries that `take` returns for the free capacity, and wakes the worker once.
     ///
-    /// When that fills it, [`Command::CapacityFreed`] is sent as soon as less than half is used: sent with the next taking, it would
-    /// wake the thread for each single message.
+    /// If the queue is then full, [`Command::CapacityFreed`] is sent once it is less than half full. Sending it for
+    /// the first free slot would wake the poll thread for every message.
     pub(crate) fn fill(&self, take: impl FnOnce(Amount) -> Vec<Incoming<KafkaAck>>) {
         let mut waiting = self.lock();
         if waiting.ended || waiting.abandoned {
@@ -203,7 +207,7 @@ impl DeliveryQueue {
         }
     }
 
-    /// Takes back what `belongs` says belongs to a lost partition.
+    /// Removes and drops the deliveries whose position matches `belongs`.
     pub(crate) fn remove_if(&self, belongs: impl Fn(&Position) -> bool) {
         let mut waiting = self.lock();
         let all = std::mem::take(&mut waiting.deliveries);
@@ -214,20 +218,20 @@ impl DeliveryQueue {
         drop(removed);
     }
 
-    /// Ends the source, and takes back what still waits.
+    /// Ends the source, and drops the waiting deliveries.
     pub(crate) fn end(&self) {
         self.lock().ended = true;
         self.remove_if(|_| true);
         self.filled.notify_one();
     }
 
-    /// Whether nobody takes anything any more.
+    /// Returns whether the source was dropped.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.lock().abandoned
     }
 }
 
-/// The deliveries of a consumer, for the worker.
+/// The stream of deliveries from a [`KafkaConsumer`](crate::KafkaConsumer).
 #[derive(Debug)]
 pub struct KafkaSource {
     pub(crate) queue: Arc<DeliveryQueue>,
@@ -235,7 +239,8 @@ pub struct KafkaSource {
 }
 
 impl KafkaSource {
-    /// The next that is wanted still. What is called in is given back instead, and comes again in its order.
+    /// Returns the next delivery, `Some(None)` if the source has ended, or `None` if the queue is empty. Recalled
+    /// deliveries are dropped here, and redelivered in order later.
     fn take(&self) -> Option<Option<Incoming<KafkaAck>>> {
         let DeliveryQueue { max_len, max_bytes, .. } = &*self.queue;
         let mut recalled = Vec::new();
@@ -264,7 +269,7 @@ impl Source for KafkaSource {
 
     async fn next(&mut self) -> Option<Incoming<KafkaAck>> {
         loop {
-            // Nothing is taken that is not returned at once, so that nothing is lost when this is dropped.
+            // This is cancel safe, because there is no await between taking a delivery and returning it.
             match self.take() {
                 Some(next) => return next,
                 None => self.queue.filled.notified().await,
@@ -310,7 +315,7 @@ mod tests {
         let settled: Vec<_> = acks.take_settled().into_iter().map(|ticket| ticket.offset).collect();
         assert_eq!(settled, [7]);
         assert!(acks.take_settled().is_empty());
-        // But for many at once, which the worker could wait for.
+        // Many settles do wake the thread, because the worker could be waiting for capacity.
         let wakeups = |count| {
             (0..count).for_each(|offset| incoming(offset, &acks).ack.settle());
             std::iter::from_fn(|| received.try_recv().ok()).count()

@@ -1,4 +1,4 @@
-//! Joins a member of a consumer group to Einmal's worker.
+//! [`KafkaWorker`], which connects a Kafka consumer to Einmal's worker.
 
 use std::sync::Arc;
 
@@ -15,31 +15,31 @@ use crate::config::KafkaConfig;
 use crate::dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 use crate::error::KafkaError;
 
-/// Why a [`KafkaWorker`] can't be built.
+/// The reason why a [`KafkaWorker`] or a [`KafkaDestination`](crate::KafkaDestination) can't be built.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KafkaBuildError {
-    /// A setting is out of its bounds, or contradicts another.
+    /// A setting is out of range, or contradicts another.
     #[error(transparent)]
     Setting(#[from] InvalidSetting),
-    /// The producer of dead letters can't be made.
+    /// The producer can't be created.
     #[error(transparent)]
     Kafka(#[from] KafkaError),
 }
 
-/// Why a [`KafkaWorker`] stopped by itself.
+/// The error with which a [`KafkaWorker`] stopped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KafkaWorkerError {
-    /// The consumer could not start or could not go on, or did not close.
+    /// The consumer could not start, failed permanently, or did not close in time.
     #[error(transparent)]
     Kafka(#[from] KafkaError),
-    /// The worker could not go on.
+    /// The worker failed permanently.
     #[error(transparent)]
     Worker(#[from] WorkerError),
 }
 
-/// Consumes topics, and runs a handler once for each message id.
+/// Consumes topics, and runs a handler once for each message ID.
 #[derive(Debug)]
 pub struct KafkaWorker {
     config: KafkaConfig,
@@ -49,24 +49,24 @@ pub struct KafkaWorker {
 }
 
 impl KafkaWorker {
-    /// Begins with the settings of the consumer.
+    /// Returns a builder for a worker with these consumer settings.
     pub fn builder(config: KafkaConfig) -> KafkaWorkerBuilder {
         KafkaWorkerBuilder::new(config, WorkerConfig::default())
     }
 
-    /// Joins the group and works until `shutdown` is cancelled, which gives what runs the time to end, commits
-    /// and leaves the group. A worker runs once.
+    /// Joins the group and processes messages until `shutdown` is cancelled. It then lets running handlers finish,
+    /// commits, and leaves the group. A worker can run only once.
     ///
-    /// The settings of its topics are read in the background, and a warning logged of each that keeps messages
-    /// for longer than the policy's retention, and of a topic for dead letters that is not there.
+    /// The topics' settings are checked in the background. A warning is logged for each topic that retains messages
+    /// for longer than the policy retains outcomes, and for each missing dead-letter topic.
     ///
     /// # Errors
-    /// When the consumer can't start, when it or the store has failed for good, or when the consumer did not
-    /// close in time. Nothing that is not settled is lost.
+    /// Fails if the consumer can't start, if the consumer or the store fails permanently, or if the consumer does not
+    /// close in time. No unsettled message is lost.
     ///
     /// # Cancel safety
-    /// Dropping the future stops all handlers, and the consumer leaves its group in the background; claims are
-    /// not given back. Cancel `shutdown` instead.
+    /// Dropping the future stops all handlers without releasing their claims, and the consumer leaves its group in
+    /// the background. Cancel `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
         let health = self.worker.health().clone();
         let worker_settings = (self.expected.clone(), self.limits);
@@ -80,22 +80,24 @@ impl KafkaWorker {
         self.worker.run_member(source, consumer, shutdown).await
     }
 
-    /// How worker and consumer are.
+    /// Returns the health of the worker and its consumer.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         self.worker.health()
     }
 
-    /// What has been answered so far.
+    /// Returns the counts of the deliveries so far, by result.
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.worker.summary()
     }
 }
 
-/// Builds a [`KafkaWorker`]. Its scope is the consumer group, unless you set another; and the topics of its dead
-/// letters are not consumed when a pattern finds them. Without any, what is given up stops its partition's offset,
-/// unless the store [keeps it](WorkerBuilder::keep_letters).
+/// Builds a [`KafkaWorker`].
+///
+/// The default scope is the consumer group. Dead-letter topics are not consumed, even if a pattern matches them.
+/// Without a dead-letter topic, a message that fails permanently blocks its partition's offset, unless [the store
+/// retains dead letters](WorkerBuilder::keep_letters).
 pub type KafkaWorkerBuilder = WorkerBuilder<KafkaConfig>;
 
 impl Adapter for KafkaConfig {

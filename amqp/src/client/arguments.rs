@@ -1,12 +1,13 @@
-//! What the broker says of queues that it was not asked to make, against what the worker relies on.
+//! Reads the arguments of a queue that Einmal did not declare, and compares them with the worker's expectations.
 //!
-//! A queue can give up a message before Einmal does, and delete it. That is worth a warning before it happens, and
-//! nothing else: a broker that does not tell holds nothing up.
+//! A queue can drop a message before Einmal would dead-letter it. That only causes a warning, and a broker that does
+//! not reveal the arguments blocks nothing.
 //!
-//! The protocol does not tell the arguments of a queue. But a declaration that differs from a queue that is there is
-//! refused in words that name the first difference, with the queue's own value. That is taken over, and asked again,
-//! until all is equal. No queue is made by it: one argument in it is for streams alone, so that it is not compared with
-//! a queue of another kind, and forbids to make one.
+//! AMQP has no call that returns a queue's arguments. But the broker rejects a declaration that differs from the
+//! existing queue, and its error names the first difference with the queue's value. This module adopts that value and
+//! declares again, until the declaration matches. It never creates a queue, because the declaration includes a guard
+//! argument that is valid only for streams. The broker ignores that argument when it compares queues of other types,
+//! and refuses to create a queue with it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,17 +25,18 @@ use crate::client::subscription::WhenUnused;
 use crate::client::wire::Wire;
 use crate::config::{AmqpConfig, short};
 
-/// What keeps a declaration from making a queue: also one for which it is meant, for this is no time.
+/// The argument that prevents a declaration from creating a queue. Its value is no valid age, so it can't create a
+/// stream either.
 const GUARD: (&str, &str) = ("x-max-age", "1einmal");
-/// More than the arguments that a queue can have.
+/// This exceeds the number of arguments that a queue can have.
 const MAX_PROBES: usize = 30;
 
-/// What a worker relies on.
+/// The worker's settings that the queue is checked against.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expectations {
     attempts: u32,
     max_run: Duration,
-    /// All back-offs of one message, at their longest.
+    /// The maximum total backoff of one message.
     total_backoff: Duration,
 }
 
@@ -45,26 +47,26 @@ impl Expectations {
         Self { attempts: rules.max_failures.max(rules.max_crashes), max_run: policy.max_run(), total_backoff }
     }
 
-    /// What is wrong where order is kept, and the broker takes messages back after `timeout`.
+    /// Returns a warning if an ordered message's retries can outlast the broker's consumer `timeout`.
     pub(crate) fn check_ordered_backoff(self, timeout: Duration) -> Option<String> {
         (self.total_backoff >= timeout).then(|| {
             format!(
-                "a message that fails keeps its place in the order for up to {:?}, and the broker takes all messages \
-                 back after {timeout:?}: raise its consumer_timeout, or shorten the back-off",
+                "a failing message blocks the ordered messages behind it for up to {:?}, but the broker requeues all \
+                 messages after {timeout:?}. Raise its consumer_timeout, or shorten the backoff",
                 self.total_backoff
             )
         })
     }
 
-    /// What is wrong with a queue of these arguments.
+    /// Returns the warnings for a queue with these arguments.
     fn check_arguments(self, arguments: &Arguments) -> Vec<String> {
         let number = |name| number(arguments, name);
         let mut warnings = Vec::new();
         let limit = number("x-delivery-limit");
         if let Some(limit) = limit.filter(|limit| *limit < self.attempts.into()) {
             warnings.push(format!(
-                "the queue gives a message up after {limit} returns, and the worker after {} attempts: the broker can \
-                 be first, and then knows nothing of attempts. Raise x-delivery-limit",
+                "the queue drops a message after {limit} returns, but the worker allows {} attempts. The broker may \
+                 drop a message that still has attempts left. Raise x-delivery-limit",
                 self.attempts
             ));
         }
@@ -72,15 +74,15 @@ impl Expectations {
         let deletes: Vec<_> = deletes.chain(drop_head_limits(arguments)).collect();
         if !deletes.is_empty() && !arguments.contains_key("x-dead-letter-exchange") {
             warnings.push(format!(
-                "the queue has no dead-letter exchange, so that the broker deletes what it gives up by {}. Give the \
-                 queue x-dead-letter-exchange",
+                "the queue has no dead-letter exchange, so the broker deletes the messages that are dropped by {}. \
+                 Give the queue x-dead-letter-exchange",
                 deletes.join(", ")
             ));
         }
         let timeout = number("x-consumer-timeout").map(Duration::from_millis);
         if let Some(timeout) = timeout.filter(|timeout| *timeout <= self.max_run) {
             warnings.push(format!(
-                "the queue takes a message back after {timeout:?}, and a handler may run for {:?}. Raise \
+                "the queue requeues a message after {timeout:?}, but a handler may run for {:?}. Raise \
                  x-consumer-timeout, or give the worker's policy a shorter max_run",
                 self.max_run
             ));
@@ -89,22 +91,22 @@ impl Expectations {
     }
 }
 
-/// What a queue says that the consumer goes by.
+/// The properties of the queue that affect how the consumer behaves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueProperties {
-    /// How often it delivers a message once more.
+    /// The delivery limit.
     pub(crate) deliveries: Limit,
-    /// After which it takes back what is not acknowledged.
+    /// The time after which the broker requeues unacknowledged messages (`x-consumer-timeout`).
     pub(crate) timeout: Option<Duration>,
-    /// It drops messages when it is full.
+    /// Whether the queue drops its oldest messages when it is full.
     pub(crate) drops: bool,
-    /// It gives its messages to one consumer at a time.
+    /// Whether the queue has a single active consumer, if that is known.
     pub(crate) single_active: Option<bool>,
     pub(crate) when_unused: WhenUnused,
 }
 
-/// Reads the queue's arguments, and lists those that are not as `expected`. If they can't be read, the precautions of
-/// the `previous` result stay in force.
+/// Reads the queue's arguments, and returns its properties with warnings for anything that is not as `expected`. If
+/// the arguments can't be read, the precautions from the `previous` result stay in force.
 pub(crate) async fn read_queue(
     broker: &Broker,
     connection: &Connection,
@@ -114,7 +116,7 @@ pub(crate) async fn read_queue(
 ) -> (QueueProperties, Vec<String>) {
     let queue = &*config.queue;
     let Some((arguments, is_auto_delete)) = probe(broker, connection, config, queue).await else {
-        tracing::debug!(queue, "the broker does not tell the arguments of the queue");
+        tracing::debug!(queue, "the queue's arguments could not be read from the broker");
         let (single_active, when_unused) = (None, WhenUnused::KeepConsumer);
         let known = match previous {
             Some(known) => QueueProperties { single_active, when_unused: known.when_unused.max(when_unused), ..known },
@@ -128,7 +130,7 @@ pub(crate) async fn read_queue(
     let warnings = expected.map(|expected| expected.check_arguments(&arguments)).unwrap_or_default();
     tracing::debug!(queue, ?arguments, "read the arguments of the queue");
     let deliveries = match arguments.get("x-delivery-limit") {
-        // A negative one is none.
+        // A negative value means no limit.
         Some(limit) => Limit::Declared(limit.parse().unwrap_or(u64::MAX)),
         None => default_deliveries(broker).await,
     };
@@ -150,7 +152,7 @@ pub(crate) async fn read_queue(
     (QueueProperties { deliveries, timeout, drops, single_active, when_unused }, warnings)
 }
 
-/// What quorum queues have that say nothing else.
+/// Returns the delivery limit of a quorum queue without `x-delivery-limit`, which depends on the broker's version.
 async fn default_deliveries(broker: &Broker) -> Limit {
     let is_old = Wire::version(broker).await.is_ok_and(|version| !is_at_least(&version, (4, 0)));
     Limit::Assumed((!is_old).then_some(delivery_limit::DEFAULT))
@@ -159,7 +161,7 @@ async fn default_deliveries(broker: &Broker) -> Limit {
 /// The arguments of a queue, as text.
 pub(crate) type Arguments = BTreeMap<String, String>;
 
-/// The bounds at which the queue drops its oldest message for each new one.
+/// Returns the names of the length limits at which the queue drops its oldest message for each new one.
 pub(crate) fn drop_head_limits(arguments: &Arguments) -> impl Iterator<Item = &'static str> {
     let drops = arguments.get("x-overflow").is_none_or(|overflow| overflow == "drop-head");
     ["x-max-length", "x-max-length-bytes"]
@@ -177,7 +179,7 @@ pub(crate) async fn is_missing(broker: &Broker, connection: &Connection, queue: 
     matches!(refusal, Some(Err((AMQPSoftError::NOTFOUND, _))))
 }
 
-/// The queue's arguments and whether it is auto-delete, if the broker tells them in words that are understood.
+/// Returns the queue's arguments and whether it is auto-delete, or `None` if the broker's errors can't be parsed.
 pub(crate) async fn probe(
     broker: &Broker,
     connection: &Connection,
@@ -214,7 +216,8 @@ pub(crate) async fn probe(
     None
 }
 
-/// Declares on a channel of its own, which ends by a refusal. `None` when nothing is told.
+/// Declares the queue on a new channel, because a rejection closes the channel. Returns `None` if the broker neither
+/// accepts the declaration nor responds with a channel error.
 async fn declare(
     broker: &Broker,
     connection: &Connection,
@@ -239,8 +242,8 @@ async fn declare(
     }
 }
 
-/// Which argument differs, and the queue's own value, out of words like `inequivalent arg 'x-message-ttl' for queue 'q'
-/// in vhost '/': received none but current is the value '1000' of type 'signedint'`.
+/// Parses the differing argument and the queue's value from an error such as `inequivalent arg 'x-message-ttl' for
+/// queue 'q' in vhost '/': received none but current is the value '1000' of type 'signedint'`.
 fn parse_mismatch<'a>(reply_text: &'a str, queue: &str, vhost: &str) -> Option<(&'a str, Option<AMQPValue>)> {
     let (_, rest) = reply_text.split_once("inequivalent arg '")?;
     let (name, rest) = rest.split_once(&format!("' for queue '{queue}' in vhost '{vhost}': received "))?;
@@ -248,7 +251,7 @@ fn parse_mismatch<'a>(reply_text: &'a str, queue: &str, vhost: &str) -> Option<(
     if current == "none" {
         return Some((name, None));
     }
-    // With its type only when there was no value to compare it with.
+    // The broker includes the type only if the declaration had no value for the argument.
     let typed = current.strip_prefix("the value ").and_then(|typed| typed.rsplit_once(" of type "));
     let (value, kind) = typed.unwrap_or((current, "''"));
     let value = value.strip_prefix('\'')?.strip_suffix('\'')?;
@@ -342,7 +345,7 @@ mod tests {
         let good: [&[(&str, &str)]; 5] = [
             &[],
             &[exchange, ("x-delivery-limit", "5"), ("x-message-ttl", "1")],
-            // Without a limit.
+            // A negative value means no limit.
             &[("x-delivery-limit", "-1")],
             &[("x-max-length", "10"), ("x-overflow", "reject-publish")],
             &[("x-consumer-timeout", "60001")],

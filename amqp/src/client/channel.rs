@@ -1,5 +1,5 @@
-//! One channel of the consumer, from its connection to its end: the one place where deliveries are received and
-//! acknowledged.
+//! The life of one consumer channel, from connecting to closing. This is the only place where the consumer's
+//! deliveries are received and acknowledged.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -35,17 +35,17 @@ use crate::message;
 use crate::names;
 use crate::source::{AmqpAck, Generation, DeliveryQueue, AckContext};
 
-/// The name of the consumer's trouble in the health.
+/// The health issue of a consumer that is not subscribed to its queue.
 pub(crate) const CONSUMER: &str = "consumer";
-/// The name of the trouble with a message that can be neither read nor put aside.
+/// The health issue of a message that can be neither parsed nor dead-lettered.
 pub(crate) const UNREADABLE: &str = "unreadable";
-/// How long a settled message behind an unsettled one waits for that, so that both go in one acknowledgement. It waits
-/// for one to two of these.
+/// A settled delivery behind an unsettled one waits for one to two of these intervals, so that one ack can cover
+/// both.
 const STRAGGLER_INTERVAL: Duration = Duration::from_millis(4);
-/// When a delivery that was given back unsettled is offered again.
+/// A delivery that was dropped unsettled is redelivered to the worker after this time.
 const REDELIVERY_DELAY: Duration = Duration::from_secs(1);
 
-/// All that a channel is served with.
+/// The state of a consumer, which outlives its channels.
 pub(crate) struct ConsumerState {
     pub(crate) broker: Broker,
     pub(crate) config: AmqpConfig,
@@ -65,19 +65,19 @@ pub(crate) struct ConsumerState {
     pub(crate) health: HealthCell,
 }
 
-/// Why a channel is not served any more.
+/// The reason why a channel has ended.
 pub(crate) enum ChannelEnd {
-    /// All that was settled is acknowledged.
+    /// The consumer shut down gracefully, and all settled deliveries are acknowledged.
     Shutdown,
-    /// Another will do.
+    /// The channel was lost, and the consumer should reconnect.
     Lost(ChannelError),
-    /// Another would end the same.
+    /// A new channel would fail in the same way.
     Fatal(AmqpError),
 }
 
 type AckFuture = BoxFuture<'static, Result<(), BrokerError>>;
 
-/// What one channel has delivered.
+/// The state of one channel's deliveries.
 struct ChannelDeliveries {
     generation: Arc<Generation>,
     assignment: Assignment,
@@ -91,13 +91,13 @@ struct ChannelDeliveries {
     rescuing: Option<JoinHandle<()>>,
     /// The backups that unsettled deliveries may have, by tag.
     backups: HashMap<u64, BackupId>,
-    /// Given back unsettled, to be offered again then.
+    /// The deliveries that were dropped unsettled, to be redelivered to the worker at `redeliver_at`.
     dropped: Vec<(u64, Delivery)>,
     redeliver_at: Instant,
 }
 
 impl ConsumerState {
-    /// Connects, and serves a channel until it ends.
+    /// Connects, and consumes on one channel until it ends.
     pub(crate) async fn serve(&self) -> ChannelEnd {
         let connection = match self.broker.connect("consuming").await {
             Ok(connection) => connection,
@@ -134,7 +134,8 @@ impl ConsumerState {
         }
     }
 
-    /// A broker that does not delay what it is given back would deliver it again at once, without end.
+    /// Checks that the broker supports delayed retries, if they are configured. Otherwise it would redeliver requeued
+    /// messages immediately, in an endless loop.
     async fn check_delays(&self) -> Result<(), ChannelEnd> {
         if !self.config.delays.as_ref().is_some_and(Delays::uses_broker_delays) {
             return Ok(());
@@ -147,7 +148,7 @@ impl ConsumerState {
             return Ok(());
         }
         let problem =
-            format!("the broker is RabbitMQ {version}, and delays messages by itself only from 4.3 on");
+            format!("the broker is RabbitMQ {version}, but `Delays::by_the_broker` needs 4.3 or later");
         Err(ChannelEnd::Fatal(AmqpError::new(AmqpErrorKind::Queues, problem)))
     }
 
@@ -156,7 +157,7 @@ impl ConsumerState {
         let channel = self.broker.with_timeout(connection.create_channel()).await?;
         let monitor_channel = self.broker.with_timeout(connection.create_channel()).await?;
         Box::pin(self.inspect(&monitor_channel)).await?;
-        // Before it consumes: else the broker hands out all that it has.
+        // Set the prefetch before subscribing, or the broker would deliver the whole queue.
         let prefetch = self.ack_context.window.open();
         self.broker.with_timeout(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
         let subscription = Arc::new(Subscription::new(prefetch));
@@ -164,8 +165,8 @@ impl ConsumerState {
 
         let mut deliveries = ChannelDeliveries {
             generation: Arc::new(Generation::new(Arc::clone(queue))),
-            // It closes and is never lost: a handler that runs when its channel ends goes on, and its outcome answers
-            // the copy that the broker delivers.
+            // This assignment is closed but never marked as lost. A running handler continues when its channel ends,
+            // and its outcome makes the broker's redelivery a duplicate.
             assignment: Assignment::default(),
             acks: Acks::default(),
             delivery_limit: self.delivery_limit(),
@@ -187,7 +188,7 @@ impl ConsumerState {
         deliveries.assignment.closing.cancel();
         self.intake.clear();
         match ended {
-            // The stream of deliveries knows best why.
+            // Prefer the error from the delivery stream, which is the most specific one.
             Err(lost) => {
                 Err(OptionFuture::from(deliveries.consumer.as_mut().map(consumer_error)).await.flatten().unwrap_or(lost))
             }
@@ -195,7 +196,7 @@ impl ConsumerState {
         }
     }
 
-    /// Hands out and acknowledges until it is told to end, or can't go on.
+    /// Dispatches deliveries and sends acks until shutdown or an error.
     async fn work(&self, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
         let (intake, all) = (&self.stopping.intake, &self.stopping.all);
         let mut sending: Option<AckFuture> = None;
@@ -222,8 +223,8 @@ impl ConsumerState {
                     let late = deliveries.acks.take_stragglers();
                     sending = (!late.is_empty()).then(|| self.send_acks(late));
                 }
-                // Not cancelled at the broker: it would give what comes next to another consumer before it has back what
-                // this one never began, and that is the queue's order.
+                // Don't cancel the subscription. The broker would deliver later messages to another consumer before
+                // it has this one's unstarted messages back, which would break the queue's order.
                 () = intake.cancelled(), if consuming => {
                     consuming = false;
                     self.intake.end();
@@ -250,7 +251,7 @@ impl ConsumerState {
         }
     }
 
-    /// Hands out `next`, and all deliveries that have already arrived, which the prefetch bounds.
+    /// Dispatches `next` and all deliveries that have already arrived. The prefetch limits their number.
     fn receive(&self, mut next: Option<lapin::Result<Native>>, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
         while let Some(native) = next {
             self.dispatch(native?, deliveries)?;
@@ -259,7 +260,8 @@ impl ConsumerState {
             };
             next = more;
         }
-        // The subscription forgets a consumer before it cancels it. Otherwise the broker has ended it.
+        // The subscription clears its tag before it cancels a consumer. If the tag is still set, the broker
+        // cancelled.
         let ended = deliveries.consumer.take().map(|consumer| consumer.tag());
         if ended == deliveries.subscription.tag() { Err(ChannelError::Cancelled) } else { Ok(()) }
     }
@@ -296,7 +298,7 @@ impl ConsumerState {
         self.intake.push(self.incoming(tag, delivery, deliveries));
     }
 
-    /// Takes in what became of deliveries; how many.
+    /// Records the deliveries that were settled, requeued or dropped since the last call, and returns their number.
     fn apply_ack_events(&self, deliveries: &mut ChannelDeliveries) -> usize {
         let events = deliveries.generation.take();
         self.ack_context
@@ -305,7 +307,7 @@ impl ConsumerState {
         let count = events.settled.len() + events.returned.len() + events.dropped.len();
         deliveries.subscription.count_settled(events.settled.len() + events.returned.len());
         events.settled.iter().filter_map(|tag| deliveries.backups.remove(tag)).for_each(|id| self.rescue.release(id));
-        // A message that goes back to the broker keeps its backup.
+        // A requeued message keeps its backup.
         events.returned.iter().for_each(|(tag, _)| _ = deliveries.backups.remove(tag));
         events.settled.into_iter().for_each(|tag| deliveries.acks.settle(tag));
         events.returned.into_iter().for_each(|(tag, failed)| deliveries.acks.requeue(tag, failed));
@@ -316,7 +318,7 @@ impl ConsumerState {
         count
     }
 
-    /// Writes what became of these deliveries. It is not known whether it arrives.
+    /// Returns a future that writes these acks. AMQP does not confirm that an ack has arrived.
     fn send_acks(&self, ready: Vec<PendingAck<Acker>>) -> AckFuture {
         let (queue, broker) = (Arc::clone(&self.config.queue), self.broker.clone());
         async move {
@@ -324,7 +326,8 @@ impl ConsumerState {
                 match kind {
                     AckKind::Single => ack.ack(BasicAckOptions { multiple: false }).await,
                     AckKind::Multiple => ack.ack(BasicAckOptions { multiple: true }).await,
-                    // From RabbitMQ 4.3 on only a reject counts: towards a longer delay, and towards the queue's limit.
+                    // Since RabbitMQ 4.3, only a reject increases the retry delay and counts towards the delivery
+                    // limit.
                     AckKind::Reject => ack.reject(BasicRejectOptions { requeue: true }).await,
                     AckKind::Nack => ack.nack(BasicNackOptions { multiple: false, requeue: true }).await,
                 }
@@ -343,7 +346,7 @@ impl ConsumerState {
     }
 }
 
-/// What the stream of deliveries says of its end, if it says so soon.
+/// Returns the error with which the delivery stream ends, if it does so within a short time.
 async fn consumer_error(consumer: &mut Consumer) -> Option<ChannelError> {
     let end = async {
         loop {

@@ -1,4 +1,4 @@
-//! Why a channel ended that nobody wanted to end.
+//! The reasons why a consumer's channel ends before shutdown.
 
 use std::time::Duration;
 
@@ -7,21 +7,21 @@ use lapin::ErrorKind;
 use crate::client::connection::BrokerError;
 use crate::client::unreadable;
 
-/// An argument of consumers, which a stream does not know.
+/// A consumer argument that only streams reject, which is how they are detected.
 pub(crate) const PRIORITY: &str = "x-priority";
 
-/// Why a channel ended that nobody wanted to end.
+/// The reason why a channel ended before shutdown.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChannelError {
     #[error(transparent)]
     Broker(#[from] BrokerError),
-    #[error("the broker ended the consumer; the queue may be deleted, or its node down")]
+    #[error("the broker cancelled the consumer; the queue may have been deleted, or its node may be down")]
     Cancelled,
-    #[error("the broker has the queue and no consumer of it")]
+    #[error("the broker reports that the queue has no consumer")]
     ConsumerMissing,
-    #[error("the broker numbers its deliveries in a way that is not understood")]
+    #[error("the broker sent a delivery tag out of sequence")]
     UnexpectedTag,
-    #[error("more messages can be out at once again")]
+    #[error("the prefetch can be increased again")]
     PrefetchIncreased,
     #[error("the store is unavailable")]
     Paused,
@@ -30,18 +30,18 @@ pub(crate) enum ChannelError {
 }
 
 impl ChannelError {
-    /// Whether the client met something that it can't read.
+    /// Returns whether lapin received a message that it can't parse.
     pub(crate) fn is_unreadable(&self) -> bool {
         matches!(self, Self::Broker(BrokerError::Client(error)) if unreadable::is_cause_of(error))
     }
 
-    /// Whether the queue did not take a consumer as all queues do, but for streams.
+    /// Returns whether the queue rejected the consumer in the way that only a stream does.
     pub(crate) fn is_stream(&self) -> bool {
-        // What follows can be cut off.
+        // Match only the start, because the broker may truncate the text.
         self.reply_text().is_some_and(|reply_text| reply_text.contains(&format!("invalid arg '{PRIORITY}'")))
     }
 
-    /// After what time the broker took back what was not acknowledged, if that was it.
+    /// Returns the broker's consumer timeout, if its expiry closed the channel.
     pub(crate) fn timeout(&self) -> Option<Duration> {
         let (_, rest) = self.reply_text()?.split_once(" timed out. Timeout value used: ")?;
         rest.split(' ').next()?.parse().ok().map(Duration::from_millis)

@@ -1,8 +1,8 @@
-//! The orderly end of a channel: its last acknowledgements must reach the queue.
+//! Closes a channel gracefully, so that its last acks reach the queue.
 //!
-//! While a quorum queue is slow, the broker keeps acknowledgements in the channel's process, and forgets them when the
-//! channel is closed. No acknowledgement is answered. But a consumer's start and end go through the queue's log too, and
-//! are answered only after all that came before them.
+//! While a quorum queue is slow, the broker buffers acks in the channel's process, and discards them when the channel
+//! closes. An ack has no response to wait for. But subscribing and cancelling also go through the queue's log, and
+//! the broker responds to them only after all earlier acks are applied.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ use crate::client::channel::ConsumerState;
 use crate::client::connection::BrokerError;
 use crate::config::short;
 
-/// How long the channel's process gets to pass on what it has kept.
+/// How long the broker's channel process gets to forward its buffered acks.
 pub(crate) const ACK_FLUSH_TIME: Duration = Duration::from_millis(200);
 
 impl ConsumerState {
+    /// Flushes the last acks, and closes both channels.
     pub(crate) async fn close(
         &self,
         channel: &Channel,
@@ -26,7 +27,8 @@ impl ConsumerState {
         monitor_channel: &Channel,
     ) -> Result<(), BrokerError> {
         let mut _standby = None;
-        // A cancel would let the next consumer overtake what this one has not begun. A second one gets nothing there.
+        // A cancel would let the next consumer overtake this one's unstarted messages. In that case, add a standby
+        // consumer instead, which receives nothing from a single-active-consumer queue.
         if let Some(tag) = consumer.clone().filter(|_| !self.cancel_breaks_order()) {
             self.broker.with_timeout(channel.basic_cancel(tag, BasicCancelOptions::default())).await?;
         } else if consumer.is_some() && self.single_active() == Some(true) {
@@ -34,12 +36,12 @@ impl ConsumerState {
             let standby = channel.basic_consume(queue, "".into(), options, FieldTable::default());
             _standby = Some(self.broker.with_timeout(standby).await?);
         }
-        // Asked something, its process is as slow with the answer as it is with the rest.
+        // These round trips wait for the channel's process, so they take longer when it is slow.
         for _ in 0..10 {
             sleep(ACK_FLUSH_TIME / 10).await;
             self.broker.with_timeout(channel.basic_qos(1, BasicQosOptions::default())).await?;
         }
-        // Dropped instead, they would be closing while the connection does, which the client calls an error.
+        // Dropped channels would close concurrently with the connection, which lapin logs as an error.
         self.broker.with_timeout(monitor_channel.close(200, "done".into())).await?;
         self.broker.with_timeout(channel.close(200, "done".into())).await
     }

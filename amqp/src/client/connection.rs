@@ -1,5 +1,7 @@
-//! Connections to the broker. There are two: a broker that is short of memory stops the one that publishes, and must
-//! not stop acknowledgements with it.
+//! Opens connections to the broker, trying each of its nodes in turn.
+//!
+//! A worker consumes and publishes on separate connections. A broker with a memory alarm blocks the publishing
+//! connection, and that must not block acks.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,13 +20,13 @@ use crate::config::AmqpConfig;
 use crate::config::address::Address;
 use crate::error::{AmqpError, AmqpErrorKind};
 
-/// Where the broker is, and how to get in.
+/// The broker's address and credentials, from which connections are opened.
 #[derive(Clone)]
 pub(crate) struct Broker(Arc<BrokerInner>);
 
 struct BrokerInner {
     address: Address,
-    /// Which of its nodes answered last.
+    /// The index of the node that last accepted a connection.
     last_node: Mutex<Option<usize>>,
     password: Option<Password>,
     tls: Tls,
@@ -32,31 +34,32 @@ struct BrokerInner {
     timeout: Duration,
 }
 
-/// What went wrong between client and broker, in words for people.
+/// An error in the communication with the broker.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BrokerError {
     #[error("{0}")]
     Client(#[from] lapin::Error),
-    #[error("no answer of the broker in {0:?}")]
+    #[error("the broker did not respond within {0:?}")]
     Timeout(Duration),
     #[error("{0}")]
     Other(String),
     #[error(transparent)]
     Password(#[from] NoPassword),
-    /// Of user, password or virtual host.
+    /// The broker refused the user, the password or the virtual host.
     #[error("{0}")]
     Refused(String),
 }
 
 impl BrokerError {
-    /// For who asks only once.
+    /// Converts this into the public error, for operations that are not retried.
     pub(crate) fn into_error(self, action: &str) -> AmqpError {
         let kind =
             if matches!(self, Self::Refused(_)) { AmqpErrorKind::Refused } else { AmqpErrorKind::Broker };
         AmqpError::new(kind, format!("{action}: {self}")).with_source(self)
     }
 
-    /// `ACCESS_REFUSED` and `NOT_ALLOWED`. The second is also said of too many connections, which passes.
+    /// Returns whether this is `ACCESS_REFUSED` or `NOT_ALLOWED`. The broker also uses the latter for a connection
+    /// limit, which is transient and does not count.
     fn is_refusal(&self) -> bool {
         let Self::Client(error) = self else { return false };
         let ErrorKind::ProtocolError(reply) = error.kind() else { return false };
@@ -65,16 +68,16 @@ impl BrokerError {
 }
 
 impl AmqpConfig {
-    /// A connection with these settings, for what else you do with the broker.
+    /// Opens a connection with these settings, for your own use of the broker.
     ///
     /// # Errors
-    /// When no host answers, or the login is refused.
+    /// Fails if no host responds or the login is refused.
     pub async fn connect(&self) -> Result<Connection, AmqpError> {
-        Broker::new(self).connect("own").await.map_err(|error| error.into_error("no connection"))
+        Broker::new(self).connect("own").await.map_err(|error| error.into_error("could not connect to the broker"))
     }
 }
 
-/// The same node without TLS, which is added to its socket.
+/// Returns the node's address with the plain scheme, because this crate adds TLS to the socket itself.
 fn plain(node: &AMQPUri) -> AMQPUri {
     AMQPUri { scheme: AMQPScheme::AMQP, ..node.clone() }
 }
@@ -86,8 +89,8 @@ impl Broker {
         Self(Arc::new(BrokerInner { address, last_node, password, tls, name, timeout: limits.connect }))
     }
 
-    /// A new connection, called by its purpose in the broker's lists. Without the client's own recovery: it hides
-    /// that messages come again, and can end in silence.
+    /// Opens a connection, whose name in the broker's management UI includes `purpose`. lapin's automatic recovery
+    /// stays off, because it hides redeliveries and can fail silently.
     pub(crate) async fn connect(&self, purpose: &str) -> Result<Connection, BrokerError> {
         let name = format!("{}, {purpose}", self.0.name);
         self.try_nodes(|node| {
@@ -105,7 +108,8 @@ impl Broker {
         .await
     }
 
-    /// A socket on which nothing has been said yet, encrypted if the address asks for it; and its node, with the login.
+    /// Opens a socket without an AMQP handshake, using TLS if the address requires it. Also returns the node's
+    /// address with the credentials.
     pub(crate) async fn socket(
         &self,
     ) -> Result<(impl AsyncRead + AsyncWrite + Send + Unpin + 'static, AMQPUri), BrokerError> {
@@ -119,13 +123,13 @@ impl Broker {
         .await
     }
 
-    /// Tries each node, from the one that answered last.
+    /// Tries each node, starting with the one that last accepted a connection.
     async fn try_nodes<T, F>(&self, open: impl Fn(AMQPUri) -> F) -> Result<T, BrokerError>
     where
         F: Future<Output = lapin::Result<T>>,
     {
         let BrokerInner { address, password, timeout: limit, .. } = &*self.0;
-        let timed_out = |_| BrokerError::Other(format!("the function of the password has not answered in {limit:?}"));
+        let timed_out = |_| BrokerError::Other(format!("the password function did not return within {limit:?}"));
         let password = match password {
             Some(password) => Some(timeout(*limit, password.get()).await.map_err(timed_out)??),
             None => None,
@@ -155,7 +159,7 @@ impl Broker {
         self.0.last_node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether it was ever let in.
+    /// Returns whether any connection has succeeded so far.
     pub(crate) fn was_reached(&self) -> bool {
         self.last_node().is_some()
     }
@@ -164,13 +168,13 @@ impl Broker {
         &self.0.name
     }
 
-    /// What the broker answers, if it does.
+    /// Awaits a call to the broker, with the configured response timeout.
     pub(crate) async fn with_timeout<T>(&self, call: impl Future<Output = lapin::Result<T>>) -> Result<T, BrokerError> {
         let limit = self.0.timeout;
         Ok(timeout(limit, call).await.map_err(|_| BrokerError::Timeout(limit))??)
     }
 
-    /// Ends a connection in good order, if that can be had soon.
+    /// Closes a connection gracefully, waiting at most for the response timeout.
     pub(crate) async fn close(&self, connection: Connection) {
         let _ = self.with_timeout(connection.close(200, "done".into())).await;
     }

@@ -1,6 +1,6 @@
-//! Keeps a consumer on its queue: connects, and connects again whenever the channel ends, for as long as it is wanted.
+//! [`AmqpConsumer`] and its task, which reconnects whenever the channel ends, until the consumer is closed.
 //!
-//! The client's own recovery is never turned on: it hands out messages again without a word, and can end in silence.
+//! lapin's automatic recovery is never enabled, because it hides redeliveries and can fail silently.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
@@ -32,20 +32,22 @@ use crate::error::{AmqpError, AmqpErrorKind};
 use crate::names;
 use crate::source::{AmqpSource, DeliveryQueue, AckContext};
 
-/// Between two tries where a message can't be read, and has no place to go to: each uses up a delivery of all that came
-/// with it.
+/// The reconnect delay after an unparsable message, if there is no dead-letter queue. It is long, because each
+/// attempt counts towards the delivery limit of all prefetched messages.
 const NO_DEAD_LETTER_QUEUE_DELAY: Duration = Duration::from_secs(300);
-/// A channel that lasted for so long was a good one: the next attempt follows soon.
+/// A channel that lasted this long resets the reconnect backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
-/// How long removing the last backups may delay the end. One that stays is a dead letter whose redrive runs nothing.
+/// How long removing the last backups may delay shutdown. A leftover backup is a dead letter whose redrive runs
+/// nothing.
 const FINAL_CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The waits between attempts to connect. They never end, and each is a random part of its ceiling, so that all the
-/// consumers of a broker that comes back don't come at once.
+/// The backoff between connection attempts, which continue forever. The delays have jitter, so that the consumers of
+/// a restarted broker don't all reconnect together.
 pub(crate) const BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(200), factor: 2.0, max: Duration::from_secs(5) };
 
-/// A running consumer of a queue: the handle by which it is stopped. Dropped, its connection is dropped too, and what
-/// was not acknowledged is delivered again.
+/// The handle of a running consumer, used to stop it.
+///
+/// Dropping the handle drops the connection, and the broker redelivers the unacknowledged messages.
 #[derive(Debug)]
 pub struct AmqpConsumer {
     stopping: StopTokens,
@@ -53,51 +55,53 @@ pub struct AmqpConsumer {
     budget: Duration,
 }
 
-/// What the task is asked to do.
+/// The signals for the two phases of a graceful shutdown.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StopTokens {
-    /// Deliver nothing more.
+    /// Stop delivering messages.
     pub(crate) intake: CancellationToken,
-    /// Acknowledge what is settled, and end.
+    /// Acknowledge the settled deliveries and close.
     pub(crate) all: CancellationToken,
 }
 
 impl AmqpConsumer {
-    /// Begins to consume in the background, and returns at once with the source that the messages will come from.
+    /// Starts consuming in the background, and returns immediately with the source of the messages.
     ///
-    /// A broker that can't be reached, and a queue that is not there, are waited for; `health` says so meanwhile. The
-    /// source ends when the consumer is closed, or when it fails for good: then [`close`](Self::close) has the error.
+    /// The consumer waits for an unreachable broker or a missing queue, and reports that in `health`. The source ends
+    /// when the consumer is closed or fails permanently. After a failure, [`close`](Self::close) returns the error.
     ///
-    /// A delivery that is dropped unsettled is offered again after a second.
+    /// A delivery that is dropped unsettled is delivered again after one second.
     ///
     /// # Panics
-    /// Outside a runtime of tokio.
+    /// Panics if called outside a Tokio runtime.
     #[must_use]
     pub fn start(config: &AmqpConfig, health: HealthCell) -> (AmqpSource, Self) {
         let publisher = Arc::new(Publisher::new(Broker::new(config)));
-        // The loop behind the source may count on the queue's order.
+        // A custom consumer loop may rely on the queue's order, so preserve it.
         Self::start_with(config, health, publisher, None, None, true, None)
     }
 
-    /// Delivers nothing more. What is out can still be settled.
+    /// Stops delivering messages. Deliveries in flight can still be settled.
     pub fn stop_intake(&self) {
         self.stopping.intake.cancel();
     }
 
-    /// Acknowledges what is settled, and ends connection and source. Call it when the worker has ended.
+    /// Acknowledges the settled deliveries, closes the connection and ends the source. Call it after the worker has
+    /// stopped.
     ///
     /// # Errors
-    /// What had ended the consumer before, if anything had; or that it did not close within its budget.
+    /// Returns the error that had already stopped the consumer, if there is one. Also fails if the consumer did not
+    /// close within its timeout.
     ///
     /// # Cancel safety
-    /// Dropped, the connection is dropped too.
+    /// Dropping the future drops the connection.
     pub async fn close(self) -> Result<(), AmqpError> {
         let Self { stopping, task, budget } = self;
         stopping.intake.cancel();
         stopping.all.cancel();
         match timeout(budget, task).await {
             Ok(Ok(result)) => result,
-            // Its panics are caught: it was ended with its runtime.
+            // The task catches its panics, so this means that its runtime was shut down.
             Ok(Err(_)) => Ok(()),
             Err(_) => {
                 let problem = format!("the connection to the broker did not close in {budget:?}");
@@ -170,7 +174,7 @@ impl AmqpConsumer {
                 Err(AmqpError::new(AmqpErrorKind::Panicked, format!("the consumer panicked: {text}")))
             });
             if let Err(error) = &result {
-                tracing::error!(queue = state.config.queue(), %error, "the consumer has ended");
+                tracing::error!(queue = state.config.queue(), %error, "the consumer has stopped");
                 state.health.fatal(error.to_string());
             }
             state.intake.end();
@@ -195,7 +199,7 @@ impl Member for AmqpConsumer {
     }
 }
 
-/// Serves one channel after the other.
+/// Consumes on one channel after another, until shutdown or a permanent failure.
 async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
     let queue = || Arc::clone(&state.config.queue);
     state.health.trouble(CONSUMER, format!("not consuming {:?} yet", state.config.queue()));
@@ -211,15 +215,15 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             ChannelEnd::Lost(cause) => cause,
         };
         if state.stopping.intake.is_cancelled() {
-            // What it had not acknowledged comes again, to whoever has the queue next.
+            // The broker redelivers the unacknowledged messages to the next consumer.
             return Ok(());
         }
         if let Some(timeout) = cause.timeout() {
             let prefetch = state.ack_context.window.timed_out(timeout);
             let problem = format!(
-                "the broker took back messages that were not acknowledged within {timeout:?}: they wait too long for \
-                 their turn, or a handler runs for too long. {prefetch} are taken at once now. Raise the broker's \
-                 consumer_timeout, or set a smaller prefetch"
+                "the broker requeued messages that were not acknowledged within {timeout:?}, because they waited too \
+                 long in the prefetch buffer or a handler ran too long. The prefetch is now {prefetch}. Raise the \
+                 broker's consumer_timeout, or set a smaller prefetch"
             );
             state.health.degrade(TIMED_OUT, problem);
         }
@@ -228,7 +232,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
         let mut wait = BACKOFF.delay(failures);
         if is_unreadable {
             let report = |error: &PublishError| {
-                let problem = format!("the client can't read a message, which holds up the queue: {error}");
+                let problem = format!("the client can't read a message, which blocks the queue: {error}");
                 tracing::warn!(queue = state.config.queue(), "{problem}");
                 state.health.trouble(UNREADABLE, problem);
             };
@@ -236,7 +240,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 (&state.broker, state.dead_letters.as_ref(), &state.stopping.intake);
             match unreadable::dead_letter_unreadable(broker, &state.config, dead_letters, report, stop).await {
                 _ if stop.is_cancelled() => return Ok(()),
-                // What ended the channel is out of the way.
+                // The messages that broke the channel are dead-lettered, so reconnect immediately.
                 Ok(1..) => {
                     state.health.clear(UNREADABLE);
                     failures = 0;
@@ -251,7 +255,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 Ok(0) => {}
             }
         }
-        tracing::warn!(queue = state.config.queue(), trouble = %cause, ?wait, "without the queue; connecting again");
+        tracing::warn!(queue = state.config.queue(), trouble = %cause, ?wait, "not consuming the queue; reconnecting");
         state.health.trouble(CONSUMER, format!("not consuming {:?}: {cause}", state.config.queue()));
         metrics::counter!(names::RECONNECTS, "queue" => queue()).increment(1);
         tokio::select! {

@@ -1,29 +1,30 @@
-//! How often a queue delivers a message once more, before it gives it up by itself.
+//! Estimates how close a message is to the delivery limit of its quorum queue.
 //!
-//! Quorum queues count what comes back, whether it ran or not: a lost connection is charged to all that was handed out.
-//! By RabbitMQ 4's default the message is deleted after 20 of them. What is published anew is counted from the beginning.
+//! A quorum queue counts each time a message is returned to it, whether or not a handler ran. A lost connection
+//! therefore counts against all prefetched messages. By default, RabbitMQ 4 drops a message after 20 returns.
+//! Republishing a message resets its count.
 //!
-//! A smaller prefetch would spend fewer deliveries. But a quorum queue puts what comes back behind what came back
-//! before, and the order would turn with each lost connection.
+//! A smaller prefetch would affect fewer messages. But a quorum queue puts returned messages behind those that were
+//! returned earlier, so each lost connection would then change the order.
 
 use einmal::Delivery;
 
-/// What a queue has that nobody has given a limit, from RabbitMQ 4.0 on.
+/// The default delivery limit since RabbitMQ 4.0.
 pub(crate) const DEFAULT: u64 = 20;
 /// After this many returns, a message is at risk in any queue: a policy can set a lower limit than the queue's own
 /// argument, and AMQP does not show policies.
 const CAUTIOUS: u64 = 3;
 
-/// What is known of a queue's limit.
+/// A queue's delivery limit, as far as it is known.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Limit {
-    /// Its own argument.
+    /// The queue's `x-delivery-limit` argument.
     Declared(u64),
-    /// Its broker's default, if that has one.
+    /// The broker's default, if it has one.
     Assumed(Option<u64>),
 }
 
-/// After how many returns a message reaches each [`Risk`].
+/// The number of returns at which a message reaches each [`Risk`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeliveryLimit {
     possible: u64,
@@ -35,20 +36,20 @@ pub(crate) struct DeliveryLimit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Risk {
     None,
-    /// It is backed up, and processed in its place.
+    /// The message is backed up, and processed at its position in the queue.
     Possible,
-    /// It is republished.
+    /// The message is republished.
     High,
-    /// It is republished, or else dead-lettered.
+    /// The message is republished, or dead-lettered if that fails.
     Imminent,
 }
 
 impl DeliveryLimit {
-    /// For a queue that dead-letters what it drops, as those that Einmal declares.
+    /// No limit, for a queue that dead-letters the messages it drops, such as one that Einmal declared.
     pub(crate) const NONE: Self = Self { possible: u64::MAX, high: u64::MAX, imminent: u64::MAX };
 
-    /// Published anew, a message goes to the end of its queue, and the broker's own delays for it begin anew: where
-    /// that `republish_has_cost` something, only as a last resort.
+    /// Derives the thresholds from a limit. Republishing moves a message to the end of its queue and resets the
+    /// broker's retry delay. If that matters (`republish_has_cost`), it is only a last resort.
     pub(crate) fn new(limit: Limit, republish_has_cost: bool) -> Self {
         let (Limit::Declared(max) | Limit::Assumed(Some(max))) = limit else {
             return Self { possible: CAUTIOUS, high: if republish_has_cost { u64::MAX } else { CAUTIOUS }, ..Self::NONE };
@@ -73,7 +74,7 @@ impl DeliveryLimit {
     }
 }
 
-/// How often the message has been returned to its queue. Only quorum queues count that.
+/// Returns how often the message has been returned to its queue. Only quorum queues count that.
 pub(crate) fn return_count(delivery: &Delivery) -> u64 {
     delivery.attempt_hint().map_or(0, |attempt| attempt.saturating_sub(1).into())
 }
@@ -99,7 +100,7 @@ mod tests {
         );
         let ordered = DeliveryLimit::new(Limit::Declared(20), true);
         assert_eq!(risks(ordered, [2, 3, 14, 15]), [NoRisk, Possible, Possible, Imminent]);
-        // The smallest limits too are no reason to publish what was never returned.
+        // Even with the smallest limit, a message that was never returned is not republished.
         assert_eq!(risks(DeliveryLimit::new(Limit::Declared(0), false), [0, 1]), [NoRisk, Imminent]);
         assert_eq!(risks(DeliveryLimit::new(Limit::Assumed(Some(20)), false), [3, 15]), [High, Imminent]);
         assert_eq!(risks(DeliveryLimit::new(Limit::Assumed(None), true), [2, 1_000]), [NoRisk, Possible]);

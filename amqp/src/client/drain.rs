@@ -1,7 +1,8 @@
-//! Takes an exact number of messages from a queue, frame by frame: among dead letters are those that the client can't read.
+//! Takes an exact number of messages from a dead-letter queue. It works at the frame level, because lapin can't parse
+//! some dead letters.
 //!
-//! Each batch has a consumer of its own, which ends before anything is acknowledged. So the broker hands out nothing that
-//! would have to go back, and a quorum queue counts no return.
+//! Each batch has its own consumer, which is cancelled before anything is acknowledged. So the broker delivers no
+//! surplus message that would have to be requeued, and a quorum queue counts no return.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::client::wire::Wire;
 use crate::config::short;
 
 const CONSUMER: &str = "einmal-collect";
-/// When nothing comes for so long, somebody else has taken the rest.
+/// If no message arrives for this long, another consumer has taken the rest.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Drain(Wire);
@@ -27,7 +28,7 @@ impl Drain {
         Ok(Self(Wire::open(broker, "collecting", None).await?))
     }
 
-    /// At most `count`, which is not 0, with their tags.
+    /// Takes at most `count` messages, and returns them with their delivery tags. `count` must not be 0.
     pub(crate) async fn take(&mut self, queue: &str, count: u16) -> Result<Vec<(u64, RawMessage)>, BrokerError> {
         let wire = &mut self.0;
         wire.call(qos(count)).await?;
@@ -60,10 +61,10 @@ impl Drain {
         self.0.send_method(AMQPClass::Basic(BasicMethod::Ack(Ack { delivery_tag: tag, multiple: false }))).await
     }
 
-    /// Gives the last acknowledgements the time to reach the queue: see [`close`](super::close).
+    /// Closes the channel after giving the last acks time to reach the queue. See [`close`](super::close).
     pub(crate) async fn close(mut self, queue: &str) -> Result<(), BrokerError> {
         for _ in 0..10 {
-            // The queue answers this, and so is as slow with it as with them.
+            // The queue itself responds to this request, so a slow queue also delays the close.
             self.0.call(passive_declare(queue)).await?;
             sleep(ACK_FLUSH_TIME / 10).await;
         }

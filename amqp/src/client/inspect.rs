@@ -19,7 +19,7 @@ const LOSSY: &str = "dead-letter queue";
 pub(crate) struct Inspected {
     /// `None` before the first inspection.
     known: Option<QueueProperties>,
-    /// These are not logged again while they apply.
+    /// The current warnings, which are not logged again while they apply.
     warnings: Vec<String>,
     loses_dead_letters: bool,
 }
@@ -29,7 +29,7 @@ impl ConsumerState {
         self.inspected.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the queue has a single active consumer, if that is known.
+    /// Returns whether the queue has a single active consumer, if that is known.
     pub(crate) fn single_active(&self) -> Option<bool> {
         self.inspected().known?.single_active
     }
@@ -59,7 +59,7 @@ impl ConsumerState {
         }
     }
 
-    /// Updates what is known of the queues, and warns of arguments that can lose messages.
+    /// Updates the known properties of the queues, and warns of arguments that can lose messages.
     pub(crate) async fn inspect(&self, channel: &Channel) -> Result<(), ChannelError> {
         let (previous, mut warnings) = (self.inspected().known, Vec::new());
         let known = match self.config.queues.as_ref().filter(|queues| queues.declares_main_queue()) {
@@ -73,7 +73,7 @@ impl ConsumerState {
             None => {
                 // A missing queue has no arguments to read.
                 self.queue_stats(channel).await?;
-                // The broker refuses most of the requests, so they get a connection of their own.
+                // The broker rejects most of these declarations, so they use a separate connection.
                 let connection = match self.broker.connect("looking at queues").await {
                     Ok(connection) => connection,
                     // A connection limit must not stop a worker that has been consuming.
@@ -88,8 +88,8 @@ impl ConsumerState {
                 if let Some(dead_letters) = self.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(config.queue())) {
                     let arguments = if arguments::is_missing(broker, &connection, &dead_letters).await {
                         warnings.push(format!(
-                            "the queue {dead_letters} for dead letters is not there: a message that is given up stays \
-                             unsettled. Make the queue"
+                            "the dead-letter queue {dead_letters} does not exist, so a message that must be \
+                             dead-lettered stays unsettled. Create the queue"
                         ));
                         None
                     } else {
@@ -99,9 +99,9 @@ impl ConsumerState {
                     self.inspected().loses_dead_letters = loss.is_some();
                     self.health.set_degraded(LOSSY, loss);
                 }
-                let (known, warnings) =
+                let (known, argument_warnings) =
                     arguments::read_queue(broker, &connection, config, self.expected, previous).await;
-                warnings.extend(warnings);
+                warnings.extend(argument_warnings);
                 broker.close(connection).await;
                 known
             }
@@ -118,7 +118,7 @@ impl ConsumerState {
             tracing::warn!(queue = self.config.queue(), "{warning}");
         }
         (inspected.known, inspected.warnings) = (Some(known), warnings);
-        tracing::debug!(queue = self.config.queue(), ?known, "looked at the queue");
+        tracing::debug!(queue = self.config.queue(), ?known, "inspected the queue");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Polls the queue every few seconds while a channel is open.
+//! Polls the queue every few seconds while a channel is open, and derives health issues and metrics from it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,28 +16,30 @@ use crate::client::subscription::Subscription;
 use crate::config::short;
 use crate::names;
 
-/// How often the broker is asked whether the queue, and a consumer of it, are still there.
+/// How often the broker is asked whether the queue and its consumer still exist.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// For so long the health names a time-out at the most: the next consumer takes fewer messages, and works.
+/// The maximum time for which a consumer timeout is reported. The next channel has a smaller prefetch and should
+/// work.
 const TIMED_OUT_FOR: Duration = Duration::from_secs(60);
-/// Names of troubles in the health: the broker takes messages back, since they are out for too long;
+/// The health issue of messages that the broker requeued because the consumer timeout expired.
 pub(crate) const TIMED_OUT: &str = "consumer timeout";
-/// it is about to delete one, since it came back too often;
+/// The health issue of a message that is close to the queue's delivery limit.
 pub(crate) const DELIVERY_LIMIT: &str = "deliveries";
-/// all that it hands out waits for its retry.
+/// The health issue of a prefetch that is used up by messages waiting for their retry.
 const WAITING: &str = "waiting";
 /// The health issue of a consumer that receives nothing although messages are ready.
 const STARVED: &str = "no deliveries";
 
 impl ConsumerState {
+    /// Returns the queue's message and consumer counts, using a passive declaration.
     pub(crate) async fn queue_stats(&self, channel: &Channel) -> Result<Queue, ChannelError> {
         let options = QueueDeclareOptions::default().passive();
         let found = channel.queue_declare(short(&self.config.queue), options, FieldTable::default());
         Ok(self.broker.with_timeout(found).await?)
     }
 
-    /// Ends when the broker does not answer, or has no consumer for the queue: a consumer can be lost in silence. Or
-    /// when a new one would do better.
+    /// Polls the queue until the channel must be replaced: the broker does not respond, it has silently lost the
+    /// consumer, or the prefetch can be increased.
     pub(crate) async fn monitor(&self, channel: &Channel, subscription: &Subscription) -> ChannelError {
         let (queue, window, began) = (&self.config.queue, &self.ack_context.window, Instant::now());
         let mut starvation = Starvation::new(self.config.limits.connect, self.single_active());
@@ -49,7 +51,7 @@ impl ConsumerState {
                 Ok(found) => found,
                 Err(lost) => return lost,
             };
-            // Had there been another such message, the channel would not have lasted.
+            // Another unparsable message would have closed the channel by now.
             self.health.clear(UNREADABLE);
             if began.elapsed() > window.timeout().min(TIMED_OUT_FOR) {
                 self.health.clear(TIMED_OUT);
@@ -58,7 +60,8 @@ impl ConsumerState {
             if self.rescue.publisher.blocked().is_none() {
                 self.health.clear(BLOCKED);
             }
-            // Only so that the issue clears, and rarely, because the broker logs each refused declaration.
+            // Inspect again only so that the issue can clear, and rarely, because the broker logs each rejected
+            // declaration.
             if self.loses_dead_letters() && inspected_at.elapsed() > self.config.limits.connect * 4 {
                 if let Err(lost) = Box::pin(self.inspect(channel)).await {
                     return lost;
@@ -70,11 +73,11 @@ impl ConsumerState {
             }
             if window.was_crowded() && found.message_count() > 0 {
                 let fix = match self.ack_context.requeuer.makes_copies() {
-                    true => "give them queues to wait in (`delays`)",
-                    false => "give the queue x-overflow reject-publish, so that they can go back to it",
+                    true => "configure delay queues (`delays`)",
+                    false => "give the queue x-overflow reject-publish, so that they can be republished to it",
                 };
                 let problem = format!(
-                    "so many messages of {queue:?} wait for their retry that they hold up the others: {fix}, or set a \
+                    "so many messages of {queue:?} wait for their retry that they block the others: {fix}, or set a \
                      larger prefetch"
                 );
                 self.health.degrade(WAITING, problem);
@@ -97,7 +100,7 @@ impl ConsumerState {
             if !is_consuming {
                 continue;
             }
-            // A quorum queue whose leader is slow to answer is said to have neither messages nor consumers.
+            // Require messages too, because a quorum queue with a slow leader reports neither messages nor consumers.
             if found.consumer_count() == 0 && found.message_count() > 0 {
                 return ChannelError::ConsumerMissing;
             }

@@ -1,4 +1,4 @@
-//! Identifies the cluster and vhost of a queue, to tell it from queues of the same name elsewhere.
+//! Identifies the cluster and vhost of a queue, to distinguish it from queues of the same name elsewhere.
 
 use einmal::Origin;
 
@@ -6,7 +6,8 @@ use crate::client::connection::Broker;
 use crate::client::wire::Wire;
 use crate::config::AmqpConfig;
 
-/// Takes a connection of its own, because the client does not expose the server's properties.
+/// Returns the queue's origin. This opens a separate connection, because lapin does not expose the server's
+/// properties.
 pub(crate) async fn origin(broker: &Broker, config: &AmqpConfig) -> Origin {
     let address = &config.address;
     let name = Wire::server_property(broker, "cluster_name").await.ok().flatten();

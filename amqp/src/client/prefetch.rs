@@ -1,7 +1,7 @@
-//! How many messages the broker may hand out at once: as many as the settings say, and fewer after trouble.
+//! Adapts the prefetch count to the broker's consumer timeout, and limits how much of it waiting retries may use.
 //!
-//! What is handed out and waits for its turn costs something: the broker takes it back when it was not acknowledged in
-//! time.
+//! The consumer timeout also runs for messages that wait in the prefetch buffer. So after a timeout the prefetch is
+//! reduced, and it grows back towards the configured value when the worker speeds up.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,35 +9,36 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a message that waits for its retry keeps its place while others want it.
+/// How long a message that waits for its retry may hold its prefetch slot when slots are scarce.
 const CROWDED_HOLD: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
+/// The current prefetch count and the measurements that determine it.
 pub(crate) struct PrefetchWindow(Mutex<WindowState>);
 
 #[derive(Debug)]
 struct WindowState {
-    /// What the settings say.
+    /// The configured prefetch.
     max: u16,
     current: u16,
-    /// After which the broker takes back what is not acknowledged.
+    /// The broker's consumer timeout.
     timeout: Duration,
-    /// How many were settled since then.
+    /// The number of messages settled since `since`.
     settled: u64,
     since: Instant,
-    /// How many are left of those that the broker took back. A quorum queue puts what comes back behind them: a new
-    /// consumer would break the order.
+    /// How many of the messages that the broker requeued are still unsettled. A quorum queue puts newly returned
+    /// messages behind them, so resubscribing now would break the order.
     requeued: u16,
-    /// How many wait for their retry here.
+    /// The number of messages that wait for their retry in this process.
     waiting: usize,
-    /// How many had to leave their place to others since the last look.
+    /// The number of retries that had to give up their slot since the last poll.
     displaced: usize,
-    /// The tags of what is out and has few deliveries left.
+    /// The tags of the deliveries in flight that are close to the delivery limit.
     at_risk: BTreeSet<u64>,
 }
 
 impl WindowState {
-    /// So many are settled in half of the broker's time, at the pace of late.
+    /// Returns how many messages are settled in half of the consumer timeout, at the recent rate.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
     fn sustainable_size(&self) -> u16 {
         let rate = self.settled as f64 / self.since.elapsed().as_secs_f64().max(0.001);
@@ -69,7 +70,7 @@ impl PrefetchWindow {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For a new consumer.
+    /// Resets the measurements for a new channel, and returns its prefetch count.
     pub(crate) fn open(&self) -> u16 {
         let mut state = self.lock();
         state.at_risk.clear();
@@ -86,17 +87,17 @@ impl PrefetchWindow {
         }
     }
 
-    /// A message was delivered that has few deliveries left.
+    /// Records a delivery that is close to the delivery limit.
     pub(crate) fn at_risk(&self, tag: u64) {
         self.lock().at_risk.insert(tag);
     }
 
-    /// Whether one is out that has few left.
+    /// Returns whether a delivery in flight is close to the delivery limit.
     pub(crate) fn has_at_risk(&self) -> bool {
         !self.lock().at_risk.is_empty()
     }
 
-    /// The broker's time, where it is known better.
+    /// Updates the consumer timeout.
     pub(crate) fn learn(&self, timeout: Duration) {
         self.lock().timeout = timeout;
     }
@@ -105,20 +106,21 @@ impl PrefetchWindow {
         self.lock().timeout
     }
 
-    /// The broker took messages back since they were out for this long: how many the next consumer takes.
+    /// Records that the consumer timeout expired, and returns the reduced prefetch count for the next channel.
     pub(crate) fn timed_out(&self, timeout: Duration) -> u16 {
         let mut state = self.lock();
         state.timeout = timeout;
         state.requeued = state.requeued.max(state.current);
         state.current = match state.settled {
-            // Nothing says which number fits.
+            // No message was settled, so there is no rate to go by.
             0 => state.current.div_ceil(2),
             _ => state.sustainable_size().min(state.current),
         };
         state.current
     }
 
-    /// Whether more would do by now: then a new consumer has them. Asked every few seconds.
+    /// Increases the prefetch count if the worker can handle at least twice as many messages, and returns whether it
+    /// did. The new count takes effect on the next channel. Called every few seconds.
     pub(crate) fn widen(&self) -> bool {
         let mut state = self.lock();
         let sustainable_size = state.sustainable_size();
@@ -130,8 +132,10 @@ impl PrefetchWindow {
         more
     }
 
-    /// A message that is out for `age` is to come again after `delay`. `None`: it can wait here. Else how long it may,
-    /// before it must go to the end of its queue: others want its place, or the broker would take it back.
+    /// Decides where a message waits for a retry after `delay`, given that it was delivered `age` ago.
+    ///
+    /// Returns `None` if it can wait in this process. Otherwise returns how long it may stay before it must be
+    /// republished to the end of its queue, because slots are scarce or the consumer timeout would expire.
     pub(crate) fn hold(&self, age: Duration, delay: Duration) -> Option<Duration> {
         let mut state = self.lock();
         if (state.waiting + 1) * 2 > state.current.into() {
@@ -142,13 +146,13 @@ impl PrefetchWindow {
         (delay > left).then_some(left)
     }
 
-    /// Counts a message that waits here, until that is dropped.
+    /// Counts a message as waiting in this process until the returned guard is dropped.
     pub(crate) fn wait(self: &Arc<Self>) -> RetryWait {
         self.lock().waiting += 1;
         RetryWait(Arc::clone(self))
     }
 
-    /// Whether those that wait have taken all places since this was last asked, at once or in turn.
+    /// Returns whether waiting retries have used all slots since the last call, concurrently or in turn.
     pub(crate) fn was_crowded(&self) -> bool {
         let mut state = self.lock();
         state.waiting + std::mem::take(&mut state.displaced) >= state.current.into()
@@ -179,18 +183,18 @@ mod tests {
         window.settled(0..20);
         assert_eq!(window.timed_out(SECOND * 10), 10);
         assert_eq!(window.open(), 10);
-        // The same pace.
+        // The rate is unchanged.
         tokio::time::advance(SECOND * 5).await;
         window.settled(0..10);
         assert!(!window.widen());
         tokio::time::advance(SECOND * 5).await;
         window.settled(0..30);
-        assert!(!window.widen(), "not before all are through that were taken back");
+        assert!(!window.widen(), "the prefetch must not grow before all requeued messages are settled");
         tokio::time::advance(SECOND * 10).await;
         window.settled(0..60);
         assert!(window.widen());
         assert_eq!(window.open(), 30);
-        // Nothing to measure by.
+        // Without a measured rate, the prefetch is halved.
         assert_eq!(window.timed_out(SECOND * 10), 15);
         assert!(!window.widen());
     }

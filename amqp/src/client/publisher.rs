@@ -1,7 +1,7 @@
-//! Publishes one message at a time on each of a few channels, and believes only what the broker has confirmed.
+//! Publishes with publisher confirms on a pool of channels.
 //!
-//! One at a time, because the client gives a message that the broker returned to whichever publish of the channel it
-//! confirms next: with more of them under way a lost message looks like a kept one.
+//! Each channel has only one message in flight. lapin attributes a returned message to whichever publish on the
+//! channel is confirmed next, so with several in flight an unroutable message could look delivered.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,27 +22,27 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::client::connection::{Broker, BrokerError};
 use crate::config::short;
 
-/// The most messages of a worker that are under way at once.
+/// The maximum number of messages that a worker publishes concurrently.
 const CHANNELS: usize = 16;
-/// How long a confirmation is waited for. A broker that is short of memory or disk gives none.
+/// How long to wait for a confirm. A broker with a memory or disk alarm sends none.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
-/// The name of the publisher's trouble in the health.
+/// The health issue of a broker that blocks publishers.
 pub(crate) const BLOCKED: &str = "publishing";
 
-/// Why a message was not published, or is not known to be.
+/// The reason why a message was not published, or is not known to be.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PublishError {
     #[error("the broker has no queue for {0:?}")]
     Unroutable(String),
-    #[error("the broker refused to keep the message")]
+    #[error("the broker rejected the message with a nack")]
     Refused,
-    #[error("its properties hold what can't be written, or are larger than a frame")]
+    #[error("the message's properties can't be encoded, or are larger than a frame")]
     Unwritable,
-    #[error("it could not be published: {0}")]
+    #[error("the message could not be published: {0}")]
     Broker(#[from] BrokerError),
 }
 
-/// Where a message goes, and how long its confirmation is waited for.
+/// Where to publish a message, and how long to wait for its confirm.
 #[derive(Clone, Copy)]
 pub(crate) struct Route<'a> {
     pub(crate) exchange: &'a str,
@@ -51,14 +51,14 @@ pub(crate) struct Route<'a> {
     pub(crate) confirm_timeout: Duration,
 }
 
-/// Publishes to one broker, over a connection of its own that is made when it is needed.
+/// Publishes to one broker over a dedicated connection, which is opened on demand.
 pub(crate) struct Publisher {
     broker: Broker,
     health: OnceLock<HealthCell>,
     permits: Semaphore,
     idle: Mutex<Vec<Channel>>,
     state: RwLock<ConnectionState>,
-    /// The largest frame that the broker takes.
+    /// The largest frame that the broker accepts.
     frame_max: AtomicU32,
 }
 
@@ -77,7 +77,7 @@ impl ConnectionState {
 
 struct OpenConnection {
     connection: Connection,
-    /// What the broker said when it last stopped taking messages.
+    /// The broker's reason for last blocking this connection.
     blocked_reason: Arc<Mutex<String>>,
     _events: AbortOnDropHandle<()>,
 }
@@ -98,37 +98,37 @@ impl Publisher {
         }
     }
 
-    /// Says there when the broker takes nothing more. The first one stays.
+    /// Sets where to report a blocked connection. Only the first call has an effect.
     pub(crate) fn report_to(&self, health: HealthCell) {
         let _ = self.health.set(health);
     }
 
-    /// Publishes to a queue, by the default exchange, and waits until the broker has confirmed that it is kept.
+    /// Publishes to a queue through the default exchange, and waits for the broker's confirm.
     ///
     /// # Cancel safety
-    /// Dropped half-way, the message may be published or not.
+    /// If the future is dropped, the message may or may not be published.
     pub(crate) async fn publish(
         &self,
         queue: &str,
         properties: BasicProperties,
         payload: &[u8],
     ) -> Result<(), PublishError> {
-        // A client that waits for its reply without a queue can be reached, and counts as no route all the same.
+        // With direct reply-to, the broker reports a mandatory message as unroutable even if it reaches the client.
         let mandatory = !queue.starts_with("amq.rabbitmq.reply-to.");
         let route = Route { exchange: "", key: queue, mandatory, confirm_timeout: CONFIRM_TIMEOUT };
         self.publish_by(route, |frame_max| writable(properties, frame_max), payload).await
     }
 
-    /// The same by any route, with the `properties` that fit into a frame of the size that they are told.
+    /// Publishes by any route. `properties` receives the maximum frame size, and returns properties that fit into it.
     pub(crate) async fn publish_by(
         &self,
         Route { exchange, key, mandatory, confirm_timeout }: Route<'_>,
         properties: impl FnOnce(u32) -> Option<BasicProperties>,
         payload: &[u8],
     ) -> Result<(), PublishError> {
-        // Never closed, so there always is one.
+        // The semaphore is never closed, so this can't fail.
         let _permit = self.permits.acquire().await;
-        // It goes back only when nothing of it is under way any more.
+        // The channel returns to the pool only when it has no message in flight.
         let channel = self.channel().await?;
         let Some(properties) = properties(self.frame_max.load(Ordering::Relaxed)) else {
             self.idle().push(channel);
@@ -149,7 +149,7 @@ impl Publisher {
         }
     }
 
-    /// Why the broker takes no messages, while it says so.
+    /// Returns the broker's reason while it blocks this connection.
     pub(crate) fn blocked(&self) -> Option<String> {
         let state = self.state.try_read().ok()?;
         let open = state.connected().filter(|open| open.connection.status().blocked())?;
@@ -172,7 +172,7 @@ impl Publisher {
         Ok(channel)
     }
 
-    /// Shared, so that many channels are opened at once.
+    /// Returns the connection, opening it if necessary. The read guard lets callers open channels concurrently.
     async fn open(&self) -> Result<RwLockReadGuard<'_, OpenConnection>, BrokerError> {
         let requested_at = Instant::now();
         if let Ok(open) = RwLockReadGuard::try_map(self.state.read().await, ConnectionState::connected) {
@@ -180,7 +180,7 @@ impl Publisher {
         }
         let mut state = self.state.write().await;
         if state.connected().is_none() {
-            // Those who have waited for an attempt must not each make another.
+            // Callers that waited for a failed attempt share its error, instead of each connecting again.
             if let Some((_, reason)) = state.failure.as_ref().filter(|(at, _)| *at > requested_at) {
                 return Err(BrokerError::Other(reason.clone()));
             }
@@ -194,12 +194,12 @@ impl Publisher {
             state.open = Some(OpenConnection { connection, blocked_reason, _events: events });
         }
         RwLockReadGuard::try_map(state.downgrade(), ConnectionState::connected)
-            .map_err(|_| BrokerError::Other("the connection has ended as soon as it was made".to_owned()))
+            .map_err(|_| BrokerError::Other("the connection closed immediately after it was opened".to_owned()))
     }
 
-    /// Ends the connection.
+    /// Closes the connection.
     pub(crate) async fn close(&self) {
-        // Until it is closed: dropped before, they would be closing too, and the client calls that an error.
+        // Keep the channels until then. Dropped channels would close concurrently, which lapin logs as an error.
         let _idle = std::mem::take(&mut *self.idle());
         if let Some(open) = self.state.write().await.open.take() {
             self.broker.close(open.connection).await;
@@ -207,18 +207,18 @@ impl Publisher {
     }
 }
 
-/// The client ends the connection over properties that it can't write, or that don't fit into a frame, and what others
-/// publish with it.
+/// Returns whether `properties` can be encoded and fit into a frame. Otherwise lapin would close the connection,
+/// which fails all other publishes on it too.
 pub(crate) fn fits(properties: &BasicProperties, frame_max: u32) -> bool {
-    // What a frame has beside the properties.
+    // The bytes of a header frame besides the properties.
     const FRAME_OVERHEAD: usize = 32;
     let max = usize::try_from(frame_max).unwrap_or(usize::MAX);
     let written = gen_properties(properties)(Vec::new().into());
     written.is_ok_and(|written| written.into_inner().0.len() + FRAME_OVERHEAD <= max)
 }
 
-/// A message that is published once more has Einmal's headers beside its own: where there is no room for both, its own
-/// are kept; and where these can't be written, Einmal's.
+/// Returns properties that can be published. A republished message has Einmal's headers in addition to its own. If
+/// both don't fit, only its own are kept, and if those can't be written either, only Einmal's.
 fn writable(properties: BasicProperties, frame_max: u32) -> Option<BasicProperties> {
     let fits = |properties: &BasicProperties| fits(properties, frame_max);
     if fits(&properties) {
@@ -236,7 +236,7 @@ fn writable(properties: BasicProperties, frame_max: u32) -> Option<BasicProperti
     [with(false), with(true)].into_iter().find(fits)
 }
 
-/// Says in the health when the broker takes nothing more.
+/// Returns a future that reports a health issue while the broker blocks the connection.
 fn report_blocking(
     connection: &Connection,
     health: HealthCell,
@@ -247,7 +247,7 @@ fn report_blocking(
         while let Some(event) = events.next().await {
             match event {
                 Event::ConnectionBlocked(reason) => {
-                    health.degrade(BLOCKED, format!("the broker takes no messages: {reason}"));
+                    health.degrade(BLOCKED, format!("the broker has blocked publishing: {reason}"));
                     *blocked_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
                 }
                 Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => health.clear(BLOCKED),

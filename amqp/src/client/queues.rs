@@ -1,4 +1,4 @@
-//! The queues that Einmal makes when it is asked to, and those in which messages wait.
+//! Declares the main, dead-letter and delay queues ([`Queues`]), and configures retry delays ([`Delays`]).
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::config::{AmqpConfig, short};
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 
-/// How often a quorum queue delivers a message until it gives it up by itself. Einmal counts attempts, and by better
-/// signs: a lost connection is nobody's fault. From RabbitMQ 4 on the broker's own default is 20.
+/// The `x-delivery-limit` of declared quorum queues, which is effectively unlimited (RabbitMQ 4's default is 20).
+/// Einmal counts attempts itself, and unlike the broker it does not count lost connections.
 const DELIVERY_LIMIT: i64 = 1_000_000;
 
-/// Queues to make when they are not there: durable ones.
+/// The durable queues to declare if they don't exist.
 ///
-/// What the broker itself gives up (by a policy, or a limit) goes to the queue for dead letters.
+/// Messages that the broker itself drops, because of a policy or a limit, go to the dead-letter queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Queues {
@@ -29,32 +29,35 @@ pub struct Queues {
 }
 
 impl Queues {
-    /// Replicated queues, for messages that must not be lost.
+    /// Declares replicated quorum queues, for messages that must not be lost.
     pub const fn quorum() -> Self {
         Self { quorum: true, single_active_consumer: false, only_beside: false }
     }
 
-    /// Queues on one node.
+    /// Declares classic queues, which live on one node.
     pub const fn classic() -> Self {
         Self { quorum: false, single_active_consumer: false, only_beside: false }
     }
 
-    /// Gives the messages to one consumer at a time, and to another when that one is gone: so that the queue's order
-    /// is kept with several workers. Each of these keeps it with [`Lanes::Partition`](einmal::worker::Lanes::Partition).
+    /// Delivers to one consumer at a time, and fails over when that consumer is gone. This preserves the queue's
+    /// order across several workers, if each uses [`Lanes::Partition`](einmal::worker::Lanes::Partition).
     pub const fn single_active_consumer(mut self) -> Self {
         self.single_active_consumer = true;
         self
     }
 
-    /// Leaves the queue itself to you, with whatever arguments it has, and makes only those beside it where they are
-    /// missing: for its dead letters, and for [delays](crate::AmqpConfigBuilder::delays). Those for delays are
-    /// quorum queues in any case.
+    /// Declares only the auxiliary queues: the dead-letter queue and the [delay
+    /// queues](crate::AmqpConfigBuilder::delays).
+    ///
+    /// You declare the main queue yourself, with any arguments. Existing auxiliary queues are used as they are. New
+    /// delay queues are always quorum queues.
+    #[doc(alias = "auxiliary_only")]
     pub const fn only_beside(mut self) -> Self {
         self.only_beside = true;
         self
     }
 
-    /// Whether the queue itself is made.
+    /// Returns whether the main queue is declared too.
     pub(crate) const fn declares_main_queue(&self) -> bool {
         !self.only_beside
     }
@@ -78,7 +81,7 @@ impl Queues {
                 set("x-delivery-limit", AMQPValue::LongLongInt(DELIVERY_LIMIT));
             }
             if dead_letters.is_some() {
-                // Else the broker loses what it can't put over at once.
+                // Otherwise the broker loses a message that it can't dead-letter immediately.
                 set("x-dead-letter-strategy", text("at-least-once"));
                 set("x-overflow", text("reject-publish"));
             }
@@ -86,7 +89,7 @@ impl Queues {
         arguments
     }
 
-    /// Makes what is not there, each on a channel of its own, which ends when something is wrong.
+    /// Declares the missing queues. Each gets its own channel, because an error closes the channel.
     pub(crate) async fn declare(
         &self,
         broker: &Broker,
@@ -110,7 +113,8 @@ impl Queues {
         if self.declares_main_queue() {
             wanted.push((queue.to_owned(), arguments));
         }
-        // Somebody else's queue may refuse a message when it is full: only a quorum queue keeps it then.
+        // A main queue that others declared may reject messages when it is full. Only a quorum queue retains them
+        // then.
         let delay_queues = Self { quorum: self.quorum || self.only_beside, ..*self };
         for delay in config.delays.iter().flat_map(|delays| &delays.times) {
             wanted.push((Delays::queue(queue, *delay), delay_queues.arguments(Some(queue), Some(*delay))));
@@ -120,11 +124,11 @@ impl Queues {
             let declared = channel.queue_declare(short(&name), QueueDeclareOptions::durable(), arguments);
             match broker.with_timeout(declared).await {
                 Ok(_) => broker.with_timeout(channel.close(200, "done".into())).await?,
-                // There it is.
+                // The queue exists with other arguments, and is used as it is.
                 Err(BrokerError::Client(error)) if is_mismatch(&error) && self.only_beside => {}
                 Err(BrokerError::Client(error)) if is_mismatch(&error) => {
                     let problem = format!(
-                        "the queue {name:?} is there, and not as it was to be made (`Queues::only_beside` takes it as it is): {error}"
+                        "the queue {name:?} already exists with different arguments (`Queues::only_beside` uses it as it is): {error}"
                     );
                     return Err(DeclareError::Mismatch(
                         AmqpError::new(AmqpErrorKind::Queues, problem).with_source(error),
@@ -138,12 +142,13 @@ impl Queues {
 }
 
 impl AmqpConfig {
-    /// Makes the queues to [declare](crate::AmqpConfigBuilder::declare) now, for who needs them before a worker has
-    /// started: a producer, or a deployment. `dead_letters` is what the worker will be told. Without queues to declare
-    /// nothing happens.
+    /// Declares the queues configured with [`declare`](crate::AmqpConfigBuilder::declare) now, for a producer or a
+    /// deployment that needs them before a worker starts.
+    ///
+    /// Pass the same `dead_letters` as to the worker. This does nothing if no queues are configured.
     ///
     /// # Errors
-    /// When one is there with other arguments, or the broker can't be reached.
+    /// Fails if a queue exists with other arguments, or if the broker is unreachable.
     pub async fn declare_queues(&self, dead_letters: Option<&DeadLetterQueue>) -> Result<(), AmqpError> {
         let Some(queues) = &self.queues else { return Ok(()) };
         let broker = Broker::new(self);
@@ -176,33 +181,33 @@ fn is_mismatch(error: &lapin::Error) -> bool {
     matches!(error.kind(), AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED))
 }
 
-/// For how long messages wait that are to come again later: each time has a queue of its own, whose messages go back
-/// when their time is over.
+/// The delays with which messages are retried through the broker. Each delay has its own queue, whose messages return
+/// to the main queue when their TTL expires.
 ///
-/// Such a queue is called `<queue>.delay-<milliseconds>`. Unless it is [declared](crate::AmqpConfigBuilder::declare),
-/// you make it, with `x-message-ttl` of that time, `x-dead-dead_letter-exchange` empty and `x-dead-dead_letter-routing-key` the
-/// queue. While it is not there, messages wait in the worker instead.
+/// A delay queue is named `<queue>.delay-<milliseconds>`. Unless Einmal [declares](crate::AmqpConfigBuilder::declare)
+/// it, create it with the delay as `x-message-ttl`, an empty `x-dead-letter-exchange`, and the main queue as
+/// `x-dead-letter-routing-key`. While it is missing, messages wait in the worker instead.
 ///
-/// A classic queue does not look whether its messages arrive: when their time is over and the main queue is full and
-/// refuses them (`x-overflow` is `reject-publish`), they are lost. A quorum queue with the `x-dead-dead_letter-strategy`
-/// `at-least-once` keeps them; a declared one has it.
+/// A classic delay queue loses its expired messages if the main queue is full and rejects them (`x-overflow` is
+/// `reject-publish`). A quorum queue with `x-dead-letter-strategy` set to `at-least-once` retains them. The quorum
+/// queues that Einmal declares have that setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Delays {
     times: Vec<Duration>,
-    /// The shortest and the longest that the broker takes.
+    /// The minimum and maximum of the broker's delayed retries, if those are used instead of delay queues.
     by_the_broker: Option<(Duration, Duration)>,
 }
 
 impl Default for Delays {
-    /// 5 s and 1 min.
+    /// Returns delays of 5 s and 1 min.
     fn default() -> Self {
         Self::new([Duration::from_secs(5), Duration::from_secs(60)])
     }
 }
 
 impl Delays {
-    /// These times: 1 to 16 of them, from 100 ms to 1 day each.
+    /// Uses a delay queue for each of `delays`. There must be 1 to 16 delays, each between 100 ms and 1 day.
     pub fn new(delays: impl IntoIterator<Item = Duration>) -> Self {
         let mut times: Vec<_> = delays.into_iter().collect();
         times.sort();
@@ -210,14 +215,17 @@ impl Delays {
         Self { times, by_the_broker: None }
     }
 
-    /// Without such queues: the broker holds back what it is given back, for longer each time that it delivers it, from
-    /// `shortest` to `longest` (100 ms to 1 day). Only quorum queues of RabbitMQ 4.3 and later do that; with an older
-    /// broker the consumer ends with an error. Unless the queue is [declared](crate::AmqpConfigBuilder::declare), make
-    /// it with `x-delayed-retry-type` `all`, `x-delayed-retry-min` and `x-delayed-retry-max` (milliseconds): a queue
-    /// without these delivers such messages again at once.
+    /// Uses the broker's delayed retries instead of delay queues. The delay of a requeued message grows with each
+    /// delivery, from `shortest` to `longest` (100 ms to 1 day).
     ///
-    /// **Not tested on a real RabbitMQ 4.3 yet**: only that an older one is told, and in which order the broker hears
-    /// of what goes back and of what is settled.
+    /// This needs a quorum queue on RabbitMQ 4.3 or later. With an older broker, the consumer stops with an error.
+    /// Unless Einmal [declares](crate::AmqpConfigBuilder::declare) the queue, create it with `x-delayed-retry-type`
+    /// set to `all`, and with `x-delayed-retry-min` and `x-delayed-retry-max` in milliseconds. A queue without these
+    /// arguments redelivers requeued messages immediately.
+    ///
+    /// **This has not been tested on a real RabbitMQ 4.3 yet.** The tests cover only that an older broker is
+    /// detected, and the order in which requeues and acks are sent.
+    #[doc(alias = "delayed_retry")]
     pub const fn by_the_broker(shortest: Duration, longest: Duration) -> Self {
         Self { times: Vec::new(), by_the_broker: Some((shortest, longest)) }
     }
@@ -242,7 +250,7 @@ impl Delays {
         self.times.iter().try_for_each(|delay| InvalidSetting::unless_within("delays", delay, bounds.clone()))
     }
 
-    /// What the queue itself is made with for them.
+    /// Returns the main queue's arguments for delayed retries.
     fn arguments(&self) -> Vec<(&'static str, AMQPValue)> {
         let Some((shortest, longest)) = self.by_the_broker else { return Vec::new() };
         vec![
@@ -252,7 +260,8 @@ impl Delays {
         ]
     }
 
-    /// The longest that is not too long, or else the shortest: who comes too early waits once more.
+    /// Returns the longest delay up to `wanted`, or else the shortest. A message that returns too early is delayed
+    /// again.
     pub(crate) fn choose(&self, wanted: Duration) -> Duration {
         let fitting = self.times.iter().rev().find(|delay| **delay <= wanted);
         fitting.or(self.times.first()).copied().unwrap_or(wanted)
@@ -267,13 +276,13 @@ fn millis(time: Duration) -> AMQPValue {
     AMQPValue::LongLongInt(i64::try_from(time.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// Whether this is a version of RabbitMQ from `(major, minor)` on. One that says something else is not.
+/// Returns whether `version` is at least `major.minor`. An unparsable version is not.
 pub(crate) fn is_at_least(version: &str, (major, minor): (u32, u32)) -> bool {
     let mut numbers = version.split('.').map(|part| part.parse::<u32>().ok());
     (numbers.next().flatten(), numbers.next().flatten()) >= (Some(major), Some(minor))
 }
 
-/// Whether this version of RabbitMQ has delays of its own.
+/// Returns whether this version of RabbitMQ supports delayed retries.
 pub(crate) fn supports_delayed_retry(version: &str) -> bool {
     is_at_least(version, (4, 3))
 }

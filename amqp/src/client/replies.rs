@@ -1,4 +1,5 @@
-//! What is published before its message is acknowledged: the reply to a request, and a dead letter that came back.
+//! Publishes what must be confirmed before a message is acknowledged: the reply to a request, or a dead letter that
+//! was moved back but is still failed.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,28 +18,28 @@ use crate::source::Generation;
 
 const BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(10), factor: 2.0 };
-/// How often a queue may refuse a reply, as one that is full does, until it is given up: its client must not hold up
-/// the others, and gets the stored result when it asks again.
+/// A reply is dropped after this many nacks, for example from a full queue. Its client must not block other clients,
+/// and gets the stored result when it repeats the request.
 const MAX_NACKS: u32 = 5;
-/// The name of their trouble in the health.
+/// The health issue of a reply or dead letter that can't be published.
 const PUBLISH_FAILING: &str = "replies and returned letters";
 
-/// Knows which messages have something to be published, and publishes it.
+/// Decides whether a settled message needs a publish before its ack, and performs that publish.
 #[derive(Clone, Debug)]
 pub(crate) struct Replies {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) queue: Arc<str>,
     pub(crate) health: HealthCell,
-    /// Whether requests are answered.
+    /// Whether replies are enabled.
     pub(crate) replies: bool,
     pub(crate) dead_letters: Option<DeadLetterQueue>,
-    /// At most as many as the broker hands out messages.
+    /// The publishes in flight. The prefetch limits their number.
     pub(crate) in_flight: TaskTracker,
-    /// How many are being retried.
+    /// The number of publishes that are being retried.
     pub(crate) failing: Arc<Mutex<usize>>,
 }
 
-/// Counts a publish that is being retried. The health issue ends with the last one, however that ends.
+/// Counts a publish that is being retried. The health issue clears when the last such guard is dropped.
 struct Failing<'a>(&'a Replies);
 
 impl<'a> Failing<'a> {
@@ -62,11 +63,12 @@ pub(crate) struct Outgoing {
     to: String,
     properties: BasicProperties,
     payload: Bytes,
-    /// A letter must arrive. Of a reply its client may be gone.
+    /// A dead letter must arrive, whereas a reply may be dropped because its client may be gone.
     is_dead_letter: bool,
 }
 
 impl Replies {
+    /// Returns the message to publish before `delivery` is acknowledged, if there is one.
     pub(crate) fn outgoing_for(&self, delivery: &Delivery, settled: &Settled) -> Option<Outgoing> {
         match settled {
             Settled::FailedBefore(_) => self.dead_letter(delivery),
@@ -87,15 +89,16 @@ impl Replies {
         Some(Outgoing { to, properties, payload, is_dead_letter: false })
     }
 
-    /// A dead letter that somebody has moved back without forcing its key: its operation is still given up. It was
-    /// taken from where the letters lie, so that it would be nowhere.
+    /// Handles a dead letter that was moved back to the main queue without forcing its key, so that its ID is still
+    /// marked as failed. It must return to the dead-letter queue, because acknowledging it would remove the only
+    /// copy.
     fn dead_letter(&self, delivery: &Delivery) -> Option<Outgoing> {
         let to = self.dead_letters.as_ref()?.for_source(&self.queue);
         delivery.header("einmal-letter-id").next()?;
         tracing::warn!(
             queue = %self.queue, to,
-            "a dead letter came back, and its operation is still given up: it goes to the dead letters again; force \
-             its key first to have it run"
+            "a dead letter was moved back, but its ID is still marked as failed, so it returns to the dead-letter \
+             queue. Force its key first to run it again"
         );
         let own = delivery.headers().iter().filter_map(|(name, value)| {
             let is_own =
@@ -106,8 +109,9 @@ impl Replies {
         Some(Outgoing { to, properties: republish_properties(delivery, own), payload, is_dead_letter: true })
     }
 
-    /// Publishes it in the background, and then settles its message. Tried again until it is confirmed, has nowhere to
-    /// go, or the message's channel has ended: then the message comes again, and so does this.
+    /// Publishes `outgoing` in the background, and then settles its message. It retries until the publish is
+    /// confirmed, a reply turns out to be undeliverable, or the channel ends. In the last case the message is
+    /// redelivered, and the publish is repeated.
     pub(crate) fn run(&self, outgoing: Outgoing, generation: Arc<Generation>, tag: u64) {
         let replies = self.clone();
         self.in_flight.spawn(async move {
@@ -117,12 +121,12 @@ impl Replies {
                 refusals += u32::from(matches!(error, PublishError::Refused));
                 let is_permanent = matches!(error, PublishError::Unroutable(_) | PublishError::Unwritable);
                 if !outgoing.is_dead_letter && (is_permanent || refusals == MAX_NACKS) {
-                    tracing::warn!(queue = %replies.queue, %error, "a reply is given up");
+                    tracing::warn!(queue = %replies.queue, %error, "a reply can't be delivered and is dropped");
                     return generation.settle(tag);
                 }
                 failures += 1;
                 let wait = BACKOFF.delay(failures);
-                tracing::warn!(queue = %replies.queue, %error, ?wait, "what goes before an acknowledgement is tried again");
+                tracing::warn!(queue = %replies.queue, %error, ?wait, "publishing a reply or a returned dead letter failed; retrying");
                 failing.get_or_insert_with(|| Failing::new(&replies));
                 let subject = if outgoing.is_dead_letter { "a returned dead letter" } else { "a reply" };
                 replies.health.degrade(PUBLISH_FAILING, format!("{subject} can't be published: {error}"));

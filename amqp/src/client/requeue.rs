@@ -1,4 +1,4 @@
-//! Gives messages back to the broker, to come again later, or as new ones.
+//! Requeues messages by republishing them, either to a delay queue or to the end of their own queue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,12 +13,12 @@ use crate::client::queues::Delays;
 use crate::message::{AmqpMessage, republish_properties};
 use crate::names;
 
-/// After a failure, how long no other message tries.
+/// After a publish to a delay queue fails, no message is published to one for this long.
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
-/// Between two that go to the end of their queue to wait: time for the first one's acknowledgement.
+/// The pause between two waiting messages that are republished, which leaves time for the first one's ack.
 const REPUBLISH_SPACING: Duration = Duration::from_millis(8);
 
-/// Publishes copies into the queues of [`Delays`], and to the end of the queue that they came from.
+/// Publishes copies of messages to the queues of [`Delays`], or to the end of the queue that they came from.
 #[derive(Clone, Debug)]
 pub(crate) struct Requeuer {
     publisher: Arc<Publisher>,
@@ -41,30 +41,31 @@ impl Requeuer {
         }
     }
 
-    /// Copies are not allowed if the queue drops messages when it is full, because a copy could push another out.
+    /// Sets whether copies are allowed. They are not if the queue drops messages when it is full, because a copy
+    /// could push another message out.
     pub(crate) fn allow_copies(&self, allowed: bool) {
         self.no_copies.store(!allowed, Ordering::Relaxed);
     }
 
-    /// Whether a message may wait as a copy of itself.
+    /// Returns whether messages may be requeued by publishing a copy.
     pub(crate) fn makes_copies(&self) -> bool {
         !self.no_copies.load(Ordering::Relaxed)
     }
 
-    /// The right to put one message [behind](Self::to_tail) to wait. Many at once could overfill a queue that a policy
-    /// bounds, which no client is told.
+    /// Waits for the exclusive right to [republish](Self::to_tail) one waiting message. Many concurrent copies could
+    /// overflow a queue whose length is limited by a policy, which clients can't see.
     pub(crate) async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         let turn = self.turn.lock().await;
         sleep(REPUBLISH_SPACING).await;
         turn
     }
 
-    /// Whether the broker delays what it is given back, and no copy is needed.
+    /// Returns whether the broker delays requeued messages itself, so that no copy is needed.
     pub(crate) fn uses_broker_delays(&self) -> bool {
         self.delays.as_ref().is_some_and(Delays::uses_broker_delays)
     }
 
-    /// Whether the broker has confirmed that it keeps the message, and will deliver it after about `delay`.
+    /// Publishes a copy to the delay queue closest to `delay`, and returns whether the broker confirmed it.
     pub(crate) async fn to_delay_queue(&self, delivery: &Delivery, delay: Duration) -> bool {
         let Some(delays) = self.delays.as_ref().filter(|_| self.makes_copies()) else { return false };
         let not_before = || self.not_before.lock().unwrap_or_else(PoisonError::into_inner);
@@ -74,13 +75,13 @@ impl Requeuer {
         let to = Delays::queue(&self.queue, delays.choose(delay));
         let publish = self.publish(&to, delivery, republish_properties(delivery, Vec::new())).await;
         if let Err(error) = &publish {
-            tracing::warn!(queue = %self.queue, %error, "a message could not be given back for later, and waits here");
+            tracing::warn!(queue = %self.queue, %error, "a message could not be published to its delay queue, and waits in the worker");
             *not_before() = Some(Instant::now() + FAILURE_PAUSE);
         }
         publish.is_ok()
     }
 
-    /// Puts it behind the others of its queue, as a new one: with no delivery spent.
+    /// Publishes a copy to the end of the message's own queue, which resets its delivery count.
     pub(crate) async fn to_tail(&self, delivery: &Delivery) -> Result<(), PublishError> {
         let mut properties = republish_properties(delivery, Vec::new());
         let message = delivery.original::<AmqpMessage>();

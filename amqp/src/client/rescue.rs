@@ -2,7 +2,7 @@
 //!
 //! In order of preference, it is republished to the end of its queue, backed up in the store while it is processed as
 //! usual, or moved to the dead-letter queue. Near a known limit, the dead-letter queue comes before the backup.
-//! A message that must keep its place, and that the store can't back up, is backed up in the dead-letter queue.
+//! If a message must keep its position and the store can't back it up, it is backed up in the dead-letter queue.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +21,7 @@ use crate::client::monitor::DELIVERY_LIMIT;
 use crate::message::{republish_properties, is_broker_header};
 use crate::source::{AmqpAck, DeliveryQueue};
 
-/// The reason with which a redrive identifies a dead letter as its first delivery would have.
+/// The dead-letter reason that makes a redrive derive the message ID in the same way as a first delivery.
 const REASON: &str = "foreign";
 const DEAD_LETTER_DETAIL: &str =
     "the message was about to reach its queue's delivery limit, and could not be republished";
@@ -29,7 +29,7 @@ const BACKUP_DETAIL: &str = "backup of a message that its queue may drop at the 
                              message is settled, so redrive it if it stays";
 const COPY_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; a redrive runs it only if \
                            it has not run";
-/// More than any prefetch. Beyond it, most remembered copies are of messages that other workers have settled.
+/// This exceeds any prefetch. Beyond it, most remembered backups belong to messages that other workers have settled.
 const MAX_COPIES: usize = 100_000;
 const CLEAN_UP_EVERY: Duration = Duration::from_secs(1);
 
@@ -50,7 +50,7 @@ pub(crate) struct Rescue {
     pub(crate) health: HealthCell,
 }
 
-/// The ID of the backup of `delivery`, which is the same on each redelivery.
+/// Returns the ID of the backup of `delivery`, which is the same on each redelivery.
 pub(crate) fn backup_id(delivery: &Delivery) -> BackupId {
     let headers = delivery.headers().iter().filter(|(name, _)| !is_broker_header(name));
     BackupId::new(&delivery.clone().with_headers(headers.cloned().collect()))
@@ -133,7 +133,7 @@ impl Rescue {
             None => "it is lost if the queue drops it".to_owned(),
         };
         let problem = format!(
-            "a message of {:?} was returned {returned} times, as by lost connections, and may reach the queue's delivery \
+            "a message of {:?} was returned {returned} times, for example by lost connections, and may reach the queue's delivery \
              limit; {consequence}{}. Raise the limit (x-delivery-limit, or a policy)",
             self.queue,
             failures.iter().flat_map(|failure| ["; ", failure]).collect::<String>()
@@ -144,11 +144,12 @@ impl Rescue {
         self.health.degrade(DELIVERY_LIMIT, problem);
     }
 
-    /// A blocked broker would make each message wait for a confirmation that does not come.
+    /// Fails early while the broker blocks publishing, because each message would wait for a confirm that never
+    /// comes.
     fn unless_blocked(&self) -> Result<(), String> {
         self.publisher
             .blocked()
-            .map_or(Ok(()), |reason| Err(format!("the broker takes no messages: {reason}")))
+            .map_or(Ok(()), |reason| Err(format!("the broker has blocked publishing: {reason}")))
     }
 
     async fn republish(&self, delivery: &Delivery) -> Result<(), String> {
@@ -209,7 +210,7 @@ impl Rescue {
         self.copied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The message is settled, and needs no backup any more.
+    /// Releases the backup of a settled message.
     pub(crate) fn release(&self, id: BackupId) {
         self.copied().remove(&id);
         self.backed_up().remove(&id);
@@ -247,7 +248,7 @@ impl Rescue {
         }
     }
 
-    /// Does so periodically, until it is dropped.
+    /// Calls [`clean_up`](Self::clean_up) periodically, until the future is dropped.
     pub(crate) async fn clean_up_periodically(&self) -> std::convert::Infallible {
         loop {
             sleep(CLEAN_UP_EVERY).await;

@@ -1,10 +1,10 @@
-//! Notices a consumer that receives nothing although its queue has ready messages and its prefetch has capacity.
+//! Detects a consumer that receives nothing although its queue has ready messages and its prefetch has capacity.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// With the polls before and after it, this stays below a minute.
+/// Together with the polls before and after this timeout, the issue is reported within a minute.
 const MAX_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// One poll of the queue.
@@ -23,12 +23,12 @@ pub(crate) struct Starvation {
     timeout: Duration,
     /// Whether the queue has a single active consumer, if that is known.
     single_active: Option<bool>,
-    /// The last poll that found work for this consumer, and since when none has arrived.
+    /// The last poll that found work for this consumer, and the time since which no delivery has arrived.
     waiting: Option<(Poll, Instant)>,
 }
 
 impl Starvation {
-    /// `response_timeout` is how long the broker may take to respond to a request.
+    /// Creates a detector. `response_timeout` is how long the broker may take to respond to a request.
     pub(crate) fn new(response_timeout: Duration, single_active: Option<bool>) -> Self {
         Self { timeout: (response_timeout * 4).min(MAX_TIMEOUT), single_active, waiting: None }
     }

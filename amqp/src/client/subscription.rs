@@ -72,14 +72,14 @@ impl Subscription {
         self.delivered().saturating_sub(self.settled.load(Ordering::Relaxed))
     }
 
-    /// Whether the prefetch allows another delivery.
+    /// Returns whether the prefetch allows another delivery.
     pub(crate) fn has_capacity(&self) -> bool {
         self.unsettled() < self.prefetch.into()
     }
 }
 
 impl ConsumerState {
-    /// Starts and cancels consumers as the store comes and goes, and sends each new one to `consumers`.
+    /// Subscribes while the store is available and cancels while it is not. Sends each new consumer to `consumers`.
     pub(crate) async fn follow_store(
         &self,
         channel: &Channel,
@@ -93,7 +93,8 @@ impl ConsumerState {
             let outage = self.store_outage().await;
             let step = match (&outage, subscription.tag()) {
                 _ if self.stopping.intake.is_cancelled() => Ok(()),
-                // Each consumer has a prefetch of its own, so this bounds what repeated outages can pile up.
+                // Each consumer has its own prefetch, so this check limits how many messages repeated outages can
+                // accumulate.
                 (None, None) if subscription.has_capacity() => {
                     if !is_inspected && let Err(lost) = Box::pin(self.inspect(channel)).await {
                         return lost;
@@ -135,7 +136,7 @@ impl ConsumerState {
 
     async fn subscribe(&self, channel: &Channel, subscription: &Subscription) -> Result<Consumer, ChannelError> {
         let (queue, mut arguments) = (&self.config.queue, FieldTable::default());
-        // What every consumer has. Only a stream refuses it.
+        // 0 is the default priority. Only a stream rejects this argument.
         arguments.insert(PRIORITY.into(), AMQPValue::LongInt(0));
         let consumer =
             channel.basic_consume(short(queue), "".into(), BasicConsumeOptions::default(), arguments);
@@ -146,7 +147,8 @@ impl ConsumerState {
         Ok(consumer)
     }
 
-    /// Cancels the consumer where that is safe. Its unacknowledged messages stay, because returning them would count.
+    /// Cancels the consumer if that is safe. It keeps its unacknowledged messages, because a requeue would count
+    /// towards their delivery limit.
     async fn pause(
         &self,
         channel: &Channel,
@@ -165,7 +167,7 @@ impl ConsumerState {
         Ok(self.broker.with_timeout(channel.basic_cancel(tag, BasicCancelOptions::default())).await?)
     }
 
-    /// Whether a standby consumer could overtake the messages that this one holds.
+    /// Returns whether a standby consumer could overtake the messages that this one holds.
     pub(crate) fn cancel_breaks_order(&self) -> bool {
         self.in_order && self.single_active() != Some(false)
     }

@@ -1,4 +1,4 @@
-//! Encrypts a socket. The client can do that itself, but not without the system's roots.
+//! Adds TLS to a socket. lapin can do that itself, but it always trusts the system's root certificates.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use einmal::{InvalidSetting, Tls};
 use futures_util::{AsyncRead, AsyncWrite};
 use lapin::tcp::AsyncTcpStream;
 
-/// Finds what can't be used before anything connects.
+/// Validates the TLS settings before any connection is opened.
 pub(crate) fn check(tls: &Tls, encrypted: bool) -> Result<(), InvalidSetting> {
     if encrypted && !cfg!(feature = "tls") {
         return Err(InvalidSetting::new("address", "is amqps, which needs the feature `tls` of einmal-amqp"));
@@ -27,7 +27,7 @@ where
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-    // Not in the parser's words, which can repeat a line of the key.
+    // Drop the parser's error text, because it can quote a line of the private key.
     let damaged = |_| io::Error::other("a certificate or the key of the setting `tls` is damaged");
     let certificates = |pem: &str| {
         CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(damaged)
@@ -42,18 +42,18 @@ where
         }
         None => config.connector_with_no_client_auth()?,
     };
-    // Large, with all that TLS has in it.
+    // The TLS handshake future is large, so box it.
     Box::pin(plain.into_rustls(&connector, host)).await.map_err(|error| {
         match error.get_ref().and_then(|cause| cause.downcast_ref()) {
             Some(rustls::Error::InvalidMessage(_)) => {
-                io::Error::other("this port does not speak TLS: that of amqps is usually 5671")
+                io::Error::other("this port does not speak TLS: the amqps port is usually 5671")
             }
             _ => error,
         }
     })
 }
 
-/// Refused by [`check`] before.
+/// Never called, because [`check`] rejects an `amqps` address in a build without TLS.
 #[cfg(not(feature = "tls"))]
 pub(crate) async fn encrypt<S>(_: AsyncTcpStream<S>, _: &str, _: &Tls) -> io::Result<AsyncTcpStream<S>>
 where

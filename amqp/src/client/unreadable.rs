@@ -1,7 +1,9 @@
-//! Messages that the client can't read: it ends its connection at them, and the broker would deliver them for ever.
+//! Dead-letters messages that lapin can't parse. lapin closes its connection on such a message, so the broker would
+//! redeliver it forever.
 //!
-//! The broker takes texts that are no text, as a `message_id` in another encoding than UTF-8. Such a message is a dead
-//! letter: looked for frame by frame, published as it is, confirmed, and only then acknowledged. All others go back.
+//! The broker accepts strings that are not UTF-8, for example in `message_id`. This module finds such messages at the
+//! frame level, publishes them unchanged to the dead-letter queue, and acknowledges each after its confirm. All other
+//! messages are requeued.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,20 +29,21 @@ use crate::message::properties::{Properties, Reader};
 use crate::message::{EXCHANGE, ROUTING_KEY};
 use crate::names;
 
-/// How many messages are looked at beyond those that the client had: others may have come first.
+/// How many messages to examine beyond the prefetch, because others may have moved ahead in the queue.
 const EXTRA_PREFETCH: u16 = 8;
-/// How long the first such message is waited for. The broker may still be taking back what the client had.
+/// How long to wait for a delivery until an unparsable message is found. The broker may still be requeuing the
+/// messages of the lost channel.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for another one.
+/// How long to wait for a delivery after that.
 const NEXT_MESSAGE_TIMEOUT: Duration = Duration::from_millis(200);
-/// What no broker's message is larger than.
+/// No broker accepts a larger message.
 const MAX_MESSAGE_BYTES: u64 = 512 << 20;
 
-/// Whether the client ended its connection because of what it read.
+/// Returns whether lapin closed its connection because it could not parse a frame.
 pub(crate) fn is_cause_of(error: &lapin::Error) -> bool {
     match error.kind() {
         ErrorKind::ParsingError(_) => true,
-        // Headers larger than the address allows frames to be.
+        // The headers exceed the `frame_max` in the address.
         ErrorKind::ProtocolError(error) => {
             matches!(error.kind(), AMQPErrorKind::Hard(AMQPHardError::FRAMEERROR))
         }
@@ -48,8 +51,8 @@ pub(crate) fn is_cause_of(error: &lapin::Error) -> bool {
     }
 }
 
-/// A message that the client may not be able to read. Its properties are as they came, and so are exchange and routing
-/// key, which need not be text either.
+/// A message that lapin may be unable to parse. The properties, exchange and routing key are raw bytes, and need not
+/// be UTF-8.
 pub(crate) struct RawMessage {
     pub(crate) exchange: Vec<u8>,
     pub(crate) routing_key: Vec<u8>,
@@ -57,12 +60,14 @@ pub(crate) struct RawMessage {
     pub(crate) body: Vec<u8>,
 }
 
-/// Looks for such messages among the next of the queue, and puts them aside. How many there were; the rest goes back
-/// to the queue. One that has nowhere to go is held, and `report` why, until it has. When `stop` is cancelled, a letter
-/// that is on its way is waited for, and its message acknowledged.
+/// Dead-letters the unparsable messages at the head of the queue, requeues the others, and returns how many it found.
+///
+/// If the dead-letter queue is missing or rejects a message, the message is held and retried, and each error goes to
+/// `report`. When `stop` is cancelled, a dead letter in flight is still awaited, and its message acknowledged.
 ///
 /// # Cancel safety
-/// Dropped, all that was not put aside goes back. One letter can be published again, under its id.
+/// Dropping the future requeues all messages that were not dead-lettered. One dead letter may be published twice,
+/// with the same ID.
 pub(crate) async fn dead_letter_unreadable(
     broker: &Broker,
     config: &AmqpConfig,
@@ -71,10 +76,10 @@ pub(crate) async fn dead_letter_unreadable(
     stop: &CancellationToken,
 ) -> Result<usize, PublishError> {
     let Some(to) = dead_letters.map(|dead_letters| dead_letters.for_source(&config.queue)) else {
-        return Err(BrokerError::Other("there is no queue for dead letters".to_owned()).into());
+        return Err(BrokerError::Other("no dead-letter queue is configured".to_owned()).into());
     };
-    // A consumer, and not single reads: it waits for what is still on its way back, and has its turn where the queue
-    // serves one consumer at a time.
+    // Use a consumer instead of `basic.get`. It waits for messages that are still being requeued, and it works with a
+    // single-active-consumer queue.
     let mut source = Wire::open(broker, "unreadable messages", config.address.first.query.frame_max).await?;
     let window = config.limits.prefetch.saturating_add(EXTRA_PREFETCH);
     source.call(AMQPClass::Basic(BasicMethod::Qos(Qos { prefetch_count: window, global: false }))).await?;
@@ -98,8 +103,8 @@ pub(crate) async fn dead_letter_unreadable(
             if let PublishError::Broker(_) = error {
                 return Err(error);
             }
-            // Kept meanwhile. Given back and taken again and again, it and its neighbours would use up their
-            // deliveries, and some brokers delete what has none left.
+            // Hold the message. Requeuing it repeatedly would use up the delivery limit of all prefetched messages,
+            // and some brokers then delete them.
             failures += 1;
             report(&error);
             if stop.run_until_cancelled(sleep(BACKOFF.delay(failures))).await.is_none() {
@@ -110,7 +115,7 @@ pub(crate) async fn dead_letter_unreadable(
         found += 1;
         let (queue, bytes) = (&*config.queue, message.body.len());
         metrics::counter!(names::UNREADABLE, "queue" => Arc::clone(&config.queue)).increment(1);
-        tracing::warn!(queue, bytes, to, "a message that the client can't read is a dead letter");
+        tracing::warn!(queue, bytes, to, "a message that the client can't read was dead-lettered");
     }
     if found > 0 {
         sleep(ACK_FLUSH_TIME).await;
@@ -131,17 +136,18 @@ pub(crate) fn consume(queue: &str, consumer: &str) -> AMQPClass {
     }))
 }
 
-/// The rest of a message that begins with this frame: its tag, and all of it if it can't be read, or `keep_readable` is wanted.
+/// Reads the rest of the delivery that starts with the frame `first`. Returns its tag, and the message if lapin can't
+/// parse it or `keep_readable` is set.
 pub(crate) async fn receive(
     source: &mut Wire,
     first: &Frame,
     keep_readable: bool,
 ) -> Result<(u64, Option<RawMessage>), BrokerError> {
-    let malformed = || BrokerError::Other("the broker sent something else than a message".to_owned());
+    let malformed = || BrokerError::Other("the broker sent something other than a message".to_owned());
     let (tag, exchange, routing_key) = parse_deliver(first).ok_or_else(malformed)?;
     let header = source.next().await?;
     let mut reader = Reader(header.payload());
-    // Class and weight.
+    // Skip the class ID and the weight.
     let (_, size) = (reader.take(4).ok_or_else(malformed)?, reader.number::<8>().ok_or_else(malformed)?);
     if !header.has_type(constants::FRAME_HEADER) || size > MAX_MESSAGE_BYTES {
         return Err(malformed());
@@ -171,7 +177,7 @@ pub(crate) async fn receive(
     Ok((tag, is_wanted.then(message)))
 }
 
-/// Tag, exchange and routing key of a delivery.
+/// Returns the tag, exchange and routing key of a `basic.deliver` frame.
 fn parse_deliver(frame: &Frame) -> Option<(u64, &[u8], &[u8])> {
     let mut reader = Reader(frame.payload());
     let method = (reader.number::<2>()?, reader.number::<2>()?);
@@ -179,15 +185,15 @@ fn parse_deliver(frame: &Frame) -> Option<(u64, &[u8], &[u8])> {
     if !frame.has_type(constants::FRAME_METHOD) || method != wanted {
         return None;
     }
-    // The consumer's name.
+    // Skip the consumer tag.
     reader.length_prefixed::<1>()?;
     let tag = reader.number::<8>()?;
-    // Whether it was delivered before.
+    // Skip the redelivered flag.
     reader.take(1)?;
     Some((tag, reader.length_prefixed::<1>()?, reader.length_prefixed::<1>()?))
 }
 
-/// A connection of its own, as for all that is published: the broker can stop it.
+/// Opens a separate connection for publishing, because the broker can block such a connection.
 async fn open_publisher(broker: &Broker) -> Result<Wire, BrokerError> {
     let mut wire = Wire::open(broker, "publishing unreadable messages", None).await?;
     let select = confirm::AMQPMethod::Select(confirm::Select { nowait: false });
@@ -195,12 +201,12 @@ async fn open_publisher(broker: &Broker) -> Result<Wire, BrokerError> {
     Ok(wire)
 }
 
-/// Publishes a message as it is, beside Einmal's headers, and waits until that is confirmed.
+/// Publishes a message unchanged except for Einmal's headers, and waits for the confirm.
 async fn publish(wire: &mut Wire, to: &str, queue: &Arc<str>, message: &RawMessage) -> Result<(), PublishError> {
     let RawMessage { exchange, routing_key, properties, body } = message;
-    let malformed = || BrokerError::Other("its properties are not built as such".to_owned());
+    let malformed = || BrokerError::Other("the message's properties are malformed".to_owned());
     let properties = Properties::split(properties).ok_or_else(malformed)?.stable();
-    // The letter's id is made of all that is the same when the message comes again.
+    // The dead letter's ID is derived from all parts that are the same on a redelivery.
     let lengths = [exchange, routing_key].map(|name| name.len().to_be_bytes());
     let raw = [lengths.as_flattened(), exchange, routing_key, &properties.join(), body].concat();
     let delivery = Delivery::new(Position::in_queue(Arc::clone(queue)), Some(Bytes::from(raw)));
@@ -213,7 +219,7 @@ async fn publish(wire: &mut Wire, to: &str, queue: &Arc<str>, message: &RawMessa
         let [class, weight] = [basic::CLASS_ID, 0].map(u16::to_be_bytes);
         [&class[..], &weight, &(body.len() as u64).to_be_bytes(), &properties.join()].concat()
     };
-    // What a frame has beside its payload.
+    // A frame has 8 bytes besides its payload.
     let max_payload = wire.frame_max().saturating_sub(8);
     let with_ours = header(properties.clone().dead_letter(&extra_headers));
     let header = if with_ours.len() <= max_payload { with_ours } else { header(properties.dead_letter(&[])) };
@@ -229,10 +235,10 @@ async fn publish(wire: &mut Wire, to: &str, queue: &Arc<str>, message: &RawMessa
             continue;
         };
         match response {
-            // The broker confirms a message that it returned too, and after that. Left unread, this would be taken
-            // for the next one's.
+            // The broker also confirms a message that it has returned. That confirm must be consumed here, or it
+            // would be mistaken for the next message's.
             BasicMethod::Ack(_) if is_returned => return Err(PublishError::Unroutable(to.to_owned())),
-            // Of this one: none other is under way.
+            // This confirms our message, because no other is in flight.
             BasicMethod::Ack(_) => return Ok(()),
             BasicMethod::Nack(_) => return Err(PublishError::Refused),
             BasicMethod::Return(_) => is_returned = true,

@@ -1,4 +1,5 @@
-//! A connection to the broker frame by frame, for messages that the client can't read: it ends its connection at them.
+//! A minimal frame-level AMQP client, for messages on which lapin would close its connection because it can't parse
+//! them.
 
 use std::collections::VecDeque;
 
@@ -13,9 +14,9 @@ use lapin::uri::AMQPUri;
 use crate::client::connection::{Broker, BrokerError};
 use crate::config::short;
 
-/// The one channel of such a connection.
+/// The number of the connection's only channel.
 const CHANNEL: u16 = 1;
-/// No broker's frame is larger, unless it is none.
+/// A larger frame length means that the data is not an AMQP frame.
 const MAX_FRAME_BYTES: u64 = 16 << 20;
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -29,11 +30,11 @@ pub(crate) struct Wire {
     frame_max: u32,
 }
 
-/// A frame as it came.
+/// The raw bytes of a received frame.
 pub(crate) struct Frame(Vec<u8>);
 
 impl Frame {
-    /// What the client makes of it, if it can read it.
+    /// Parses the frame as lapin would, or returns `None` if lapin can't.
     pub(crate) fn read(&self) -> Option<AMQPFrame> {
         parse_frame(&*self.0).ok().map(|(_, frame)| frame)
     }
@@ -43,7 +44,7 @@ impl Frame {
     }
 
     pub(crate) fn payload(&self) -> &[u8] {
-        // Without the mark of its end.
+        // Leave out the frame-end byte.
         self.0.get(FRAME_HEADER_SIZE..self.0.len().saturating_sub(1)).unwrap_or_default()
     }
 
@@ -53,7 +54,7 @@ impl Frame {
 }
 
 impl Wire {
-    /// What the broker says of itself before anybody has logged in.
+    /// Returns the broker's version, which it announces before the login.
     pub(crate) async fn version(broker: &Broker) -> Result<String, BrokerError> {
         Self::server_property(broker, "version").await?.ok_or_else(|| unexpected("its version"))
     }
@@ -75,11 +76,11 @@ impl Wire {
         wire.send(&AMQPFrame::ProtocolHeader(ProtocolVersion::amqp_0_9_1())).await?;
         match wire.next_method().await? {
             AMQPClass::Connection(ConnectionMethod::Start(start)) => Ok((wire, start, node)),
-            _ => Err(unexpected("a start")),
+            _ => Err(unexpected("connection.start")),
         }
     }
 
-    /// Connects, with frames as large as the address asks for, or else as the broker takes them.
+    /// Connects and opens a channel. Without `frame_max`, the broker's maximum frame size is used.
     pub(crate) async fn open(
         broker: &Broker,
         purpose: &str,
@@ -99,9 +100,9 @@ impl Wire {
         };
         wire.send_on(0, AMQPClass::Connection(ConnectionMethod::StartOk(login))).await?;
         let AMQPClass::Connection(ConnectionMethod::Tune(tune)) = wire.next_method().await? else {
-            return Err(unexpected("its limits"));
+            return Err(unexpected("connection.tune"));
         };
-        // No heartbeats: each answer has a limit of its own, and none is waited for long.
+        // Heartbeats are not needed, because each response has a timeout and no wait is long.
         let requested = TuneOk { channel_max: 0, frame_max: frame_max.unwrap_or(0), heartbeat: 0 };
         let tuned = TuneOk { heartbeat: 0, ..tune.negotiate(&requested) };
         wire.frame_max = tuned.frame_max;
@@ -109,22 +110,22 @@ impl Wire {
         let open = Open { virtual_host: short(&uri.vhost) };
         wire.send_on(0, AMQPClass::Connection(ConnectionMethod::Open(open))).await?;
         let AMQPClass::Connection(ConnectionMethod::OpenOk(_)) = wire.next_method().await? else {
-            return Err(unexpected("an open connection"));
+            return Err(unexpected("connection.open-ok"));
         };
         match wire.call(AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {}))).await? {
             AMQPClass::Channel(channel::AMQPMethod::OpenOk(_)) => Ok(wire),
-            _ => Err(unexpected("an open channel")),
+            _ => Err(unexpected("channel.open-ok")),
         }
     }
 
-    /// The largest frame that both sides take.
+    /// Returns the negotiated maximum frame size.
     pub(crate) const fn frame_max(&self) -> usize {
         if self.frame_max == 0 { usize::MAX } else { self.frame_max as usize }
     }
 
     async fn send(&mut self, frame: &AMQPFrame) -> Result<(), BrokerError> {
         let written = gen_frame(frame)(Vec::new().into());
-        let (bytes, _) = written.map_err(|error| BrokerError::Other(format!("no frame: {error}")))?.into_inner();
+        let (bytes, _) = written.map_err(|error| BrokerError::Other(format!("a frame could not be encoded: {error}")))?.into_inner();
         self.write(&bytes).await
     }
 
@@ -141,18 +142,18 @@ impl Wire {
         self.send(&AMQPFrame::Method(channel, method)).await
     }
 
-    /// Says something on the channel that has no answer.
+    /// Sends a method on the channel without waiting for a response.
     pub(crate) async fn send_method(&mut self, method: AMQPClass) -> Result<(), BrokerError> {
         self.send_on(CHANNEL, method).await
     }
 
-    /// Says something on the channel, and hands out the next method that comes.
+    /// Sends a method on the channel, and returns the next method that arrives.
     pub(crate) async fn call(&mut self, method: AMQPClass) -> Result<AMQPClass, BrokerError> {
         self.send_method(method).await?;
         self.next_method().await
     }
 
-    /// Sends what belongs to a message, in a frame of this kind.
+    /// Sends a content header or body frame.
     pub(crate) async fn send_content(&mut self, kind: u8, payload: &[u8]) -> Result<(), BrokerError> {
         let length =
             u32::try_from(payload.len()).map_err(|_| BrokerError::Other("a frame is too large".to_owned()))?;
@@ -174,10 +175,10 @@ impl Wire {
         }
     }
 
-    /// The next frame.
+    /// Returns the next frame.
     ///
     /// # Cancel safety
-    /// Nothing is lost when it is dropped.
+    /// Dropping the future loses no data.
     pub(crate) async fn next(&mut self) -> Result<Frame, BrokerError> {
         loop {
             if let Some(frame) = self.take()? {
@@ -189,7 +190,7 @@ impl Wire {
             let (socket, mut buffer) = (&mut self.socket, vec![0; 64 << 10]);
             let read = self.broker.with_timeout(async { Ok(socket.read(&mut buffer).await?) }).await?;
             if read == 0 {
-                return Err(BrokerError::Other("the broker hung up".to_owned()));
+                return Err(BrokerError::Other("the broker closed the connection".to_owned()));
             }
             self.received.extend(buffer.iter().take(read));
         }
@@ -208,7 +209,7 @@ impl Wire {
         Ok(Some(Frame(self.received.drain(..length).collect())))
     }
 
-    /// Ends the channel, so that all that was said on it is done before it returns.
+    /// Closes the channel, and waits until the broker has processed everything that was sent on it.
     pub(crate) async fn close(mut self) -> Result<(), BrokerError> {
         let close = channel::Close { reply_code: 200, reply_text: "done".into(), class_id: 0, method_id: 0 };
         self.send_method(AMQPClass::Channel(channel::AMQPMethod::Close(close))).await?;
@@ -222,10 +223,10 @@ impl Wire {
 }
 
 fn unexpected(wanted: &str) -> BrokerError {
-    BrokerError::Other(format!("the broker sent something else than {wanted}"))
+    BrokerError::Other(format!("the broker sent something other than {wanted}"))
 }
 
-/// Whether the broker ends the connection or the channel, in its words.
+/// Returns the broker's reason as an error if `method` closes the connection or the channel.
 fn fail_if_closed(method: &AMQPClass) -> Result<(), BrokerError> {
     let text = match method {
         AMQPClass::Connection(ConnectionMethod::Close(close)) => &close.reply_text,

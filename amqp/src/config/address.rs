@@ -1,17 +1,18 @@
-//! A broker's address as people write it. The client reads each node of it.
+//! Parses a broker address in the forms that people commonly write, into one lapin URI for each node.
 
 use einmal::connect::address::{check_name, check_start, file, has_host, shown, unescaped};
 use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Tls};
 use lapin::uri::{AMQPScheme, AMQPUri};
 
-/// The nodes of one cluster, and one virtual host in it.
+/// The nodes of one cluster, and a virtual host in it.
 #[derive(Clone)]
 pub(crate) struct Address {
-    /// All agree with it in scheme and virtual host.
+    /// The first node. The others have the same scheme and virtual host.
     pub(crate) first: AMQPUri,
     others: Vec<AMQPUri>,
-    /// `amqp://app:4711/x@broker` names a virtual host `x@broker`, or has the password `4711/x`.
+    /// Whether the virtual host may be part of a password. `amqp://app:4711/x@broker` names either the virtual host
+    /// `x@broker` or the password `4711/x`.
     pub(crate) is_ambiguous: bool,
     query: String,
 }
@@ -21,7 +22,7 @@ fn invalid(problem: impl Into<String>) -> InvalidSetting {
 }
 
 impl Address {
-    /// `user` and `vhost` take the place of those in `text`.
+    /// Parses `text`. If given, `user` and `vhost` override the values in it.
     pub(crate) fn read(text: &str, user: Option<&str>, vhost: Option<&str>) -> Result<Self, InvalidSetting> {
         let (mut nodes, mut is_ambiguous, mut queries) = (Vec::new(), false, Vec::new());
         check_start(unquoted(text), "amqp")?;
@@ -37,7 +38,7 @@ impl Address {
             is_ambiguous |= may_be_login;
             queries.push(query);
             for authority in authorities(authority) {
-                // The parser's words never hold the credentials.
+                // The parser's errors never contain the credentials.
                 let unparsable =
                     |reason| if rest.contains('@') { unescaped() } else { invalid(format!("{EXPECTED_FORMAT}: {reason}")) };
                 let mut node: AMQPUri = format!("{scheme}://{authority}{rest}").parse().map_err(unparsable)?;
@@ -47,7 +48,7 @@ impl Address {
                 node.vhost = vhost.map_or(node.vhost, str::to_owned);
                 if *node.query.heartbeat.get_or_insert(30) == 0 {
                     return Err(invalid(
-                        "must not turn heartbeats off: a broker that is gone would not be noticed",
+                        "must not turn heartbeats off: a dead connection would not be detected",
                     ));
                 }
                 nodes.push(node);
@@ -73,8 +74,8 @@ impl Address {
         self.first.scheme == AMQPScheme::AMQPS
     }
 
-    /// `tls` with the files that RabbitMQ's parameters name, where it has none of its own. Warns of the parameters that
-    /// nobody reads.
+    /// Returns `tls` with the certificate files from RabbitMQ's URI parameters added, unless it already has its own.
+    /// Warns of parameters that have no effect.
     pub(crate) fn read_parameters(&self, mut tls: Tls) -> Result<Tls, InvalidSetting> {
         let (mut certificate, mut key) = (None, None);
         let lacks_identity = self.is_encrypted() && tls.certificate_and_key().is_none();
@@ -88,7 +89,7 @@ impl Address {
                 "certfile" if lacks_identity => certificate = Some(file(&name, &value)?),
                 "keyfile" if lacks_identity => key = Some(file(&name, &value)?),
                 _ if name.contains('@') => return Err(unescaped()),
-                // It may be the rest of a password.
+                // Don't log the name, because it may be the rest of an unescaped password.
                 _ if self.query.contains('@') => {
                     tracing::warn!("a parameter of the broker's address has no effect")
                 }
@@ -96,17 +97,17 @@ impl Address {
             }
         }
         Ok(match certificate {
-            // One file can hold both.
+            // One file can contain both the certificate and the key.
             Some(certificate) => tls.identity(&certificate, key.as_ref().unwrap_or(&certificate)),
             None => tls,
         })
     }
 
-    /// These of its nodes, for people.
+    /// Formats the address of `nodes` for logs and errors, without credentials.
     pub(crate) fn shown<'a>(&self, nodes: impl IntoIterator<Item = &'a AMQPUri>) -> String {
         let AMQPUri { scheme, vhost, .. } = &self.first;
         if self.is_ambiguous {
-            return format!("{scheme}://… (it has an `@` behind a `/`: in a password write that as %2F)");
+            return format!("{scheme}://… (it has an `@` after a `/`: in a password write that as %2F)");
         }
         shown(
             &scheme.to_string(),
@@ -118,7 +119,7 @@ impl Address {
 
 const EXPECTED_FORMAT: &str = "must be like amqp://user:password@host/vhost, or amqps://… for TLS";
 
-/// Spring lists whole addresses between commas, and Celery between semicolons.
+/// Splits a list of complete addresses. Spring separates them with commas, and Celery with semicolons.
 fn urls(text: &str) -> Vec<&str> {
     let is_between = |c: char| c == ',' || c == ';' || c.is_whitespace();
     let (mut urls, mut rest) = (Vec::new(), text);
@@ -134,12 +135,12 @@ fn urls(text: &str) -> Vec<&str> {
     }
 }
 
-/// Each host of `user:password@one,two`, or of `user:password@one,user:password@two`, with its login.
+/// Splits `user:password@one,two` or `user:password@one,user:password@two` into its hosts, each with the credentials.
 fn authorities(all: &str) -> Vec<String> {
     let has_login = |part: &str| part.split_once('@').is_some_and(|(login, _)| login.contains(':'));
     let hosts_from = if all.split(',').all(has_login) { 0 } else { all.rfind('@').map_or(0, |index| index + 1) };
     let (login, hosts) = all.split_at(hosts_from);
-    // Behind a last comma the client would find its default, this machine.
+    // Drop a trailing comma, because lapin would read the empty host after it as localhost.
     hosts.trim_matches(',').split(',').map(|host| format!("{login}{}", host.trim())).collect()
 }
 
@@ -195,7 +196,7 @@ mod tests {
             let error = AmqpConfig::builder(text, "q").build().unwrap_err().to_string();
             assert!(
                 error.contains(expected) && !error.contains("hush") && !error.contains("4711"),
-                "{text}: {said}"
+                "{text}: {error}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! A message of a queue of dead letters, as the store is given it: Einmal's own letter, or one that the broker gave up.
+//! Converts a message from a dead-letter queue into a delivery for the store. Either Einmal or the broker may have
+//! dead-lettered it.
 
 use einmal::{Delivery, Scope};
 use lapin::BasicProperties;
@@ -11,12 +12,13 @@ use crate::message::stored::encode;
 use crate::message::properties::Properties;
 use crate::message::{AmqpMessage, EXCHANGE, ORDER_HEADER, ROUTING_KEY, delivery};
 
-/// The letter, and the scope of the queue that it came from. `order_key` is for one that does not say what orders it.
+/// Returns the dead letter, and the scope of the queue that it came from. `order_key` is the default for a dead
+/// letter that names no ordering header.
 pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -> (Delivery, Option<Scope>) {
     let split = Properties::split(&raw.properties).map(|properties| properties.stable());
     let properties = split.clone().map(Properties::readable).unwrap_or_default();
     let (header, death) = (|name| text(field(properties.headers().as_ref(), name)), last_death(&properties));
-    // Not the first death, if there is another: that can be the end of a delay.
+    // Prefer the last death to the first, which may only be the expiry in a delay queue.
     let named = [header("einmal-queue"), text(field(death, "queue")), header("x-first-death-queue")];
     let by_name = current_queue.strip_suffix(&DeadLetterQueue::default().for_source("")).map(str::to_owned);
     let sources = named.into_iter().chain([by_name, Some(current_queue.to_owned())]).flatten();
@@ -44,7 +46,7 @@ fn text(value: Option<&AMQPValue>) -> Option<String> {
     Some(String::from_utf8_lossy(value?.as_long_string()?.as_bytes()).into_owned())
 }
 
-/// The broker puts the latest first.
+/// Returns the latest entry of `x-death`, which the broker puts first.
 fn last_death(properties: &BasicProperties) -> Option<&FieldTable> {
     field(properties.headers().as_ref(), "x-death")?.as_array()?.as_slice().first()?.as_field_table()
 }
@@ -72,7 +74,7 @@ mod tests {
     fn raw(headers: &[(&str, AMQPValue)]) -> RawMessage {
         let properties = BasicProperties::default().with_headers(table(headers)).with_message_id("m#".into());
         let properties = gen_properties(&properties)(Vec::new().into()).unwrap().into_inner().0;
-        RawMessage { exchange: Vec::new(), routing_key: b"letters".to_vec(), properties, body: b"hi".to_vec() }
+        RawMessage { exchange: Vec::new(), routing_key: b"dlq".to_vec(), properties, body: b"hi".to_vec() }
     }
 
     fn scope(headers: &[(&str, AMQPValue)], current_queue: &str) -> String {
@@ -96,9 +98,9 @@ mod tests {
         ];
         let scopes = [0, 1, 2, 3].map(|from| scope(&all[from..], "named.dead-letter"));
         assert_eq!(scopes, ["own", "last", "first", "named"]);
-        assert_eq!([scope(&[], "letters"), scope(&[], ".dead-letter")], ["letters", ".dead-letter"]);
+        assert_eq!([scope(&[], "dlq"), scope(&[], ".dead-letter")], ["dlq", ".dead-letter"]);
 
-        let back = from_stored(read(raw(&all[1..]), "letters", &OrderKey::default()).0);
+        let back = from_stored(read(raw(&all[1..]), "dlq", &OrderKey::default()).0);
         let message = back.original::<AmqpMessage>().unwrap();
         assert_eq!((&*message.exchange, &*message.routing_key), ("shop", "eu"));
         assert_eq!(back.key().unwrap(), "eu");
@@ -108,7 +110,7 @@ mod tests {
     fn unparsable_properties_are_stored_and_the_rest_stays_readable() {
         let mut raw = raw(&[("einmal-reason", long("unreadable")), ("a#", long("1")), ("b", long("2"))]);
         raw.properties.iter_mut().filter(|byte| **byte == b'#').for_each(|byte| *byte = 0xff);
-        let (dead_letter, _) = read(raw, "letters", &OrderKey::default());
+        let (dead_letter, _) = read(raw, "dlq", &OrderKey::default());
         let names: Vec<_> = dead_letter.headers().iter().map(|(name, _)| &**name).collect();
         assert_eq!(names, ["b", "einmal-reason"]);
         assert!(dead_letter.original::<KeptOriginal>().unwrap().0.ends_with(b"m\xff"));

@@ -1,6 +1,6 @@
-//! The properties of a message as they are on the wire, for those that the client can't read.
+//! Reads and edits message properties in AMQP's wire format, for messages that lapin can't parse.
 //!
-//! The broker has checked how they are built, and not what the texts in them hold.
+//! The broker validates the structure of the properties, but not the encoding of their strings.
 
 use amq_protocol::protocol::basic::parse_properties;
 use amq_protocol::types::parsing::parse_field_table;
@@ -9,7 +9,7 @@ use lapin::BasicProperties;
 
 use crate::message::PERSISTENT;
 
-/// How each property is built, in their order.
+/// The wire type of each property, in protocol order.
 const KINDS: [Kind; 14] = {
     use Kind::{Long, Octet, Short, Table};
     [Short, Short, Table, Octet, Octet, Short, Short, Short, Short, Long, Short, Short, Short, Short]
@@ -19,7 +19,7 @@ const DELIVERY_MODE: usize = 3;
 const EXPIRATION: usize = 7;
 const USER_ID: usize = 11;
 
-/// What the broker counts in the headers of a message, so that they are not the same each time that it comes.
+/// The headers in which the broker counts deliveries. They differ on each redelivery.
 const COUNTER_HEADERS: [&[u8]; 2] = [b"x-delivery-count", b"x-acquired-count"];
 
 #[derive(Clone, Copy)]
@@ -30,7 +30,7 @@ enum Kind {
     Long,
 }
 
-/// Takes bytes off the front; `None` when there are too few.
+/// Reads bytes from the front of a slice. Each method returns `None` if too few bytes remain.
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -45,23 +45,23 @@ impl<'a> Reader<'a> {
         Some(bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(byte)))
     }
 
-    /// What has its length in front, in so many bytes.
+    /// Reads a value that is preceded by its length in `N` bytes.
     pub(crate) fn length_prefixed<const N: usize>(&mut self) -> Option<&'a [u8]> {
         let length = self.number::<N>()?;
         self.take(usize::try_from(length).ok()?)
     }
 }
 
-/// Properties by their places. Texts and tables without their lengths.
+/// The raw value of each property, in protocol order. Strings and tables are stored without their length prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Properties([Option<Vec<u8>>; KINDS.len()]);
 
 impl Properties {
-    /// `None` when they are not built as properties are.
+    /// Splits raw properties into their values, or returns `None` if they are malformed.
     pub(crate) fn split(raw: &[u8]) -> Option<Self> {
         let mut reader = Reader(raw);
         let flags = reader.number::<2>()?;
-        // Of these two one is not used, and the other means that more flags follow, which no version has.
+        // One of these two bits is unused. The other announces more flags, which no protocol version has.
         if flags & 0b11 != 0 {
             return None;
         }
@@ -80,7 +80,7 @@ impl Properties {
         reader.0.is_empty().then_some(all)
     }
 
-    /// As they are sent.
+    /// Encodes the properties in the wire format.
     pub(crate) fn join(&self) -> Vec<u8> {
         let (mut flags, mut rest) = (0_u16, Vec::new());
         for (index, (value, kind)) in self.0.iter().zip(KINDS).enumerate() {
@@ -96,17 +96,17 @@ impl Properties {
         [flags.to_be_bytes().to_vec(), rest].concat()
     }
 
-    /// Those of the message, without what the broker counts in them.
+    /// Returns the properties without the broker's delivery counters, so that they are equal on each redelivery.
     pub(crate) fn stable(&self) -> Self {
         let mut stable = self.clone();
         stable.keep_headers(|name| !COUNTER_HEADERS.contains(&name));
         stable
     }
 
-    /// Those of a dead letter, with these headers before the message's own.
+    /// Returns the properties for a dead letter, with `extra_headers` before the message's own.
     ///
-    /// Without `expiration`, which would end it where it waits, and `user_id`, which the broker holds against our own;
-    /// and without the headers that would send copies elsewhere, or are of an earlier letter.
+    /// This removes `expiration`, because the dead letter could expire, and `user_id`, which the broker checks
+    /// against the publishing user. It also removes `CC`, `BCC` and the headers of an earlier dead letter.
     pub(crate) fn dead_letter(mut self, extra_headers: &[(&str, &[u8])]) -> Self {
         self.keep_headers(|name| {
             !name.starts_with(DeadLetter::HEADER_PREFIX.as_bytes()) && name != b"CC" && name != b"BCC"
@@ -127,14 +127,14 @@ impl Properties {
         self
     }
 
-    /// Those of a letter's message: without the headers that Einmal has added.
+    /// Removes the headers that Einmal added to a dead letter.
     pub(crate) fn without_einmal_headers(mut self) -> Self {
         self.keep_headers(|name| !name.starts_with(DeadLetter::HEADER_PREFIX.as_bytes()));
         self.0[HEADERS].take_if(|table| table.is_empty());
         self
     }
 
-    /// As the client has them, without each property and header that it can't read.
+    /// Converts to lapin's properties, leaving out each property and header that lapin can't parse.
     pub(crate) fn readable(mut self) -> BasicProperties {
         let is_table = |fields: &&[u8]| parse_field_table(&*[&length(fields), *fields].concat()).is_ok();
         for (value, kind) in self.0.iter_mut().zip(KINDS) {
@@ -150,7 +150,7 @@ impl Properties {
         parse_properties(&*self.join()).map(|(_, properties)| properties).unwrap_or_default()
     }
 
-    /// Leaves headers out by their names. A table with a value of an unknown type stays as it is.
+    /// Retains only the headers whose name passes `keep`. A table with a value of an unknown type is left unchanged.
     fn keep_headers(&mut self, keep: impl Fn(&[u8]) -> bool) {
         if let Some(table) = &mut self.0[HEADERS]
             && let Some(headers) = headers(table)
@@ -169,7 +169,7 @@ pub(crate) fn length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 
-/// The headers of a table: each one's name, and all of it.
+/// Splits a table into its headers, and returns the name and the complete encoding of each.
 fn headers(table: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let (mut reader, mut all) = (Reader(table), Vec::new());
     while !reader.0.is_empty() {
@@ -210,7 +210,7 @@ mod tests {
         #[test]
         fn split_and_join_round_trip(raw in proptest::collection::vec(any::<u8>(), 0..60), flags: u16) {
             let raw = [&(flags & !0b11).to_be_bytes()[..], &raw].concat();
-            // Cut where the properties end, so that many are whole.
+            // Try every prefix, so that many inputs end exactly where the properties do.
             for end in 0..=raw.len() {
                 if let Some(all) = Properties::split(&raw[..end]) {
                     prop_assert_eq!(all.join(), &raw[..end]);

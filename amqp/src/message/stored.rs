@@ -1,7 +1,8 @@
-//! An [`AmqpMessage`] as a dead letter in the store keeps it.
+//! The format in which a dead letter in the store retains its [`AmqpMessage`].
 //!
-//! A stored format: the version, whether it was redelivered, exchange and routing key behind their lengths in four bytes,
-//! and the properties as the protocol has them. So those that the client can't read are kept too.
+//! This is a stored format and must not change. It consists of a version byte, the redelivered flag, the exchange and
+//! the routing key (each after a four-byte length), and the properties in AMQP's wire format. That way, properties
+//! that lapin can't parse are retained too.
 
 use amq_protocol::protocol::basic::gen_properties;
 use einmal::{Delivery, KeptOriginal};
@@ -12,7 +13,7 @@ use crate::message::{AmqpMessage, republish_properties};
 
 const VERSION: u8 = 1;
 
-/// `properties` are in place of those of `message`.
+/// Encodes `message`, with the raw `properties` in place of its own.
 pub(crate) fn encode(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {
     let mut bytes = vec![VERSION, u8::from(message.redelivered)];
     for name in [&message.exchange, &message.routing_key] {
@@ -23,15 +24,17 @@ pub(crate) fn encode(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {
     KeptOriginal(bytes.into())
 }
 
+/// Replaces a delivery's [`AmqpMessage`] with its stored form.
 pub(crate) fn to_stored(delivery: Delivery) -> Delivery {
     let Some(message) = delivery.original::<AmqpMessage>() else { return delivery };
-    // The client reads texts that it does not write: then they are as in a letter on the broker.
+    // lapin can't write every string that it reads. In that case, escape them as in a dead letter on the broker.
     let properties = encode_properties(&message.properties).or_else(|| encode_properties(&republish_properties(&delivery, [])));
     let encode = encode(message, &properties.unwrap_or_default());
     delivery.with_original(encode)
 }
 
-/// What a later version has kept stays as it is, and so is kept again when it fails again.
+/// Restores a delivery's [`AmqpMessage`]. The format of a later version is left unchanged, so that it is stored again
+/// if the message fails again.
 pub(crate) fn from_stored(delivery: Delivery) -> Delivery {
     match delivery.original().and_then(|KeptOriginal(bytes)| read(bytes)) {
         Some(message) => delivery.with_original(message),
@@ -67,7 +70,7 @@ mod tests {
         Delivery::new(Position::in_queue("q"), None).with_original(original)
     }
 
-    /// What one version has stored is given back by the next.
+    /// The next version must be able to read what this one has stored.
     #[test]
     fn stored_format_matches_golden_bytes() {
         let mut headers = FieldTable::default();

@@ -1,9 +1,9 @@
-//! The thread that commits offsets and looks up committed ones.
+//! The commit thread, which commits offsets and looks up committed offsets.
 //!
-//! It exists because the client tells nobody how an asynchronous commit ended (rdkafka 0.39 calls
-//! `commit_callback` for automatic commits only: fede1024/rust-rdkafka#856), and because a synchronous one can
-//! block for as long as the broker is away, which the thread that polls must not. One commit is under way at a
-//! time, so that an older one can't be repeated after a newer one.
+//! Commits are synchronous, because the client does not report the result of an asynchronous commit (rdkafka 0.39
+//! calls `commit_callback` only for automatic commits: fede1024/rust-rdkafka#856). A synchronous commit can block for
+//! as long as the broker is unavailable, so it can't run on the poll thread. Only one commit is in flight at a time,
+//! so that an older commit can't be retried after a newer one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,7 +28,7 @@ pub(crate) enum CommitJob {
     LookUp(Vec<(Arc<TopicPartition>, Epoch)>),
 }
 
-/// What to commit of one partition.
+/// The offset to commit for one partition.
 #[derive(Clone, Debug)]
 pub(crate) struct OffsetCommit {
     pub(crate) tp: Arc<TopicPartition>,
@@ -36,15 +36,15 @@ pub(crate) struct OffsetCommit {
     pub(crate) next: NextOffset,
     /// Names the topic ID that the offset belongs to.
     pub(crate) metadata: Option<String>,
-    /// Cancelled when the epoch has ended: then this must not be committed any more.
+    /// Cancelled when the epoch has ended. The offset must not be committed after that.
     pub(crate) ended: CancellationToken,
 }
 
-/// Commits what comes from `jobs` until nobody can send any more.
+/// Runs `jobs` until their sender is dropped.
 pub(crate) fn run(consumer: &BaseConsumer<GroupContext>, jobs: &Receiver<CommitJob>, results: &Sender<Command>) {
     let mut knows_cluster = false;
     while let Ok(first) = jobs.recv() {
-        // What has come in meanwhile goes with it. Of two for one partition only the later one counts.
+        // Batch all queued jobs. Of two commits for one partition, only the later one is sent.
         let (mut last, mut lookups) = (BTreeMap::new(), Vec::new());
         for job in std::iter::once(first).chain(jobs.try_iter()) {
             match job {
@@ -92,7 +92,7 @@ fn commit(consumer: &BaseConsumer<GroupContext>, mut due: Vec<OffsetCommit>, res
     due.retain(|entry| !entry.ended.is_cancelled());
     let result = send(consumer, &due).map_err(|error| code(&error));
     match result {
-        // The client names the error of one partition, not which. Alone, each gets its own.
+        // The client does not report which partition caused the error, so commit each partition separately.
         Err(code) if due.len() > 1 && is_partition_error(code) => {
             for entry in due {
                 commit(consumer, vec![entry], results);
@@ -107,7 +107,7 @@ fn commit(consumer: &BaseConsumer<GroupContext>, mut due: Vec<OffsetCommit>, res
     }
 }
 
-/// Only ever of a list: without one the client commits what it has itself seen.
+/// Commits an explicit list of offsets. Without a list, the client would commit the offsets that it has fetched.
 fn send(consumer: &BaseConsumer<GroupContext>, due: &[OffsetCommit]) -> KafkaResult<()> {
     let mut list = TopicPartitionList::with_capacity(due.len());
     for OffsetCommit { tp, next, metadata, .. } in due {
@@ -165,8 +165,8 @@ mod tests {
         due
     }
 
-    /// It can wait here while the group gives the partition to another and takes it back: then the broker would
-    /// accept it, and go back to it.
+    /// A commit can be queued while the group assigns the partition to another member and then back. The broker would
+    /// accept the stale commit, and the offset would go backwards.
     #[test]
     fn queued_commit_is_dropped_when_its_epoch_ends() {
         let cluster = MockCluster::new(1).unwrap();

@@ -1,4 +1,4 @@
-//! Starts the thread that talks to the broker, and ends it.
+//! [`KafkaConsumer`], the handle that starts and stops the poll thread.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,33 +22,33 @@ use crate::names;
 use crate::offsets::ledger::Ledger;
 use crate::source::{Command, KafkaSource, DeliveryQueue, AckSender};
 
-/// How many messages may wait for their turn, for each that may wait for the worker.
+/// The partitions' backlogs together hold up to this many times as many messages as the delivery queue.
 const BACKLOG_FACTOR: usize = 64;
 
-/// What closing may take beyond its budget, until the thread is left behind.
+/// How long `close` waits beyond its timeout before it abandons the thread.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// A running member of a consumer group: the handle by which it is stopped.
+/// The handle of a running consumer group member, used to stop it.
 ///
-/// The member lives on a thread of its own. Dropping the handle asks it to close, and doesn't wait for it.
+/// The member runs on its own thread. Dropping the handle starts closing the member, without waiting for it.
 #[derive(Debug)]
 pub struct KafkaConsumer {
     commands: Sender<Command>,
-    /// How the loop ended; comes before the client is dropped.
+    /// Receives the result of the poll loop, before the client is dropped.
     ended: oneshot::Receiver<Result<(), KafkaError>>,
-    /// The client is dropped.
+    /// Completes when the client has been dropped.
     dropped: oneshot::Receiver<()>,
     budget: Duration,
 }
 
 impl KafkaConsumer {
-    /// Joins the group, and returns at once with the source that its messages will come from.
+    /// Starts joining the group, and returns immediately with the source of the messages.
     ///
-    /// The source ends when the consumer is closed, or when it fails for good: then
-    /// [`close`](KafkaConsumer::close) has the error, and `health` is not live any more.
+    /// The source ends when the consumer is closed or fails permanently. After a failure,
+    /// [`close`](KafkaConsumer::close) returns the error and `health` is no longer live.
     ///
     /// # Errors
-    /// When the client can't be made of its settings, can't subscribe, or no thread can be had.
+    /// Fails if the client can't be created from the settings or can't subscribe, or if a thread can't be spawned.
     pub fn start(config: &KafkaConfig, health: HealthCell) -> Result<(KafkaSource, Self), KafkaError> {
         let Some(password) = &config.password else { return Self::start_for_worker(config, health, None) };
         let problem = match password.get().now_or_never() {
@@ -56,12 +56,13 @@ impl KafkaConsumer {
                 return Self::start_for_worker(&config.with_password(&password), health, None);
             }
             Some(Err(error)) => error.to_string(),
-            None => "only a KafkaWorker waits for the function of a password".to_owned(),
+            None => "the password function did not return immediately, and only a KafkaWorker can wait for it".to_owned(),
         };
         Err(KafkaError::new(KafkaErrorKind::Setup, problem))
     }
 
-    /// The same for a worker: with a warning of topics that are not as it expects, and with its bounds.
+    /// Like [`start`](Self::start), but also checks the topics against the worker's expectations and applies its
+    /// limits.
     pub(crate) fn start_for_worker(
         config: &KafkaConfig,
         health: HealthCell,
@@ -70,7 +71,7 @@ impl KafkaConsumer {
         let (commands, received) = channel();
         let queue = Arc::new(DeliveryQueue::new(config.limits.queue_len, config.limits.queue_bytes));
         let in_flight = worker.as_ref().map(|(_, limits)| (limits.deliveries, limits.bytes));
-        // Whoever has a loop of one's own takes what it likes.
+        // A custom consumer loop has no in-flight limit.
         let (messages, bytes) = in_flight.unwrap_or((usize::MAX, usize::MAX));
         let in_flight = Amount { messages, bytes };
         let waiting = Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
@@ -78,7 +79,7 @@ impl KafkaConsumer {
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
         let expected = worker.map(|(expected, _)| expected);
         state.topics = topics::watch(config.without_group(), expected, config.resets_to_end());
-        // What a pattern finds is known once it is assigned.
+        // Topics that match a pattern are inspected when they are assigned.
         state.inspect_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
         let state = Arc::new(Mutex::new(state));
         // Otherwise the threads that were started would wait forever.
@@ -91,7 +92,7 @@ impl KafkaConsumer {
         let polling = spawn("einmal-kafka", move || {
             let mut session = Some(session);
             let _ = ended_tx.send(thread.run(&mut session));
-            // A broker that doesn't answer can hold this up. Nothing waits for it without a bound.
+            // An unresponsive broker can block this. Everything that waits for it has a timeout.
             if let Some(session) = session {
                 session.close();
             }
@@ -102,23 +103,23 @@ impl KafkaConsumer {
         Ok((source, Self { commands, ended, dropped, budget: config.limits.close }))
     }
 
-    /// Hands out nothing more. What has been handed out can still be settled, and the group is kept.
+    /// Stops delivering messages. Deliveries in flight can still be settled, and the consumer stays in its group.
     pub fn stop_intake(&self) {
         let _ = self.commands.send(Command::StopIntake);
     }
 
-    /// Commits what is settled, leaves the group and ends the source. Call it when the worker has ended.
+    /// Commits the settled offsets, leaves the group and ends the source. Call it after the worker has stopped.
     ///
     /// # Errors
-    /// What had ended the consumer before, if anything had; or that it did not close within its budget and
-    /// was left behind.
+    /// Returns the error that had already stopped the consumer, if there is one. Also fails if the consumer did not
+    /// close within its timeout, in which case its thread is abandoned.
     ///
     /// # Cancel safety
-    /// Closing goes on when the future is dropped; only its result is lost.
+    /// Closing continues if the future is dropped. Only its result is lost.
     pub async fn close(mut self) -> Result<(), KafkaError> {
         let _ = self.commands.send(Command::Close(self.budget));
         let timed_out = || {
-            tracing::error!("the Kafka client did not close in time; its thread is left behind");
+            tracing::error!("the Kafka client did not close in time; its thread is abandoned");
             let budget = self.budget;
             KafkaError::new(
                 KafkaErrorKind::NotClosed,
@@ -126,7 +127,7 @@ impl KafkaConsumer {
             )
         };
         let both = async {
-            // A thread that is gone without a word can't be: its end is caught. Then there is nothing to say.
+            // The thread catches its panics and always sends a result, so the fallback is never used.
             (&mut self.ended).await.unwrap_or(Ok(()))?;
             let _ = (&mut self.dropped).await;
             Ok(())
@@ -154,7 +155,7 @@ impl Drop for KafkaConsumer {
     }
 }
 
-/// The thread that polls.
+/// The data that moves to the poll thread.
 struct PollThread {
     config: KafkaConfig,
     state: Arc<Mutex<ConsumerState>>,
@@ -170,7 +171,7 @@ impl PollThread {
             Err(KafkaError::new(KafkaErrorKind::Panicked, format!("the Kafka thread panicked: {text}")))
         });
         if let Err(error) = &result {
-            tracing::error!(%error, "the Kafka consumer has ended");
+            tracing::error!(%error, "the Kafka consumer has stopped");
             self.health.fatal(error.to_string());
         }
         let mut state = lock(&self.state);

@@ -1,6 +1,6 @@
-//! What the client calls while it is polled: rebalances, errors, log lines.
+//! librdkafka's callbacks for rebalances, errors, statistics and log lines.
 //!
-//! All of it runs on the thread that polls, so nothing here may poll, and waiting is bounded.
+//! The consumer's callbacks run on the poll thread, inside `poll`. They must not poll, and every wait has a timeout.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -34,7 +34,7 @@ impl GroupContext {
         Self { state, served: AtomicU64::new(0), max_level, retired: AtomicBool::new(false) }
     }
 
-    /// Makes the callbacks of this client leave the state alone from now on.
+    /// Stops this client's callbacks from changing the state.
     pub(crate) fn retire(&self) {
         self.retired.store(true, Ordering::SeqCst);
     }
@@ -43,13 +43,13 @@ impl GroupContext {
         self.retired.load(Ordering::SeqCst)
     }
 
-    /// How many lines of its log and errors the client has handed out. They stand in one queue with the messages,
-    /// and a poll that serves one returns as if there were nothing.
+    /// Returns the number of log, statistics and error callbacks so far. These events share a queue with the
+    /// messages, and a poll that serves one returns `None` as if the queue were empty.
     pub(crate) fn served(&self) -> u64 {
         self.served.load(Ordering::Relaxed)
     }
 
-    /// Never held while the client is polled, for it may call back into here.
+    /// Locks the state. Never hold the guard while polling the client, because the callbacks lock it too.
     pub(crate) fn state(&self) -> MutexGuard<'_, ConsumerState> {
         lock(&self.state)
     }
@@ -57,7 +57,7 @@ impl GroupContext {
     fn revoked(&self, consumer: &BaseConsumer<Self>, list: &TopicPartitionList) {
         let partitions = names(list);
         let lost = consumer.assignment_lost();
-        tracing::info!(partitions = ?partitions, lost, "partitions are taken away");
+        tracing::info!(partitions = ?partitions, lost, "partitions are revoked");
         self.state().revoke(&partitions, lost);
         metrics::counter!(names::REBALANCES, "kind" => if lost { "lost" } else { "revoked" }).increment(1);
     }
@@ -117,7 +117,7 @@ impl ConsumerContext for GroupContext {
                 }
             }
             Rebalance::Revoke(list) => self.revoked(consumer, list),
-            // The client gives everything up after this.
+            // The client drops its whole assignment after this callback.
             Rebalance::Error(error) => {
                 tracing::warn!(%error, "a rebalance failed");
                 self.state().ledger.end_all();
@@ -126,8 +126,8 @@ impl ConsumerContext for GroupContext {
     }
 
     fn post_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
-        // Eager groups list everything here, cooperative ones what is added: either way these are new epochs,
-        // and nothing follows for the others.
+        // Eager groups list the whole assignment here, and cooperative groups only the added partitions. In both
+        // cases the listed partitions start a new epoch, and the others are not affected.
         if let Rebalance::Assign(list) = rebalance
             && !self.is_retired()
         {
@@ -139,7 +139,7 @@ impl ConsumerContext for GroupContext {
     }
 }
 
-/// Of a client beside the consumer: its lines go where the consumer's go, and not to another logger.
+/// The context of auxiliary clients. It sends their log lines to `tracing`, like those of the consumer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogContext;
 
@@ -150,9 +150,9 @@ impl ClientContext for LogContext {
         log_line(level, facility, line);
     }
 
-    /// The consumer says the same, and to the health.
+    /// Logs at debug level only, because the consumer reports the same errors as health issues.
     fn error(&self, error: ClientError, reason: &str) {
-        tracing::debug!(%error, reason, "a client beside the consumer reports an error");
+        tracing::debug!(%error, reason, "an auxiliary Kafka client reports an error");
     }
 }
 

@@ -1,10 +1,10 @@
-//! Whose batch is damaged. The client says at which offset, and not of which partition.
+//! Finds the partition of a corrupt batch. librdkafka's error names the offset, but not the partition.
 
-/// A partition, and the offset that is read next if any was read.
+/// A topic, a partition number, and the next offset to read if any message has been read.
 pub(crate) type PartitionPosition = (String, i32, Option<i64>);
 
-/// The partitions that `error_text` of the client can be about. What came before the damage in its partition has been
-/// read by now, so that the next offset there is the damaged one, or less where the log has holes.
+/// Lists the partitions that `error_text` may refer to. All messages before the corrupt batch have been read, so the
+/// next offset of its partition is the corrupt one, or a lower one if the log has gaps.
 pub(crate) fn describe_candidates(error_text: &str, positions: &[PartitionPosition]) -> String {
     let number = error_text.split_once("offset ").map(|(_, rest)| rest.split(' ').next().unwrap_or_default());
     let Some(offset) = number.and_then(|number| number.parse::<i64>().ok()) else {
@@ -36,7 +36,7 @@ mod tests {
         let check = |positions: &[PartitionPosition], named: &str| assert_eq!(describe_candidates(error_text, positions), named);
         check(&[position(0, Some(7)), position(1, Some(40)), position(2, Some(41)), position(3, None)], "t [1]");
         check(&[position(0, Some(40)), position(1, Some(40))], "t [0] or t [1]");
-        // Holes before it, or nothing read so far.
+        // The log has gaps before the corrupt batch, or nothing has been read yet.
         check(&[position(0, Some(7)), position(2, Some(41)), position(3, None)], "t [0] or t [3]");
         check(&[position(2, Some(41))], "a partition");
         check(&(0..9).map(|number| position(number, None)).collect::<Vec<_>>(), "one of 9 partitions");

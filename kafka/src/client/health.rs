@@ -1,4 +1,4 @@
-//! What the client says is wrong, and for how long the health says so: until there is a sign that it is over.
+//! Turns librdkafka's non-fatal errors into health issues, and clears each issue when there is evidence of recovery.
 
 pub(crate) mod partitions;
 pub(crate) mod topics;
@@ -14,7 +14,7 @@ use self::topics::{TOPICS, TopicHealth};
 use crate::client::membership::GROUP;
 use crate::names;
 
-/// What the client would say again and again is over when it has not been heard of for so long.
+/// An error that the client normally repeats is considered resolved when it has not been reported for this long.
 const ISSUE_TTL: Duration = Duration::from_secs(60);
 
 const CLIENT: &str = "kafka client";
@@ -31,29 +31,29 @@ pub(crate) fn report(health: &HealthCell, name: &str, reason: String, can_work: 
     if can_work { health.degrade(name, reason) } else { health.trouble(name, reason) }
 }
 
-/// Whether broker and client do not accept each other. With TLS 1.3 a broker refuses the client's certificate after the
-/// handshake: then it is the transport.
+/// Returns whether the error is a failed authentication or TLS handshake. With TLS 1.3, a broker rejects the client's
+/// certificate after the handshake, which appears as a transport error.
 pub(crate) fn is_refusal(code: Code, reason: &str) -> bool {
     matches!(code, Code::Authentication | Code::SSL | Code::SaslAuthenticationFailed)
         || reason.contains("SSL alert number")
 }
 
-/// The errors of the client that are not fatal: it goes on trying by itself.
+/// Tracks the client's non-fatal errors, after which it retries by itself.
 #[derive(Debug)]
 pub(crate) struct ClientHealth {
     health: HealthCell,
-    /// Anything is noted that a sign of work takes back.
+    /// Whether there is a connection or security issue, which the next successful request clears.
     has_connection_issue: bool,
-    /// What the last connection that failed failed of.
+    /// The error of the last failed connection.
     connection: Option<String>,
-    /// What the client says of batches that it can't read, and when it said so last. It tries each again every
-    /// half second, and names no partition.
+    /// The client's errors for unreadable batches, each with the time of its last report. The client retries such a
+    /// batch every half second, and does not name its partition.
     unreadable: BTreeMap<String, Duration>,
     topics: TopicHealth,
     partitions: PartitionHealth,
-    /// The error that the client's callback has just reported, in its words: polling returns it once more.
+    /// The code and text of the last error callback. The poll that served the callback returns the same error again.
     last_reported: Option<(Code, String)>,
-    /// What was logged, and when: with no broker there the client reports it many times a second.
+    /// When each error code was last logged. Without a broker, the client reports errors many times a second.
     logged: Vec<(Code, Duration)>,
 }
 
@@ -71,7 +71,7 @@ impl ClientHealth {
         }
     }
 
-    /// Whether this error was not logged lately.
+    /// Returns whether this error has not been logged recently, and records it as logged.
     fn should_log(&mut self, code: Code, now: Duration) -> bool {
         self.logged.retain(|(_, at)| now < *at + ISSUE_TTL);
         let is_new = self.logged.iter().all(|(logged, _)| *logged != code);
@@ -81,28 +81,29 @@ impl ClientHealth {
         is_new
     }
 
-    /// Notes what the client's callback reports.
+    /// Records an error from the client's callback.
     pub(crate) fn reported(&mut self, code: Code, reason: &str, now: Duration) {
         self.last_reported = Some((code, reason.to_owned()));
         metrics::counter!(names::CLIENT_ERRORS).increment(1);
-        if let Some(reason) = unreadable_cause(code, reason) {
-            return self.unreadable(reason, reason, now);
+        if let Some(cause) = unreadable_cause(code, reason) {
+            return self.unreadable(cause, reason, now);
         }
         if self.topics.reported(code, reason, now) {
             return;
         }
         if is_refusal(code, reason) {
-            // It stays until something works: a wrong password does not become right, and the client says the
-            // same once in a while only.
-            let message = format!("the broker and this client do not accept each other ({code}): {reason}");
-            tracing::error!(%code, reason, "the broker and this client do not accept each other");
+            // This issue stays until a request succeeds, because a wrong password does not fix itself and the client
+            // repeats the error only occasionally.
+            let message = format!("authentication or the TLS handshake with the broker failed ({code}): {reason}");
+            tracing::error!(%code, reason, "authentication or the TLS handshake with the broker failed");
             self.has_connection_issue = true;
             return self.health.trouble(SECURITY, message);
         }
         if self.should_log(code, now) {
             tracing::warn!(%code, reason, "the Kafka client reports an error");
         }
-        // Of one broker among many, which the client goes on trying; all of them down is another code.
+        // These errors concern a single broker, which the client keeps retrying. `AllBrokersDown` is reported
+        // separately.
         if matches!(code, Code::BrokerTransportFailure | Code::Resolve) {
             self.connection = Some(reason.to_owned());
             return;
@@ -111,40 +112,40 @@ impl ClientHealth {
             let advice = advice(code);
             return self.partitions.reported(format!("the Kafka client reports {code}: {reason}{advice}"), now);
         }
-        // It is said once, and holds until something works again.
+        // The client reports this only once, so the issue stays until a request succeeds.
         self.has_connection_issue = true;
         let cause = match &self.connection {
             Some(cause) => format!(" (the last: {cause})"),
-            // A broker that expects TLS just hangs up on who speaks without it.
+            // A broker that expects TLS just closes a plaintext connection.
             None => " (a wrong security.protocol looks like this, too)".to_owned(),
         };
         self.health.trouble(CLIENT, format!("the Kafka client reports {code}: {reason}{cause}"));
     }
 
-    /// Notes an error that polling returned.
+    /// Records an error that a poll returned, unless the callback has just reported it.
     pub(crate) fn polled(&mut self, code: Code, now: Duration) {
         if self.take_reason(code).is_none() {
-            self.reported(code, "in place of a message", now);
+            self.reported(code, "returned by a poll", now);
             self.last_reported = None;
         }
     }
 
-    /// What the callback has just said of this error.
+    /// Returns the text of the last error callback, if it had this code.
     pub(crate) fn take_reason(&mut self, code: Code) -> Option<String> {
         self.last_reported.take().filter(|(last_reported, _)| *last_reported == code).map(|(_, error_text)| error_text)
     }
 
-    /// Missing topics that may be there by now, when it is time to ask.
+    /// Returns the missing topics that are due to be checked again.
     pub(crate) fn topics_to_check(&mut self, now: Duration) -> Vec<String> {
         self.topics.due(now)
     }
 
-    /// Notes that a topic is there.
+    /// Records that a missing topic exists now.
     pub(crate) fn observe_topic_exists(&mut self, topic: &str, now: Duration) {
         self.topics.observe_exists(topic, now);
     }
 
-    /// Notes that the group has given out its partitions, and these `topics` to this member.
+    /// Records a completed rebalance that assigned partitions of `topics` to this member.
     pub(crate) fn assigned<'a>(&mut self, topics: impl Iterator<Item = &'a String>) {
         self.topics.assigned(topics);
     }
@@ -154,27 +155,27 @@ impl ClientHealth {
         self.partitions.can_work = can_work;
     }
 
-    /// Notes what the client's statistics show: whether it `is_member` of its group, and what it does not read. `all` is
-    /// false when it is kept from reading anything.
+    /// Records from the client's statistics whether it is a group member and which partitions are stalled. `all` is
+    /// false if a paused partition has made no progress.
     pub(crate) fn observe_statistics(&mut self, is_member: bool, stalled: Vec<StalledPartition>, all: bool, now: Duration) {
         if !all || !stalled.is_empty() {
-            // What is not tried is not complained of.
+            // The client reports no errors for a partition that it does not fetch, so their absence proves nothing.
             self.unreadable.values_mut().for_each(|reported_at| *reported_at = now);
         }
         self.partitions.observe_statistics(is_member, stalled, now);
     }
 
-    fn unreadable(&mut self, reason: String, reason: &str, now: Duration) {
+    fn unreadable(&mut self, cause: String, reason: &str, now: Duration) {
         metrics::counter!(names::UNREADABLE).increment(1);
         if self.unreadable.insert(reason.to_owned(), now).is_none() {
-            tracing::error!(reason, "{reason}; nothing behind them in their partition is read");
+            tracing::error!(reason, "{cause}; their partition is blocked");
         }
-        let message = format!("{reason}; nothing behind them in their partition is read ({reason})");
+        let message = format!("{cause}; their partition is blocked ({reason})");
         // If no other partition is read either, `PartitionHealth` fails readiness.
         self.health.degrade(UNREADABLE, message);
     }
 
-    /// Notes a sign that the client works. It says nothing of a partition that can't be read.
+    /// Records a successful request, which clears the connection issues but not those of individual partitions.
     pub(crate) fn observe_success(&mut self) {
         self.connection = None;
         if std::mem::take(&mut self.has_connection_issue) {
@@ -183,12 +184,12 @@ impl ClientHealth {
         }
     }
 
-    /// Whether something stays noted until a sign of work. Without messages none comes by itself.
+    /// Returns whether an issue waits for a successful request. An idle consumer has to send one for that purpose.
     pub(crate) const fn needs_connection_check(&self) -> bool {
         self.has_connection_issue
     }
 
-    /// Takes back what has not been heard of for long.
+    /// Clears the issues that the client has not reported for [`ISSUE_TTL`].
     pub(crate) fn expire(&mut self, now: Duration) {
         self.topics.expire(now);
         let before = self.unreadable.len();
@@ -199,8 +200,8 @@ impl ClientHealth {
     }
 }
 
-/// A batch that the client can't decompress is neither passed over nor given out: it fetches it again and again.
-/// The number of the codec is only in its text.
+/// Explains the error if it is about a batch that can't be decompressed. The client neither skips nor delivers such a
+/// batch, but refetches it forever. The codec number appears only in the error text.
 fn unreadable_cause(code: Code, reason: &str) -> Option<String> {
     let codec = reason.split_once("codec 0x").map(|(_, rest)| rest.split(')').next().unwrap_or_default());
     match (code, codec) {
@@ -217,15 +218,15 @@ fn unreadable_cause(code: Code, reason: &str) -> Option<String> {
     }
 }
 
-/// What whoever reads of it can do.
+/// Returns how to fix the error, as a sentence to append to its description.
 const fn advice(code: Code) -> &'static str {
     match code {
         Code::AutoOffsetReset => {
             ". The group has no valid offset there, and auto.offset.reset is error: stop its members, set an offset, and \
              start them again"
         }
-        Code::GroupAuthorizationFailed => ". The user of this client needs the right to read the group",
-        Code::TopicAuthorizationFailed => ". The user of this client needs the right to read the topic",
+        Code::GroupAuthorizationFailed => ". The client's principal needs a READ ACL on the group",
+        Code::TopicAuthorizationFailed => ". The client's principal needs a READ ACL on the topic",
         _ => "",
     }
 }
@@ -254,13 +255,13 @@ mod tests {
         client_health.reported(Code::NotImplemented, ZSTD, SECOND);
         client_health.polled(Code::NotImplemented, SECOND);
         assert!(only_reason(&health).contains("the feature `zstd`") && health.read().ready);
-        // Other partitions go on.
+        // Progress on other partitions does not clear the issue.
         client_health.observe_success();
         assert!(only_reason(&health).contains("at 7"));
         client_health.reported(Code::NotImplemented, ZSTD, 50 * SECOND);
         client_health.expire(109 * SECOND);
         assert!(only_reason(&health).contains("at 7"));
-        // Nobody has tried to read it.
+        // The issue does not expire while the partition is not fetched.
         client_health.observe_statistics(true, Vec::new(), false, 109 * SECOND);
         client_health.expire(168 * SECOND);
         assert!(only_reason(&health).contains("at 7"));
@@ -288,7 +289,7 @@ mod tests {
         client_health.reported(Code::Authentication, "SASL authentication error", SECOND);
         client_health.expire(1_000 * SECOND);
         assert!(only_reason(&health).contains("SASL authentication error") && !health.read().ready);
-        // What follows from it does not hide it.
+        // A follow-up error does not hide the authentication failure.
         client_health.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         assert_eq!(health.read().reasons.len(), 2);
         client_health.observe_success();
@@ -301,7 +302,7 @@ mod tests {
     fn all_brokers_down_is_reported_with_the_last_connection_error() {
         let (health, mut client_health) = new();
         client_health.reported(Code::BrokerTransportFailure, "connecting to a SSL listener?", SECOND);
-        assert!(health.read().ready, "one among many");
+        assert!(health.read().ready, "a single unreachable broker must not fail readiness");
         assert!(!client_health.needs_connection_check());
         client_health.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         client_health.expire(1_000 * SECOND);
@@ -315,7 +316,7 @@ mod tests {
         assert!(health.read().reasons.is_empty());
     }
 
-    /// It is said once, of one partition among others that go on.
+    /// The client reports the error once, for one partition, while the others make progress.
     #[test]
     fn client_error_clears_only_when_all_partitions_are_read() {
         let (health, mut client_health) = new();

@@ -29,6 +29,7 @@ pub(crate) struct Membership {
     outside_since: Option<Duration>,
     was_member: bool,
     client_created_at: Duration,
+    /// The `join_state` from librdkafka's statistics.
     join_state: String,
     /// The coordinator waits for other members.
     rebalancing: bool,

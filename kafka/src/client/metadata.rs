@@ -1,6 +1,7 @@
-//! The thread that asks the broker what the client does not say by itself: that it is back, and that a topic is there.
+//! The metadata thread. It checks whether the broker is reachable again and whether missing topics exist now, because
+//! librdkafka reports neither.
 //!
-//! Its answer can wait behind a fetch on the same connection, which is longer than the thread that polls may wait.
+//! A metadata response can wait behind a fetch on the same connection, for longer than the poll thread may block.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
@@ -14,29 +15,29 @@ use crate::client::context::GroupContext;
 use crate::client::health::topics::{is_pattern, matches};
 use crate::source::Command;
 
-/// How long the broker may take to answer, once it has come to the question.
+/// How long the broker may take to respond once it has started on the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the client has a fetch wait for messages, unless it is told otherwise.
+/// librdkafka's default for `fetch.wait.max.ms`.
 const DEFAULT_FETCH_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(crate) struct MetadataRequest {
-    /// Whether it answers at all.
+    /// Whether to check that the broker is reachable.
     pub(crate) check_connection: bool,
-    /// A topic that there is: the answer is about it alone.
+    /// A topic to limit the connection check to, so that the broker does not list all topics.
     pub(crate) existing_topic: Option<Arc<str>>,
-    /// Whether these topics are there.
+    /// The missing topics and patterns to check for.
     pub(crate) missing: Vec<String>,
 }
 
-/// For a consumer with these settings.
+/// Returns the response timeout for a consumer with these settings, including the wait behind a fetch.
 pub(crate) fn response_timeout(client: &ClientConfig) -> Duration {
     let set = client.get("fetch.wait.max.ms").and_then(|millis| millis.trim().parse().ok());
     RESPONSE_TIMEOUT + set.map_or(DEFAULT_FETCH_WAIT, Duration::from_millis)
 }
 
-/// Asks what comes from `metadata_requests` until nobody can send any more.
+/// Serves `metadata_requests` until their sender is dropped.
 pub(crate) fn run(
     consumer: &BaseConsumer<GroupContext>,
     metadata_requests: &Receiver<MetadataRequest>,
@@ -48,7 +49,7 @@ pub(crate) fn run(
         let mut is_reachable = !check_connection || fetch(existing_topic.as_deref()).is_some();
         let mut found_topics = Vec::new();
         for topic in missing {
-            // Closing waits for this thread: whoever does not answer one question is not asked another.
+            // Shutdown waits for this thread, so stop at the first request that gets no response.
             let Some(metadata) = is_reachable.then(|| fetch((!is_pattern(&topic)).then_some(&topic))).flatten() else {
                 is_reachable = false;
                 break;
@@ -60,8 +61,8 @@ pub(crate) fn run(
         let needs_refresh = !found_topics.is_empty();
         let _ = responses.send(Command::Metadata { is_reachable, found_topics });
         if needs_refresh {
-            // What the client is told of all topics together it compares with what it has subscribed to, and joins
-            // anew. By itself it would do so after minutes.
+            // A response for all topics makes the client compare them with its subscription and rejoin the group.
+            // Otherwise it would do so only after minutes.
             let _ = fetch(None);
         }
     }

@@ -16,7 +16,7 @@ use crate::offsets::partition::{Partition, StartCheck};
 const TRANSACTION_OPEN_FOR: Duration = Duration::from_secs(30);
 
 impl ConsumerState {
-    /// Brings the health up to date.
+    /// Updates the health issues that depend on the passage of time.
     pub(crate) fn check_health(&mut self) {
         let now = now();
         self.client_health.expire(now);
@@ -33,7 +33,8 @@ impl ConsumerState {
 
     fn check_commits(&self, now: Duration) {
         let after = self.limits.commit_failure_timeout;
-        // Of each on its own: the others' commits say nothing of one whose topic may not be written for.
+        // Check each partition separately, because commits can fail for a single topic, for example for a missing
+        // ACL.
         let fails = |partition: &&Partition| {
             partition.no_commit_since().is_some_and(|since| now.saturating_sub(since) >= after)
         };
@@ -41,7 +42,7 @@ impl ConsumerState {
         if failing.is_empty() {
             return self.health.clear(COMMITS);
         }
-        let reason = format!("no offset could be committed for {after:?} of {}", format_list(&failing));
+        let reason = format!("no offset could be committed for {after:?} or longer for {}", format_list(&failing));
         report(&self.health, COMMITS, reason, failing.len() < self.ledger.iter().count());
     }
 
@@ -126,9 +127,11 @@ impl ConsumerState {
         }
     }
 
-    /// The client says when the last broker is gone, and never that one is back: where no message comes, the health
-    /// would be bad for ever. For a topic that was missing it looks after minutes only, and does not say that it is
-    /// there when it is another member's.
+    /// Asks the metadata thread to check the connection and the missing topics, if necessary.
+    ///
+    /// The client reports when all brokers are down, but never when one is back, so on an idle topic the health issue
+    /// would never clear. It also looks for a missing topic only after minutes, and does not report that the topic
+    /// exists if it is assigned to another member.
     fn request_metadata(&mut self, now: Duration) {
         let Some(metadata_thread) = self.metadata_thread.as_ref().filter(|_| !self.metadata_pending) else { return };
         let (check_connection, missing) = (self.client_health.needs_connection_check(), self.client_health.topics_to_check(now));

@@ -1,8 +1,8 @@
-//! The loop of the one thread that talks to the broker: it polls, commits, pauses and resumes.
+//! The loop of the poll thread. It polls the client, dispatches messages, schedules commits, and pauses and resumes
+//! partitions.
 //!
-//! The client must be polled all the time, or the group gives its partitions away. So nothing is ever awaited
-//! here but the next command, and that for a short time: the client's events wake the thread as commands, and
-//! what is settled is looked for.
+//! The client must be polled continuously, or the group reassigns its partitions. So the loop only ever waits for the
+//! next command, and only briefly. Client events wake the thread as commands, and it polls for settled deliveries.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -22,11 +22,11 @@ use crate::message::detach;
 use crate::names;
 use crate::offsets::partition::Partition;
 
-/// The client is polled at least so often.
+/// The maximum time between two polls of the client.
 const TICK: Duration = Duration::from_millis(100);
-/// Commits, pauses and what else goes over all partitions is done at most so often.
+/// The minimum time between two passes over all partitions for commits, pauses and redeliveries.
 const MAINTENANCE_INTERVAL: Duration = SETTLE_POLL_INTERVAL;
-/// As many messages are taken from the client in a row.
+/// The maximum number of consecutive polls before the loop does its other work.
 const BATCH: usize = 256;
 /// The client's own thread serves a seek, without a request to the broker.
 const SEEK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ const STATIC_LEAVE_GRACE: Duration = Duration::from_millis(500);
 
 pub(crate) struct Poller<'a> {
     consumer: &'a BaseConsumer<GroupContext>,
-    /// A static member, which the group expects back.
+    /// Whether the consumer is a static member (`group.instance.id`), which stays in its group when it closes.
     is_static: bool,
     next_maintenance: Duration,
     next_health_check: Duration,
@@ -45,10 +45,10 @@ pub(crate) struct Poller<'a> {
     origin: OnceCell<Origin>,
 }
 
-/// What one poll gave.
+/// The result of one poll.
 enum Polled {
     Event,
-    /// A message, after which there is no room for another of its partition.
+    /// A message that used up the capacity of its partition.
     Full,
     Empty,
 }
@@ -59,7 +59,7 @@ impl<'a> Poller<'a> {
         Self { consumer, is_static, next_maintenance: due, next_health_check: due, origin: OnceCell::new() }
     }
 
-    /// Runs until it is told to close, until the client fails permanently, or until the client must be replaced.
+    /// Runs until the consumer is closed, the client fails permanently, or the client must be replaced.
     pub(crate) fn run(&mut self) -> Result<Option<RestartReason>, KafkaError> {
         let mut wait = Duration::ZERO;
         loop {
@@ -116,7 +116,7 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Takes messages from the client while there is room for them. True when there may be more.
+    /// Receives messages from the client while there is capacity. Returns true if more may be available.
     fn intake(&self) -> Result<bool, KafkaError> {
         let stopping = self.consumer.context().state().stopping;
         if stopping {
@@ -127,18 +127,18 @@ impl<'a> Poller<'a> {
         if self.has_capacity() { self.poll_all() } else { Ok(false) }
     }
 
-    /// Whether there is room for the next message, whosever it is.
+    /// Returns whether there is capacity for the next message, from whichever partition it comes.
     fn has_capacity(&self) -> bool {
         let state = self.consumer.context().state();
         state.ledger.iter().all(|partition| partition.is_paused() || state.ledger.has_capacity_for(partition))
     }
 
-    /// Polls until there is nothing, or no room for more. True when there may be more.
+    /// Polls until the client is empty or the capacity is used up. Returns true if more may be available.
     fn poll_all(&self) -> Result<bool, KafkaError> {
         let mut empty_polls = 0;
         for _ in 0..BATCH {
             match self.poll(Duration::ZERO)? {
-                // The first can be an event that the client has served by itself, without a word.
+                // The first empty poll may have served an internal event without calling a callback.
                 Polled::Empty if empty_polls == 0 => {
                     empty_polls = 1;
                     continue;
@@ -163,23 +163,23 @@ impl<'a> Poller<'a> {
         let served = context.served();
         match self.consumer.poll(wait) {
             None if context.served() == served => return Ok(Polled::Empty),
-            // With `debug` set there are many lines before a message, or before an error that must be heard of.
+            // A callback was served. With `debug` set, many log lines can precede a message or an error.
             None => {}
             Some(Ok(message)) => return Ok(self.receive(&message)),
             Some(Err(ClientError::PartitionEOF(_))) => {}
             Some(Err(error @ ClientError::MessageConsumptionFatal(_))) => {
                 return Err(KafkaError::from_client(
                     KafkaErrorKind::Fatal,
-                    "the Kafka client has failed for good",
+                    "the Kafka client has failed permanently",
                     error,
                 ));
             }
-            // The client can't find its way in a batch whose checksum is wrong: it reads those before it again and
-            // again, each time as a new pass.
+            // This is fatal, because the client can't get past a batch with a wrong checksum. It rereads the
+            // preceding batches forever, and each time the offsets go backwards.
             Some(Err(error)) if code(&error) == Code::BadMessage => {
                 let error_text = context.state().client_health.take_reason(Code::BadMessage).unwrap_or_default();
                 let describe_candidates = describe_candidates(&error_text, &self.positions());
-                let message = format!("a batch of {describe_candidates} is damaged, and is not passed over: {error_text}");
+                let message = format!("a batch of {describe_candidates} is damaged, and the consumer does not skip it: {error_text}");
                 return Err(KafkaError::new(KafkaErrorKind::Damaged, message));
             }
             Some(Err(error)) => {
@@ -189,7 +189,7 @@ impl<'a> Poller<'a> {
         Ok(Polled::Event)
     }
 
-    /// Where the client is in each partition.
+    /// Returns the client's position in each partition.
     fn positions(&self) -> Vec<PartitionPosition> {
         let position = |element: &TopicPartitionListElem<'_>| {
             let next = match element.offset() {
@@ -207,12 +207,12 @@ impl<'a> Poller<'a> {
         let origin = self.origin.get_or_init(|| Origin::new("Kafka topic", cluster())).clone();
         let mut state = self.consumer.context().state();
         let (name, number) = (message.topic(), message.partition());
-        // The client can give out a message of a partition that it has just given up. Nobody may work on it.
+        // The client can return a message of a partition that was just revoked. The message must not be processed.
         let Some(topic) = state.ledger.topic(name, number) else {
             metrics::counter!(names::UNOWNED).increment(1);
             return Polled::Event;
         };
-        // Passed over, and therefore counted as never received: it is not committed past.
+        // The message is dropped without being tracked, so no commit can pass it.
         if state.stopping {
             return Polled::Event;
         }
@@ -227,7 +227,7 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Offers again what came back unsettled.
+    /// Redelivers the messages that were dropped without being settled.
     fn redeliver(&self) {
         let mut state = self.consumer.context().state();
         if state.stopping {
@@ -236,12 +236,12 @@ impl<'a> Poller<'a> {
         state.ledger.redeliver(now());
     }
 
-    /// Tells the client which partitions to fetch from, where that differs from what it was told last.
+    /// Pauses and resumes partitions according to their capacity.
     ///
-    /// Its messages come in the order in which it fetched them, thousands of one partition in a row: one that has
-    /// taken its room holds up all that is behind it, be it another partition or a rebalance. To pause it throws away
-    /// what was fetched of it ahead, and takes a moment to undo. So one that is soon through is waited for, and one
-    /// that has enough to do meanwhile is paused until there is much room for it.
+    /// The client returns messages in fetch order, often thousands of one partition in a row. A partition without
+    /// capacity therefore blocks everything behind it, including other partitions and rebalances. But a pause
+    /// discards the partition's prefetched messages, and resuming takes time. So the loop waits for a partition that
+    /// drains quickly, and pauses one with a long backlog until much of its capacity is free again.
     fn pause_and_resume(&self) {
         let mut state = self.consumer.context().state();
         let (now, limits) = (now(), state.limits);
@@ -287,7 +287,7 @@ impl<'a> Poller<'a> {
             None => Ok(()),
             Some((code, reason)) => Err(KafkaError::new(
                 KafkaErrorKind::Fatal,
-                format!("the Kafka client has failed for good ({code}): {reason}"),
+                format!("the Kafka client has failed permanently ({code}): {reason}"),
             )),
         }
     }
@@ -314,12 +314,12 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Commits what is settled, then leaves the group unless it is a static member: the client is polled until it has served the
-    /// revocation, whose callback waits for nothing that the worker has given back by now.
+    /// Commits the settled offsets, and then leaves the group unless the consumer is a static member. The client is
+    /// polled until it has served the revocation, which does not block if the worker has released its deliveries.
     fn close(&self, close_by: Duration) {
         self.pause_and_resume();
         self.consumer.context().state().ledger.iter_mut().for_each(Partition::allow_commit_now);
-        // The group is told of the leaving even when nothing can be committed.
+        // Reserve part of the time for leaving the group, even if commits keep failing.
         let commit_by = now() + close_by.saturating_sub(now()).mul_f64(0.6);
         loop {
             self.consumer.context().state().process_commands(Duration::ZERO);
@@ -331,17 +331,17 @@ impl<'a> Poller<'a> {
             if now() >= commit_by {
                 tracing::warn!(
                     partitions = uncommitted,
-                    "settled offsets could not be committed while closing: their messages are delivered again \
-                     and answered by their outcomes"
+                    "settled offsets could not be committed during shutdown; their messages will be redelivered and \
+                     recognized as duplicates"
                 );
                 break;
             }
-            // An error ends nothing here: what can still be done is done.
+            // Ignore errors, and continue with the rest of the shutdown.
             let _ = self.poll(MAINTENANCE_INTERVAL);
         }
         if self.is_static {
-            // To unsubscribe would be to leave. Dropped without that, the client keeps its place for whoever comes under
-            // its name.
+            // Unsubscribing would leave the group. A client that is only dropped keeps its membership for the next
+            // consumer with the same `group.instance.id`.
             let mut state = self.consumer.context().state();
             let all = state.ledger.all();
             return state.revoke(&all, false);
@@ -354,5 +354,5 @@ impl<'a> Poller<'a> {
 }
 
 fn succeeded(action: &str, result: Result<(), ClientError>) -> bool {
-    result.inspect_err(|error| tracing::warn!(%error, "the client did not {action}")).is_ok()
+    result.inspect_err(|error| tracing::warn!(%error, "the Kafka client could not {action} partitions")).is_ok()
 }

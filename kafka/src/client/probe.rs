@@ -1,7 +1,7 @@
-//! The thread that asks for the end offsets of partitions and the state of the group, through a client of its own.
+//! The probe thread, which reads the end offsets of partitions and the state of the group through a separate client.
 //!
-//! The consumer learns a partition's end only by fetching from it, which a paused or stalled partition does not do. Its
-//! connections may also be the ones that hang. Closing does not wait for this thread.
+//! The consumer learns a partition's end offset only by fetching, which it does not do for a paused or stalled
+//! partition. Its connections may also be the ones that hang. Shutdown does not wait for this thread.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};

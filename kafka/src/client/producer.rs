@@ -1,4 +1,4 @@
-//! A producer whose records all replicas confirm, for dead letters and for the relay.
+//! The idempotent producer (`acks=all`) that publishes dead letters and relayed messages.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,12 +14,12 @@ use crate::config::features::features;
 use crate::config::credentials::PASSWORD;
 use crate::error::{KafkaError, KafkaErrorKind};
 
-/// The most that the client allows for `message.max.bytes`.
+/// The highest value that librdkafka allows for `message.max.bytes`.
 pub(crate) const MAX_MESSAGE_BYTES: &str = "1000000000";
-/// Two names of one setting.
+/// The two names of librdkafka's delivery timeout.
 pub(crate) const TIMEOUTS: [&str; 2] = ["message.timeout.ms", "delivery.timeout.ms"];
 
-/// The settings of an idempotent producer to the cluster of `client`. The topic alone says what is too large.
+/// Returns the settings of an idempotent producer for the cluster of `client`. Only the topic limits the record size.
 pub(crate) fn idempotent_producer_config(client: &ClientConfig) -> Result<ClientConfig, InvalidSetting> {
     features(client)?;
     if !is_unset_or(client, "enable.idempotence", &["true", "t", "1"]) {
@@ -36,12 +36,12 @@ pub(crate) fn idempotent_producer_config(client: &ClientConfig) -> Result<Client
     Ok(config)
 }
 
-/// Whether `field` is one of these, or left out.
+/// Returns whether `field` is unset or has one of the `allowed` values.
 pub(crate) fn is_unset_or(client: &ClientConfig, field: &str, allowed: &[&str]) -> bool {
     client.get(field).is_none_or(|value| allowed.contains(&value.to_ascii_lowercase().as_str()))
 }
 
-/// The setting of a topic that a record is too large for, if that is what `code` says.
+/// Returns the topic setting that a record exceeds, if `code` is a size error.
 pub(crate) const fn size_setting(code: Code) -> Option<&'static str> {
     match code {
         Code::MessageSizeTooLarge => Some("max.message.bytes"),
@@ -50,25 +50,26 @@ pub(crate) const fn size_setting(code: Code) -> Option<&'static str> {
     }
 }
 
-/// The likely cause, if `code` is how a compacted topic refuses a record without a key. Brokers before Kafka 2.4
-/// respond with `InvalidMessage`.
+/// Returns the likely cause if `code` is how a compacted topic rejects a record without a key. Brokers before Kafka
+/// 2.4 respond with `InvalidMessage`.
 pub(crate) fn compaction_hint(code: Code, has_key: bool) -> Option<&'static str> {
     (!has_key && matches!(code, Code::InvalidRecord | Code::InvalidMessage)).then_some(
         "The topic is probably compacted (cleanup.policy=compact), so it refuses records without a key",
     )
 }
 
-/// Which of the producers of a [`ReplaceableProducer`] one is.
+/// Identifies one of the successive producers of a [`ReplaceableProducer`].
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Generation(u64);
 
-/// One producer after the other: an idempotent one can fail for good, and none can be given a new password.
+/// A producer that is recreated on demand. An idempotent producer can fail permanently, and a running producer can't
+/// be given a new password.
 pub(crate) struct ReplaceableProducer<C: ClientContext + 'static> {
     config: ClientConfig,
     password: Option<Password>,
     context: C,
     slot: Mutex<(Generation, Option<FutureProducer<C>>)>,
-    /// Held by who makes one. When that last failed, and why.
+    /// Locked while a producer is being created. Holds the time and reason of the last failure.
     creation: AssertUnwindSafe<tokio::sync::Mutex<Option<(Instant, String)>>>,
 }
 
@@ -77,10 +78,10 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         Self { config, password, context, slot: Mutex::default(), creation: AssertUnwindSafe::default() }
     }
 
-    /// With its first producer, unless a password has to be asked for.
+    /// Creates the first producer now, unless its password must be fetched first.
     pub(crate) fn started(self, purpose: &str) -> Result<Self, KafkaError> {
         if self.password.is_none() {
-            let action = format!("the producer of {purpose} could not be made");
+            let action = format!("the producer for {purpose} could not be created");
             let created = self.config.create_with_context(self.context.clone());
             self.slot().1 =
                 Some(created.map_err(|error| KafkaError::from_client(KafkaErrorKind::Setup, &action, error))?);
@@ -110,7 +111,7 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         if let Some(current) = self.current() {
             return Ok(current);
         }
-        // A thousand that wait must not ask for the password one after the other.
+        // Callers that waited for a failed attempt share its error, instead of each fetching the password again.
         if let Some((_, reason)) = failure.as_ref().filter(|(at, _)| *at > requested_at) {
             return Err(reason.clone());
         }
@@ -126,11 +127,11 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
             config.set(PASSWORD, crate::client::rotation::current(password).await?);
         }
         config.create_with_context(self.context.clone()).map_err(|error| {
-            KafkaError::from_client(KafkaErrorKind::Setup, "a producer could not be made", error).to_string()
+            KafkaError::from_client(KafkaErrorKind::Setup, "a producer could not be created", error).to_string()
         })
     }
 
-    /// Takes out that one, if it is still there. The next [`get`](Self::get) makes another.
+    /// Removes the producer if it is still of generation `used`. The next [`get`](Self::get) creates a new one.
     pub(crate) fn take(&self, used: Generation) -> Option<FutureProducer<C>> {
         let (generation, producer) = &mut *self.slot();
         producer.take_if(|_| *generation == used)

@@ -1,36 +1,36 @@
-//! What it means when the log does not have the offset that a group had come to.
+//! Warns of offset resets, which happen when the log no longer contains the group's offset.
 //!
-//! The client goes on elsewhere then, as `auto.offset.reset` says, and calls no callback: only a line of its log
-//! tells. Messages are passed over or read again by it, and nobody would ever hear of that.
+//! The client then continues according to `auto.offset.reset`, which skips or rereads messages. It calls no callback
+//! for this, so the reset is detected from its log line.
 
 use std::time::Duration;
 
 use rdkafka::client::{Client, ClientContext};
 
-/// How the client ends the name of the partition in its line, and what follows.
+/// The text that follows the partition number in librdkafka's log line.
 const RESET_MARKER: &str = "]: offset reset (at offset ";
 
-/// A partition that is not read on from where the group was.
+/// An offset reset of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reset {
     topic: String,
     partition: i32,
-    /// Where the group was.
+    /// The group's offset before the reset.
     at: i64,
 }
 
 impl Reset {
-    /// Out of a line of the client's log. It logs those only that are no choice of the application.
+    /// Parses a line of librdkafka's log. The client logs only the resets that the application did not request.
     pub(crate) fn parse(facility: &str, line: &str) -> Option<Self> {
         let (name, rest) = line.split_once(RESET_MARKER).filter(|_| facility == "OFFSET")?;
         let (topic, partition) = name.rsplit_once(" [")?;
-        // The name of a thread can be before it.
+        // A thread name can precede the topic.
         let topic = topic.rsplit_once(' ').map_or(topic, |(_, topic)| topic);
         let at = rest.split(|c: char| !c.is_ascii_digit()).next()?;
         Some(Self { topic: topic.to_owned(), partition: partition.parse().ok()?, at: at.parse().ok()? })
     }
 
-    /// Warns of it, in figures if the broker gives any.
+    /// Logs the reset, with message counts if the broker returns the partition's watermarks.
     pub(crate) fn log_warning<C: ClientContext>(&self, client: &Client<C>, to_end: bool, timeout: Duration) {
         let Self { topic, partition, at } = self;
         match client.fetch_watermarks(topic, *partition, timeout) {
@@ -43,23 +43,23 @@ impl Reset {
                 partition,
                 at,
                 %error,
-                "{topic} [{partition}]: the log did not have offset {at}, where this group was: messages are \
-                 passed over, or read again"
+                "{topic} [{partition}]: the log did not contain the group's offset {at}, so messages are skipped or \
+                 read again"
             ),
         }
     }
 }
 
-/// Of a group that was `at`, and a log from `first` up to `end`.
+/// Describes the reset of a group at offset `at`, for a log from `first` up to `end`.
 fn describe(at: i64, first: i64, end: i64, to_end: bool) -> String {
     let continuation = match to_end {
-        true => format!("auto.offset.reset has it go on at the end, {end}"),
-        false => format!("it goes on at {first}"),
+        true => format!("because of auto.offset.reset, the group continues at the end, {end}"),
+        false => format!("the group continues at {first}"),
     };
     let skipped = |from: i64, reason: &str| {
-        // Of a compacted log it is less.
+        // This is an upper bound, because a compacted log has gaps.
         let max = end.saturating_sub(from);
-        format!("{reason}, and up to {max} more, from offset {from} on, are passed over: {continuation}")
+        format!("{reason}, and up to {max} more, from offset {from} on, are skipped: {continuation}")
     };
     if at < first {
         let deleted = first - at;
@@ -72,11 +72,11 @@ fn describe(at: i64, first: i64, end: i64, to_end: bool) -> String {
         return match to_end {
             true => skipped(first, &reason),
             false => {
-                format!("{reason}: {continuation}, and only stored outcomes keep what it reads from running again")
+                format!("{reason}: {continuation}, and only stored outcomes prevent its messages from running again")
             }
         };
     }
-    format!("the log did not have offset {at}, where this group was: {continuation}")
+    format!("the log did not contain the group's offset {at}: {continuation}")
 }
 
 #[cfg(test)]
@@ -105,10 +105,10 @@ mod tests {
             let describe = describe(at, 200, 500, to_end);
             assert!(parts.iter().all(|part| describe.contains(part)), "{describe}");
         };
-        check(10, false, &["up to 190 messages, from offset 10 on, were deleted", "goes on at 200"]);
+        check(10, false, &["up to 190 messages, from offset 10 on, were deleted", "continues at 200"]);
         check(10, true, &["up to 190 messages", "up to 300 more, from offset 200 on", "at the end, 500"]);
-        check(5_000, false, &["the log ends at 500, before offset 5000", "goes on at 200", "running again"]);
+        check(5_000, false, &["the log ends at 500, before offset 5000", "continues at 200", "running again"]);
         check(5_000, true, &["before offset 5000", "up to 300 more, from offset 200 on", "at the end, 500"]);
-        check(300, false, &["did not have offset 300"]);
+        check(300, false, &["did not contain the group's offset 300"]);
     }
 }

@@ -1,7 +1,7 @@
-//! A member of a group whose password can change.
+//! Password rotation for a consumer.
 //!
-//! rdkafka has no safe call that gives a running client another password. So a consumer that is refused makes way for
-//! a new one, behind the same worker.
+//! rdkafka has no safe way to change the password of a running client. So when the broker refuses the login and the
+//! password has changed, the consumer is closed and a new one is started for the same worker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use crate::client::health::{ISSUES, SECURITY};
 use crate::{KafkaAck, KafkaConfig, KafkaConsumer, KafkaError, KafkaErrorKind, KafkaSource};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// For the function of a password.
+/// How long the password function may take.
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(10);
 const NO_PASSWORD: &str = "kafka password";
 
-/// The current password, or why there is none.
+/// Fetches the current password, or returns the reason why that failed.
 pub(crate) async fn current(password: &Password) -> Result<String, String> {
-    let timed_out = |_| format!("the function of the password has not answered in {PASSWORD_TIMEOUT:?}");
+    let timed_out = |_| format!("the password function did not return within {PASSWORD_TIMEOUT:?}");
     timeout(PASSWORD_TIMEOUT, password.get()).await.map_err(timed_out)?.map_err(|error| error.to_string())
 }
 
@@ -68,11 +68,11 @@ impl PasswordRotation {
                 close.cancelled().await;
                 return consumer.close().await;
             };
-            tracing::info!("the password has changed; joining the group anew");
-            // What runs may end, as when its partition is taken away.
+            tracing::info!("the password has changed; rejoining the group");
+            // Let running handlers finish, as when a partition is revoked.
             let _ = timeout(self.config.limits.drain, self.idle()).await;
             match consumer.close().await {
-                // Who is refused can't take leave.
+                // `NotClosed` is expected here, because a client whose login is refused can't leave the group.
                 Err(error) if error.kind() != KafkaErrorKind::NotClosed => return Err(error),
                 _ if stop_intake.is_cancelled() => return Ok(()),
                 _ => used = next,
@@ -83,7 +83,8 @@ impl PasswordRotation {
         }
     }
 
-    /// The first one; or another than the `used` one, once that is refused. `None` when all has failed for good.
+    /// Waits for the first password or, once the broker refuses `used`, for a different one. Returns `None` if the
+    /// worker has failed permanently.
     async fn next_password(&self, used: Option<&str>) -> Option<String> {
         let health = self.worker.health();
         while health.read().live {
@@ -113,7 +114,7 @@ impl PasswordRotation {
     }
 }
 
-/// The deliveries of one consumer after the other.
+/// A source that yields the deliveries of each successive consumer.
 pub(crate) struct RotatingSource {
     current: Option<KafkaSource>,
     next: mpsc::UnboundedReceiver<KafkaSource>,
@@ -135,7 +136,7 @@ impl Source for RotatingSource {
     }
 }
 
-/// The handle of whichever consumer there is.
+/// The handle that stops whichever consumer is current.
 pub(crate) struct RotatingMember {
     stop_intake: CancellationToken,
     close: CancellationToken,

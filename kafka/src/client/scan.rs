@@ -1,4 +1,5 @@
-//! Reads a topic from its beginning to where it ends now. It joins no group, and commits nothing.
+//! Reads a topic from its beginning to its current end, to collect dead letters. It joins no group and commits
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,16 +18,16 @@ use crate::collect::CollectError;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
 
-/// How long the broker may take to tell of the topic.
+/// The timeout of metadata and watermark requests.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long nothing may come, while there is more to read.
+/// How long the scan waits for the next message before it fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
-/// A batch ends at so many messages, or with the one that passes so many bytes.
+/// A batch ends at `BATCH` messages, or with the message that reaches `BATCH_BYTES`.
 const BATCH: usize = 512;
 const BATCH_BYTES: usize = 8 << 20;
 
-/// Keeps the client's last complaint: a call that times out does not say why.
+/// Remembers the client's last error, because a call that times out does not report the cause.
 #[derive(Default)]
 struct LastErrorContext(Mutex<Option<String>>);
 
@@ -55,25 +56,25 @@ struct Scan {
     topic: Arc<str>,
 }
 
-/// Blocks until all is sent to `batches`, or nobody takes them any more.
+/// Sends all messages of `topic` to `batches`. Blocks until that is done or the receiver is dropped.
 pub(crate) fn run(
     mut client: ClientConfig,
     topic: Arc<str>,
     batches: &Sender<Vec<Delivery>>,
 ) -> Result<(), CollectError> {
-    // The last offsets of a log can be markers of transactions, or compacted away: only the client sees that it has ended.
+    // A log can end in transaction markers or compacted gaps, so only the client can detect its end.
     client.set("enable.partition.eof", "true").set("auto.offset.reset", "earliest");
     client.set("allow.auto.create.topics", "false").set("statistics.interval.ms", "0");
     client.remove("group.instance.id");
     let consumer = client.create_with_context(LastErrorContext::default()).map_err(|error| {
-        KafkaError::from_client(KafkaErrorKind::Setup, "the Kafka client could not be made", error)
+        KafkaError::from_client(KafkaErrorKind::Setup, "the Kafka client could not be created", error)
     })?;
     let scan = Scan { consumer, topic };
     scan.read(scan.assign()?, batches)
 }
 
 impl Scan {
-    /// The end of each partition that has anything.
+    /// Assigns the non-empty partitions, and returns their end offsets.
     fn assign(&self) -> Result<BTreeMap<i32, i64>, CollectError> {
         let (topic, failed) = (&*self.topic, |error: ClientError| self.failed(&error.to_string()));
         let metadata = self.consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).map_err(failed)?;
@@ -114,10 +115,10 @@ impl Scan {
                     (message.offset() >= end - 1).then(|| message.partition())
                 }
                 Some(Err(ClientError::PartitionEOF(partition))) => Some(partition),
-                // The client would go on behind a batch that it can't unpack.
+                // Fail here, because the client would skip a batch that it can't decompress.
                 Some(Err(error)) if !is_transient(code(&error)) => return Err(self.failed(&error.to_string())),
                 _ if now() - last_progress > IDLE_TIMEOUT => {
-                    return Err(self.failed(&format!("nothing came for {IDLE_TIMEOUT:?}")));
+                    return Err(self.failed(&format!("no message arrived for {IDLE_TIMEOUT:?}")));
                 }
                 _ => continue,
             };
@@ -125,7 +126,7 @@ impl Scan {
                 ends.remove(&partition);
                 let mut list = TopicPartitionList::new();
                 list.add_partition(&self.topic, partition);
-                // It only spares fetches.
+                // The pause only saves fetches, so its result does not matter.
                 let _ = self.consumer.pause(&list);
             }
             if batch.len() >= BATCH || bytes >= BATCH_BYTES || ends.is_empty() {
@@ -138,7 +139,7 @@ impl Scan {
     }
 
     fn failed(&self, problem: &str) -> CollectError {
-        // Complaints are heard only by a poll, one at a time.
+        // Each poll delivers at most one error callback.
         for _ in 0..100 {
             let _ = self.consumer.poll(Duration::ZERO);
         }
@@ -148,7 +149,8 @@ impl Scan {
     }
 }
 
-/// Whether reading goes on by itself, and leaves nothing out. The client asks for its group though it never joins it.
+/// Returns whether the client recovers from this error without skipping messages. Group authorization errors are
+/// harmless: the client looks up its group although it never joins it.
 const fn is_transient(code: Code) -> bool {
     matches!(
         code,

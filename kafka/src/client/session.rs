@@ -24,8 +24,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Creates a client, subscribes it and starts its threads. After an error, the caller must
-    /// [dismiss](ConsumerState::stop_helper_threads) the threads that were started.
+    /// Creates a client, subscribes it and starts its helper threads. After an error, the caller must call
+    /// [`ConsumerState::stop_helper_threads`].
     pub(crate) fn start(
         config: &KafkaConfig,
         state: &Arc<Mutex<ConsumerState>>,
@@ -36,9 +36,9 @@ impl Session {
         let mut consumer: BaseConsumer<GroupContext> = config
             .with_topic_id_log()
             .create_with_context(GroupContext::new(state.clone(), &config.client))
-            .map_err(setup("the Kafka client could not be made"))?;
+            .map_err(setup("the Kafka client could not be created"))?;
         let wake = commands.clone();
-        // Called by the client's own threads: it must not wait.
+        // librdkafka's own threads call this, so it must not block.
         consumer.set_nonempty_callback(move || {
             let _ = wake.send(Command::Poll);
         });
@@ -46,7 +46,7 @@ impl Session {
         consumer.subscribe(&topics).map_err(setup("the Kafka client could not subscribe"))?;
         tracing::info!(
             ?topics,
-            "waiting for partitions; after a member was killed that takes its session.timeout.ms, by default 45 s"
+            "waiting for partitions; if a member was killed, this takes until its session.timeout.ms (45 s by default) expires"
         );
 
         let consumer = Arc::new(consumer);
@@ -79,20 +79,20 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the dismissed threads and drops the client. A broker that does not respond can block this.
+    /// Joins the stopped helper threads and drops the client. An unresponsive broker can block this.
     pub(crate) fn close(self) {
         let Self { consumer, threads } = self;
         for thread in threads {
             let _ = thread.join();
         }
-        // The client leaves the group when it is dropped, and calls back meanwhile. Offsets are stored
-        // nowhere but in explicit commits, so that it can't commit what it throws away here.
+        // Dropping the client leaves the group and runs callbacks. Offsets are only ever committed explicitly, so the
+        // client can't commit the messages that it discards here.
         let _ = catch_unwind(AssertUnwindSafe(move || drop(consumer)));
     }
 }
 
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, KafkaError> {
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(|error| {
-        KafkaError::new(KafkaErrorKind::Setup, format!("no thread for the Kafka client: {error}"))
+        KafkaError::new(KafkaErrorKind::Setup, format!("a thread for the Kafka client could not be spawned: {error}"))
     })
 }

@@ -1,4 +1,4 @@
-//! Checks the committed offset of a newly assigned partition before any of its messages is handed out.
+//! Validates the committed offset of a newly assigned partition before any of its messages is dispatched.
 //!
 //! The offset may belong to a deleted topic of the same name: see `topic_ids`.
 
@@ -14,8 +14,9 @@ use crate::source::{Epoch, TopicPartition};
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl ConsumerState {
-    /// Records a topic's ID. If the topic was recreated, gives up its partitions and asks for a new client: the old one
-    /// keeps the positions and leader epochs of the deleted topic, and ignores the lower epochs of the new one.
+    /// Records a topic's ID. If the topic was recreated, revokes its partitions and requests a new client. The old
+    /// client keeps the positions and leader epochs of the deleted topic, and ignores the lower epochs of the new
+    /// one.
     pub(crate) fn observe_topic_id(&mut self, topic: &str, id: &str) {
         if !self.topic_ids.observe(topic, id) {
             return;
@@ -74,7 +75,7 @@ impl ConsumerState {
         }
     }
 
-    /// Discards what was fetched before the client was told to read this partition from its start.
+    /// Discards the messages that were fetched before the partition was rewound to its start.
     pub(crate) fn rewound(&mut self, tp: &TopicPartition) {
         let TopicPartition { topic, partition } = tp;
         tracing::warn!(

@@ -1,5 +1,6 @@
-//! What the thread that talks to the broker knows. Only that thread uses it: in its loop, and in the callbacks
-//! that the client runs on it while it polls.
+//! The state of the poll thread: assigned partitions, health, and the channels to the helper threads.
+//!
+//! Only the poll thread uses it, in its loop and in the callbacks that the client runs during a poll.
 
 use std::collections::HashSet;
 use std::sync::mpsc::{Receiver, Sender};
@@ -25,18 +26,18 @@ use crate::offsets::ledger::{Ledger, PartitionList};
 use crate::offsets::partition::StartCheck;
 use crate::source::{Command, Epoch, DeliveryQueue, TopicPartition};
 
-/// After a failed commit the next one waits so long.
+/// The delay after a failed commit.
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// And so long when the broker says that the partition is not ours: either that is so, and a revocation is on
-/// its way, or the client has just joined again, and the next commit carries its new generation.
+/// The delay after the broker responds that this member does not own the partition. Either a revocation is about to
+/// arrive, or the client has just rejoined and the next commit carries its new generation.
 const COMMIT_RETRY_DELAY_IF_LOST: Duration = Duration::from_secs(1);
-/// Nothing says that a delivery is settled. As long as any is out, it is looked for this often.
+/// How often the thread checks for settled deliveries while any are in flight. A single settle does not wake it.
 pub(crate) const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a partition that is taken away waits for its last commit.
+/// How long a revocation waits for the final commit.
 const LAST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it pauses after each of its attempts, as long as the group refuses them because it forms anew.
+/// The pause after each attempt at the final commit that fails with `RebalanceInProgress`.
 const LAST_COMMIT_RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(200), Duration::ZERO];
 
@@ -57,12 +58,12 @@ impl RestartReason {
 }
 
 pub(crate) fn now() -> Duration {
-    // The broker's deadlines run in real time, whatever a test's clock says.
+    // The broker's deadlines run in real time, so a test's manual clock must not be used here.
     SystemClock.monotonic()
 }
 
 pub(crate) fn lock(state: &Mutex<ConsumerState>) -> MutexGuard<'_, ConsumerState> {
-    // A panic ends the thread's loop; what is left then is to give everything up, which any state allows.
+    // A panic ends the poll loop. All that remains is to release the partitions, which is safe in any state.
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -72,7 +73,7 @@ pub(crate) struct ConsumerState {
     pub(crate) queue: Arc<DeliveryQueue>,
     pub(crate) limits: Limits,
     commands: Receiver<Command>,
-    /// To the thread that commits, which ends when this is taken.
+    /// The channel to the commit thread, which ends when this sender is dropped.
     pub(crate) committer: Option<Sender<CommitJob>>,
     pub(crate) health: HealthCell,
     pub(crate) group: Arc<str>,
@@ -81,23 +82,23 @@ pub(crate) struct ConsumerState {
     pub(crate) membership: Membership,
     pub(crate) topic_ids: TopicIds,
     pub(crate) restart: Option<RestartReason>,
-    /// Nothing more is handed out.
+    /// Whether dispatching has stopped for shutdown.
     pub(crate) stopping: bool,
-    /// When closing must have ended, once it has been asked for.
+    /// The deadline for closing, once closing was requested.
     pub(crate) close_by: Option<Duration>,
-    /// What the client says is wrong.
+    /// The health issues that come from the client's errors.
     pub(crate) client_health: ClientHealth,
-    /// To the thread that asks about topics, which ends when this is taken.
+    /// The channel to the thread that inspects topics, which ends when this sender is dropped.
     pub(crate) topics: Option<Sender<TopicEvent>>,
-    /// To the thread that asks the broker, which ends when this is taken.
+    /// The channel to the metadata thread, which ends when this sender is dropped.
     pub(crate) metadata_thread: Option<Sender<MetadataRequest>>,
-    /// It has not answered yet.
+    /// Whether a metadata request is in flight.
     pub(crate) metadata_pending: bool,
-    /// To the probe's thread, which ends when this is taken.
+    /// The channel to the probe thread, which ends when this sender is dropped.
     pub(crate) prober: Option<Sender<probe::Request>>,
-    /// The probe has not responded yet.
+    /// Whether a probe request is in flight.
     pub(crate) probing: bool,
-    /// A commit was refused because the group forms anew.
+    /// Whether a commit failed with `RebalanceInProgress`.
     commit_hit_rebalance: bool,
 }
 
@@ -134,9 +135,9 @@ impl ConsumerState {
         }
     }
 
-    /// Follows all commands there are, waiting at most `wait` for the first, and notes what is settled.
+    /// Processes all pending commands, waiting at most `wait` for the first, and then records the settled deliveries.
     pub(crate) fn process_commands(&mut self, wait: Duration) {
-        // It can't be disconnected: the ledger holds a sender, for what it hands out.
+        // The channel can't be disconnected, because the ledger holds a sender for its acks.
         let mut next = self.commands.recv_timeout(wait).ok();
         while let Some(command) = next {
             match command {
@@ -165,16 +166,18 @@ impl ConsumerState {
         self.stopping |= self.queue.is_abandoned();
     }
 
-    /// Hands out what it can.
+    /// Moves waiting messages to the delivery queue, as far as there is capacity.
     pub(crate) fn dispatch(&mut self) {
         if !self.stopping && self.restart.is_none() {
             self.queue.fill(|capacity| self.ledger.dispatch(capacity));
         }
     }
 
-    /// Gives `partitions` up, which another member may have already, if they are `lost`.
+    /// Drains and releases `partitions`. If they are `lost`, another member may own them already, so nothing is
+    /// committed.
     pub(crate) fn revoke(&mut self, partitions: &PartitionList, lost: bool) {
-        // What runs may end in any case: its claim is its own, and cut off it would run again.
+        // Running handlers may finish even then. They hold their claims, and would run again if they were
+        // interrupted.
         self.drain(partitions);
         if !lost {
             self.last_commit(partitions);
@@ -182,7 +185,7 @@ impl ConsumerState {
         self.end(partitions);
     }
 
-    /// Stops starting what belongs to `partitions`, and waits, within the budget, until what runs has ended.
+    /// Stops dispatching `partitions`, and waits up to the drain timeout for their deliveries in flight.
     fn drain(&mut self, partitions: &PartitionList) {
         let budget = now().saturating_add(self.limits.drain);
         let until = self.close_by.map_or(budget, |close_by| close_by.min(budget));
@@ -192,14 +195,14 @@ impl ConsumerState {
             let left = until.saturating_sub(now());
             if left.is_zero() {
                 let in_flight = self.ledger.in_flight(partitions);
-                tracing::warn!(out = in_flight, "work under way did not end within the drain budget; it is cancelled");
+                tracing::warn!(out = in_flight, "deliveries in flight did not finish within the drain timeout and are cancelled");
                 return;
             }
             self.process_commands(left.min(SETTLE_POLL_INTERVAL));
         }
     }
 
-    /// Starts nothing more of what belongs to `partitions`, and takes back what the worker has not taken.
+    /// Stops dispatching `partitions`, and removes their deliveries that the worker has not yet taken from the queue.
     pub(crate) fn stop_dispatch(&mut self, partitions: &PartitionList) {
         self.ledger.close(partitions);
         let gone: HashSet<(&str, i32)> = partitions.iter().map(|(topic, number)| (&**topic, *number)).collect();
@@ -226,7 +229,7 @@ impl ConsumerState {
         self.client_health.observe_success();
     }
 
-    /// Has the settings of these topics read, unless they have been before.
+    /// Requests a check of these topics' settings. Each topic is checked only once.
     pub(crate) fn inspect_topics<'a>(&self, topics: impl Iterator<Item = &'a String>) {
         if let Some(watch) = &self.topics {
             for topic in topics.collect::<HashSet<_>>() {
@@ -235,7 +238,7 @@ impl ConsumerState {
         }
     }
 
-    /// A partition is not read on from where the group was.
+    /// Counts an offset reset and has it logged.
     pub(crate) fn reset(&self, reset: Reset) {
         metrics::counter!(names::OFFSET_RESETS).increment(1);
         if let Some(watch) = &self.topics {
@@ -248,13 +251,13 @@ impl ConsumerState {
         metrics::gauge!(names::ASSIGNED).set(self.ledger.iter().count() as f64);
     }
 
-    /// Has committed what is due now.
+    /// Sends the commits that are due to the commit thread.
     pub(crate) fn commit(&mut self) {
         let due = self.ledger.commit(now(), self.limits.commit_every);
         self.send(due);
     }
 
-    /// Has committed what is settled of `partitions`, and waits for the answer within a bound.
+    /// Commits the settled offsets of `partitions`, and waits for the result with a timeout.
     fn last_commit(&mut self, partitions: &PartitionList) {
         let until = now().saturating_add(LAST_COMMIT_TIMEOUT);
         let until = self.close_by.map_or(until, |close_by| close_by.min(until));
@@ -266,14 +269,14 @@ impl ConsumerState {
                 let left = until.saturating_sub(now());
                 if left.is_zero() {
                     tracing::warn!(
-                        "the last commit of partitions that are taken away was not answered in time"
+                        "the final commit for revoked partitions timed out"
                     );
                     return;
                 }
                 self.process_commands(left);
             }
-            // The group forms anew, and takes commits again as soon as all its members know their partitions.
-            // It waits for this one, so that nothing has been given away yet.
+            // A rebalancing group accepts commits again once all members know their assignment. The group waits for
+            // this member, so the partitions have no new owner yet.
             if !self.commit_hit_rebalance {
                 return;
             }
@@ -293,7 +296,7 @@ impl ConsumerState {
         }
     }
 
-    /// Notes how the commit of `next` ended.
+    /// Records the result of the commit of `next`.
     fn committed(&mut self, tp: &TopicPartition, epoch: Epoch, next: NextOffset, error: Option<Code>) {
         let lost = error.is_some_and(is_ownership_lost);
         let retry_at = now() + if lost { COMMIT_RETRY_DELAY_IF_LOST } else { COMMIT_RETRY_DELAY };
@@ -313,13 +316,13 @@ impl ConsumerState {
         };
         let (topic, partition, next) = (&*tp.topic, tp.partition, next.get());
         if lost {
-            tracing::debug!(topic, partition, next, %code, "a commit came when the group had moved on");
+            tracing::debug!(topic, partition, next, %code, "a commit was rejected because the group has rebalanced");
         } else {
-            tracing::warn!(topic, partition, next, %code, "a commit failed; what is due is computed anew");
+            tracing::warn!(topic, partition, next, %code, "a commit failed and will be retried with the latest settled offset");
         }
     }
 
-    /// Drops what is left of the current client's assignment, and ends the threads of its session.
+    /// Drops the rest of the current client's assignment, and stops the helper threads of its session.
     pub(crate) fn end_session(&mut self) {
         self.ledger.end_all();
         self.queue.remove_if(|_| true);
@@ -327,7 +330,7 @@ impl ConsumerState {
         (self.committer, self.metadata_thread, self.prober, self.restart) = (None, None, None, None);
     }
 
-    /// Has the threads beside the one that polls end.
+    /// Stops all helper threads by dropping their channels.
     pub(crate) fn stop_helper_threads(&mut self) {
         self.committer = None;
         self.topics = None;
@@ -336,7 +339,7 @@ impl ConsumerState {
     }
 }
 
-/// Whether a commit failed because the partition is not this member's any more. Nothing is wrong then.
+/// Returns whether a commit failed because this member no longer owns the partition, which is normal in a rebalance.
 fn is_ownership_lost(code: Code) -> bool {
     matches!(
         code,

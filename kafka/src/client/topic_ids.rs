@@ -13,7 +13,7 @@ pub(crate) const DEBUG_CONTEXT: &str = "topic";
 /// What librdkafka logs in place of an ID that it does not know.
 const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
-/// The topic and its new ID, if this line of librdkafka's log reports one.
+/// Returns the topic and its new ID, if this line of librdkafka's log reports one.
 pub(crate) fn parse<'a>(facility: &str, line: &'a str) -> Option<(&'a str, &'a str)> {
     let (before, ids) = line.split_once(" changed id from ").filter(|_| facility == "METADATA")?;
     let (_, topic) = before.rsplit_once(' ')?;
@@ -57,12 +57,12 @@ impl TopicIds {
         Some(format!("einmal:{}:", self.cluster.as_ref()?))
     }
 
-    /// The metadata for a commit to this topic.
+    /// Returns the metadata for a commit to this topic.
     pub(crate) fn metadata(&self, topic: &str) -> Option<String> {
         Some(self.prefix().filter(|_| self.accepts_metadata)? + self.current.get(topic)?)
     }
 
-    /// Whether a partition must be read from its start, given the metadata of its committed offset, if it has one.
+    /// Returns whether a partition must be read from its start, given the metadata of its committed offset, if any.
     pub(crate) fn must_rewind(&self, topic: &str, committed: Option<&str>) -> bool {
         let recreated = self.recreated.contains(topic);
         let Some(metadata) = committed else { return recreated && !self.needs_offset };

@@ -1,9 +1,8 @@
-//! What the broker says of the topics, against what the worker relies on.
+//! The thread that compares topic settings with the worker's expectations. It also logs offset resets.
 //!
-//! A message that is delivered again after its outcome was forgotten is a new operation, and runs again. A dead
-//! letter whose topic is not there, or takes no letter of its size, keeps its message unsettled. A compacted
-//! topic deletes dead letters. Each is worth a warning before it happens, and nothing else: a broker that does not
-//! tell holds nothing up.
+//! It warns of three risks. A message that is redelivered after its outcome has expired runs again. A dead letter
+//! whose topic is missing, or has too low a size limit, leaves its message unsettled. A compacted topic deletes dead
+//! letters. These are only warnings, and a broker that does not return the settings blocks nothing.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,39 +18,39 @@ use crate::client::context::LogContext;
 use crate::client::resets::Reset;
 use crate::dead_letter::DeadLetterTopic;
 
-/// How long the broker may take to tell.
+/// The timeout of each admin request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a letter can be larger by than its message: Einmal's headers, of which each value is bounded.
+/// How much larger a dead letter can be than its message. Einmal adds headers, and each value has a size limit.
 const HEADER_OVERHEAD: u64 = 16 * 1024;
 
-/// What a worker relies on.
+/// The worker's settings that the topics are checked against.
 #[derive(Clone, Debug)]
 pub(crate) struct Expectations {
-    /// How long outcomes are remembered.
+    /// How long the store retains outcomes.
     pub(crate) outcome_retention: Duration,
-    /// Where dead letters go.
+    /// The dead-letter topic, if there is one.
     pub(crate) dead_letters: Option<DeadLetterTopic>,
 }
 
-/// What the thread is told.
+/// A request to the thread.
 #[derive(Debug)]
 pub(crate) enum TopicEvent {
-    /// This topic is consumed.
+    /// This topic is consumed and should be checked.
     Topic(String),
-    /// A partition is not read on from where the group was.
+    /// The offset of a partition was reset.
     Reset(Reset),
 }
 
-/// Starts the thread that asks for the topics that it is told of, each once if anything is expected of them. It
-/// ends when nobody can tell it of more, and holds nothing up until then.
+/// Starts the thread. It checks each topic once, if there are expectations, and ends when the returned sender is
+/// dropped. Nothing waits for it.
 pub(crate) fn watch(client: ClientConfig, expected: Option<Expectations>, to_end: bool) -> Option<Sender<TopicEvent>> {
     let (topics, events) = channel();
     let watch = move || run(&client, &events, expected.as_ref(), to_end);
     match std::thread::Builder::new().name("einmal-kafka-topics".to_owned()).spawn(watch) {
         Ok(_) => Some(topics),
         Err(error) => {
-            tracing::info!(%error, "no thread to ask about topics with");
+            tracing::info!(%error, "topic settings are not checked, because a thread could not be spawned");
             None
         }
     }
@@ -71,7 +70,7 @@ fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&E
         if !resets.is_empty() {
             match admin(client) {
                 Ok(admin) => resets.iter().for_each(|reset| reset.log_warning(admin.inner(), to_end, REQUEST_TIMEOUT)),
-                Err(error) => tracing::warn!(error, ?resets, "logs did not have the offsets of this group"),
+                Err(error) => tracing::warn!(error, ?resets, "offsets were reset, because the logs did not contain the group's offsets"),
             }
         }
         let Some(expected) = expected.filter(|_| !new.is_empty()) else { continue };
@@ -103,11 +102,12 @@ fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&E
     }
 }
 
-/// How large a letter this topic takes, if that is told. What can't be told now is told by the first letter.
+/// Checks a dead-letter topic, and returns its `max.message.bytes` if the broker reports it. Problems that can't be
+/// detected here are reported when the first dead letter is published.
 fn inspect_dead_letter_topic(client: &ClientConfig, dead_letters: &String) -> Option<u64> {
     let dead_letter_max = Cell::new(None);
     let _ = describe_configs(client, std::slice::from_ref(dead_letters), |config| {
-        // The error of a single topic does not come through the client: nothing is said of it.
+        // rdkafka does not pass on the error of a single topic. A missing topic has no entries instead.
         let Ok(config) = config else { return };
         if config.entries.is_empty() {
             warn_missing(dead_letters);
@@ -129,7 +129,8 @@ fn max_message_bytes(config: &ConfigResource) -> Option<u64> {
     config.get("max.message.bytes")?.value.as_deref()?.trim().parse().ok()
 }
 
-/// A client of its own for each look, for the consumer's must not be held by anybody but its threads.
+/// Reads the settings of `topics` with a new admin client, because only the consumer's own threads may hold its
+/// client.
 fn describe_configs(
     client: &ClientConfig,
     topics: &[String],
@@ -146,15 +147,16 @@ fn describe_configs(
 }
 
 fn admin(client: &ClientConfig) -> Result<AdminClient<LogContext>, String> {
-    // Not the client's own text, which shows the value of a setting.
-    AdminClient::from_config_and_context(client, LogContext).map_err(|_| "no client".to_owned())
+    // Drop the client's error text, because it can show the value of a setting.
+    AdminClient::from_config_and_context(client, LogContext).map_err(|_| "the admin client could not be created".to_owned())
 }
 
 fn warn_missing(topic: &str) {
     tracing::warn!(
         topic,
-        "the topic {topic} for dead letters is not there, or can't be seen: unless the broker makes it by itself, \
-         a message that is given up stays unsettled and holds its partition's offset. Make the topic"
+        "the dead-letter topic {topic} does not exist or is not visible to this user. Unless the broker creates it \
+         automatically, a message that must be dead-lettered stays unsettled and blocks its partition's offset. \
+         Create the topic"
     );
 }
 
@@ -170,9 +172,9 @@ fn warn_compacted(topic: &str) {
 fn warn_too_small(topic: &str, max: u64, dead_letters: &str, dead_letter_max: u64) {
     tracing::warn!(
         topic,
-        "topic {topic} takes messages of {max} bytes, but {dead_letters}, where its dead letters go, only of {dead_letter_max}: \
-         of a message near that size the letter, which has headers of its own, would not fit, and hold its \
-         partition's offset. Raise max.message.bytes of {dead_letters} to {} or more",
+        "topic {topic} accepts messages of {max} bytes, but its dead-letter topic {dead_letters} accepts only \
+         {dead_letter_max}. A dead letter has additional headers, so that of a large message would not fit and would \
+         block its partition's offset. Raise max.message.bytes of {dead_letters} to {} or more",
         max.saturating_add(HEADER_OVERHEAD)
     );
 }
@@ -181,8 +183,8 @@ fn log_unknown_retention(topics: &[String], error: &str) {
     tracing::info!(
         ?topics,
         error,
-        "the broker does not tell how long the topics keep their messages: make sure that outcomes are \
-         remembered for as long"
+        "the retention of these topics could not be read from the broker. Make sure that outcomes are retained for \
+         at least as long as the topics keep their messages"
     );
 }
 
@@ -191,7 +193,7 @@ fn check_retention(config: &ConfigResource, outcome_retention: Duration) {
     let setting = |name: &str| config.get(name).and_then(|entry| entry.value.as_deref());
     let (cleanup_policy, retention_ms) = (setting("cleanup.policy"), setting("retention.ms"));
     let retention = match retention(cleanup_policy, retention_ms) {
-        Retention::Unknown => return log_unknown_retention(std::slice::from_ref(topic), "no such setting in its answer"),
+        Retention::Unknown => return log_unknown_retention(std::slice::from_ref(topic), "the response contains no retention setting"),
         Retention::For(time) if time <= outcome_retention => {
             return tracing::debug!(
                 topic,
@@ -199,14 +201,14 @@ fn check_retention(config: &ConfigResource, outcome_retention: Duration) {
             );
         }
         Retention::For(time) => format!("for {time:?}"),
-        Retention::Forever => "for ever".to_owned(),
+        Retention::Forever => "forever".to_owned(),
     };
     tracing::warn!(
         topic,
         cleanup_policy,
         retention_ms,
-        "topic {topic} keeps messages {retention}, but their outcomes are remembered for {outcome_retention:?}: what is \
-         delivered again after that, as when offsets are reset or expire, runs again. Give the worker's policy \
+        "topic {topic} keeps messages {retention}, but their outcomes are remembered for {outcome_retention:?}. A \
+         message that is redelivered later, for example after an offset reset, runs again. Give the worker's policy \
          a longer retention, or the topic a shorter one"
     );
 }
@@ -218,15 +220,15 @@ enum Retention {
     Unknown,
 }
 
-/// How long a topic of these settings keeps its messages. A compacted one keeps the last of each key, unless it
-/// deletes as well.
+/// Returns how long a topic with these settings retains messages. A compacted topic retains the last message of each
+/// key forever, unless its policy also includes `delete`.
 fn retention(cleanup_policy: Option<&str>, retention_ms: Option<&str>) -> Retention {
     let Some(policy) = cleanup_policy else { return Retention::Unknown };
     if !policy.split(',').any(|part| part.trim() == "delete") {
         return Retention::Forever;
     }
     match retention_ms.map(|text| text.trim().parse::<i64>()) {
-        // Below zero there is no limit.
+        // A negative value means no limit.
         Some(Ok(millis)) => {
             u64::try_from(millis).map_or(Retention::Forever, |millis| Retention::For(Duration::from_millis(millis)))
         }
@@ -245,7 +247,7 @@ mod tests {
         assert_eq!(retention(Some("compact, delete"), Some("3600000")), Retention::For(hour));
         assert_eq!(retention(Some("compact"), Some("3600000")), Retention::Forever);
         assert_eq!(retention(Some("delete"), Some("-1")), Retention::Forever);
-        // Neither: nothing is ever deleted.
+        // With neither policy, nothing is ever deleted.
         assert_eq!(retention(Some(""), Some("3600000")), Retention::Forever);
         assert_eq!(retention(Some("delete"), None), Retention::Unknown);
         assert_eq!(retention(Some("delete"), Some("soon")), Retention::Unknown);

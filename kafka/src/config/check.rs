@@ -1,4 +1,4 @@
-//! The checks.
+//! Validation of the consumer's settings, and the defaults that Einmal gives librdkafka.
 
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
@@ -21,7 +21,7 @@ pub(super) fn limits(limits: &Limits) -> Result<(), InvalidSetting> {
     let millis = Duration::from_millis;
     within("close", &limits.close, SECOND..=SECOND * 600)?;
     within("commit_every", &limits.commit_every, millis(10)..=SECOND * 60)?;
-    within("commit_trouble_after", &limits.commit_failure_timeout, SECOND..=SECOND * 3_600)?;
+    within("commit_failure_timeout", &limits.commit_failure_timeout, SECOND..=SECOND * 3_600)?;
     within("queue messages", &limits.queue_len, 1..=100_000)?;
     within("queue bytes", &limits.queue_bytes, 1 << 10..=1 << 30)?;
     within("pause_after", &limits.pause_after, Duration::ZERO..=SECOND * 10)?;
@@ -36,14 +36,14 @@ pub(crate) fn within<T: PartialOrd + Debug>(
     InvalidSetting::unless_within(field, value, bounds)
 }
 
-/// Whether a broker can have a topic of this name.
+/// Returns whether `name` is a legal Kafka topic name.
 pub(crate) fn is_valid_topic_name(name: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     !["", ".", ".."].contains(&name) && name.len() <= 249 && name.chars().all(allowed)
 }
 
-/// What [`is_valid_topic_name`] asks for.
-pub(crate) const TOPIC_NAME_RULE: &str = "of 1 to 249 letters, digits, dots, underscores and dashes";
+/// Describes the rule of [`is_valid_topic_name`] in error messages.
+pub(crate) const TOPIC_NAME_RULE: &str = "of 1 to 249 ASCII alphanumerics, dots, underscores and dashes";
 
 pub(super) fn topics(topics: &[String]) -> Result<(), InvalidSetting> {
     let is_pattern = |topic: &str| topic.starts_with('^') && !topic.contains('\0');
@@ -57,10 +57,10 @@ pub(super) fn topics(topics: &[String]) -> Result<(), InvalidSetting> {
     }
 }
 
-/// Where a client finds its first broker.
+/// The settings from which a client gets its bootstrap brokers.
 const BROKERS: [&str; 3] = ["bootstrap.servers", "metadata.broker.list", "test.mock.num.brokers"];
 
-/// The client waits for ever, and in silence, for a broker whose address nobody gives it.
+/// Requires a bootstrap broker. Without one, the client would wait forever without reporting an error.
 pub(crate) fn brokers(client: &ClientConfig) -> Result<(), InvalidSetting> {
     let names_any = |list: &str| list.split(',').any(|broker| !broker.trim().is_empty());
     match BROKERS.iter().any(|field| client.get(field).is_some_and(names_any)) {
@@ -71,12 +71,12 @@ pub(crate) fn brokers(client: &ClientConfig) -> Result<(), InvalidSetting> {
 
 pub(super) fn group(client: &ClientConfig) -> Result<String, InvalidSetting> {
     match client.get("group.id") {
-        // It would be another group than the one that is meant, and than the scope.
+        // With the whitespace, it would name another group than intended, and would differ from the scope.
         Some(group) if group.trim().len() < group.len() && !group.trim().is_empty() => {
             Err(InvalidSetting::new("group.id", format!("must have no space around it, not {group:?}")))
         }
         Some(group) if !group.trim().is_empty() => Ok(group.to_owned()),
-        _ => Err(InvalidSetting::new("group.id", "must be set: its offsets say what is settled")),
+        _ => Err(InvalidSetting::new("group.id", "must be set: the group's offsets record which messages are settled")),
     }
 }
 
@@ -84,8 +84,8 @@ fn is_off(value: &str) -> bool {
     ["false", "f", "0"].contains(&value.to_ascii_lowercase().as_str())
 }
 
-/// What would commit offsets that nobody has settled. Refused and not overridden, because who sets it expects
-/// what it does.
+/// Turns off the settings that would commit unsettled offsets. A setting that the user turned on is rejected instead
+/// of overridden, because the user expects it to take effect.
 pub(super) fn forced(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     for field in ["enable.auto.commit", "auto.commit.enable", "enable.auto.offset.store"] {
         if client.get(field).is_some_and(|value| !is_off(value)) {
@@ -95,11 +95,11 @@ pub(super) fn forced(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     }
     if client.get("enable.partition.eof").is_some_and(|value| !is_off(value)) {
         let problem =
-            "must be false or left out: the end of a partition is no message, and would read as trouble";
+            "must be false or left out: the end of a partition would be reported as a client error";
         return Err(InvalidSetting::new("enable.partition.eof", problem));
     }
     client.set("enable.partition.eof", "false");
-    // An alias of the first, for clients without a group.
+    // This is an alias of `enable.auto.commit` for clients without a group.
     client.remove("auto.commit.enable");
     client.set("enable.auto.commit", "false").set("enable.auto.offset.store", "false");
 
@@ -107,8 +107,8 @@ pub(super) fn forced(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     let new_protocol = client.get("group.protocol").is_some_and(|p| p.eq_ignore_ascii_case("consumer"));
     if new_protocol && version < 0x020f_00ff {
         let problem = format!(
-            "must be classic: the new protocol needs librdkafka 2.15, and this is {name}, which ends for good \
-             when a member rejoins"
+            "must be classic: the consumer protocol needs librdkafka 2.15, and this is {name}, which fails \
+             permanently when a member rejoins"
         );
         return Err(InvalidSetting::new("group.protocol", problem));
     }
@@ -117,12 +117,12 @@ pub(super) fn forced(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
 
 pub(super) fn defaults(client: &mut ClientConfig) {
     for (field, value) in [
-        // librdkafka's own is `latest`, which passes over what a new partition got before it was found.
+        // librdkafka's default, `latest`, skips the messages that a new partition received before it was discovered.
         ("auto.offset.reset", "earliest"),
         ("isolation.level", "read_committed"),
-        // Without it what a damaged disk holds is handed out as a message, or ends the reading in silence.
+        // Without this, corrupt data is delivered as a message, or consumption stops without an error.
         ("check.crcs", "true"),
-        // Room for a handler of five minutes and its drain.
+        // This leaves time for a five-minute handler and the drain timeout.
         ("max.poll.interval.ms", "600000"),
         ("queued.max.messages.kbytes", "16384"),
         ("queued.min.messages", "1000"),
@@ -141,14 +141,14 @@ pub(super) fn defaults(client: &mut ClientConfig) {
     if client.get("statistics.interval.ms").is_none_or(is_too_rare) {
         client.set("statistics.interval.ms", "5000");
     }
-    // Else it is as loud as the crate `log` is at this moment, of which a program of `tracing` knows nothing.
+    // rdkafka's default is the current level of the `log` crate, which a program that uses `tracing` does not set.
     if (client.log_level as u8) < RDKafkaLogLevel::Warning as u8 {
         client.set_log_level(RDKafkaLogLevel::Warning);
     }
     if resets_to_end(client) {
         tracing::warn!(
-            "auto.offset.reset is latest: messages that arrive while the group has no valid offset, and those \
-             of a new partition before it is found, are passed over and never handled"
+            "auto.offset.reset is latest: messages that arrive while the group has no valid offset, or in a new \
+             partition before it is discovered, are skipped and never handled"
         );
     }
 }
@@ -204,11 +204,12 @@ pub(super) fn intervals(
     Ok((session, max_poll))
 }
 
-/// Asks the client for its own view: of each setting, and of all together, which it gives only when it is made.
+/// Has librdkafka validate the settings. It checks their combination only when a client is created, so this creates
+/// one.
 pub(crate) fn accepted_by_client(client: &ClientConfig, kind: RDKafkaType) -> Result<(), InvalidSetting> {
     let refused = |problem: String| Err(InvalidSetting::new("client", problem));
     let mut trial = client.clone();
-    // It must talk to nobody.
+    // The trial client must not connect to any broker.
     for field in BROKERS.into_iter().chain(["debug"]) {
         trial.remove(field);
     }
@@ -218,14 +219,14 @@ pub(crate) fn accepted_by_client(client: &ClientConfig, kind: RDKafkaType) -> Re
         .and_then(|_| trial.create_native_config())
         .and_then(|settings| Client::new(&trial, settings, kind, LogContext));
     match created {
-        // Its words hold the value.
+        // The client's error text contains the value, which may be a secret.
         Err(ClientError::ClientConfig(_, _, field, _)) => {
-            refused(format!("must not have `{field}`, or not with its value: the Kafka client refuses it"))
+            refused(format!("has `{field}`, whose name or value the Kafka client rejects"))
         }
         Err(ClientError::ClientCreation(reason)) => {
             refused(format!("must be accepted by the Kafka client: {reason}"))
         }
-        // What else goes wrong is no fault of the settings.
+        // Any other error is not caused by the settings.
         Ok(_) | Err(_) => Ok(()),
     }
 }
@@ -242,7 +243,7 @@ pub(crate) fn millis(
     }
 }
 
-/// The settings of a client of the same cluster that joins no group.
+/// Returns the settings for a client of the same cluster that joins no group.
 pub(crate) fn without_group(client: &ClientConfig) -> ClientConfig {
     let mut config = client.clone();
     for field in CONSUMER_SETTINGS {
@@ -251,7 +252,7 @@ pub(crate) fn without_group(client: &ClientConfig) -> ClientConfig {
     config
 }
 
-/// Settings that mean nothing to a client without a group, which would warn of each.
+/// Consumer settings, for each of which a client without a group would log a warning.
 const CONSUMER_SETTINGS: [&str; 25] = [
     "allow.auto.create.topics",
     "auto.commit.interval.ms",
@@ -324,7 +325,7 @@ mod tests {
         assert_eq!(config.client.get("queued.max.messages.kbytes"), Some("16384"));
         assert_eq!(config.client.get("fetch.queue.backoff.ms"), Some("10"));
         assert_eq!(config.client.get("allow.auto.create.topics"), Some("false"));
-        assert!(config.client.create_native_config().is_ok(), "the client takes them");
+        assert!(config.client.create_native_config().is_ok(), "librdkafka must accept the defaults");
         assert!(
             config.client.log_level as u8 >= RDKafkaLogLevel::Warning as u8,
             "{:?}",
@@ -345,7 +346,7 @@ mod tests {
         }
     }
 
-    /// The client says so only when it is made, and by then a worker runs.
+    /// librdkafka reports these errors only when a client is created, and by then the worker would be running.
     #[test]
     fn invalid_combination_of_settings_fails_the_build() {
         for (field, value, expected) in [

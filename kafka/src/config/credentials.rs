@@ -1,4 +1,4 @@
-//! Certificates and the password, as settings of the client.
+//! Writes the TLS certificates and a password placeholder to librdkafka's settings.
 
 use einmal::{InvalidSetting, Password, Tls};
 use rdkafka::ClientConfig;
@@ -14,10 +14,10 @@ pub(crate) fn set(
     tls.check((!protocol.ends_with("ssl")).then_some("`security.protocol` is neither SSL nor SASL_SSL"))?;
     let roots = tls.roots(false);
     if let Some(own) = roots.own {
-        // The client looks for the system's only where it is given none.
+        // The client uses the system's CA certificates by default only if no others are set.
         client.set("ssl.ca.pem", own).remove("ssl.ca.location");
         if roots.system {
-            let none = || InvalidSetting::new("tls", "finds no roots of the system: set SSL_CERT_FILE");
+            let none = || InvalidSetting::new("tls", "finds no system CA certificates: set SSL_CERT_FILE");
             client
                 .set("ssl.ca.location", openssl_probe::probe().cert_file.ok_or_else(none)?.to_string_lossy());
         }
@@ -27,12 +27,12 @@ pub(crate) fn set(
     }
     if let Some(password) = password {
         if !protocol.starts_with("sasl") {
-            let problem = "is of no use: `security.protocol` is neither SASL_SSL nor SASL_PLAINTEXT";
+            let problem = "has no effect: `security.protocol` is neither SASL_SSL nor SASL_PLAINTEXT";
             return Err(InvalidSetting::new("password", problem));
         }
         password.check()?;
-        // The client wants one for its checks. None connects with it.
-        client.set(PASSWORD, "not asked for yet");
+        // librdkafka's validation requires a password. The real one is set before any client connects.
+        client.set(PASSWORD, "not fetched yet");
     }
     Ok(())
 }

@@ -1,23 +1,23 @@
-//! What the settings ask of the client, against what its build can do.
+//! Checks that librdkafka was built with the features that the settings require.
 //!
-//! The client is asked, and not this crate's own features: another crate of the program can have turned more on.
+//! The check queries librdkafka instead of this crate's Cargo features, because another crate in the program can
+//! enable more of them.
 
 use std::collections::BTreeSet;
 
 use einmal::InvalidSetting;
 use rdkafka::ClientConfig;
 
-/// Refuses what needs a part of the client that this build is without.
+/// Rejects settings that need a feature which this build of librdkafka lacks.
 pub(crate) fn features(client: &ClientConfig) -> Result<(), InvalidSetting> {
     check(client, &built_in())
 }
 
-/// The parts of the client, by the names that it gives them. None if it does not tell: then it says itself, when
-/// it is made, what it can't do.
+/// Returns librdkafka's `builtin.features`, or no features if they can't be read.
 fn built_in() -> BTreeSet<String> {
     let reported = ClientConfig::new().create_native_config().and_then(|native| native.get("builtin.features"));
     let text = reported.unwrap_or_default();
-    // It may end with a zero.
+    // The value may end with a NUL.
     text.trim_end_matches('\0').split(',').map(|part| part.trim().to_owned()).collect()
 }
 
@@ -26,7 +26,7 @@ fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), Inval
     let value = |field: &str| client.get(field).unwrap_or_default().to_ascii_lowercase();
     let without = |capability: &str, feature: &str| {
         format!(
-            "can't be used, for this build has no {capability}: turn on the feature `{feature}` of einmal-kafka"
+            "can't be used, because this build has no {capability}: turn on the feature `{feature}` of einmal-kafka"
         )
     };
 
@@ -54,19 +54,19 @@ fn mechanism(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), In
     const FIELD: &str = "sasl.mechanism";
     let named = client.get(FIELD).or_else(|| client.get("sasl.mechanisms")).map(str::to_ascii_uppercase);
     let problem = match named.as_deref() {
-        // The client's own default.
+        // GSSAPI is librdkafka's default mechanism.
         None if !has("sasl_gssapi") => {
             "must be set, to PLAIN or SCRAM-SHA-512 for example: Kerberos, the client's default, is not in this \
              build. For that turn on the feature `gssapi` of rdkafka"
         }
         Some("GSSAPI") if !has("sasl_gssapi") => {
-            "can't be used, for this build has no Kerberos: turn on the feature `gssapi` of rdkafka"
+            "can't be used, because this build has no Kerberos: turn on the feature `gssapi` of rdkafka"
         }
         Some(scram) if scram.starts_with("SCRAM") && !has("sasl_scram") => {
-            "can't be used, for this build has no SCRAM: turn on the feature `sasl` of einmal-kafka"
+            "can't be used, because this build has no SCRAM: turn on the feature `sasl` of einmal-kafka"
         }
         Some("OAUTHBEARER") if !has("sasl_oauthbearer") => {
-            "can't be used, for this build has no OAUTHBEARER: turn on the feature `sasl` of einmal-kafka"
+            "can't be used, because this build has no OAUTHBEARER: turn on the feature `sasl` of einmal-kafka"
         }
         Some("OAUTHBEARER") => return token(client, has),
         _ => return Ok(()),
@@ -74,7 +74,7 @@ fn mechanism(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), In
     Err(InvalidSetting::new(FIELD, problem))
 }
 
-/// Without one of these the client would wait for a token for ever, and say nothing.
+/// Requires a source of OAUTHBEARER tokens. Without one, the client would wait forever without reporting an error.
 fn token(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), InvalidSetting> {
     const FIELD: &str = "sasl.oauthbearer.method";
     let oidc = client.get(FIELD).is_some_and(|method| method.eq_ignore_ascii_case("oidc"));
@@ -83,10 +83,10 @@ fn token(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), Invali
         true if has("oidc") => Ok(()),
         true => Err(InvalidSetting::new(
             FIELD,
-            "can't be used, for this build has no OIDC: turn on the feature `curl` of rdkafka",
+            "can't be used, because this build has no OIDC: turn on the feature `curl` of rdkafka",
         )),
         false if ["true", "t", "1"].contains(&unsecure) => Ok(()),
-        false => Err(InvalidSetting::new(FIELD, "must be oidc: nobody gives tokens to the client by hand")),
+        false => Err(InvalidSetting::new(FIELD, "must be oidc: Einmal has no callback that supplies OAUTHBEARER tokens")),
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     const ALL: [&str; 7] =
         ["ssl", "sasl_gssapi", "sasl_plain", "sasl_scram", "sasl_oauthbearer", "oidc", "zstd"];
 
-    /// What is said without one part, which must be nothing with all.
+    /// Returns the error for `settings` in a build without `part`, after checking that a full build accepts them.
     fn without(part: &str, settings: &[(&str, &str)]) -> String {
         let mut client = ClientConfig::new();
         for (field, value) in settings {
@@ -111,25 +111,25 @@ mod tests {
 
     #[test]
     fn setting_that_needs_a_missing_feature_is_rejected_with_its_name() {
-        let expected = |part, settings: &[(&str, &str)], feature: &str| {
+        let check = |part, settings: &[(&str, &str)], feature: &str| {
             let error = without(part, settings);
             let whole = error.contains(&format!("the feature `{feature}`")) && !error.contains("hush");
             assert!(whole && !error.contains('\n'), "{error}");
         };
-        expected("ssl", &[("security.protocol", "SSL")], "tls");
-        expected("ssl", &[("security.protocol", "sasl_ssl"), ("sasl.mechanism", "PLAIN")], "tls");
-        expected("ssl", &[("ssl.key.pem", "hush")], "tls");
-        expected("ssl", &[("enable.ssl.certificate.verification", "true")], "tls");
+        check("ssl", &[("security.protocol", "SSL")], "tls");
+        check("ssl", &[("security.protocol", "sasl_ssl"), ("sasl.mechanism", "PLAIN")], "tls");
+        check("ssl", &[("ssl.key.pem", "hush")], "tls");
+        check("ssl", &[("enable.ssl.certificate.verification", "true")], "tls");
         let over = ("security.protocol", "SASL_PLAINTEXT");
-        expected("sasl_scram", &[over, ("sasl.mechanisms", "SCRAM-SHA-256"), ("sasl.password", "hush")], "sasl");
-        expected("sasl_scram", &[over, ("sasl.mechanism", "scram-sha-512")], "sasl");
-        expected("sasl_gssapi", &[over], "gssapi");
-        expected("sasl_gssapi", &[over, ("sasl.mechanism", "GSSAPI")], "gssapi");
+        check("sasl_scram", &[over, ("sasl.mechanisms", "SCRAM-SHA-256"), ("sasl.password", "hush")], "sasl");
+        check("sasl_scram", &[over, ("sasl.mechanism", "scram-sha-512")], "sasl");
+        check("sasl_gssapi", &[over], "gssapi");
+        check("sasl_gssapi", &[over, ("sasl.mechanism", "GSSAPI")], "gssapi");
         let oidc = [over, ("sasl.mechanism", "OAUTHBEARER"), ("sasl.oauthbearer.method", "oidc")];
-        expected("sasl_oauthbearer", &oidc, "sasl");
-        expected("oidc", &oidc, "curl");
-        expected("zstd", &[("compression.codec", "zstd")], "zstd");
-        expected("zstd", &[("compression.type", "ZSTD")], "zstd");
+        check("sasl_oauthbearer", &oidc, "sasl");
+        check("oidc", &oidc, "curl");
+        check("zstd", &[("compression.codec", "zstd")], "zstd");
+        check("zstd", &[("compression.type", "ZSTD")], "zstd");
     }
 
     #[test]
@@ -149,7 +149,7 @@ mod tests {
         client.set("sasl.username", "u").set("sasl.password", "p").set("compression.type", "lz4");
         features(&client).unwrap();
         assert!(client.create::<rdkafka::producer::BaseProducer>().is_ok());
-        // Not used without SASL.
+        // The mechanism is ignored without SASL.
         client.set("security.protocol", "plaintext").set("sasl.mechanism", "SCRAM-SHA-512");
         features(&client).unwrap();
     }

@@ -1,4 +1,5 @@
-//! Settings as they are copied from a provider's page, or from a client in another language.
+//! Cleans up settings that were pasted from a provider's page, and explains those that belong to another Kafka
+//! client.
 
 use einmal::InvalidSetting;
 use einmal::connect::{trimmed, unquoted};
@@ -6,7 +7,7 @@ use rdkafka::ClientConfig;
 
 const BROKERS: [&str; 2] = ["bootstrap.servers", "metadata.broker.list"];
 
-/// How names of Java's client begin, and what is meant here. The first that fits counts.
+/// Prefixes of the Java client's settings, each with advice on the librdkafka equivalent. The first match is used.
 const JAVA_SETTINGS: [(&str, &str); 20] = [
     ("sasl.jaas.config", "set `sasl.username` and `sasl.password`"),
     ("sasl.client.callback", "set `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`"),
@@ -19,10 +20,10 @@ const JAVA_SETTINGS: [(&str, &str); 20] = [
         "ssl.keystore.type",
         "`ssl.keystore.location` takes PKCS#12; for PEM set `ssl.certificate.location` and `ssl.key.location`",
     ),
-    ("ssl.protocol", "take it out, the newest version of TLS is chosen"),
-    ("ssl.enabled.protocols", "take it out, the newest version of TLS is chosen"),
-    ("key.", "take it out, keys and payloads are bytes"),
-    ("value.", "take it out, keys and payloads are bytes"),
+    ("ssl.protocol", "remove it, because the newest version of TLS is chosen"),
+    ("ssl.enabled.protocols", "remove it, because the newest version of TLS is chosen"),
+    ("key.", "remove it, because keys and payloads are bytes"),
+    ("value.", "remove it, because keys and payloads are bytes"),
     ("schema.registry.", "give it to a `SchemaRegistry` (feature `schema-registry`)"),
     ("basic.auth.", "give it to a `SchemaRegistry` (feature `schema-registry`)"),
     ("max.poll.records", "set the worker's `limits.deliveries`"),
@@ -33,18 +34,20 @@ const JAVA_SETTINGS: [(&str, &str); 20] = [
     ("default.api.timeout.ms", "set `socket.timeout.ms`"),
 ];
 
-/// Takes off what files leave around secrets and addresses. [`KafkaConfig`](crate::KafkaConfig) does that by itself: this
-/// is for a producer of your own.
+/// Normalizes client settings by stripping the newlines and quotes that files leave around secrets and addresses.
+///
+/// [`KafkaConfig`](crate::KafkaConfig) does this automatically. Call it for a producer of your own.
 ///
 /// # Errors
-/// When a setting is written for another client, with the name of the one that is meant.
+/// Fails if a setting is written for another Kafka client. The error names the librdkafka equivalent.
+#[doc(alias = "normalize")]
 pub fn tidy(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     let given = client.clone();
     for (field, value) in given.config_map() {
         if let Some(fix) = suggested_fix(field, value) {
             return Err(InvalidSetting::new(
                 "client",
-                format!("has `{field}` as another client wants it: {fix}"),
+                format!("has `{field}` in the form of another Kafka client: {fix}"),
             ));
         }
     }
@@ -64,7 +67,7 @@ pub fn tidy(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
 }
 
 fn suggested_fix(field: &str, value: &str) -> Option<String> {
-    // As Spring, Python and the environment write it.
+    // Accept the spellings of Spring, Python and environment variables.
     let dotted = trimmed(field).to_ascii_lowercase().replace(['_', '-'], ".");
     let prefixes = ["spring.", "kafka.", "consumer.", "properties."];
     let name =
@@ -89,16 +92,16 @@ fn suggested_fix(field: &str, value: &str) -> Option<String> {
     Some(fix.to_owned())
 }
 
-/// Whether a list of brokers has more in it than places: that can be a secret.
+/// Returns whether a broker list contains more than addresses, in which case it may hold a secret.
 pub(super) fn has_credentials(list: &str) -> bool {
     list.contains(['@', '=', '?'])
 }
 
-/// Why the client would find no broker in `list`. It would say so in its log only, and wait.
+/// Returns why the client would find no broker in `list`. The client itself would only log that and keep waiting.
 fn broker_list_problem(list: &str, protocol: &str) -> Option<String> {
     if has_credentials(list) {
         return Some(
-            "must have only host:port: a login belongs into `sasl.username` and `sasl.password`".to_owned(),
+            "must have only host:port: credentials belong in `sasl.username` and `sasl.password`".to_owned(),
         );
     }
     let fault = |broker: &str| {
@@ -157,7 +160,7 @@ mod tests {
         ] {
             let builder = with(field, value);
             let error = format!("{builder:?} {}", builder.clone().build().unwrap_err());
-            assert!(error.contains(fix) && !error.contains("hush"), "{said}");
+            assert!(error.contains(fix) && !error.contains("hush"), "{error}");
         }
     }
 

@@ -1,10 +1,10 @@
-//! What of the client's settings may be shown.
+//! Redacts secrets from librdkafka's settings for `Debug` output.
 
 use std::collections::BTreeMap;
 
 use rdkafka::ClientConfig;
 
-/// The client's settings, with secrets left out.
+/// Returns the client's settings with the values of secrets hidden.
 pub(crate) fn redacted(client: &ClientConfig) -> BTreeMap<&str, &str> {
     let settings = client.config_map().into_iter();
     let is_hidden = |field: &str, value: &str| {
@@ -45,7 +45,7 @@ mod tests {
             .set("bootstrap.servers", "localhost:9092")
             .set("sasl.mechanisms", "PLAIN");
         let mut config = KafkaConfig::builder(client).topics(["t"]).build().unwrap();
-        // Not every build would take them.
+        // Set them after the build, because a build without TLS would reject some of them.
         for (field, value) in secrets {
             config.client.set(field, value);
         }

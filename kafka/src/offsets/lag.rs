@@ -11,7 +11,7 @@ use crate::offsets::Tracker;
 
 #[derive(Debug, Default)]
 pub(crate) struct Lag {
-    /// The end of the log, as the probe read it last.
+    /// The end of the log, as the probe thread last read it.
     pub(crate) probed_end: Option<i64>,
     /// Every message before this offset has been received.
     drained_to: Option<i64>,
@@ -27,7 +27,7 @@ pub(crate) struct Lag {
 pub(crate) struct LagSample {
     pub(crate) lag: Option<i64>,
     pub(crate) advanced: bool,
-    /// The worker has nothing of this partition to do, and the client does not fetch the messages that exist.
+    /// The worker has no message of this partition, and the client does not fetch the messages that exist.
     pub(crate) starved: bool,
 }
 

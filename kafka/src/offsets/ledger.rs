@@ -1,7 +1,7 @@
-//! The partitions that are assigned now. Nothing of an assignment that has ended is counted here.
+//! The table of currently assigned partitions, which dispatches their messages fairly.
 //!
-//! Each has a quota of what is out and of what waits. Else one message that does not end would fill the worker with
-//! what lies behind it, and a backlog would be worked off in one partition at a time.
+//! Each partition has a quota of deliveries in flight and of waiting messages. Without quotas, the messages behind
+//! one stuck message would fill the worker, and a backlog would be processed one partition at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::offsets::NextOffset;
 use crate::offsets::partition::{Partition, StartCheck};
 use crate::source::{Epoch, KafkaAck, Ticket, TopicPartition, AckSender};
 
-/// Partitions by topic and number.
+/// A list of topic names and partition numbers.
 pub(crate) type PartitionList = [(String, i32)];
 
 #[derive(Debug)]
@@ -25,11 +25,11 @@ pub(crate) struct Ledger {
     partitions: BTreeMap<Arc<str>, BTreeMap<i32, Partition>>,
     last_epoch: Epoch,
     acks: AckSender,
-    /// What is handed out and not settled, against what the worker takes.
+    /// The dispatched and unsettled deliveries, limited by the worker's capacity.
     in_flight: Quota,
-    /// What is received and waits to be handed out.
+    /// The received messages that wait to be dispatched.
     waiting: Quota,
-    /// Who is first to be handed out of.
+    /// The round-robin counter that selects the first partition to dispatch from.
     turn: usize,
 }
 
@@ -39,7 +39,7 @@ impl Ledger {
         Self { partitions: BTreeMap::new(), last_epoch: Epoch(0), acks, in_flight, waiting, turn: 0 }
     }
 
-    /// A partition was assigned: a new epoch of it begins.
+    /// Adds an assigned partition and starts a new epoch for it.
     pub(crate) fn assign(&mut self, topic: &str, partition: i32, start: StartCheck) {
         self.end(topic, partition);
         self.last_epoch = Epoch(self.last_epoch.0 + 1);
@@ -59,7 +59,7 @@ impl Ledger {
         self.change(topic, partition, |partition| partition.paused(paused));
     }
 
-    /// The partition's epoch is over, and with it the right to settle what is out of it.
+    /// Ends the partition's epoch. Settling its deliveries in flight no longer has any effect.
     pub(crate) fn end(&mut self, topic: &str, partition: i32) {
         let Some(topic_partitions) = self.partitions.get_mut(topic) else { return };
         if let Some(old) = topic_partitions.remove(&partition) {
@@ -72,7 +72,7 @@ impl Ledger {
         }
     }
 
-    /// All epochs are over.
+    /// Ends the epochs of all partitions.
     pub(crate) fn end_all(&mut self) {
         for (_, partition) in std::mem::take(&mut self.partitions).into_values().flatten() {
             partition.lose();
@@ -81,25 +81,25 @@ impl Ledger {
         self.waiting.changed(self.waiting.used(), Amount::default());
     }
 
-    /// All that are assigned.
+    /// Returns all assigned partitions.
     pub(crate) fn all(&self) -> Vec<(String, i32)> {
         self.iter().map(|partition| (partition.tp.topic.to_string(), partition.tp.partition)).collect()
     }
 
-    /// The topic's name as it is kept here, if the partition has a live epoch.
+    /// Returns the shared topic name, if the partition is assigned.
     pub(crate) fn topic(&self, topic: &str, partition: i32) -> Option<Arc<str>> {
         let (name, partitions) = self.partitions.get_key_value(topic)?;
         partitions.contains_key(&partition).then(|| name.clone())
     }
 
-    /// Takes a message in, if its partition has a live epoch.
+    /// Adds a received message to its partition's backlog, if the partition is assigned.
     pub(crate) fn receive(&mut self, topic: &str, delivery: Delivery, now: Duration) {
         let Some(number) = delivery.position().partition() else { return };
         let received = self.change(topic, number, |partition| partition.receive(delivery, now));
         if let Some(Err(delivery)) = received {
-            // The log was cut, made anew or rewound. Old offsets mean other messages now: what is out of
-            // the old pass can't be settled, and the new one is counted from its own beginning.
-            tracing::warn!(position = %delivery.position(), "offsets went backwards: a new pass begins");
+            // The log was truncated, recreated or rewound, so old offsets may now name other messages. Start a new
+            // epoch, in which the deliveries of the old one can't be settled.
+            tracing::warn!(position = %delivery.position(), "offsets went backwards: offset tracking restarts for this partition");
             let checked = self.get(topic, number).is_some_and(|partition| partition.start == StartCheck::Checked);
             self.begin_pass(
                 topic,
@@ -110,7 +110,7 @@ impl Ledger {
         }
     }
 
-    /// Hands out of all partitions, one after the other, what they may have out, until `capacity` is used up.
+    /// Dispatches waiting messages round-robin, within each partition's quota, until `capacity` is used up.
     pub(crate) fn dispatch(&mut self, mut capacity: Amount) -> Vec<Incoming<KafkaAck>> {
         let (is_only, mut dispatched) = (self.has_single_partition(), Vec::new());
         let Self { partitions, in_flight, waiting, turn, .. } = self;
@@ -131,7 +131,7 @@ impl Ledger {
                 all.push_back(partition);
             }
         }
-        // Nobody is always the first, in case that there is room for one only.
+        // Rotate the first partition, so that all get a turn even if there is only capacity for one message.
         *turn = turn.wrapping_add(usize::from(!dispatched.is_empty()));
         dispatched
     }
@@ -140,13 +140,13 @@ impl Ledger {
         self.partitions.len() == 1 && self.partitions.values().all(|topic_partitions| topic_partitions.len() == 1)
     }
 
-    /// Whether the next message of the partition has a place here. There is always one for the first.
+    /// Returns whether the backlog can take the partition's next message. An empty backlog always can.
     pub(crate) fn has_capacity_for(&self, partition: &Partition) -> bool {
         let waiting = partition.waiting();
         waiting.messages == 0 || self.waiting.may_take(waiting, self.has_single_partition())
     }
 
-    /// Whether there is so much room for the partition that it is worth while to fetch of it again.
+    /// Returns whether the partition's backlog could double, which makes it worth resuming.
     pub(crate) fn has_capacity_to_resume(&self, partition: &Partition) -> bool {
         let waiting = partition.waiting();
         waiting.messages == 0 || self.waiting.may_take(waiting.twice(), self.has_single_partition())
@@ -161,14 +161,14 @@ impl Ledger {
         Some(done)
     }
 
-    /// The partition, unless `epoch` of it has ended: then what was handed out in it is somebody else's by
-    /// now, and settling that moves no offset.
+    /// Returns the partition, unless `epoch` has ended. Deliveries of an ended epoch belong to the partition's next
+    /// owner, and settling them moves no offset.
     pub(crate) fn live(&mut self, tp: &TopicPartition, epoch: Epoch) -> Option<&mut Partition> {
         let partition = self.partitions.get_mut(&tp.topic)?.get_mut(&tp.partition)?;
         (partition.epoch == epoch).then_some(partition)
     }
 
-    /// Notes what has been settled meanwhile.
+    /// Records the deliveries that were settled since the last call.
     pub(crate) fn apply_settled(&mut self) {
         for ticket in self.acks.take_settled() {
             self.settled(&ticket);
@@ -183,7 +183,7 @@ impl Ledger {
         self.change(topic, *partition, |partition| partition.settled(ticket.offset));
     }
 
-    /// A delivery came back unsettled.
+    /// Records that a delivery was dropped without being settled.
     pub(crate) fn dropped(&mut self, ticket: &Ticket, now: Duration, drain: Duration) {
         if self.live(&ticket.tp, ticket.epoch).is_none() {
             return;
@@ -196,12 +196,12 @@ impl Ledger {
                 topic = &**topic,
                 partition,
                 offset = ticket.offset,
-                "a delivery came back unsettled; its partition is offered again from there"
+                "a delivery was dropped unsettled; its partition is redelivered from that offset"
             );
         }
     }
 
-    /// Has what came back wait to be handed out again, where it is time for that.
+    /// Moves recalled deliveries back to their partition's backlog, once their redelivery is due.
     pub(crate) fn redeliver(&mut self, now: Duration) {
         let Self { partitions, waiting, .. } = self;
         for partition in partitions.values_mut().flat_map(BTreeMap::values_mut) {
@@ -211,20 +211,20 @@ impl Ledger {
         }
     }
 
-    /// Nothing more of `partitions` is to be started.
+    /// Stops dispatching `partitions`.
     pub(crate) fn close(&mut self, partitions: &PartitionList) {
         for (topic, number) in partitions {
             self.change(topic, *number, |partition| partition.close());
         }
     }
 
-    /// How many deliveries of `partitions` are out.
+    /// Returns the number of deliveries of `partitions` that are in flight.
     pub(crate) fn in_flight(&self, partitions: &PartitionList) -> usize {
         let found = partitions.iter().filter_map(|(topic, number)| self.get(topic, *number));
         found.map(|partition| partition.in_flight().messages).sum()
     }
 
-    /// Whether a commit of one of `partitions` waits for its answer.
+    /// Returns whether a commit is in flight for any of `partitions`.
     pub(crate) fn is_committing(&self, partitions: &PartitionList) -> bool {
         partitions.iter().any(|(topic, number)| self.get(topic, *number).is_some_and(Partition::is_committing))
     }
@@ -233,12 +233,12 @@ impl Ledger {
         self.partitions.get(topic)?.get(&partition)
     }
 
-    /// What may be committed of all partitions now.
+    /// Returns the commits that are due now, and marks them as in flight.
     pub(crate) fn commit(&mut self, now: Duration, every: Duration) -> Vec<OffsetCommit> {
         self.iter_mut().filter_map(|partition| partition.commit(now, every)).collect()
     }
 
-    /// What is to be committed of `partitions` before they are given up.
+    /// Returns the final commits for `partitions` before they are released.
     pub(crate) fn last_commit(&mut self, partitions: &PartitionList, now: Duration) -> Vec<OffsetCommit> {
         let mut due = Vec::new();
         for (topic, number) in partitions {
@@ -247,7 +247,7 @@ impl Ledger {
         due
     }
 
-    /// Notes how the commit of `next` ended, unless its epoch has.
+    /// Records the result of the commit of `next`, unless its epoch has ended.
     pub(crate) fn committed(
         &mut self,
         tp: &TopicPartition,

@@ -1,4 +1,4 @@
-//! One partition in one assignment: what was received, what is out, what may be committed.
+//! The state of one assigned partition: its backlog, its deliveries in flight, and its commits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::offsets::lag::{Lag, LagSample};
 use crate::offsets::{NextOffset, Received, Tracker};
 use crate::source::{Epoch, KafkaAck, DispatchRound, Ticket, TopicPartition, AckSender};
 
-/// A delivery that came back unsettled is offered again after this time.
+/// A delivery that was dropped unsettled is redelivered after this time.
 const REDELIVERY_DELAY: Duration = Duration::from_secs(1);
 
-/// An answer to a commit that has not come by then will not come.
+/// A commit that has no result after this time is considered lost.
 const COMMIT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
@@ -26,29 +26,29 @@ pub(crate) struct Partition {
     pub(crate) epoch: Epoch,
     pub(crate) start: StartCheck,
     pub(crate) lag: Lag,
-    /// Cancelled with the epoch. Spans within it can end earlier.
+    /// Cancelled when the epoch ends. A dispatch round within the epoch can end earlier.
     ended: CancellationToken,
     round: Arc<DispatchRound>,
     stage: Stage,
     tracker: Tracker,
-    /// Received and not settled, to be offered again if they come back.
+    /// The received and unsettled messages, retained for redelivery.
     held: BTreeMap<i64, Delivery>,
-    /// Of these, what somebody still holds the right to settle.
+    /// The part of `held` that is dispatched, and whose ack still exists.
     in_flight: Amount,
-    /// Of these, what has yet to be handed out, in its order, each with when it came.
+    /// The part of `held` that waits to be dispatched, as offsets in order, each with its arrival time.
     waiting: VecDeque<(i64, Duration)>,
     waiting_bytes: usize,
-    /// What the client was told last.
+    /// Whether the client has paused the partition.
     paused: bool,
     was_paused: bool,
     commit_from: Duration,
     commit_sent: Option<Duration>,
-    /// When the first commit was sent of those that have failed in a row.
+    /// When the first of the consecutive failed commits was sent.
     failing_since: Option<Duration>,
 }
 
-/// The progress of the check that the committed offset belongs to the current topic. No message is handed out before
-/// it is complete.
+/// The progress of the check that the committed offset belongs to the current topic. No message is dispatched before
+/// the check is complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StartCheck {
     Unchecked {
@@ -66,13 +66,13 @@ pub(crate) enum StartCheck {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Open,
-    /// A delivery came back unsettled though nothing was being closed. All that is out of this partition is
-    /// called in, and then offered again from the first unfinished one on, so that its order holds.
+    /// A delivery was dropped unsettled during normal operation. To preserve order, all deliveries in flight are
+    /// recalled, and then redelivered from the first unsettled one on.
     Recalling {
         lost_at: Duration,
         redeliver_at: Duration,
     },
-    /// The partition is being given up.
+    /// The partition is being revoked.
     Closing,
 }
 
@@ -99,10 +99,10 @@ impl Partition {
         }
     }
 
-    /// Takes a message in, to be handed out when it is its turn.
+    /// Adds a message to the backlog.
     ///
     /// # Errors
-    /// Gives the message back when it does not follow those before.
+    /// Returns the message if its offset is not higher than the previous one.
     pub(crate) fn receive(&mut self, delivery: Delivery, now: Duration) -> Result<(), Delivery> {
         let Some(offset) = delivery.position().offset() else { return Err(delivery) };
         if self.tracker.received(offset) == Received::Backwards {
@@ -114,7 +114,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Hands out the next that waits, if this is the time for it.
+    /// Dispatches the next waiting message, if the partition is open and its start offset is validated.
     pub(crate) fn dispatch(&mut self) -> Option<Incoming<KafkaAck>> {
         if self.stage != Stage::Open || self.start != StartCheck::Checked {
             return None;
@@ -136,7 +136,7 @@ impl Partition {
         }
     }
 
-    /// A delivery came back. True when all of this partition is now called in.
+    /// Records that a delivery was dropped unsettled. Returns true if this starts a recall of the partition.
     pub(crate) fn dropped(&mut self, offset: i64, now: Duration, drain: Duration) -> bool {
         self.in_flight = self.in_flight - Amount::of_one(self.held.get(&offset).map_or(0, Delivery::size));
         if self.stage != Stage::Open {
@@ -147,7 +147,7 @@ impl Partition {
         true
     }
 
-    /// Has all that was called in wait to be handed out again, in its order and in a new span, once it is time.
+    /// Completes a recall once it is due: moves all unsettled messages back to the backlog, and starts a new round.
     pub(crate) fn redeliver(&mut self, now: Duration) {
         let Stage::Recalling { lost_at, redeliver_at } = self.stage else { return };
         if now >= lost_at {
@@ -163,13 +163,13 @@ impl Partition {
         self.waiting_bytes = self.held.values().map(Delivery::size).sum();
     }
 
-    /// Nothing more of it is to be started; what runs may end.
+    /// Stops dispatching, and signals the worker to start no further handler. Running handlers may finish.
     pub(crate) fn close(&mut self) {
         self.stage = Stage::Closing;
         self.round.assignment.closing.cancel();
     }
 
-    /// Nothing of it can be settled any more.
+    /// Signals that the partition's deliveries can no longer be settled.
     pub(crate) fn lose(&self) {
         self.ended.cancel();
         self.round.assignment.closing.cancel();
@@ -188,7 +188,7 @@ impl Partition {
         self.lag.measure(statistics, &self.tracker, self.paused)
     }
 
-    /// Whether no message of it has come yet.
+    /// Returns whether no message has been received yet.
     pub(crate) const fn is_new(&self) -> bool {
         self.tracker.is_new()
     }
@@ -197,25 +197,25 @@ impl Partition {
         self.paused
     }
 
-    /// Notes what the client was told.
+    /// Records that the client has paused or resumed the partition.
     pub(crate) const fn paused(&mut self, paused: bool) {
         self.paused = paused;
         self.was_paused |= paused;
     }
 
-    /// Whether the client may go on behind it when there is no room for it: it has never been passed over while
-    /// others wait for their first message, or what waits of it lasts for so long, as its next message has.
+    /// Returns whether to pause this partition when it has no capacity. That is the case if its next message has
+    /// waited for `pause_after`, or if it was never paused and other partitions still wait for their first message.
     pub(crate) fn should_pause(&self, others_are_new: bool, pause_after: Duration, now: Duration) -> bool {
         let has_waited = |(_, received_at): &(i64, Duration)| now.saturating_sub(*received_at) >= pause_after;
         (others_are_new && !self.was_paused) || self.waiting.front().is_some_and(has_waited)
     }
 
-    /// Whether nothing more should be fetched of it, whatever the others do.
+    /// Returns whether fetching must stop for this partition, regardless of the others.
     pub(crate) fn is_full(&self, max_span: usize) -> bool {
         self.stage != Stage::Open || self.tracker.span() >= max_span
     }
 
-    /// What to commit now, marked as under way.
+    /// Returns the commit that is due now, and marks it as in flight.
     pub(crate) fn commit(&mut self, now: Duration, every: Duration) -> Option<OffsetCommit> {
         if self.commit_sent.is_some_and(|sent| now.saturating_sub(sent) >= COMMIT_RESPONSE_TIMEOUT) {
             self.tracker.abandon_commit();
@@ -224,12 +224,12 @@ impl Partition {
         Some(self.sent(next, now, every))
     }
 
-    /// The next commit need not keep its distance from the last one.
+    /// Lets the next commit ignore the commit interval.
     pub(crate) fn allow_commit_now(&mut self) {
         self.commit_from = Duration::ZERO;
     }
 
-    /// What to commit before the partition is given up.
+    /// Returns the final commit before the partition is released.
     pub(crate) fn last_commit(&mut self, now: Duration) -> Option<OffsetCommit> {
         let next = self.tracker.final_commit_due()?;
         Some(self.sent(next, now, Duration::ZERO))
@@ -242,7 +242,7 @@ impl Partition {
         OffsetCommit { tp: self.tp.clone(), epoch: self.epoch, next, metadata: None, ended: self.ended.clone() }
     }
 
-    /// Notes how the commit of `next` ended; after a failure the next one not before `retry_at`.
+    /// Records the result of the commit of `next`. After a failure, the next commit waits until `retry_at`.
     pub(crate) fn committed(&mut self, next: NextOffset, ok: bool, retry_at: Duration) {
         if ok {
             self.failing_since = None;
@@ -256,17 +256,17 @@ impl Partition {
         }
     }
 
-    /// Whether a commit waits for its answer.
+    /// Returns whether a commit is in flight.
     pub(crate) const fn is_committing(&self) -> bool {
         self.tracker.in_flight().is_some()
     }
 
-    /// Whether something settled is not known to be committed.
+    /// Returns whether a settled offset is not known to be committed.
     pub(crate) fn has_uncommitted(&self) -> bool {
         self.tracker.in_flight().is_some() || self.tracker.final_commit_due().is_some()
     }
 
-    /// Since when something waits to be committed, and commits fail or are not answered.
+    /// Returns since when commits for settled offsets have been failing or getting no response.
     pub(crate) fn no_commit_since(&self) -> Option<Duration> {
         self.failing_since.or(self.commit_sent).filter(|_| self.has_uncommitted())
     }

@@ -1,7 +1,7 @@
-//! What the client does not read, though the group has given it to this member.
+//! The health issue for assigned partitions that the client does not read.
 //!
-//! The client says once what keeps it from a partition or from its group, mostly not which partition it is, and never
-//! that it is over. Its own statistics show that.
+//! The client reports a partition or group error only once, usually without naming the partition, and never reports
+//! recovery. Its statistics show both which partitions are stalled and when they recover.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use crate::source::TopicPartition;
 
 pub(super) const READING: &str = "kafka reading";
 
-/// A partition that is not read for so long is a trouble, whatever the client says.
+/// A partition that is stalled for this long is reported, even if the client has reported no error.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// So many partitions are named.
+/// The maximum number of partitions that an issue lists.
 const MAX_LISTED: usize = 10;
 
 /// A partition that is not read, and the best known cause.
@@ -29,11 +29,12 @@ pub(super) struct PartitionHealth {
     health: HealthCell,
     /// While this is true, the issue does not fail readiness.
     pub(super) can_work: bool,
-    /// What the client has reported.
+    /// The last error that the client has reported.
     reported: Option<String>,
-    /// Nothing was wrong in the statistics before: those alone can be older than the report.
+    /// Whether the previous statistics were healthy. An error clears only after two healthy statistics in a row,
+    /// because the first may be older than the error.
     was_healthy: bool,
-    /// Partitions that are not read, since when, and why.
+    /// The stalled partitions, each with the start and the cause of its stall.
     stalled: BTreeMap<Arc<TopicPartition>, (Duration, &'static str)>,
 }
 
@@ -42,13 +43,13 @@ impl PartitionHealth {
         Self { health, can_work: false, reported: None, was_healthy: false, stalled: BTreeMap::new() }
     }
 
-    /// Notes what the client reports. It holds until the statistics show that everything is read.
+    /// Records a client error. It is reported until the statistics show that all partitions are read.
     pub(super) fn reported(&mut self, message: String, now: Duration) {
         (self.reported, self.was_healthy) = (Some(message), false);
         self.update_health(now);
     }
 
-    /// Notes what the statistics show: whether the client `is_member` of its group, and what it does not read.
+    /// Records from the statistics whether the client is a group member and which partitions are stalled.
     pub(super) fn observe_statistics(&mut self, is_member: bool, stalled: Vec<StalledPartition>, now: Duration) {
         let since =
             |partition: &Arc<TopicPartition>| self.stalled.get(partition).map_or(now, |(since, _)| *since);
@@ -67,10 +68,10 @@ impl PartitionHealth {
         let message = match (&self.reported, stalled().next()) {
             (None, None) => return self.health.clear(READING),
             (None, Some((first, (_, cause)))) => {
-                format!("nothing can be read of {names}, for {STALL_TIMEOUT:?} or longer ({first}: {cause})")
+                format!("no messages could be read from {names} for {STALL_TIMEOUT:?} or longer ({first}: {cause})")
             }
             (Some(reported), None) => reported.clone(),
-            (Some(reported), Some(_)) => format!("{reported}; nothing is read of {names}"),
+            (Some(reported), Some(_)) => format!("{reported}; no messages are read from {names}"),
         };
         if !self.can_work && self.reported.is_none() && !self.health.has_issue(READING) {
             tracing::warn!(issue = READING, "{message}");
@@ -79,7 +80,7 @@ impl PartitionHealth {
     }
 }
 
-/// Their names, but for those that are too many.
+/// Joins the first [`MAX_LISTED`] partitions with commas, and appends the number of the others.
 pub(crate) fn format_list(partitions: &[impl ToString]) -> String {
     let some: Vec<_> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
     let some = some.join(", ");
@@ -93,7 +94,7 @@ pub(crate) fn partition_statistics<'a>(statistics: &'a Statistics, tp: &TopicPar
     statistics.topics.get(&*tp.topic)?.partitions.get(&tp.partition)
 }
 
-/// Why the client can't fetch from this partition, if its statistics show a cause.
+/// Returns why the client can't fetch from this partition, if its statistics show a cause.
 pub(crate) fn fetch_problem(
     statistics: &Statistics,
     tp: &TopicPartition,
@@ -139,12 +140,12 @@ mod tests {
     fn client_error_is_reported_until_no_partition_is_stalled() {
         let (health, mut partition_health) = new();
         partition_health.reported("no offset".to_owned(), SECOND);
-        // They can be older than the report.
+        // These statistics may be older than the error.
         partition_health.observe_statistics(true, some(0), 2 * SECOND);
         assert_eq!(only_reason(&health), "no offset");
         for minute in 1..100 {
             partition_health.observe_statistics(true, some(2), minute * 60 * SECOND);
-            assert_eq!(only_reason(&health), "no offset; nothing is read of orders [0], orders [1]");
+            assert_eq!(only_reason(&health), "no offset; no messages are read from orders [0], orders [1]");
         }
         partition_health.observe_statistics(false, some(0), 6_000 * SECOND);
         partition_health.observe_statistics(false, some(0), 6_005 * SECOND);
@@ -169,7 +170,7 @@ mod tests {
         assert!(health.read().is_degraded());
         partition_health.observe_statistics(true, some(0), 32 * SECOND);
         assert!(health.read().reasons.is_empty());
-        // A new one, so that it counts anew.
+        // A new stall starts a new timeout.
         partition_health.observe_statistics(true, some(1), 33 * SECOND);
         assert!(health.read().reasons.is_empty());
     }

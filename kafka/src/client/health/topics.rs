@@ -1,4 +1,4 @@
-//! Topics that nobody reads: they are not there, or this user may not see them.
+//! The health issue for subscribed topics that do not exist, or that this user is not authorized to see.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,20 +11,20 @@ use super::{ISSUE_TTL, report};
 
 pub(super) const TOPICS: &str = "kafka topics";
 
-/// How the client begins what it says of such a topic. It says it once.
+/// The prefix of librdkafka's error for such a topic. The client reports it only once.
 const NOT_AVAILABLE: &str = "Subscribed topic not available: ";
-/// So often it is asked whether such a topic is there now.
+/// How often the broker is asked whether a missing topic exists now.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A pattern needs the metadata of all topics, so it is checked less often.
 const PATTERN_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Of so many topics: closing waits for what is asked.
+/// The number of topics per check is limited, because shutdown waits for a check in flight.
 const MAX_TOPICS_PER_CHECK: usize = 3;
 
 pub(crate) fn is_pattern(subscribed: &str) -> bool {
     subscribed.starts_with('^')
 }
 
-/// Whether a subscribed name or pattern matches any of `topics`.
+/// Returns whether a subscribed name or pattern matches any of `topics`.
 pub(crate) fn matches<'a>(subscribed: &str, mut topics: impl Iterator<Item = &'a str>) -> bool {
     match is_pattern(subscribed) {
         true => Regex::new(subscribed).is_ok_and(|pattern| topics.any(|topic| pattern.is_match(topic))),
@@ -32,23 +32,23 @@ pub(crate) fn matches<'a>(subscribed: &str, mut topics: impl Iterator<Item = &'a
     }
 }
 
-/// They stay until they can be read.
+/// Tracks missing topics until they can be read.
 #[derive(Debug)]
 pub(super) struct TopicHealth {
     health: HealthCell,
     subscription: Vec<String>,
     missing: BTreeMap<String, MissingTopic>,
     next_check: Duration,
-    /// The last one that was asked for: the next time it goes on behind it.
+    /// The last topic that was checked. The next check continues after it.
     last_checked: String,
 }
 
-/// A topic that nobody reads.
+/// A subscribed topic that no member reads.
 #[derive(Debug)]
 struct MissingTopic {
-    /// What the client says of it.
+    /// The client's error for the topic.
     reason: String,
-    /// It is there since then, and the group does not know yet.
+    /// When the topic was found to exist, while the group has not yet assigned it.
     found_at: Option<Duration>,
 }
 
@@ -57,11 +57,11 @@ impl TopicHealth {
         Self { health, subscription, missing: BTreeMap::new(), next_check: Duration::ZERO, last_checked: String::new() }
     }
 
-    /// Notes what the client says, if it is of a topic.
+    /// Records a client error if it is about an unavailable topic, and returns whether it was.
     pub(super) fn reported(&mut self, code: Code, reason: &str, now: Duration) -> bool {
         let text = reason.strip_prefix(NOT_AVAILABLE).and_then(|rest| rest.split_once(": "));
         let Some((topic, _)) = text else { return false };
-        // Nobody expects a deleted topic back if only a pattern had matched it.
+        // A deleted topic that only matched a pattern is not expected to come back.
         if code == Code::UnknownTopicOrPartition && !self.subscription.iter().any(|name| name == topic) {
             tracing::info!(topic, "a topic that matched a pattern was deleted");
             return true;
@@ -79,14 +79,14 @@ impl TopicHealth {
         }
         let text = |(topic, missing): (&String, &MissingTopic)| match missing.found_at {
             None => format!("{topic} ({})", missing.reason),
-            Some(_) => format!("{topic} (it is there now, and the group has not given it to a member yet)"),
+            Some(_) => format!("{topic} (it exists now, but the group has not assigned it yet)"),
         };
         let all: Vec<_> = self.missing.iter().map(text).collect();
         let can_work = self.subscription.iter().any(|topic| !self.missing.contains_key(topic));
-        report(&self.health, TOPICS, format!("nothing can be read of {}", all.join(", ")), can_work);
+        report(&self.health, TOPICS, format!("no messages can be read from {}", all.join(", ")), can_work);
     }
 
-    /// Those that may be there by now, when it is time to ask.
+    /// Returns the next missing topics to check, or none if no check is due.
     pub(super) fn due(&mut self, now: Duration) -> Vec<String> {
         if self.missing.is_empty() || now < self.next_check {
             return Vec::new();
@@ -100,24 +100,25 @@ impl TopicHealth {
         batch
     }
 
-    /// Notes that a topic is there.
+    /// Records that a missing topic exists now.
     pub(super) fn observe_exists(&mut self, topic: &str, now: Duration) {
         let Some(missing) = self.missing.get_mut(topic) else { return };
         if missing.found_at.is_none() {
             missing.found_at = Some(now);
-            tracing::info!(topic, "the topic is there now");
+            tracing::info!(topic, "the topic exists now");
             self.update_health();
         }
     }
 
-    /// Notes that the group has given out its partitions, and these `topics` to this member. Who leads the group
-    /// looks for all topics before that: one that was there then is another member's.
+    /// Records a completed rebalance that assigned partitions of `topics` to this member. The group leader refreshes
+    /// the metadata of all topics first, so any other topic that already existed was assigned to another member.
     pub(super) fn assigned<'a>(&mut self, topics: impl Iterator<Item = &'a String>) {
         let ours: BTreeSet<&str> = topics.map(String::as_str).collect();
         self.clear_if(|topic, missing| matches(topic, ours.iter().copied()) || missing.found_at.is_some());
     }
 
-    /// The client was made to look and saw nothing new: it has known the topic, and another member has it.
+    /// Clears topics that have existed for [`ISSUE_TTL`] without a rebalance. The metadata refresh changed nothing,
+    /// so the group already knew the topic and another member reads it.
     pub(super) fn expire(&mut self, now: Duration) {
         self.clear_if(|_, missing| missing.found_at.is_some_and(|at| now.saturating_sub(at) >= ISSUE_TTL));
     }
@@ -155,12 +156,12 @@ mod tests {
     #[test]
     fn missing_topic_is_reported_until_it_is_assigned() {
         let (health, mut topics) = new();
-        // The client says it once, and other topics go on.
+        // The client reports the error once, and progress on other topics does not clear it.
         miss(&mut topics, "typo", SECOND);
         topics.expire(1_000 * SECOND);
         topics.observe_exists("orders", SECOND);
         topics.assigned(["orders".to_owned()].iter());
-        assert!(only_reason(&health).contains("nothing can be read of typo"));
+        assert!(only_reason(&health).contains("no messages can be read from typo"));
         assert_eq!(topics.due(2 * SECOND), Vec::<String>::new());
         assert_eq!(topics.due(6 * SECOND), ["typo"]);
         topics.assigned(["typo".to_owned()].iter());
@@ -176,12 +177,12 @@ mod tests {
             topics.observe_exists("late", 15 * SECOND);
         };
         late(&mut topics);
-        assert!(only_reason(&health).contains("has not given it to a member yet"));
+        assert!(only_reason(&health).contains("has not assigned it yet"));
         assert_eq!(topics.due(20 * SECOND), ["late"]);
-        // To this member nothing, so that it is another's.
+        // This member gets no partition, so the topic was assigned to another member.
         topics.assigned([].iter());
         assert!(health.read().reasons.is_empty());
-        // Or the group knew before: then it gives out nothing anew.
+        // If the group already knew the topic, there is no rebalance and the issue expires.
         late(&mut topics);
         topics.expire(69 * SECOND);
         assert!(health.read().is_degraded());
