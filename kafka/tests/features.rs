@@ -8,9 +8,9 @@ use rdkafka::ClientConfig;
 use rdkafka::producer::BaseProducer;
 
 #[test]
-fn what_needs_a_feature_is_taken_with_it_and_refused_without() {
+fn setting_that_needs_a_feature_is_accepted_only_with_it() {
     let (tls, sasl, zstd) = (cfg!(feature = "tls"), cfg!(feature = "sasl"), cfg!(feature = "zstd"));
-    for (settings, there) in [
+    for (settings, is_enabled) in [
         ([("security.protocol", "sasl_plaintext"), ("sasl.mechanism", "PLAIN")], true),
         ([("security.protocol", "sasl_ssl"), ("sasl.mechanism", "SCRAM-SHA-512")], tls && sasl),
         ([("compression.codec", "zstd"), ("security.protocol", "plaintext")], zstd),
@@ -24,7 +24,7 @@ fn what_needs_a_feature_is_taken_with_it_and_refused_without() {
         }
         // A feature can be turned on by another crate too.
         let taken = client.create::<BaseProducer>().is_ok();
-        assert!(taken || !there, "{settings:?}");
+        assert!(taken || !is_enabled, "{settings:?}");
         let built = KafkaConfig::builder(client).topics(["payments"]).build();
         assert_eq!(built.is_ok(), taken, "{settings:?}: {built:?}");
     }

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 const PARTITIONS: usize = 6;
 const INCARNATIONS: usize = 20;
 const MESSAGES: usize = 10_000;
-const AT_ONCE: usize = 3;
+const MAX_MEMBERS: usize = 3;
 
 /// Writes a row in the outcome's transaction.
 struct Row {
@@ -85,14 +85,14 @@ fn check(topic: &Topic, store: &SledStore, before: &mut [usize]) {
 
 /// Each new member is waited for until it has settled something, and meanwhile the oldest leaves; every
 /// `dying`-th is dropped instead, with work in flight.
-async fn come_and_go(test: &str, strategy: &str, dying: usize) {
+async fn churn_members(test: &str, strategy: &str, dying: usize) {
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let runs = Runs::default();
     // Who dies holds its claims so long; nobody else may lose a lease.
     let lease = Duration::from_secs(if dying > INCARNATIONS { 30 } else { 5 });
-    let (mut before, mut produced, mut deaths, mut cut_off) = (vec![0; PARTITIONS], 0, 0, 0);
+    let (mut before, mut produced, mut deaths, mut interrupted) = (vec![0; PARTITIONS], 0, 0, 0);
     let mut members = VecDeque::new();
     for nth in 1..=INCARNATIONS {
         let member = join(&topic, strategy, lease, &store, &runs);
@@ -115,9 +115,9 @@ async fn come_and_go(test: &str, strategy: &str, dying: usize) {
                 Ok(running.worker().summary().in_flight > 0)
             });
             busy.await.unwrap();
-            cut_off += running.abandon().await;
+            interrupted += running.abandon().await;
             deaths += 1;
-        } else if members.len() > AT_ONCE {
+        } else if members.len() > MAX_MEMBERS {
             members.pop_front().unwrap().running.stop().await.unwrap();
         }
         check(&topic, &store, &mut before);
@@ -143,35 +143,35 @@ async fn come_and_go(test: &str, strategy: &str, dying: usize) {
         assert_eq!(rows.get(id.as_bytes()).unwrap().as_deref(), Some(&[1][..]), "{id} has not one row");
     }
     let again = runs.again() as u64;
-    assert!(again <= cut_off, "{again} runs again, and deaths cut off {cut_off} deliveries");
+    assert!(again <= interrupted, "{again} runs again, and deaths cut off {interrupted} deliveries");
     store.close().await.unwrap();
     println!(
-        "{strategy}: {INCARNATIONS} members settled something, {deaths} died and left {cut_off} deliveries; \
+        "{strategy}: {INCARNATIONS} members settled something, {deaths} died and left {interrupted} deliveries; \
          {total} messages, {} ids, each once, {again} runs again",
         runs.ids()
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_14_members_come_and_go_in_an_eager_group() {
-    let test = "scenario_14_members_come_and_go_in_an_eager_group";
-    come_and_go(test, "range", usize::MAX).await;
+async fn member_churn_in_an_eager_group_applies_each_effect_once() {
+    let test = "member_churn_in_an_eager_group_applies_each_effect_once";
+    churn_members(test, "range", usize::MAX).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_14_members_come_and_go_in_a_cooperative_group() {
-    let test = "scenario_14_members_come_and_go_in_a_cooperative_group";
-    come_and_go(test, "cooperative-sticky", usize::MAX).await;
+async fn member_churn_in_a_cooperative_group_applies_each_effect_once() {
+    let test = "member_churn_in_a_cooperative_group_applies_each_effect_once";
+    churn_members(test, "cooperative-sticky", usize::MAX).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_die_leave_their_work_to_the_others_eager() {
-    let test = "members_that_die_leave_their_work_to_the_others_eager";
-    come_and_go(test, "range", 3).await;
+async fn member_crashes_in_an_eager_group_apply_each_effect_once() {
+    let test = "member_crashes_in_an_eager_group_apply_each_effect_once";
+    churn_members(test, "range", 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_die_leave_their_work_to_the_others_cooperative() {
-    let test = "members_that_die_leave_their_work_to_the_others_cooperative";
-    come_and_go(test, "cooperative-sticky", 3).await;
+async fn member_crashes_in_a_cooperative_group_apply_each_effect_once() {
+    let test = "member_crashes_in_a_cooperative_group_apply_each_effect_once";
+    churn_members(test, "cooperative-sticky", 3).await;
 }

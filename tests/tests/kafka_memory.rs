@@ -20,13 +20,13 @@ use tokio_util::sync::CancellationToken;
 
 /// A million wait on the broker, and not in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stuck_message_holds_back_its_partition_within_a_bound_and_no_other() {
+async fn stuck_message_blocks_only_its_partition_and_memory_stays_bounded() {
     const BEHIND: usize = 1_000_000;
     const OTHERS: usize = 60_000;
     const SPAN: usize = 1_000;
     // The client's own queue holds up to 64 MiB, whatever its messages are; what Einmal holds is little next to it.
-    const ROOM_KIB: usize = 160 * 1_024;
-    let test = "a_stuck_message_holds_back_its_partition_within_a_bound_and_no_other";
+    const ALLOWED_GROWTH_KIB: usize = 160 * 1_024;
+    let test = "stuck_message_blocks_only_its_partition_and_memory_stays_bounded";
     let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
     topic.fill(0, BEHIND, 100).unwrap();
     topic.fill(1, OTHERS, 100).unwrap();
@@ -57,16 +57,16 @@ async fn a_stuck_message_holds_back_its_partition_within_a_bound_and_no_other() 
         .unwrap();
     let before = resident_kib();
     let running = Running::start(worker);
-    let mut most = 0;
+    let mut max = 0;
     let others = running.until("the end of the other partition", || {
-        most = most.max(resident_kib());
+        max = max.max(resident_kib());
         Ok(topic.committed()? == [0, OTHERS])
     });
     others.await.unwrap();
     let ran = behind.load(Ordering::SeqCst);
     assert!(ran <= SPAN, "{ran} ran of the stuck one's partition");
-    println!("{ran} of {BEHIND} ran behind the stuck one; {before} KiB resident before, {most} at most");
-    assert!(most < before + ROOM_KIB, "{before} KiB resident before, {most} at most");
+    println!("{ran} of {BEHIND} ran behind the stuck one; {before} KiB resident before, {max} at most");
+    assert!(max < before + ALLOWED_GROWTH_KIB, "{before} KiB resident before, {max} at most");
     release.cancel();
     running.until("the partition to go on", || Ok(topic.committed()?[0] > 50 * SPAN)).await.unwrap();
     running.stop().await.unwrap();

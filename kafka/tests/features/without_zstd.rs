@@ -13,7 +13,7 @@ use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let wait = async {
@@ -21,13 +21,13 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, wait).await.is_ok(), "never came: {what}");
+    assert!(tokio::time::timeout(TIMEOUT, wait).await.is_ok(), "never came: {what}");
 }
 
 /// Rule 8 with a batch that can't be read: it is said, and nothing is committed past it.
 #[tokio::test]
-async fn zstd_without_its_feature_is_said_and_not_passed_over() {
-    let test = "zstd_without_its_feature_is_said_and_not_passed_over";
+async fn zstd_batch_without_the_feature_is_reported_and_not_skipped() {
+    let test = "zstd_batch_without_the_feature_is_reported_and_not_skipped";
     let Some(brokers) = address_or_skip(Service::Kafka, test) else { return };
     let recorder = DebuggingRecorder::new();
     let metrics = recorder.snapshotter();
@@ -38,7 +38,7 @@ async fn zstd_without_its_feature_is_said_and_not_passed_over() {
     client.set("bootstrap.servers", brokers);
     let (admin, producer): (AdminClient<_>, FutureProducer) =
         (client.create().unwrap(), client.create().unwrap());
-    let options = AdminOptions::new().operation_timeout(Some(PATIENCE));
+    let options = AdminOptions::new().operation_timeout(Some(TIMEOUT));
     let new = NewTopic::new(&topic, 2, TopicReplication::Fixed(1));
     assert!(admin.create_topics([&new], &options).await.unwrap().iter().all(Result::is_ok));
     let compress = async |codec| {
@@ -47,8 +47,8 @@ async fn zstd_without_its_feature_is_said_and_not_passed_over() {
         assert!(admin.alter_configs([&change], &options).await.unwrap().iter().all(Result::is_ok));
         // The controller has answered; the broker follows it.
         loop {
-            let told = admin.describe_configs([&topic()], &options).await.unwrap().remove(0).unwrap();
-            if told.get("compression.type").unwrap().value.as_deref() == Some(codec) {
+            let config = admin.describe_configs([&topic()], &options).await.unwrap().remove(0).unwrap();
+            if config.get("compression.type").unwrap().value.as_deref() == Some(codec) {
                 break;
             }
         }
@@ -56,22 +56,22 @@ async fn zstd_without_its_feature_is_said_and_not_passed_over() {
     let produce = async |partition, count| {
         for _ in 0..count {
             let record = FutureRecord::<(), _>::to(&topic).partition(partition).payload("{}");
-            producer.send(record, PATIENCE).await.unwrap();
+            producer.send(record, TIMEOUT).await.unwrap();
         }
     };
     let observer: BaseConsumer = client.set("group.id", &topic).create().unwrap();
     let committed = || {
         let mut list = TopicPartitionList::new();
         list.add_partition_range(&topic, 0, 1);
-        let list = observer.committed_offsets(list, PATIENCE).unwrap_or_default();
+        let list = observer.committed_offsets(list, TIMEOUT).unwrap_or_default();
         list.elements().iter().filter_map(|one| one.offset().to_raw()).collect::<Vec<_>>()
     };
 
     let runs = Arc::new(Mutex::new(Vec::new()));
-    let noted = runs.clone();
+    let recorded = runs.clone();
     let handler = move |context: Context| {
         let at = context.delivery().position();
-        noted.lock().unwrap().push((at.partition().unwrap(), at.offset().unwrap()));
+        recorded.lock().unwrap().push((at.partition().unwrap(), at.offset().unwrap()));
         async { Ok::<(), Failure>(()) }
     };
     let worker = KafkaWorker::builder(KafkaConfig::builder(client).topics([&topic]).build().unwrap())
@@ -79,7 +79,7 @@ async fn zstd_without_its_feature_is_said_and_not_passed_over() {
         .dead_letters(None)
         .build(MemoryStore::default(), handler)
         .unwrap();
-    let says = |words| worker.health().read().reasons.iter().any(|reason| reason.contains(words));
+    let reports = |text| worker.health().read().reasons.iter().any(|reason| reason.contains(text));
     let stop = CancellationToken::new();
     produce(0, 10).await;
     produce(1, 10).await;
@@ -87,7 +87,7 @@ async fn zstd_without_its_feature_is_said_and_not_passed_over() {
         until("the first commits", || committed() == [10, 10]).await;
         compress("zstd").await;
         produce(0, 5).await;
-        until("the cause", || says("the feature `zstd` of einmal-kafka") && says(" at 10 ")).await;
+        until("the cause", || reports("the feature `zstd` of einmal-kafka") && reports(" at 10 ")).await;
         compress("uncompressed").await;
         produce(0, 10).await;
         produce(1, 10).await;
@@ -106,7 +106,7 @@ async fn zstd_without_its_feature_is_said_and_not_passed_over() {
             read_again >= 3
         })
         .await;
-        until("the cause", || says("the feature `zstd` of einmal-kafka")).await;
+        until("the cause", || reports("the feature `zstd` of einmal-kafka")).await;
         stop.cancel();
     });
     ended.unwrap();

@@ -12,9 +12,9 @@ use einmal_kafka::{DeadLetterTopic, KafkaDeadLetters};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, Producer};
 
-use crate::support::{Cluster, Member, PATIENCE, TOPIC};
+use crate::support::{Cluster, Member, TIMEOUT, TOPIC};
 
-const LETTERS: &str = "orders.dead-letter";
+const DEAD_LETTER_TOPIC: &str = "orders.dead-letter";
 
 type Text = Option<&'static [u8]>;
 
@@ -47,9 +47,9 @@ fn parts(delivery: &Delivery) -> Received {
 }
 
 #[tokio::test]
-async fn every_byte_comes_through_and_goes_on_to_the_dead_letters() {
+async fn key_payload_and_headers_reach_the_delivery_and_the_dead_letter_unchanged() {
     let cluster = Cluster::new(1);
-    cluster.mock.create_topic(LETTERS, 1, 1).unwrap();
+    cluster.mock.create_topic(DEAD_LETTER_TOPIC, 1, 1).unwrap();
     for (key, payload, headers) in MESSAGES {
         let mut record: BaseRecord<'_, [u8], [u8]> =
             BaseRecord::to(TOPIC).partition(0).timestamp(1_700_000_000_123);
@@ -62,10 +62,10 @@ async fn every_byte_comes_through_and_goes_on_to_the_dead_letters() {
         }
         cluster.producer.send(record).map_err(|(error, _)| error).unwrap();
     }
-    cluster.producer.flush(PATIENCE).unwrap();
+    cluster.producer.flush(TIMEOUT).unwrap();
 
     let mut member = cluster.start(cluster.config("content"));
-    let letters = KafkaDeadLetters::new(&cluster.client(), DeadLetterTopic::default()).unwrap();
+    let dead_letters = KafkaDeadLetters::new(&cluster.client(), DeadLetterTopic::default()).unwrap();
     let taken = member.take(MESSAGES.len()).await;
     let last_at = Timestamp::from_micros(9);
     for (incoming, (key, payload, headers)) in taken.iter().zip(MESSAGES) {
@@ -74,29 +74,29 @@ async fn every_byte_comes_through_and_goes_on_to_the_dead_letters() {
             headers.iter().map(|(name, value)| ((*name).to_owned(), own(*value))).collect::<Vec<_>>();
         assert_eq!(parts(&incoming.delivery), (own(key), own(payload), headers));
         assert_eq!(incoming.delivery.sent_at(), Some(Timestamp::from_micros(1_700_000_000_123_000)));
-        let letter = DeadLetter::of_message(incoming.delivery.clone(), DeadLetterReason::Conflict, last_at);
-        letters.publish(letter).await.unwrap();
+        let dead_letter = DeadLetter::of_message(incoming.delivery.clone(), DeadLetterReason::Conflict, last_at);
+        dead_letters.publish(dead_letter).await.unwrap();
     }
     let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("\u{e9}1").unwrap());
     let reason = FailReason::Rejected("not today".to_owned());
-    let letter = DeadLetter::of_operation(taken[0].delivery.clone(), key, Fence::default(), reason, last_at)
+    let dead_letter = DeadLetter::of_operation(taken[0].delivery.clone(), key, Fence::default(), reason, last_at)
         .with_history(3, Timestamp::from_micros(5));
-    let id = letter.id.clone();
-    letters.publish(letter).await.unwrap();
+    let id = dead_letter.id.clone();
+    dead_letters.publish(dead_letter).await.unwrap();
     taken.into_iter().for_each(|incoming| incoming.ack.settle());
     member.close().await;
 
     // Confirmed is there: all five can be read.
     let mut reader = reader(&cluster);
     let read = reader.take(MESSAGES.len() + 1).await;
-    for (letter, (key, payload, _)) in read.iter().zip(MESSAGES) {
-        assert_eq!(letter.delivery.key().map(AsRef::as_ref), key);
+    for (dead_letter, (key, payload, _)) in read.iter().zip(MESSAGES) {
+        assert_eq!(dead_letter.delivery.key().map(AsRef::as_ref), key);
         assert_eq!(
-            letter.delivery.payload().map(AsRef::as_ref),
+            dead_letter.delivery.payload().map(AsRef::as_ref),
             payload,
             "none stays none, empty stays empty"
         );
-        assert_ne!(letter.delivery.sent_at(), Some(Timestamp::from_micros(1_700_000_000_123_000)));
+        assert_ne!(dead_letter.delivery.sent_at(), Some(Timestamp::from_micros(1_700_000_000_123_000)));
     }
     let text = |name: &str, value: &str| (name.to_owned(), Some(Bytes::copy_from_slice(value.as_bytes())));
     let (_, _, headers) = parts(&read[4].delivery);
@@ -126,16 +126,16 @@ async fn every_byte_comes_through_and_goes_on_to_the_dead_letters() {
     // Not confirmed is an error, within the bound and without a panic.
     let mut client = cluster.client();
     client.set("delivery.timeout.ms", "1000");
-    let letters = KafkaDeadLetters::new(&client, DeadLetterTopic::Fixed("no.such.topic".to_owned())).unwrap();
+    let dead_letters = KafkaDeadLetters::new(&client, DeadLetterTopic::Fixed("no.such.topic".to_owned())).unwrap();
     cluster.mock.broker_down(-1).unwrap();
-    let letter = DeadLetter::of_message(read[0].delivery.clone(), DeadLetterReason::Conflict, last_at);
+    let dead_letter = DeadLetter::of_message(read[0].delivery.clone(), DeadLetterReason::Conflict, last_at);
     let error =
-        tokio::time::timeout(PATIENCE, letters.publish(letter)).await.expect("an answer").unwrap_err();
+        tokio::time::timeout(TIMEOUT, dead_letters.publish(dead_letter)).await.expect("an answer").unwrap_err();
     assert!(error.to_string().contains("no.such.topic"), "{error}");
 }
 
 fn reader(cluster: &Cluster) -> Member {
     let mut client = cluster.client();
     client.set("group.id", "reader").set("session.timeout.ms", "4000");
-    cluster.start(einmal_kafka::KafkaConfig::builder(client).topics([LETTERS]).drain(Duration::from_secs(1)))
+    cluster.start(einmal_kafka::KafkaConfig::builder(client).topics([DEAD_LETTER_TOPIC]).drain(Duration::from_secs(1)))
 }

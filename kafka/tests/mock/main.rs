@@ -12,10 +12,10 @@
 )]
 
 mod content;
-mod failing;
-mod pressure;
-mod reading;
+mod failures;
+mod backpressure;
+mod health;
 mod rebalance;
-mod settling;
+mod commits;
 mod support;
 mod worker;

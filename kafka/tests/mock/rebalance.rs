@@ -14,11 +14,11 @@ const PARTITIONS: i32 = 4;
 
 /// What the handlers of all members have done, by id.
 #[derive(Default)]
-struct Done {
+struct Progress {
     runs: BTreeMap<String, u32>,
     by: BTreeMap<&'static str, usize>,
     /// Handlers that were under way when their partition was gone.
-    cut: u32,
+    interrupted: u32,
     /// Done before they are settled, so that whatever is committed must be in here.
     offsets: HashSet<(i32, i64)>,
 }
@@ -29,10 +29,10 @@ struct Done {
 /// again), so that the last commit of what is taken away comes to nothing here, and its work can be repeated.
 /// That it is made is shown where the whole group leaves: scenario 16 in `settling`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_14_members_join_and_leave_under_load() {
+async fn rebalances_under_load_commit_only_settled_offsets() {
     let cluster = Cluster::new(PARTITIONS);
     let mut produced = 0;
-    let (eager, cooperative) = (Arc::<Mutex<Done>>::default(), Arc::<Mutex<Done>>::default());
+    let (eager, cooperative) = (Arc::<Mutex<Progress>>::default(), Arc::<Mutex<Progress>>::default());
     let groups = [("eager", "range", &eager), ("cooperative", "cooperative-sticky", &cooperative)];
     let mut more = |cluster: &Cluster, count| {
         (0..PARTITIONS).for_each(|partition| cluster.produce(partition, produced..produced + count));
@@ -43,7 +43,7 @@ async fn scenario_14_members_join_and_leave_under_load() {
     wait(&cluster, &groups, || more(&cluster, 1), |done| done.by.contains_key("first")).await;
 
     let second: Vec<_> = groups.map(|group| start(&cluster, "second", group)).into_iter().collect();
-    let joined = |done: &Done| done.by.get("second").is_some_and(|count| *count > 20);
+    let joined = |done: &Progress| done.by.get("second").is_some_and(|count| *count > 20);
     wait(&cluster, &groups, || more(&cluster, 1), joined).await;
 
     for (consumer, work) in second {
@@ -70,10 +70,10 @@ async fn scenario_14_members_join_and_leave_under_load() {
         assert_eq!(cluster.committed(group, PARTITIONS), end, "{group}: closing took something back");
     }
     // What was under way when partitions were taken away was waited for.
-    assert_eq!((eager.lock().unwrap().cut, cooperative.lock().unwrap().cut), (0, 0));
+    assert_eq!((eager.lock().unwrap().interrupted, cooperative.lock().unwrap().interrupted), (0, 0));
 }
 
-type Group<'a> = (&'static str, &'static str, &'a Arc<Mutex<Done>>);
+type Group<'a> = (&'static str, &'static str, &'a Arc<Mutex<Progress>>);
 
 fn start(
     cluster: &Cluster,
@@ -90,7 +90,7 @@ fn start(
 }
 
 /// Handlers of 20 to 120 ms, many at once, in no order.
-async fn work(name: &'static str, mut source: KafkaSource, done: Arc<Mutex<Done>>) {
+async fn work(name: &'static str, mut source: KafkaSource, done: Arc<Mutex<Progress>>) {
     let mut running = JoinSet::new();
     while let Some(incoming) = source.next().await {
         if incoming.assignment.closing.is_cancelled() {
@@ -99,16 +99,16 @@ async fn work(name: &'static str, mut source: KafkaSource, done: Arc<Mutex<Done>
         let done = done.clone();
         running.spawn(async move {
             let position = incoming.delivery.position();
-            let place = (position.partition().unwrap(), position.offset().unwrap());
-            tokio::time::sleep(Duration::from_millis(20 + place.1.unsigned_abs() * 37 % 100)).await;
+            let location = (position.partition().unwrap(), position.offset().unwrap());
+            tokio::time::sleep(Duration::from_millis(20 + location.1.unsigned_abs() * 37 % 100)).await;
             let mut done = done.lock().unwrap();
             if incoming.assignment.lost.is_cancelled() {
-                done.cut += 1;
+                done.interrupted += 1;
                 return;
             }
             *done.runs.entry(id(&incoming.delivery)).or_default() += 1;
             *done.by.entry(name).or_default() += 1;
-            done.offsets.insert(place);
+            done.offsets.insert(location);
             drop(done);
             incoming.ack.settle();
         });
@@ -120,7 +120,7 @@ async fn wait(
     cluster: &Cluster,
     groups: &[Group<'_>],
     mut produce: impl FnMut(),
-    ready: impl Fn(&Done) -> bool,
+    ready: impl Fn(&Progress) -> bool,
 ) {
     let what = "all groups to get so far";
     until(what, || {

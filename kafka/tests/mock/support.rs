@@ -14,7 +14,7 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 pub(crate) const TOPIC: &str = "orders";
 
 /// No test waits longer than this; none expects anything to be faster.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) struct Cluster {
     pub(crate) mock: MockCluster<'static, DefaultProducerContext>,
@@ -47,7 +47,7 @@ impl Cluster {
             let record = BaseRecord::<(), str>::to(TOPIC).partition(partition).payload(&payload);
             self.producer.send(record).map_err(|(error, _)| error).unwrap();
         }
-        self.producer.flush(PATIENCE).unwrap();
+        self.producer.flush(TIMEOUT).unwrap();
     }
 
     pub(crate) fn config(&self, group: &str) -> KafkaConfigBuilder {
@@ -69,7 +69,7 @@ impl Cluster {
         let consumer: BaseConsumer = client.set("group.id", group).create().unwrap();
         let mut list = TopicPartitionList::new();
         list.add_partition_range(TOPIC, 0, partitions - 1);
-        let list = consumer.committed_offsets(list, PATIENCE).unwrap();
+        let list = consumer.committed_offsets(list, TIMEOUT).unwrap();
         let raw = list.elements().into_iter().filter_map(|element| match element.offset() {
             Offset::Offset(offset) => Some((element.partition(), offset)),
             _ => None,
@@ -100,7 +100,7 @@ pub(crate) struct Member {
 
 impl Member {
     pub(crate) async fn next(&mut self) -> Incoming<KafkaAck> {
-        let next = tokio::time::timeout(PATIENCE, self.source.next()).await;
+        let next = tokio::time::timeout(TIMEOUT, self.source.next()).await;
         next.expect("a message within patience").expect("the source goes on")
     }
 
@@ -123,7 +123,7 @@ pub(crate) fn offset(incoming: &Incoming<KafkaAck>) -> i64 {
     incoming.delivery.position().offset().unwrap()
 }
 
-pub(crate) fn place(incoming: &Incoming<KafkaAck>) -> (i32, i64) {
+pub(crate) fn position_of(incoming: &Incoming<KafkaAck>) -> (i32, i64) {
     (incoming.delivery.position().partition().unwrap(), offset(incoming))
 }
 
@@ -138,5 +138,5 @@ pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never came: {what}"));
+    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never came: {what}"));
 }

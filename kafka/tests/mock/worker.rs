@@ -13,9 +13,9 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, Producer};
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{Cluster, PATIENCE, TOPIC, until};
+use crate::support::{Cluster, TIMEOUT, TOPIC, until};
 
-const LETTERS: &str = "given-up";
+const DEAD_LETTER_TOPIC: &str = "given-up";
 
 /// Sends `id` as both header and payload, to a partition of its own choice.
 fn send(cluster: &Cluster, partition: i32, id: &str) {
@@ -25,9 +25,9 @@ fn send(cluster: &Cluster, partition: i32, id: &str) {
 }
 
 #[tokio::test]
-async fn scenario_10_and_the_whole_way() {
+async fn worker_commits_nothing_during_a_store_outage_and_then_runs_each_id_once() {
     let cluster = Cluster::new(2);
-    cluster.mock.create_topic(LETTERS, 1, 1).unwrap();
+    cluster.mock.create_topic(DEAD_LETTER_TOPIC, 1, 1).unwrap();
     // Each id twice, the second time in the other partition; one that is refused; one without an id.
     for number in 0..20 {
         send(&cluster, number % 2, &format!("m{number}"));
@@ -36,7 +36,7 @@ async fn scenario_10_and_the_whole_way() {
     send(&cluster, 0, "bad");
     let record = BaseRecord::<(), str>::to(TOPIC).partition(1).payload("nameless");
     cluster.producer.send(record).map_err(|(error, _)| error).unwrap();
-    cluster.producer.flush(PATIENCE).unwrap();
+    cluster.producer.flush(TIMEOUT).unwrap();
 
     let runs = Arc::new(Mutex::new(BTreeMap::<String, u32>::new()));
     let handler = {
@@ -55,7 +55,7 @@ async fn scenario_10_and_the_whole_way() {
     faults.down(true);
     let worker = KafkaWorker::builder(cluster.config("app").build().unwrap())
         .worker(WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() })
-        .dead_letters(Some(DeadLetterTopic::Fixed(LETTERS.to_owned())))
+        .dead_letters(Some(DeadLetterTopic::Fixed(DEAD_LETTER_TOPIC.to_owned())))
         .build(store, handler)
         .unwrap();
     let shutdown = CancellationToken::new();
@@ -79,19 +79,19 @@ async fn scenario_10_and_the_whole_way() {
 
     let mut client = cluster.client();
     client.set("group.id", "letters").set("session.timeout.ms", "4000");
-    let config = KafkaConfig::builder(client).topics([LETTERS]).drain(Duration::from_secs(1));
+    let config = KafkaConfig::builder(client).topics([DEAD_LETTER_TOPIC]).drain(Duration::from_secs(1));
     let mut reader = cluster.start(config);
-    let letters = reader.take(2).await;
+    let dead_letters = reader.take(2).await;
     let mut reasons: Vec<_> =
-        letters.iter().flat_map(|letter| letter.delivery.header("einmal-reason").flatten()).collect();
+        dead_letters.iter().flat_map(|dead_letter| dead_letter.delivery.header("einmal-reason").flatten()).collect();
     reasons.sort();
     assert_eq!(reasons, ["bad_id", "rejected"]);
-    drop(letters);
+    drop(dead_letters);
     reader.close().await;
 }
 
 #[test]
-fn settings_that_contradict_each_other_are_found_when_building() {
+fn contradictory_settings_fail_the_build() {
     let mut client = rdkafka::ClientConfig::new();
     client.set("group.id", "g").set("bootstrap.servers", "127.0.0.1:1");
     let config = KafkaConfig::builder(client).topics([TOPIC]).build().unwrap();
@@ -102,10 +102,10 @@ fn settings_that_contradict_each_other_are_found_when_building() {
     assert!(matches!(&error, KafkaBuildError::Setting(setting) if setting.field() == "max_run"), "{error}");
     // Letters that come back as messages, and what is no name.
     let fixed = |name: &str| Some(DeadLetterTopic::Fixed(name.to_owned()));
-    for letters in
+    for dead_letters in
         [fixed(TOPIC), fixed(""), fixed("a topic"), Some(DeadLetterTopic::Suffix("/dead".to_owned()))]
     {
-        let error = builder().dead_letters(letters).build(MemoryStore::default(), handler).unwrap_err();
+        let error = builder().dead_letters(dead_letters).build(MemoryStore::default(), handler).unwrap_err();
         let named = matches!(&error, KafkaBuildError::Setting(setting) if setting.field() == "dead_letters");
         assert!(named, "{error}");
     }
@@ -115,7 +115,7 @@ fn settings_that_contradict_each_other_are_found_when_building() {
 
 /// It is told by what the client says of a pattern that is none.
 #[tokio::test]
-async fn a_worker_that_can_not_subscribe_is_not_live() {
+async fn worker_that_cannot_subscribe_is_not_live() {
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", "127.0.0.1:1").set("group.id", "g");
     let config = KafkaConfig::builder(client).topics(["^("]).build().unwrap();

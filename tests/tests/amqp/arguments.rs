@@ -11,7 +11,7 @@ use einmal_tests::amqp::{Queue, declare};
 use lapin::types::{AMQPValue, FieldTable};
 
 use crate::delivery_limits::{Gate, cut, send};
-use crate::undeclared::{made, proxy_to, text};
+use crate::existing_queues::{existing_queue, proxy_to, text};
 
 async fn replace(queue: &Queue, arguments: &[(&str, AMQPValue)]) {
     let mut table = FieldTable::default();
@@ -26,7 +26,7 @@ async fn replace(queue: &Queue, arguments: &[(&str, AMQPValue)]) {
 async fn replaced_queue_with_a_low_delivery_limit_loses_no_message() {
     let test = "replaced_queue_with_a_low_delivery_limit_loses_no_message";
     let case = async |during_outage| {
-        let Some(queue) = made(test, &[]).await else { return };
+        let Some(queue) = existing_queue(test, &[]).await else { return };
         let ((proxy, address), gate) = (proxy_to(&queue).await, Gate::default());
         let store = FaultyStore::new(MemoryStore::default());
         let faults = store.faults();
@@ -58,20 +58,20 @@ async fn replaced_queue_with_a_low_delivery_limit_loses_no_message() {
 async fn dead_letter_queue_that_deletes_messages_degrades_health_until_it_is_replaced() {
     let test = "dead_letter_queue_that_deletes_messages_degrades_health_until_it_is_replaced";
     let case = async |argument| {
-        let Some(queue) = made(test, &[]).await else { return };
-        let letters = Queue::watch(queue.address.clone(), queue.dead_letters(), Queues::classic());
-        let letters = letters.await.unwrap();
-        replace(&letters, &[(argument, AMQPValue::LongInt(600_000))]).await;
+        let Some(queue) = existing_queue(test, &[]).await else { return };
+        let dead_letters = Queue::watch(queue.address.clone(), queue.dead_letters(), Queues::classic());
+        let dead_letters = dead_letters.await.unwrap();
+        replace(&dead_letters, &[(argument, AMQPValue::LongInt(600_000))]).await;
         let config = AmqpConfig::builder(&queue.address, &queue.name).connect_timeout(Duration::from_secs(2));
         let running = Gate::default().start(config, Lanes::None, MemoryStore::default());
         let issue = running.until_degraded_by(argument).await.unwrap();
-        assert!(issue.contains(&letters.name), "{issue}");
-        replace(&letters, &[("x-max-length", AMQPValue::LongInt(3)), ("x-overflow", text("reject-publish"))])
+        assert!(issue.contains(&dead_letters.name), "{issue}");
+        replace(&dead_letters, &[("x-max-length", AMQPValue::LongInt(3)), ("x-overflow", text("reject-publish"))])
             .await;
         running.until_no_issue().await.unwrap();
         running.stop().await.unwrap();
         queue.delete().await.unwrap();
-        letters.delete().await.unwrap();
+        dead_letters.delete().await.unwrap();
     };
     tokio::join!(case("x-max-length"), case("x-message-ttl"), case("x-expires"));
 }
@@ -81,9 +81,9 @@ async fn queue_with_a_message_ttl_is_consumed_during_a_store_outage() {
     let test = "queue_with_a_message_ttl_is_consumed_during_a_store_outage";
     let case = async |kind, down_at_start| {
         let arguments = [("x-queue-type", text(kind)), ("x-message-ttl", AMQPValue::LongInt(600_000))];
-        let Some(queue) = made(test, &arguments).await else { return };
+        let Some(queue) = existing_queue(test, &arguments).await else { return };
         // A worker on a queue without a TTL, started later, shows when the outage has been noticed.
-        let Some(control) = made(test, &[]).await else { return };
+        let Some(control) = existing_queue(test, &[]).await else { return };
         let (gate, store) = (Gate::default(), Arc::new(FaultyStore::new(MemoryStore::default())));
         let start = |queue: &Queue| {
             gate.start(AmqpConfig::builder(&queue.address, &queue.name), Lanes::None, store.clone())

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 
-type Heard = Arc<Mutex<Vec<&'static str>>>;
+type SeenMethods = Arc<Mutex<Vec<&'static str>>>;
 
 async fn frame(from: &mut OwnedReadHalf) -> std::io::Result<Vec<u8>> {
     let mut frame = vec![0; 7];
@@ -24,11 +24,11 @@ async fn frame(from: &mut OwnedReadHalf) -> std::io::Result<Vec<u8>> {
 }
 
 /// Passes the broker off as a later release, and notes how messages are given back to it.
-async fn listen_in(
+async fn intercept(
     client: TcpStream,
     broker: (String, u16),
     version: String,
-    heard: Heard,
+    seen: SeenMethods,
 ) -> std::io::Result<()> {
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_broker, mut to_broker) = TcpStream::connect(broker).await?.into_split();
@@ -41,8 +41,8 @@ async fn listen_in(
     loop {
         let frame = frame(&mut from_client).await?;
         match (frame[0], &frame[7..]) {
-            (1, [0, 60, 0, 90, ..]) => heard.lock().unwrap().push("reject"),
-            (1, [0, 60, 0, 120, ..]) => heard.lock().unwrap().push("nack"),
+            (1, [0, 60, 0, 90, ..]) => seen.lock().unwrap().push("reject"),
+            (1, [0, 60, 0, 120, ..]) => seen.lock().unwrap().push("nack"),
             _ => {}
         }
         to_broker.write_all(&frame).await?;
@@ -51,22 +51,22 @@ async fn listen_in(
 
 /// The queue has no delays: the message comes again at once, and too early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_failed_attempt_goes_back_by_reject() {
-    let test = "only_a_failed_attempt_goes_back_by_reject";
+async fn only_a_failed_attempt_is_requeued_with_reject() {
+    let test = "only_a_failed_attempt_is_requeued_with_reject";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
-    let (version, heard) = (queue.version().await.unwrap(), Heard::default());
+    let (version, seen) = (queue.version().await.unwrap(), SeenMethods::default());
     let release: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
     let broker = queue.address.parse::<AMQPUri>().unwrap().authority;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Service::RabbitMq.address_at("127.0.0.1", listener.local_addr().unwrap().port());
-    let noted = Arc::clone(&heard);
+    let recorded = Arc::clone(&seen);
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(listen_in(
+            tokio::spawn(intercept(
                 client,
                 (broker.host.clone(), broker.port),
                 version.clone(),
-                noted.clone(),
+                recorded.clone(),
             ));
         }
     });
@@ -75,9 +75,9 @@ async fn only_a_failed_attempt_goes_back_by_reject() {
     let config = AmqpConfig::builder(address, &queue.name).delays(Delays::by_the_broker(wait, wait));
     let fails = move |_: Context| async move { Err::<(), _>(Failure::retry_after(wait)) };
     let running = Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), fails).unwrap());
-    running.until("three returns", || Ok(heard.lock().unwrap().len() >= 3)).await.unwrap();
+    running.until("three returns", || Ok(seen.lock().unwrap().len() >= 3)).await.unwrap();
     running.stop().await.unwrap();
-    assert_eq!(heard.lock().unwrap()[..3], ["reject", "nack", "nack"]);
+    assert_eq!(seen.lock().unwrap()[..3], ["reject", "nack", "nack"]);
     queue.until_count(&queue.name, 1).await.unwrap();
     if release >= vec![4, 3] {
         // What its delays grow with: the failure, and the end of the channel if the message was out then.

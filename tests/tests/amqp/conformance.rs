@@ -45,7 +45,7 @@ impl<const QUORUM: bool> Broker for RabbitMq<QUORUM> {
     }
 
     async fn dead_letters(&self) -> Vec<Vec<u8>> {
-        self.0.take(&self.0.dead_letters()).await.unwrap().into_iter().map(|letter| letter.data).collect()
+        self.0.take(&self.0.dead_letters()).await.unwrap().into_iter().map(|dead_letter| dead_letter.data).collect()
     }
 
     fn builder(&self) -> AmqpWorkerBuilder {

@@ -16,7 +16,7 @@ use einmal_tests::running::{LOOK, PATIENCE, Running};
 use lapin::types::{AMQPValue, FieldTable};
 use tokio_util::sync::CancellationToken;
 
-use crate::undeclared::{made, proxy_to, text};
+use crate::existing_queues::{existing_queue, proxy_to, text};
 
 /// A handler that records the IDs in the order in which they start, and finishes only once it is opened.
 #[derive(Clone, Default)]
@@ -81,8 +81,8 @@ pub(crate) async fn cut(proxy: &Proxy, running: &Running<AmqpWorker>, messages: 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restarts_during_a_store_outage_spend_no_deliveries() {
-    let test = "restarts_during_a_store_outage_spend_no_deliveries";
+async fn restarts_during_a_store_outage_do_not_count_towards_the_delivery_limit() {
+    let test = "restarts_during_a_store_outage_do_not_count_towards_the_delivery_limit";
     for lanes in [Lanes::None, Lanes::Partition] {
         let arguments = [
             ("x-queue-type", text("quorum")),
@@ -90,7 +90,7 @@ async fn restarts_during_a_store_outage_spend_no_deliveries() {
             ("x-delivery-limit", AMQPValue::LongLongInt(0)),
             ("x-single-active-consumer", AMQPValue::Boolean(lanes != Lanes::None)),
         ];
-        let Some(queue) = made(test, &arguments).await else { return };
+        let Some(queue) = existing_queue(test, &arguments).await else { return };
         let (ids, gate) = (send(&queue, 0..5).await, Gate::default());
         let store = Arc::new(FaultyStore::new(MemoryStore::default()));
         let start =
@@ -123,7 +123,7 @@ async fn running_worker_has_no_consumer_while_the_store_is_down() {
             ("x-delivery-limit", AMQPValue::LongLongInt(0)),
             ("x-single-active-consumer", AMQPValue::Boolean(lanes != Lanes::None)),
         ];
-        let Some(queue) = made(test, &arguments).await else { return };
+        let Some(queue) = existing_queue(test, &arguments).await else { return };
         let (gate, store) = (Gate::default(), FaultyStore::new(MemoryStore::default()));
         let faults = store.faults();
         let running = gate.start(AmqpConfig::builder(&queue.address, &queue.name), lanes, store);
@@ -158,7 +158,7 @@ async fn full_queue_that_refuses_the_republished_message_loses_none() {
         ("x-max-length", AMQPValue::LongLongInt(5)),
         ("x-overflow", text("reject-publish")),
     ];
-    let Some(queue) = made(test, &arguments).await else { return };
+    let Some(queue) = existing_queue(test, &arguments).await else { return };
     declare(&queue.address, &queue.dead_letters(), FieldTable::default()).await.unwrap();
     let ((proxy, address), gate, store) = (proxy_to(&queue).await, Gate::default(), MemoryStore::default());
     let mut sent: BTreeSet<_> = send(&queue, 0..2).await.into_iter().collect();
@@ -174,11 +174,11 @@ async fn full_queue_that_refuses_the_republished_message_loses_none() {
         }
         cut(&proxy, &running, 2).await;
     }
-    let letters = queue.take(&queue.dead_letters()).await.unwrap();
-    assert!(!letters.is_empty(), "nothing was dead-lettered");
-    for letter in &letters {
-        assert!(header(letter, "einmal-detail").unwrap().contains("delivery limit"));
-        sent.remove(letter.properties.message_id().as_ref().unwrap().as_str());
+    let dead_letters = queue.take(&queue.dead_letters()).await.unwrap();
+    assert!(!dead_letters.is_empty(), "nothing was dead-lettered");
+    for dead_letter in &dead_letters {
+        assert!(header(dead_letter, "einmal-detail").unwrap().contains("delivery limit"));
+        sent.remove(dead_letter.properties.message_id().as_ref().unwrap().as_str());
     }
     gate.open.cancel();
     running
@@ -197,7 +197,7 @@ async fn full_queue_that_refuses_the_republished_message_loses_none() {
 async fn ordered_messages_that_the_store_cannot_back_up_are_copied_to_the_dead_letter_queue_once() {
     let test = "ordered_messages_that_the_store_cannot_back_up_are_copied_to_the_dead_letter_queue_once";
     let arguments = [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(20))];
-    let Some(queue) = made(test, &arguments).await else { return };
+    let Some(queue) = existing_queue(test, &arguments).await else { return };
     declare(&queue.address, &queue.dead_letters(), FieldTable::default()).await.unwrap();
     let ((proxy, address), gate) = (proxy_to(&queue).await, Gate::default());
     let (ids, store) = (send(&queue, 0..MESSAGES).await, FaultyStore::new(MemoryStore::default()));
@@ -233,7 +233,7 @@ async fn limit_from_a_policy_and_missing_write_permission_lose_no_message() {
         returned_below_the_limit_keeps_order_and_leaves_no_backup(&broker),
         dropped_by_the_broker_can_be_redriven(&broker, "ordered", Lanes::Partition, ("guest", "guest")),
         dropped_by_the_broker_can_be_redriven(&broker, "read-only", Lanes::None, ("reader", "secret")),
-        failing_reply_leaves_the_health_with_its_channel(&broker),
+        reply_health_issue_clears_when_its_channel_ends(&broker),
     );
 }
 
@@ -304,7 +304,7 @@ async fn dropped_by_the_broker_can_be_redriven(
     assert_eq!(started, ids);
 }
 
-async fn failing_reply_leaves_the_health_with_its_channel(broker: &OwnBroker) {
+async fn reply_health_issue_clears_when_its_channel_ends(broker: &OwnBroker) {
     let (queue, gate) = (quorum_queue(broker, "requests").await, Gate::default());
     queue.send(b"x".to_vec(), properties("a").with_reply_to("client".into())).await.unwrap();
     gate.open.cancel();

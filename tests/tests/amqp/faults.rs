@@ -58,17 +58,17 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
     for fault in ["cut", "stop", "stall", "swallow acks", "half-close", "term", "kill"] {
         // At work, after the fault before.
         running.until("work", || Ok(runs.ids() > floor + 50 && health.read().ready)).await.unwrap();
-        let away = || running.until("a word that the broker is away", || Ok(!health.read().ready));
+        let until_unavailable = || running.until("a word that the broker is away", || Ok(!health.read().ready));
         match fault {
             "cut" => broker.proxy.cut(),
             "stop" => {
                 broker.signal(Signal::STOP).unwrap();
-                away().await.unwrap();
+                until_unavailable().await.unwrap();
                 broker.signal(Signal::CONT).unwrap();
             }
             "stall" => {
                 broker.proxy.stall();
-                away().await.unwrap();
+                until_unavailable().await.unwrap();
                 broker.proxy.resume();
             }
             // Scenario 19: what is acknowledged vanishes, and then the connection.
@@ -81,12 +81,12 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
             }
             "half-close" => {
                 broker.proxy.half_close(Direction::ToClient);
-                away().await.unwrap();
+                until_unavailable().await.unwrap();
             }
             signal => {
                 broker.signal(if signal == "term" { Signal::TERM } else { Signal::KILL }).unwrap();
                 broker.wait().unwrap();
-                away().await.unwrap();
+                until_unavailable().await.unwrap();
                 broker.run().await.unwrap();
             }
         }
@@ -108,14 +108,14 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_fails_under_load_loses_and_doubles_nothing_of_a_quorum_queue() {
-    let test = "a_broker_that_fails_under_load_loses_and_doubles_nothing_of_a_quorum_queue";
+async fn quorum_queue_runs_each_id_once_when_the_broker_fails_under_load() {
+    let test = "quorum_queue_runs_each_id_once_when_the_broker_fails_under_load";
     fails_under_load(test, Release::Four, Queues::quorum()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_fails_under_load_loses_and_doubles_nothing_of_a_classic_queue() {
-    let test = "a_broker_that_fails_under_load_loses_and_doubles_nothing_of_a_classic_queue";
+async fn classic_queue_runs_each_id_once_when_the_broker_fails_under_load() {
+    let test = "classic_queue_runs_each_id_once_when_the_broker_fails_under_load";
     fails_under_load(test, Release::System, Queues::classic()).await;
 }
 
@@ -136,8 +136,8 @@ fn held(runs: &Runs) -> (impl einmal::Handler + use<>, watch::Sender<bool>) {
 
 /// The copy that comes on the new connection waits for the handler that runs since before it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_18_a_cut_in_the_middle_of_a_handler_means_one_run() {
-    let test = "scenario_18_a_cut_in_the_middle_of_a_handler_means_one_run";
+async fn connection_lost_during_a_handler_causes_no_second_run() {
+    let test = "connection_lost_during_a_handler_causes_no_second_run";
     let Some(broker) = broker(test, Release::System, "").await else { return };
     for kind in KINDS {
         let queue = queue_on(&broker, test, kind()).await;
@@ -163,8 +163,8 @@ async fn scenario_18_a_cut_in_the_middle_of_a_handler_means_one_run() {
 
 /// The broker takes a message back, with its channel, while its handler runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handler_longer_than_the_consumer_timeout_runs_once() {
-    let test = "a_handler_longer_than_the_consumer_timeout_runs_once";
+async fn handler_longer_than_the_consumer_timeout_runs_once() {
+    let test = "handler_longer_than_the_consumer_timeout_runs_once";
     let Some(broker) = broker(test, Release::System, "consumer_timeout = 2000").await else { return };
     // It looks once a minute otherwise, and there is no setting.
     let often = "application:set_env(rabbit, channel_tick_interval, 500).";
@@ -191,9 +191,9 @@ async fn a_handler_longer_than_the_consumer_timeout_runs_once() {
 
 /// It takes no messages then: dead letters wait, and are not lost; all else goes on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_is_short_of_memory_stops_letters_and_no_acknowledgement() {
+async fn memory_alarm_blocks_dead_letters_but_not_acks() {
     const MESSAGES: usize = 500;
-    let test = "a_broker_that_is_short_of_memory_stops_letters_and_no_acknowledgement";
+    let test = "memory_alarm_blocks_dead_letters_but_not_acks";
     let Some(broker) = broker(test, Release::System, "").await else { return };
     for kind in KINDS {
         let queue = queue_on(&broker, test, kind()).await;
@@ -226,11 +226,11 @@ async fn a_broker_that_is_short_of_memory_stops_letters_and_no_acknowledgement()
         queue.until_filled(&queue.dead_letters()).await.unwrap();
         broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]).await.unwrap();
         is_short.send(true).unwrap();
-        let all_but_the_letters = || {
+        let all_but_the_dead_letters = || {
             let summary = running.worker().summary();
             Ok(summary.received == MESSAGES as u64 + 3 && summary.in_flight == 2)
         };
-        running.until("all but the letters", all_but_the_letters).await.unwrap();
+        running.until("all but the letters", all_but_the_dead_letters).await.unwrap();
         let health = running.worker().health();
         running.until("the alarm", || Ok(health.has_issue("publishing"))).await.unwrap();
         assert!(!health.troubles().contains(&"publishing".to_owned()), "acknowledgements go on");
@@ -243,16 +243,16 @@ async fn a_broker_that_is_short_of_memory_stops_letters_and_no_acknowledgement()
         assert_eq!(runs.once().unwrap().len(), ids_of(0..MESSAGES).len() + 3);
         queue.until_empty().await.unwrap();
         // The broker may take it the first time too, long after nobody waits for its confirmation any more.
-        let letters = queue.take(&queue.dead_letters()).await.unwrap();
-        let of: BTreeSet<_> = letters.iter().map(|letter| header(letter, "einmal-letter-id")).collect();
-        assert!(letters.len() >= 3 && of.len() == 3 && !of.contains(&None), "{of:?}");
+        let dead_letters = queue.take(&queue.dead_letters()).await.unwrap();
+        let of: BTreeSet<_> = dead_letters.iter().map(|dead_letter| header(dead_letter, "einmal-letter-id")).collect();
+        assert!(dead_letters.len() >= 3 && of.len() == 3 && !of.contains(&None), "{of:?}");
     }
 }
 
 /// Deleted, made anew by who consumes it, and used again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_that_is_deleted_is_made_anew_and_consumed() {
-    let test = "a_queue_that_is_deleted_is_made_anew_and_consumed";
+async fn deleted_queue_is_declared_again_and_consumed() {
+    let test = "deleted_queue_is_declared_again_and_consumed";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         let runs = Runs::default();
@@ -272,16 +272,16 @@ async fn a_queue_that_is_deleted_is_made_anew_and_consumed() {
 
 /// It says so for as long as it is, and goes on by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_that_is_not_there_is_waited_for() {
-    let test = "a_queue_that_is_not_there_is_waited_for";
+async fn missing_queue_is_reported_until_it_is_created() {
+    let test = "missing_queue_is_reported_until_it_is_created";
     let Some(other) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     let name = format!("{}-late", other.name);
     let config = einmal_amqp::AmqpConfig::builder(&other.address, &name).build().unwrap();
     let runs = Runs::default();
     let worker = einmal_amqp::AmqpWorker::builder(config).build(MemoryStore::default(), runs.counter());
     let running = Running::start(worker.unwrap());
-    let said = running.until_trouble("NOT_FOUND").await.unwrap();
-    assert!(said.contains(&name), "{said}");
+    let message = running.until_trouble("NOT_FOUND").await.unwrap();
+    assert!(message.contains(&name), "{message}");
     let late = Queue::on_named(other.address.clone(), name, Queues::classic()).await.unwrap();
     late.publish(0..10).await.unwrap();
     running.until_answered(10).await.unwrap();

@@ -22,7 +22,7 @@ async fn start(test: &str, kind: Queues, messages: usize, lanes: &'static str) -
 }
 
 /// Lets a worker go on until all is settled, and then ends its input, which stops it in order.
-async fn to_the_end(trial: &Trial, queue: &Queue) {
+async fn run_to_completion(trial: &Trial, queue: &Queue) {
     let mut child = trial.spawn(None).unwrap();
     trial.until_settled(&mut child).unwrap();
     drop(child.stdin.take());
@@ -31,30 +31,30 @@ async fn to_the_end(trial: &Trial, queue: &Queue) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_kills_at_random_on_the_real_broker() {
+async fn random_kills_neither_lose_nor_repeat_an_effect() {
     const MESSAGES: usize = 15_000;
-    let test = "twenty_kills_at_random_on_the_real_broker";
+    let test = "random_kills_neither_lose_nor_repeat_an_effect";
     for (kind, lanes) in KINDS.into_iter().zip(["none", "partition"]) {
         let Some((queue, trial)) = start(test, kind(), MESSAGES, lanes).await else { return };
         let mut random = StdRng::seed_from_u64(21);
-        let (mut done, mut cut_off) = (0, 0);
+        let (mut done, mut interrupted) = (0, 0);
         while done < 10 {
             let cut = trial.kill_at_random(&mut random).unwrap();
             done += usize::from(cut > 0);
-            cut_off += cut;
+            interrupted += cut;
         }
         let left = queue.count(&queue.name).await.unwrap();
-        to_the_end(&trial, &queue).await;
-        trial.all_done_once(cut_off).unwrap();
-        println!("{done} kills cut off {cut_off} handlers; {left} messages were left after the last");
+        run_to_completion(&trial, &queue).await;
+        trial.all_done_once(interrupted).unwrap();
+        println!("{done} kills cut off {interrupted} handlers; {left} messages were left after the last");
     }
 }
 
 /// A worker that is stopped in order acknowledges what it has processed: nothing of it is delivered again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_17_stopped_in_order_nothing_processed_is_even_delivered_again() {
+async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     const MESSAGES: usize = 10_000;
-    let test = "scenario_17_stopped_in_order_nothing_processed_is_even_delivered_again";
+    let test = "graceful_shutdown_causes_no_redelivery_of_processed_messages";
     for kind in KINDS {
         let Some((queue, trial)) = start(test, kind(), MESSAGES, "none").await else { return };
         for _ in 0..5 {
@@ -65,7 +65,7 @@ async fn scenario_17_stopped_in_order_nothing_processed_is_even_delivered_again(
             let settled = trial.place.read_settled().unwrap().len();
             queue.until_count(&queue.name, MESSAGES - settled).await.unwrap();
         }
-        to_the_end(&trial, &queue).await;
+        run_to_completion(&trial, &queue).await;
         trial.all_done_once(0).unwrap();
         let mut runs: HashMap<String, usize> = HashMap::new();
         for start in trial.place.read_starts().unwrap() {
@@ -77,14 +77,14 @@ async fn scenario_17_stopped_in_order_nothing_processed_is_even_delivered_again(
 
 /// A message that takes its process with it, each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_36_abort_on_the_real_rabbitmq_ends_as_a_crash_loop() {
+async fn message_that_aborts_the_process_is_dead_lettered() {
     const MESSAGES: usize = 600;
-    let test = "scenario_36_abort_on_the_real_rabbitmq_ends_as_a_crash_loop";
+    let test = "message_that_aborts_the_process_is_dead_lettered";
     for kind in KINDS {
         let Some((queue, trial)) = start(test, kind(), MESSAGES, "none").await else { return };
         let mut crash_loop = CrashLoop::begin(&trial, Death::Abort).unwrap();
         crash_loop.die().unwrap();
-        to_the_end(&trial, &queue).await;
+        run_to_completion(&trial, &queue).await;
         crash_loop.check().await.unwrap();
         let arrived = queue.take(&queue.dead_letters()).await.unwrap();
         assert_eq!(arrived.len(), 1);

@@ -12,7 +12,7 @@ async fn proxy(url: &Url) -> Proxy {
 }
 
 /// With the login beside an address that has a wrong one.
-fn at(hosts: impl std::fmt::Display, queue: &Queue) -> AmqpConfigBuilder {
+fn config_for(hosts: impl std::fmt::Display, queue: &Queue) -> AmqpConfigBuilder {
     let url = Url::parse(&queue.address).unwrap();
     AmqpConfig::builder(format!("amqp://no:no@{hosts}/"), &queue.name)
         .user(url.user.as_deref().unwrap_or("guest"))
@@ -30,9 +30,9 @@ async fn several_hosts_are_tried_in_turn() {
     let test = "several_hosts_are_tried_in_turn";
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     let url = Url::parse(&queue.address).unwrap();
-    let (one, two, nobody) = (proxy(&url).await, proxy(&url).await, free_port().unwrap());
-    let hosts = format!("127.0.0.1:{nobody},{},{},127.0.0.1:{nobody}", one.address(), two.address());
-    let running = start(at(hosts, &queue));
+    let (one, two, closed_port) = (proxy(&url).await, proxy(&url).await, free_port().unwrap());
+    let hosts = format!("127.0.0.1:{closed_port},{},{},127.0.0.1:{closed_port}", one.address(), two.address());
+    let running = start(config_for(hosts, &queue));
     queue.publish(0..1).await.unwrap();
     running.until_answered(1).await.unwrap();
     one.cut();
@@ -43,17 +43,17 @@ async fn several_hosts_are_tried_in_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_login_ends_the_start_on_request_and_a_new_password_is_taken() {
-    let test = "a_refused_login_ends_the_start_on_request_and_a_new_password_is_taken";
+async fn fail_on_refusal_stops_only_the_first_login_and_a_new_password_is_used() {
+    let test = "fail_on_refusal_stops_only_the_first_login_and_a_new_password_is_used";
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     let url = Url::parse(&queue.address).unwrap();
     let proxy = proxy(&url).await;
-    let config = at(proxy.address(), &queue).fail_on_refusal(true);
-    for (wrong, words) in
+    let config = config_for(proxy.address(), &queue).fail_on_refusal(true);
+    for (wrong, expected) in
         [(config.clone().password("hush"), "ACCESS_REFUSED"), (config.clone().vhost("none"), "vhost none")]
     {
-        let said = start(wrong).end().await.unwrap_err().to_string();
-        assert!(said.contains(words) && said.contains("check user") && !said.contains("hush"), "{said}");
+        let message = start(wrong).end().await.unwrap_err().to_string();
+        assert!(message.contains(expected) && message.contains("check user") && !message.contains("hush"), "{said}");
     }
 
     let (file, right) =

@@ -13,7 +13,7 @@ use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions, QueueBindOpt
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, ExchangeKind};
 
-use crate::relayed::{Relayed, TRACE, assert_in_order, message, numbered, patient, strict};
+use crate::test_relay::{TestRelay, TRACE, assert_in_order, message, numbered, unlimited_attempts, single_attempt};
 
 /// An exchange with the name of a queue.
 struct Exchange<'a> {
@@ -22,7 +22,7 @@ struct Exchange<'a> {
 }
 
 impl<'a> Exchange<'a> {
-    async fn of(queue: &'a Queue) -> Self {
+    async fn for_queue(queue: &'a Queue) -> Self {
         let connection = queue.config().build().unwrap().connect().await.unwrap();
         Self { queue, channel: connection.create_channel().await.unwrap() }
     }
@@ -43,9 +43,9 @@ impl<'a> Exchange<'a> {
         self.channel.exchange_delete(name, ExchangeDeleteOptions::default()).await.unwrap();
     }
 
-    fn relay(&self, key: &str) -> Relayed {
+    fn relay(&self, key: &str) -> TestRelay {
         let builder = AmqpDestination::exchange(&self.queue.address, &self.queue.name, key);
-        Relayed::start(builder.policy(strict()).build().unwrap())
+        TestRelay::start(builder.policy(single_attempt()).build().unwrap())
     }
 }
 
@@ -56,16 +56,16 @@ async fn take(queue: &Queue) -> Vec<(String, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_relayed_message_has_its_id_and_headers_and_a_worker_finds_them() {
-    let test = "a_relayed_message_has_its_id_and_headers_and_a_worker_finds_them";
+async fn relayed_message_carries_its_id_and_headers_to_a_worker() {
+    let test = "relayed_message_carries_its_id_and_headers_to_a_worker";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
-    let relayed = Relayed::start(AmqpDestination::queue(&queue.address, &queue.name).build().unwrap());
+    let test_relay = TestRelay::start(AmqpDestination::queue(&queue.address, &queue.name).build().unwrap());
     let traced = || message().in_order_of("ann").header("traceparent", TRACE);
     let both = || {
         [traced().header("raw", [0xff]).tombstone(), traced().cloud_event("/shop", "paid").json(&2).unwrap()]
     };
-    let ids = relayed.send(both()).await;
-    relayed.until_sent(2, 0).await;
+    let ids = test_relay.send(both()).await;
+    test_relay.until_sent(2, 0).await;
     let taken = queue.take(&queue.name).await.unwrap();
     let [plain, event] = &taken[..] else { panic!("{} messages", taken.len()) };
     assert_eq!(plain.properties.message_id().as_ref().unwrap().as_str(), ids[0]);
@@ -77,12 +77,12 @@ async fn a_relayed_message_has_its_id_and_headers_and_a_worker_finds_them() {
         assert_eq!(header(event, &format!("cloudEvents_{name}")).as_deref(), Some(value));
     }
 
-    let ids = relayed.send(both()).await;
+    let ids = test_relay.send(both()).await;
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let noted = Arc::clone(&seen);
+    let recorded = Arc::clone(&seen);
     let handler = move |context: Context| {
         let trace = context.delivery().traceparent().map(str::to_owned);
-        noted.lock().unwrap().push((context.key().id().as_str().to_owned(), trace));
+        recorded.lock().unwrap().push((context.key().id().as_str().to_owned(), trace));
         async { Ok::<(), Failure>(()) }
     };
     let worker = queue.worker(queue.config()).unwrap().build(MemoryStore::default(), handler);
@@ -95,129 +95,129 @@ async fn a_relayed_message_has_its_id_and_headers_and_a_worker_finds_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_exchange_that_is_deleted_under_load_loses_nothing() {
-    let test = "an_exchange_that_is_deleted_under_load_loses_nothing";
+async fn exchange_deleted_under_load_loses_no_message() {
+    let test = "exchange_deleted_under_load_loses_no_message";
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
-    let exchange = Exchange::of(&queue).await;
+    let exchange = Exchange::for_queue(&queue).await;
     exchange.bind("paid").await;
-    let relayed = exchange.relay("paid");
-    relayed.send(numbered(0..2000, 200)).await;
-    relayed.until_sent(200, 0).await;
+    let test_relay = exchange.relay("paid");
+    test_relay.send(numbered(0..2000, 200)).await;
+    test_relay.until_sent(200, 0).await;
     exchange.delete().await;
-    relayed.send(numbered(2000..2200, 200)).await;
-    assert!(relayed.until_down("no exchange").await.contains("make the exchange"));
+    test_relay.send(numbered(2000..2200, 200)).await;
+    assert!(test_relay.until_down("no exchange").await.contains("make the exchange"));
     exchange.bind("paid").await;
-    relayed.until_sent(2200, 0).await;
-    relayed.until_healthy().await;
+    test_relay.until_sent(2200, 0).await;
+    test_relay.until_healthy().await;
     assert_in_order(take(&queue).await, 2200, 200);
     exchange.delete().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_queue_takes_is_not_delivered() {
-    let test = "what_no_queue_takes_is_not_delivered";
+async fn unroutable_message_does_not_count_as_delivered() {
+    let test = "unroutable_message_does_not_count_as_delivered";
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
-    let exchange = Exchange::of(&queue).await;
+    let exchange = Exchange::for_queue(&queue).await;
     exchange.bind("other").await;
-    let relayed = exchange.relay("fixed");
-    relayed.send(numbered(0..10, 10)).await;
-    relayed.until_down("no queue takes \"fixed\"").await;
-    assert_eq!(relayed.sent(), 0);
+    let test_relay = exchange.relay("fixed");
+    test_relay.send(numbered(0..10, 10)).await;
+    test_relay.until_down("no queue takes \"fixed\"").await;
+    assert_eq!(test_relay.sent(), 0);
     exchange.bind("fixed").await;
-    relayed.until_sent(10, 0).await;
-    relayed.until_healthy().await;
+    test_relay.until_sent(10, 0).await;
+    test_relay.until_healthy().await;
 
     // Mixed, for the client can give a return to the wrong confirmation.
     let mixed = numbered(10..400, 10).enumerate();
-    let ids = relayed.send(mixed.map(|(n, one)| if n % 2 == 0 { one.address("own") } else { one })).await;
-    relayed.until_sent(205, 0).await;
+    let ids = test_relay.send(mixed.map(|(n, one)| if n % 2 == 0 { one.address("own") } else { one })).await;
+    test_relay.until_sent(205, 0).await;
     assert_eq!(
-        relayed.until_said(Which::Waiting, &ids[0], "no queue takes \"own\"").await.history.failures,
+        test_relay.until_error(Which::Waiting, &ids[0], "no queue takes \"own\"").await.history.failures,
         0
     );
-    assert!(relayed.is_delivering() && relayed.sent() == 205);
+    assert!(test_relay.is_delivering() && test_relay.sent() == 205);
     exchange.bind("own").await;
-    relayed.until_sent(400, 0).await;
+    test_relay.until_sent(400, 0).await;
     assert_in_order(take(&queue).await, 400, 10);
     exchange.delete().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_queue_pauses_its_destination() {
-    let test = "a_full_queue_pauses_its_destination";
+async fn full_queue_pauses_its_destination() {
+    let test = "full_queue_pauses_its_destination";
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     let (name, mut arguments) = (format!("{}.small", queue.name), FieldTable::default());
     arguments.insert("x-max-length".into(), AMQPValue::LongInt(2));
     arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
     declare(&queue.address, &name, arguments).await.unwrap();
-    let relayed =
-        Relayed::start(AmqpDestination::queue(&queue.address, &name).policy(strict()).build().unwrap());
-    relayed.send(numbered(0..3, 1)).await;
-    relayed.until_down("it is full").await;
+    let test_relay =
+        TestRelay::start(AmqpDestination::queue(&queue.address, &name).policy(single_attempt()).build().unwrap());
+    test_relay.send(numbered(0..3, 1)).await;
+    test_relay.until_down("it is full").await;
     queue.take(&name).await.unwrap();
-    relayed.until_sent(3, 0).await;
+    test_relay.until_sent(3, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_can_not_be_published_is_charged_and_its_neighbours_are_not() {
-    let test = "what_can_not_be_published_is_charged_and_its_neighbours_are_not";
+async fn invalid_message_fails_without_affecting_other_messages() {
+    let test = "invalid_message_fails_without_affecting_other_messages";
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     let builder = AmqpDestination::queue(&queue.address, &queue.name);
-    let relayed = Relayed::start(builder.policy(strict()).build().unwrap());
+    let test_relay = TestRelay::start(builder.policy(single_attempt()).build().unwrap());
     let wrong = [
         (message().header("CC", "hush"), "one of its headers"),
         (message().header("wide", vec![b'x'; 200_000]), "larger than a frame"),
         (message().address("x".repeat(256)), "no routing key"),
     ];
-    let ids = relayed.send(wrong.iter().map(|(one, _)| one.clone()).chain(numbered(0..200, 50))).await;
-    relayed.until_sent(200, 3).await;
-    for (id, (_, words)) in ids.iter().zip(wrong) {
-        assert!(!format!("{:?}", relayed.until_said(Which::Dead, id, words).await).contains("hush"));
+    let ids = test_relay.send(wrong.iter().map(|(one, _)| one.clone()).chain(numbered(0..200, 50))).await;
+    test_relay.until_sent(200, 3).await;
+    for (id, (_, expected)) in ids.iter().zip(wrong) {
+        assert!(!format!("{:?}", test_relay.until_error(Which::Dead, id, expected).await).contains("hush"));
     }
     assert_in_order(take(&queue).await, 200, 50);
 }
 
 /// One test, for a broker of its own takes long to start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_relay_outlasts_a_size_limit_an_outage_and_an_alarm() {
-    let test = "a_relay_outlasts_a_size_limit_an_outage_and_an_alarm";
+async fn relay_survives_a_size_limit_an_outage_and_a_memory_alarm() {
+    let test = "relay_survives_a_size_limit_an_outage_and_a_memory_alarm";
     let broker = OwnBroker::for_test(test, Release::Four, "max_message_size = 20000").await.unwrap();
     let Some(broker) = broker else { return };
     let queue = Queue::on(broker.direct(), test, Queues::quorum()).await.unwrap();
     let to_queue = || AmqpDestination::queue(broker.address(), &queue.name);
 
-    let limited = Relayed::start(to_queue().policy(patient()).build().unwrap());
+    let limited = TestRelay::start(to_queue().policy(unlimited_attempts()).build().unwrap());
     let held = [300_000, 1, 1].map(|bytes| message().in_order_of("held").payload(vec![b'x'; bytes]));
     let ids = limited.send(held.into_iter().chain(numbered(0..200, 50))).await;
     limited.until_sent(200, 0).await;
-    assert!(limited.until_said(Which::Waiting, &ids[0], "max_message_size").await.history.failures > 0);
+    assert!(limited.until_error(Which::Waiting, &ids[0], "max_message_size").await.history.failures > 0);
     assert_in_order(take(&queue).await, 200, 50);
     drop(limited);
 
-    let relayed = Relayed::start(to_queue().policy(strict()).build().unwrap());
-    relayed.send(numbered(0..500, 50)).await;
-    relayed.until_sent(50, 0).await;
+    let test_relay = TestRelay::start(to_queue().policy(single_attempt()).build().unwrap());
+    test_relay.send(numbered(0..500, 50)).await;
+    test_relay.until_sent(50, 0).await;
     broker.proxy.down();
-    relayed.send(numbered(500..550, 50)).await;
-    relayed.until_down(&broker.proxy.address().to_string()).await;
+    test_relay.send(numbered(500..550, 50)).await;
+    test_relay.until_down(&broker.proxy.address().to_string()).await;
     broker.proxy.resume();
-    relayed.until_sent(550, 0).await;
+    test_relay.until_sent(550, 0).await;
 
     broker.control(&["set_vm_memory_high_watermark", "0"]).await.unwrap();
-    relayed.send(numbered(550..700, 50)).await;
-    relayed.until_down("takes no messages: low on memory").await;
+    test_relay.send(numbered(550..700, 50)).await;
+    test_relay.until_down("takes no messages: low on memory").await;
     broker.control(&["set_vm_memory_high_watermark", "0.6"]).await.unwrap();
-    relayed.until_sent(700, 0).await;
-    relayed.until_healthy().await;
+    test_relay.until_sent(700, 0).await;
+    test_relay.until_healthy().await;
     assert_in_order(take(&queue).await, 700, 50);
 
-    let refused = Relayed::start(to_queue().password("hush").build().unwrap());
+    let refused = TestRelay::start(to_queue().password("hush").build().unwrap());
     refused.send([message()]).await;
     assert!(!refused.until_down("ACCESS_REFUSED").await.contains("hush"));
 }
 
 #[test]
-fn a_wrong_setting_of_a_destination_is_named() {
+fn invalid_destination_setting_is_named_in_the_error() {
     let address = "amqp://app:hush@broker";
     for (builder, field) in [
         (AmqpDestination::queue(address, ""), "queue"),

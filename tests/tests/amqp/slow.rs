@@ -15,7 +15,7 @@ use lapin::types::{AMQPValue, FieldTable};
 use tokio_util::sync::CancellationToken;
 
 /// Then the broker says of the queue that it has no consumers.
-async fn a_slow_leader_is_waited_for(broker: &OwnBroker) {
+async fn slow_leader_causes_no_reconnect(broker: &OwnBroker) {
     let mut queue = Queue::on(broker.direct(), "slow-leader", Queues::quorum()).await.unwrap();
     queue.address = broker.address();
     let runs = Runs::default();
@@ -24,7 +24,7 @@ async fn a_slow_leader_is_waited_for(broker: &OwnBroker) {
     queue.until_consumed().await.unwrap();
     let connections = broker.proxy.accepted();
     let leader =
-        async |what: &str| broker.control(&["eval", &format!("sys:{what}('%2F_{}').", queue.name)]).await;
+        async |function: &str| broker.control(&["eval", &format!("sys:{function}('%2F_{}').", queue.name)]).await;
     leader("suspend").await.unwrap();
     for _ in 0..2 {
         let before = broker.proxy.forwarded(Direction::ToClient);
@@ -41,19 +41,19 @@ async fn a_slow_leader_is_waited_for(broker: &OwnBroker) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn neither_a_slow_leader_nor_the_consumer_timeout_breaks_the_channel_again_and_again() {
-    let test = "neither_a_slow_leader_nor_the_consumer_timeout_breaks_the_channel_again_and_again";
+async fn slow_leader_and_consumer_timeout_cause_no_reconnect_loop() {
+    let test = "slow_leader_and_consumer_timeout_cause_no_reconnect_loop";
     let broker =
         OwnBroker::for_test(test, Release::Four, "consumer_timeout = 3000\nheartbeat = 0").await.unwrap();
     let Some(broker) = broker else { return };
     // It looks once a minute otherwise, and there is no setting.
     broker.control(&["eval", "application:set_env(rabbit, channel_tick_interval, 200)."]).await.unwrap();
-    a_slow_leader_is_waited_for(&broker).await;
-    tokio::join!(fewer_are_taken_at_once(&broker), a_long_back_off_is_waited_in_parts(&broker));
+    slow_leader_causes_no_reconnect(&broker).await;
+    tokio::join!(consumer_timeout_reduces_the_prefetch(&broker), long_backoff_is_republished_before_the_consumer_timeout(&broker));
 }
 
 /// The time runs for all that are handed out, while one runs.
-async fn fewer_are_taken_at_once(broker: &OwnBroker) {
+async fn consumer_timeout_reduces_the_prefetch(broker: &OwnBroker) {
     const MESSAGES: usize = 100;
     let queue = Queue::on(broker.direct(), "in-order", Queues::quorum()).await.unwrap();
     for number in 0..MESSAGES {
@@ -74,7 +74,7 @@ async fn fewer_are_taken_at_once(broker: &OwnBroker) {
     assert!(summary.received < 3 * MESSAGES as u64, "{summary:?}");
 }
 
-async fn a_long_back_off_is_waited_in_parts(broker: &OwnBroker) {
+async fn long_backoff_is_republished_before_the_consumer_timeout(broker: &OwnBroker) {
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
     declare(&broker.direct(), "waits", arguments).await.unwrap();
@@ -89,9 +89,9 @@ async fn a_long_back_off_is_waited_in_parts(broker: &OwnBroker) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_acknowledgements_reach_a_slow_quorum_queue() {
+async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
     const MESSAGES: usize = 100;
-    let test = "the_last_acknowledgements_reach_a_slow_quorum_queue";
+    let test = "last_acks_reach_a_slow_quorum_queue_at_shutdown";
     let Some(broker) = OwnBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
     for kind in [Queues::quorum(), Queues::quorum().single_active_consumer()] {
         let queue = Queue::on(broker.direct(), "last-acks", kind).await.unwrap();

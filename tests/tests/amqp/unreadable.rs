@@ -11,7 +11,7 @@ use einmal_tests::running::{Running, Runs};
 use lapin::types::FieldTable;
 use tokio::time::timeout;
 
-const NO_TEXT: &[u8] = b"\xffcaf\xe9";
+const NOT_UTF8: &[u8] = b"\xffcaf\xe9";
 
 const HEADERS: u8 = 2;
 const DELIVERY_MODE: u8 = 3;
@@ -23,21 +23,21 @@ type Parts = (Vec<u8>, Vec<Vec<u8>>, Vec<u8>);
 
 /// Messages that differ in the place of what is no text.
 fn unreadable() -> [Parts; 4] {
-    let of = |headers: Vec<Vec<u8>>, id: &[u8], kind: &[u8]| {
-        let behind = [vec![2], short(id), short(kind)];
-        let places = [0, HEADERS, DELIVERY_MODE, MESSAGE_ID, TYPE].map(|place| (place, Vec::new()));
-        ([properties(&places), short(b"text/plain")].concat(), headers, behind.concat())
+    let build = |headers: Vec<Vec<u8>>, id: &[u8], kind: &[u8]| {
+        let after = [vec![2], short(id), short(kind)];
+        let flags = [0, HEADERS, DELIVERY_MODE, MESSAGE_ID, TYPE].map(|index| (index, Vec::new()));
+        ([properties(&flags), short(b"text/plain")].concat(), headers, after.concat())
     };
-    let nested = [short(b"table"), b"F".to_vec(), long(&header(NO_TEXT, b"a"))].concat();
+    let nested = [short(b"table"), b"F".to_vec(), long(&header(NOT_UTF8, b"a"))].concat();
     [
-        of(vec![header(b"a", NO_TEXT)], NO_TEXT, b"kind"),
-        of(vec![header(b"a", b"1"), header(NO_TEXT, b"2")], b"id-1", b"kind"),
-        of(vec![header(b"a", b"1"), nested], b"id-2", b"kind"),
-        of(vec![header(b"a", b"1")], b"id-3", NO_TEXT),
+        build(vec![header(b"a", NOT_UTF8)], NOT_UTF8, b"kind"),
+        build(vec![header(b"a", b"1"), header(NOT_UTF8, b"2")], b"id-1", b"kind"),
+        build(vec![header(b"a", b"1"), nested], b"id-2", b"kind"),
+        build(vec![header(b"a", b"1")], b"id-3", NOT_UTF8),
     ]
 }
 
-fn holds(all: &[u8], part: &[u8]) -> bool {
+fn contains(all: &[u8], part: &[u8]) -> bool {
     all.windows(part.len()).any(|some| some == part)
 }
 
@@ -51,23 +51,23 @@ async fn all_readable(raw: &mut Raw, queue: &Queue) {
 }
 
 /// The value of its header.
-fn letter_id(letter: &[u8]) -> &[u8] {
+fn dead_letter_id(dead_letter: &[u8]) -> &[u8] {
     let name = short(b"einmal-letter-id");
-    let at = letter.windows(name.len()).position(|some| some == name).unwrap() + name.len();
+    let index = dead_letter.windows(name.len()).position(|some| some == name).unwrap() + name.len();
     // Behind its type and its length.
-    &letter[at + 5..][..usize::from(letter[at + 4])]
+    &dead_letter[index + 5..][..usize::from(dead_letter[index + 4])]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_client_cant_read_is_a_dead_letter_byte_by_byte() {
+async fn unparsable_message_is_dead_lettered_byte_for_byte() {
     for kind in KINDS {
-        let test = "what_the_client_cant_read_is_a_dead_letter_byte_by_byte";
+        let test = "unparsable_message_is_dead_lettered_byte_for_byte";
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         let mut raw = Raw::open(&queue.address).unwrap();
         let body = |number: usize| vec![u8::try_from(number).unwrap(); 10_000 * number];
-        for (number, (before, headers, behind)) in unreadable().into_iter().enumerate() {
+        for (number, (before, headers, after)) in unreadable().into_iter().enumerate() {
             queue.publish(number * 10..number * 10 + 10).await.unwrap();
-            let all = [before, long(&headers.concat()), behind].concat();
+            let all = [before, long(&headers.concat()), after].concat();
             raw.publish("", queue.name.as_bytes(), &all, &body(number)).unwrap();
         }
         queue.publish(40..50).await.unwrap();
@@ -84,10 +84,10 @@ async fn what_the_client_cant_read_is_a_dead_letter_byte_by_byte() {
         assert_eq!(runs.once().unwrap(), ids_of(0..60));
         all_readable(&mut raw, &queue).await;
 
-        for (number, (before, headers, behind)) in unreadable().into_iter().enumerate() {
-            let (letter, content) = raw.take(&queue.dead_letters()).unwrap();
+        for (number, (before, headers, after)) in unreadable().into_iter().enumerate() {
+            let (dead_letter, content) = raw.take(&queue.dead_letters()).unwrap();
             assert_eq!(content, body(number));
-            assert!(letter.starts_with(&before) && letter.ends_with(&behind), "{number}: {letter:?}");
+            assert!(dead_letter.starts_with(&before) && dead_letter.ends_with(&after), "{number}: {dead_letter:?}");
             // The broker sorts them.
             let ours = [
                 ("einmal-reason", "unreadable"),
@@ -96,7 +96,7 @@ async fn what_the_client_cant_read_is_a_dead_letter_byte_by_byte() {
             ];
             let ours = ours.map(|(name, value)| header(name.as_bytes(), value.as_bytes()));
             for header in headers.iter().chain(&ours) {
-                assert!(holds(&letter, header), "{number}: {header:?} in {letter:?}");
+                assert!(contains(&dead_letter, header), "{number}: {header:?} in {dead_letter:?}");
             }
         }
         assert_eq!(queue.count(&queue.dead_letters()).await.unwrap(), 0, "a letter too many");
@@ -104,65 +104,65 @@ async fn what_the_client_cant_read_is_a_dead_letter_byte_by_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cant_be_read_stays_until_there_is_a_place_for_it() {
-    let test = "what_cant_be_read_stays_until_there_is_a_place_for_it";
+async fn unparsable_message_stays_until_the_dead_letter_queue_exists() {
+    let test = "unparsable_message_stays_until_the_dead_letter_queue_exists";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
     let mut raw = Raw::open(&queue.address).unwrap();
-    let message = properties(&[(MESSAGE_ID, short(NO_TEXT))]);
+    let message = properties(&[(MESSAGE_ID, short(NOT_UTF8))]);
     raw.publish("", queue.name.as_bytes(), &message, b"content").unwrap();
 
-    let worker = |letters| {
+    let worker = |dead_letters| {
         let config = AmqpConfig::builder(&queue.address, &queue.name).build().unwrap();
-        let builder = AmqpWorker::builder(config).dead_letters(letters);
+        let builder = AmqpWorker::builder(config).dead_letters(dead_letters);
         Running::start(builder.build(MemoryStore::default(), Runs::default().counter()).unwrap())
     };
     let without = worker(None);
-    let said = without.until_trouble("can't read").await.unwrap();
-    assert!(said.contains("no queue for dead letters"), "{said}");
+    let message = without.until_trouble("can't read").await.unwrap();
+    assert!(message.contains("no queue for dead letters"), "{said}");
     without.stop().await.unwrap();
 
-    let letters = format!("{}.elsewhere", queue.name);
-    let running = worker(Some(DeadLetterQueue::Fixed(letters.clone())));
-    let said = running.until_trouble("can't read").await.unwrap();
-    assert!(said.contains("no queue for"), "{said}");
+    let dead_letters = format!("{}.elsewhere", queue.name);
+    let running = worker(Some(DeadLetterQueue::Fixed(dead_letters.clone())));
+    let message = running.until_trouble("can't read").await.unwrap();
+    assert!(message.contains("no queue for"), "{message}");
     // Nor when it is tried again, some times in this while.
     let ready = running.until("the worker", || Ok(running.worker().health().read().ready));
     assert!(
         timeout(Duration::from_secs(1), ready).await.is_err(),
         "a letter was taken for kept that has no queue"
     );
-    declare(&queue.address, &letters, FieldTable::default()).await.unwrap();
-    queue.until_filled(&letters).await.unwrap();
+    declare(&queue.address, &dead_letters, FieldTable::default()).await.unwrap();
+    queue.until_filled(&dead_letters).await.unwrap();
     running.until("the worker", || Ok(running.worker().health().read().ready)).await.unwrap();
-    let (first, content) = raw.take(&letters).unwrap();
-    assert!(first.ends_with(&[&[2], &short(NO_TEXT)[..]].concat()), "not persistent: {first:?}");
+    let (first, content) = raw.take(&dead_letters).unwrap();
+    assert!(first.ends_with(&[&[2], &short(NOT_UTF8)[..]].concat()), "not persistent: {first:?}");
     assert_eq!(content, b"content");
 
     // The same again, which the broker has not delivered as often: a letter has one id, however often it is published.
     raw.publish("", queue.name.as_bytes(), &message, b"content").unwrap();
-    queue.until_filled(&letters).await.unwrap();
+    queue.until_filled(&dead_letters).await.unwrap();
     running.stop().await.unwrap();
-    let (second, _) = raw.take(&letters).unwrap();
-    assert_eq!(letter_id(&first).len(), 64);
-    assert_eq!(letter_id(&first), letter_id(&second));
+    let (second, _) = raw.take(&dead_letters).unwrap();
+    assert_eq!(dead_letter_id(&first).len(), 64);
+    assert_eq!(dead_letter_id(&first), dead_letter_id(&second));
     assert_eq!(queue.count(&queue.name).await.unwrap(), 0);
 }
 
 /// Another kind of message that a client can't read: not what it holds, but how much.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn headers_that_fill_a_frame_and_a_routing_key_that_is_no_text_hold_nothing_up() {
-    let test = "headers_that_fill_a_frame_and_a_routing_key_that_is_no_text_hold_nothing_up";
+async fn oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue() {
+    let test = "oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
     let mut raw = Raw::open(&queue.address).unwrap();
     raw.bind(&queue.name, "amq.fanout").unwrap();
-    raw.publish("amq.fanout", NO_TEXT, &properties(&[]), b"no text").unwrap();
+    raw.publish("amq.fanout", NOT_UTF8, &properties(&[]), b"no text").unwrap();
     // All that a broker takes in a frame, so that a letter has no room for more; and more than this client takes.
     let full = |length| {
-        let headers = (HEADERS, long(&header(NO_TEXT, &vec![b'a'; length])));
+        let headers = (HEADERS, long(&header(NOT_UTF8, &vec![b'a'; length])));
         properties(&[headers, (DELIVERY_MODE, vec![2])])
     };
-    let most = 131_072 - 8 - 12 - full(0).len();
-    raw.publish("", queue.name.as_bytes(), &full(most), b"full").unwrap();
+    let max = 131_072 - 8 - 12 - full(0).len();
+    raw.publish("", queue.name.as_bytes(), &full(max), b"full").unwrap();
     let large = properties(&[(HEADERS, long(&header(b"a", &[b'a'; 10_000]))), (MESSAGE_ID, short(b"large"))]);
     raw.publish("", queue.name.as_bytes(), &large, b"large").unwrap();
     queue.publish(0..10).await.unwrap();
@@ -174,10 +174,10 @@ async fn headers_that_fill_a_frame_and_a_routing_key_that_is_no_text_hold_nothin
     running.until("the readable ones", || Ok(runs.ids() == ids_of(0..10).len())).await.unwrap();
     queue.until_empty().await.unwrap();
     running.stop().await.unwrap();
-    let (letter, content) = raw.take(&queue.dead_letters()).unwrap();
-    assert!(holds(&letter, &header(b"einmal-routing-key", NO_TEXT)) && content == b"no text", "{letter:?}");
-    let (letter, content) = raw.take(&queue.dead_letters()).unwrap();
-    assert!(letter.ends_with(&full(most)[6..]) && content == b"full");
+    let (dead_letter, content) = raw.take(&queue.dead_letters()).unwrap();
+    assert!(contains(&dead_letter, &header(b"einmal-routing-key", NOT_UTF8)) && content == b"no text", "{dead_letter:?}");
+    let (dead_letter, content) = raw.take(&queue.dead_letters()).unwrap();
+    assert!(dead_letter.ends_with(&full(max)[6..]) && content == b"full");
     assert_eq!(raw.take(&queue.dead_letters()).unwrap().1, b"large");
     all_readable(&mut raw, &queue).await;
 }

@@ -11,7 +11,7 @@ einmal_testkit::source_conformance!(Kafka);
 
 struct Kafka {
     topic: Topic,
-    letters: String,
+    dead_letters: String,
 }
 
 impl Broker for Kafka {
@@ -19,7 +19,7 @@ impl Broker for Kafka {
 
     async fn create(case: &str) -> Option<Self> {
         let topic = Topic::for_test(case, 1, &[]).await.unwrap()?;
-        Some(Self { letters: topic.dead_letters().await.unwrap(), topic })
+        Some(Self { dead_letters: topic.dead_letters().await.unwrap(), topic })
     }
 
     async fn publish(&self, messages: &[Message]) {
@@ -37,8 +37,8 @@ impl Broker for Kafka {
     }
 
     async fn dead_letters(&self) -> Vec<Vec<u8>> {
-        let letters = self.topic.read(&self.letters).unwrap();
-        letters.iter().map(|letter| letter.payload().unwrap_or_default().to_vec()).collect()
+        let dead_letters = self.topic.read(&self.dead_letters).unwrap();
+        dead_letters.iter().map(|dead_letter| dead_letter.payload().unwrap_or_default().to_vec()).collect()
     }
 
     fn builder(&self) -> KafkaWorkerBuilder {

@@ -6,12 +6,12 @@ use einmal_tests::poison::Death;
 use einmal_tests::trial::Trial;
 use rdkafka::Message;
 
-use crate::letters::header;
+use crate::dead_letters::header;
 
 async fn crash_loop(test: &str, death: Death, lanes: &'static str) {
     const MESSAGES: usize = 600;
     let Some(topic) = Topic::for_test(test, 4, &[]).await.unwrap() else { return };
-    let letters = topic.dead_letters().await.unwrap();
+    let dead_letters = topic.dead_letters().await.unwrap();
     topic.produce(0..MESSAGES).unwrap();
     let source = format!("{}/{}", topic.brokers, topic.name);
     let trial = Trial::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, lanes, "inbox").unwrap();
@@ -22,14 +22,14 @@ async fn crash_loop(test: &str, death: Death, lanes: &'static str) {
     drop(last.stdin.take());
     assert!(last.wait().unwrap().success());
     crash_loop.check().await.unwrap();
-    let arrived = topic.read(&letters).unwrap();
+    let arrived = topic.read(&dead_letters).unwrap();
     assert_eq!(arrived.len(), 1);
     assert_eq!(header(&arrived[0], "einmal-reason").as_deref(), Some("crash_loop"));
     assert_eq!(header(&arrived[0], "einmal-id").as_deref(), Some(POISON));
     assert_eq!(arrived[0].payload().unwrap(), format!("payload of {POISON}").as_bytes());
 }
 
-macro_rules! scenario_36 {
+macro_rules! crash_loop_tests {
     ($($name:ident: $death:ident $lanes:literal;)*) => {$(
         #[tokio::test]
         async fn $name() {
@@ -38,8 +38,8 @@ macro_rules! scenario_36 {
     )*};
 }
 
-scenario_36! {
-    scenario_36_abort_on_the_real_broker_ends_as_a_crash_loop: Abort "none";
-    scenario_36_a_stack_overflow_on_the_real_broker_ends_as_a_crash_loop: StackOverflow "partition";
-    scenario_36_an_allocation_that_fails_on_the_real_broker_ends_as_a_crash_loop: OutOfMemory "none";
+crash_loop_tests! {
+    message_that_aborts_the_process_is_dead_lettered: Abort "none";
+    message_that_overflows_the_stack_is_dead_lettered: StackOverflow "partition";
+    message_that_exhausts_memory_is_dead_lettered: OutOfMemory "none";
 }

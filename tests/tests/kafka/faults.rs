@@ -20,8 +20,8 @@ const PARTITIONS: usize = 4;
 
 /// One broker, one fault after the other, and one worker through all of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_fails_under_load_loses_and_doubles_nothing() {
-    let test = "a_broker_that_fails_under_load_loses_and_doubles_nothing";
+async fn each_id_runs_once_when_the_broker_fails_under_load() {
+    let test = "each_id_runs_once_when_the_broker_fails_under_load";
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
@@ -64,29 +64,29 @@ async fn a_broker_that_fails_under_load_loses_and_doubles_nothing() {
         // At work, after the fault before.
         running.until("work", || Ok(runs.ids() > floor + 50 && done() > 0)).await.unwrap();
         let health = running.worker().health();
-        let away = || running.until("a word that the broker is away", || Ok(!health.read().ready));
+        let until_unavailable = || running.until("a word that the broker is away", || Ok(!health.read().ready));
         match fault {
             "stop" => {
                 broker.signal(Signal::STOP).unwrap();
-                away().await.unwrap();
+                until_unavailable().await.unwrap();
                 broker.signal(Signal::CONT).unwrap();
             }
             "cut" => broker.proxy.cut(),
             "stall" => {
                 broker.proxy.stall();
-                away().await.unwrap();
+                until_unavailable().await.unwrap();
                 broker.proxy.resume();
             }
             "swallow" => {
                 broker.proxy.set(Direction::ToClient, Flow::Swallow);
-                away().await.unwrap();
+                until_unavailable().await.unwrap();
                 broker.proxy.cut();
                 broker.proxy.resume();
             }
             signal => {
                 broker.signal(if signal == "term" { Signal::TERM } else { Signal::KILL }).unwrap();
                 broker.wait().unwrap();
-                away().await.unwrap();
+                until_unavailable().await.unwrap();
                 broker.run().await.unwrap();
             }
         }
@@ -103,8 +103,8 @@ async fn a_broker_that_fails_under_load_loses_and_doubles_nothing() {
 
 /// By itself the client hands out what is damaged; with `check.crcs` it says so, and goes on behind it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_batch_ends_the_worker_and_is_not_passed() {
-    let test = "a_damaged_batch_ends_the_worker_and_is_not_passed";
+async fn corrupt_batch_stops_the_worker_and_is_not_skipped() {
+    let test = "corrupt_batch_stops_the_worker_and_is_not_skipped";
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
@@ -122,8 +122,8 @@ async fn a_damaged_batch_ends_the_worker_and_is_not_passed() {
     let (running, runs) = Running::by_header(&topic).unwrap();
     let error = running.end().await.unwrap_err();
     println!("{error:?}");
-    let says = error.to_string();
-    assert!(says.contains("damaged") && says.contains(&format!("{} [0]", topic.name)), "{error:?}");
+    let message = error.to_string();
+    assert!(message.contains("damaged") && message.contains(&format!("{} [0]", topic.name)), "{error:?}");
     let committed = topic.committed().unwrap()[0];
     assert!(committed <= 5, "{committed}");
     let whole = ids_of((0..30).filter(|number| number % 2 == 1 || *number < 10));

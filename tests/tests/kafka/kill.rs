@@ -42,7 +42,7 @@ fn check(trial: &Trial, topic: &Topic, before: &mut Vec<usize>) {
 }
 
 /// Lets a worker go on until all is committed, and then ends its input, which stops it in order.
-fn to_the_end(trial: &Trial, topic: &Topic, messages: usize) {
+fn run_to_completion(trial: &Trial, topic: &Topic, messages: usize) {
     let mut child = trial.spawn(None).unwrap();
     topic.until_committed(&mut child, messages).unwrap();
     drop(child.stdin.take());
@@ -53,53 +53,53 @@ async fn killed(test: &str, lanes: &'static str, kills: usize) {
     const MESSAGES: usize = 30_000;
     let Some((topic, trial)) = start(test, MESSAGES, lanes).await else { return };
     let mut random = StdRng::seed_from_u64(21);
-    let (mut done, mut cut_off, mut before) = (0, 0, vec![0; PARTITIONS]);
+    let (mut done, mut interrupted, mut before) = (0, 0, vec![0; PARTITIONS]);
     while done < kills {
         let cut = trial.kill_at_random(&mut random).unwrap();
         done += usize::from(cut > 0);
-        cut_off += cut;
+        interrupted += cut;
         check(&trial, &topic, &mut before);
     }
     let left = MESSAGES - before.iter().sum::<usize>();
-    to_the_end(&trial, &topic, MESSAGES);
+    run_to_completion(&trial, &topic, MESSAGES);
     check(&trial, &topic, &mut before);
-    trial.all_done_once(cut_off).unwrap();
-    println!("{done} kills cut off {cut_off} handlers; {left} messages were uncommitted after the last");
+    trial.all_done_once(interrupted).unwrap();
+    println!("{done} kills cut off {interrupted} handlers; {left} messages were uncommitted after the last");
 }
 
 #[tokio::test]
-async fn twenty_kills_at_random_on_the_real_broker() {
-    killed("twenty_kills_at_random_on_the_real_broker", "none", 20).await;
+async fn random_kills_neither_lose_nor_repeat_an_effect() {
+    killed("random_kills_neither_lose_nor_repeat_an_effect", "none", 20).await;
 }
 
 #[tokio::test]
-async fn kills_in_ordered_lanes_on_the_real_broker() {
-    killed("kills_in_ordered_lanes_on_the_real_broker", "partition", 5).await;
+async fn random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect() {
+    killed("random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect", "partition", 5).await;
 }
 
 /// Killed where nothing has been committed yet of what is settled.
 #[tokio::test]
-async fn killed_between_settle_and_commit_on_the_real_broker() {
+async fn worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect() {
     const MESSAGES: usize = 10_000;
-    let test = "killed_between_settle_and_commit_on_the_real_broker";
+    let test = "worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect";
     let Some((topic, trial)) = start(test, MESSAGES, "partition").await else { return };
-    let (mut cut_off, mut before) = (0, vec![0; PARTITIONS]);
+    let (mut interrupted, mut before) = (0, vec![0; PARTITIONS]);
     for nth in [1, 700, 1_500] {
         let mut child = trial.spawn(Some((Point::AfterSettle, nth))).unwrap();
         let _stdin = child.stdin.take();
         assert_eq!(child.wait().unwrap().signal(), Some(SIGKILL));
-        cut_off += trial.after(child.id()).unwrap();
+        interrupted += trial.after(child.id()).unwrap();
         check(&trial, &topic, &mut before);
     }
-    to_the_end(&trial, &topic, MESSAGES);
-    trial.all_done_once(cut_off).unwrap();
+    run_to_completion(&trial, &topic, MESSAGES);
+    trial.all_done_once(interrupted).unwrap();
 }
 
 /// A worker that is stopped in order commits what it has processed: nothing of it runs again.
 #[tokio::test]
-async fn scenario_17_stopped_in_order_nothing_processed_is_even_delivered_again() {
+async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     const MESSAGES: usize = 10_000;
-    let test = "scenario_17_stopped_in_order_nothing_processed_is_even_delivered_again";
+    let test = "graceful_shutdown_causes_no_redelivery_of_processed_messages";
     let Some((topic, trial)) = start(test, MESSAGES, "partition").await else { return };
     let mut before = vec![0; PARTITIONS];
     for _ in 0..5 {
@@ -111,7 +111,7 @@ async fn scenario_17_stopped_in_order_nothing_processed_is_even_delivered_again(
         let settled = trial.place.read_settled().unwrap().len();
         assert_eq!(before.iter().sum::<usize>(), settled, "in order, so that all of it can be committed");
     }
-    to_the_end(&trial, &topic, MESSAGES);
+    run_to_completion(&trial, &topic, MESSAGES);
     trial.all_done_once(0).unwrap();
     let mut runs: HashMap<String, usize> = HashMap::new();
     for start in trial.place.read_starts().unwrap() {
@@ -122,9 +122,9 @@ async fn scenario_17_stopped_in_order_nothing_processed_is_even_delivered_again(
 
 /// It is given up by its group in the middle of its work. That may end when it goes on, and is known when it comes again.
 #[tokio::test]
-async fn a_worker_that_stood_still_runs_nothing_again() {
+async fn worker_frozen_beyond_its_session_timeout_runs_nothing_again() {
     const MESSAGES: usize = 5_000;
-    let test = "a_worker_that_stood_still_runs_nothing_again";
+    let test = "worker_frozen_beyond_its_session_timeout_runs_nothing_again";
     let Some((topic, trial)) = start(test, MESSAGES, "none").await else { return };
     std::fs::write(trial.place.pause(), "100").unwrap();
     let mut child = trial.spawn_to_work(100).unwrap();

@@ -75,14 +75,14 @@ fn killed_before_the_commit_nothing_is_lost_and_nothing_settled_runs_again() {
 
     let program = env!("CARGO_BIN_EXE_kill-worker");
     let trial = Trial::new(program, format!("{brokers}/log"), MESSAGES, "partition", "inbox").unwrap();
-    let mut cut_off = 0;
+    let mut interrupted = 0;
     for kill in [(Point::AfterSettle, 900), (Point::InHandler, 700)] {
         let mut child = trial.spawn(Some(kill)).unwrap();
         // `wait` would close it, and a worker ends with its standard input.
         let _stdin = child.stdin.take();
         let ended = child.wait().unwrap();
         assert_eq!(ended.signal(), Some(SIGKILL), "{kill:?}: {ended}");
-        cut_off += trial.after(child.id()).unwrap();
+        interrupted += trial.after(child.id()).unwrap();
         offsets_are_covered(&trial, &observer);
     }
     let mut child = trial.spawn(None).unwrap();
@@ -93,5 +93,5 @@ fn killed_before_the_commit_nothing_is_lost_and_nothing_settled_runs_again() {
     drop(child.stdin.take());
     assert!(child.wait().unwrap().success());
     offsets_are_covered(&trial, &observer);
-    trial.all_done_once(cut_off).unwrap();
+    trial.all_done_once(interrupted).unwrap();
 }

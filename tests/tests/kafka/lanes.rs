@@ -18,9 +18,9 @@ fn config(lanes: Lanes) -> WorkerConfig {
 
 /// Two partitions, and in each a copy of what is behind in the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_36c_lanes_with_copies_of_each_others_messages_both_finish() {
+async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
     const PAIRS: usize = 500;
-    let test = "scenario_36c_lanes_with_copies_of_each_others_messages_both_finish";
+    let test = "lanes_with_duplicates_of_each_others_messages_do_not_deadlock";
     let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
     let names: Vec<_> = (0..PAIRS).map(|n| (format!("x{n}"), format!("y{n}"))).collect();
     let one = |partition, id| Special { partition, id: Some(id), ..Special::default() };
@@ -52,8 +52,8 @@ async fn scenario_36c_lanes_with_copies_of_each_others_messages_both_finish() {
 
 /// "pending" can't be stored until another has had its claim, while what comes after it has run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_36d_when_a_completion_fails_the_lane_is_replayed_in_order() {
-    let test = "scenario_36d_when_a_completion_fails_the_lane_is_replayed_in_order";
+async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
+    let test = "lane_is_replayed_in_order_when_an_outcome_is_not_stored";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let one = |id, payload| Special { id: Some(id), payload: Some(payload), ..Special::default() };
     topic.send(&[one("1", b"pending"), one("2", b"paid"), one("3", b"shipped")]).unwrap();
@@ -98,7 +98,7 @@ async fn scenario_36d_when_a_completion_fails_the_lane_is_replayed_in_order() {
         match other.inner().claim(request.clone()).await.unwrap() {
             ClaimAnswer::Acquired(claim) => break claim,
             ClaimAnswer::InProgress { retry_after } => tokio::time::sleep(retry_after).await,
-            answer => panic!("{answer:?}"),
+            response => panic!("{response:?}"),
         }
     };
     other.inner().release(&taken_over, Duration::ZERO).await.unwrap();
@@ -111,10 +111,10 @@ async fn scenario_36d_when_a_completion_fails_the_lane_is_replayed_in_order() {
 
 /// One key stands still: the others of its partition go on, and what is held is bounded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_40_one_slow_key_holds_back_neither_the_others_nor_the_bound_on_memory() {
+async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
     const MESSAGES: usize = 20_000;
     const SPAN: usize = 30_000;
-    let test = "scenario_40_one_slow_key_holds_back_neither_the_others_nor_the_bound_on_memory";
+    let test = "slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded";
     for lanes in [Lanes::Key, Lanes::None] {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         // Its key is its id; every tenth message is of the slow key.
@@ -136,8 +136,8 @@ async fn scenario_40_one_slow_key_holds_back_neither_the_others_nor_the_bound_on
                 }
             }
         };
-        let config_of_topic = topic.config(topic.member()).max_span(SPAN).build().unwrap();
-        let worker = KafkaWorker::builder(config_of_topic)
+        let consumer_config = topic.config(topic.member()).max_span(SPAN).build().unwrap();
+        let worker = KafkaWorker::builder(consumer_config)
             .worker(config(lanes))
             .dead_letters(None)
             .build(MemoryStore::default(), handler);

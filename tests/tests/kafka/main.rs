@@ -7,28 +7,28 @@
     reason = "a test says what is wrong by failing"
 )]
 
-mod apart;
+mod identity;
 #[cfg(feature = "secure")]
-mod codecs;
+mod zstd;
 mod conformance;
 mod crash_loop;
-mod fair;
+mod fairness;
 mod faults;
 mod group;
 mod kill;
 mod kill_on_mock;
 mod lag;
 mod lanes;
-mod letters;
-mod log;
-mod membership;
+mod dead_letters;
+mod logging;
+mod static_membership;
 mod observe;
-mod order;
-mod pressure;
+mod commits;
+mod backpressure;
 mod recreated;
 #[cfg(feature = "secure")]
 mod registry;
 mod relay;
-mod relayed;
-mod rights;
+mod test_relay;
+mod acls;
 mod topics;

@@ -28,8 +28,8 @@ fn produce(producer: &ThreadedProducer<DefaultProducerContext>, topic: &Topic, n
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_topic_is_observed_and_then_enforced() {
-    let test = "a_topic_is_observed_and_then_enforced";
+async fn duplicates_run_in_observe_mode_and_stop_after_the_switch_to_enforce() {
+    let test = "duplicates_run_in_observe_mode_and_stop_after_the_switch_to_enforce";
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
     let producer = topic.client().create().unwrap();
     let runs = Arc::new(Mutex::new(BTreeMap::<String, u64>::new()));

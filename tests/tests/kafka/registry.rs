@@ -20,7 +20,7 @@ const PROTOBUF: &str = r#"syntax = "proto3"; message Paid { int64 payment_id = 1
 
 async fn registry(is_open: Arc<AtomicBool>) -> SchemaRegistry {
     let schema = async move |Path(id): Path<u32>| {
-        let (status, answer) = match id {
+        let (status, body) = match id {
             _ if !is_open.load(Ordering::SeqCst) => {
                 (401, json!({"error_code": 401, "message": "Unauthorized"}))
             }
@@ -29,7 +29,7 @@ async fn registry(is_open: Arc<AtomicBool>) -> SchemaRegistry {
             3 => (200, json!({"schemaType": "PROTOBUF", "schema": PROTOBUF})),
             _ => (404, json!({"error_code": 40403, "message": "Schema not found"})),
         };
-        (StatusCode::from_u16(status).unwrap(), answer.to_string())
+        (StatusCode::from_u16(status).unwrap(), body.to_string())
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
@@ -39,10 +39,10 @@ async fn registry(is_open: Arc<AtomicBool>) -> SchemaRegistry {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn payloads_behind_a_registrys_prefix_are_identified_and_read() {
-    let test = "payloads_behind_a_registrys_prefix_are_identified_and_read";
+async fn schema_registry_payloads_are_identified_and_decoded() {
+    let test = "schema_registry_payloads_are_identified_and_decoded";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let letters = topic.dead_letters().await.unwrap();
+    let dead_letters = topic.dead_letters().await.unwrap();
     let good: [&[u8]; 3] = [
         b"\0\0\0\0\x01{\"payment_id\":\"j\",\"cents\":1}",
         b"\0\0\0\0\x02\x02\x02a\x04",
@@ -63,15 +63,15 @@ async fn payloads_behind_a_registrys_prefix_are_identified_and_read() {
     }
 
     let (is_open, read) = (Arc::<AtomicBool>::default(), Arc::new(Mutex::new(Vec::new())));
-    let (registry, noted) = (registry(is_open.clone()).await, read.clone());
+    let (registry, recorded) = (registry(is_open.clone()).await, read.clone());
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
         .identify(Identify::new([registry.id_at("/payment_id")]))
         .tombstones(Tombstones::PassOver);
     let handler = move |context: Context| {
-        let (registry, noted) = (registry.clone(), noted.clone());
+        let (registry, recorded) = (registry.clone(), recorded.clone());
         async move {
             let paid: Value = registry.read(&context).await?;
-            noted.lock().unwrap().push(format!("{} {}", context.key().id(), paid["cents"]));
+            recorded.lock().unwrap().push(format!("{} {}", context.key().id(), paid["cents"]));
             Ok::<(), Failure>(())
         }
     };
@@ -82,11 +82,11 @@ async fn payloads_behind_a_registrys_prefix_are_identified_and_read() {
     let summary = running.stop().await.unwrap();
     assert_eq!(*read.lock().unwrap(), ["j 1", "a 2", "7 0"]);
     assert_eq!((summary.duplicate, summary.passed), (3, 1));
-    let letters = topic.read(&letters).unwrap();
-    assert_eq!(letters.len(), bad.len());
-    for (letter, (_, words)) in letters.iter().zip(bad) {
-        let detail = letter.headers().unwrap().iter().find(|header| header.key == "einmal-detail").unwrap();
+    let dead_letters = topic.read(&dead_letters).unwrap();
+    assert_eq!(dead_letters.len(), bad.len());
+    for (dead_letter, (_, expected)) in dead_letters.iter().zip(bad) {
+        let detail = dead_letter.headers().unwrap().iter().find(|header| header.key == "einmal-detail").unwrap();
         let detail = String::from_utf8_lossy(detail.value.unwrap());
-        assert!(detail.contains(words), "{detail}");
+        assert!(detail.contains(expected), "{detail}");
     }
 }

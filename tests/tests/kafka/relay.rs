@@ -19,10 +19,10 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Message};
 
-use crate::relayed::{Relayed, TRACE, assert_in_order, message, numbered, patient, strict};
+use crate::test_relay::{TestRelay, TRACE, assert_in_order, message, numbered, unlimited_attempts, single_attempt};
 
-fn relay(client: ClientConfig, topic: &str, policy: DeliveryPolicy) -> Relayed {
-    Relayed::start(KafkaDestination::builder(client, topic).policy(policy).build().unwrap())
+fn relay(client: ClientConfig, topic: &str, policy: DeliveryPolicy) -> TestRelay {
+    TestRelay::start(KafkaDestination::builder(client, topic).policy(policy).build().unwrap())
 }
 
 fn headers(record: &OwnedMessage) -> Vec<(&str, &str)> {
@@ -40,18 +40,18 @@ fn read(topic: &Topic) -> Vec<(String, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_has_its_id_and_headers_and_a_worker_finds_them() {
-    let test = "a_record_has_its_id_and_headers_and_a_worker_finds_them";
+async fn relayed_record_carries_its_id_and_headers_to_a_worker() {
+    let test = "relayed_record_carries_its_id_and_headers_to_a_worker";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let relayed = Relayed::start(KafkaDestination::new(topic.member(), &topic.name).unwrap());
+    let test_relay = TestRelay::start(KafkaDestination::new(topic.member(), &topic.name).unwrap());
     let traced = || message().in_order_of("ann").header("traceparent", TRACE);
     let event = traced().cloud_event("/shop", "paid").header("ce_id", "another").key("bob").json(&2).unwrap();
-    let ids = relayed.send([traced().header("tenant", "a"), event, traced().tombstone()]).await;
-    relayed.until_sent(3, 0).await;
+    let ids = test_relay.send([traced().header("tenant", "a"), event, traced().tombstone()]).await;
+    test_relay.until_sent(3, 0).await;
 
     let records = topic.read(&topic.name).unwrap();
     assert_eq!(headers(&records[0]), [("message-id", &*ids[0]), ("traceparent", TRACE), ("tenant", "a")]);
-    let of_event = [
+    let event_headers = [
         ("message-id", &*ids[1]),
         ("content-type", "application/json"),
         ("ce_specversion", "1.0"),
@@ -60,15 +60,15 @@ async fn a_record_has_its_id_and_headers_and_a_worker_finds_them() {
         ("ce_type", "paid"),
         ("traceparent", TRACE),
     ];
-    assert_eq!(headers(&records[1]), of_event);
+    assert_eq!(headers(&records[1]), event_headers);
     let contents: Vec<_> = records.iter().map(|record| (record.key().unwrap(), record.payload())).collect();
     assert_eq!(contents, [(&b"ann"[..], Some(&b""[..])), (b"bob", Some(b"2")), (b"ann", None)]);
 
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let noted = Arc::clone(&seen);
+    let recorded = Arc::clone(&seen);
     let handler = move |context: Context| {
         let trace = context.delivery().traceparent().map(str::to_owned);
-        noted.lock().unwrap().push((context.key().id().as_str().to_owned(), trace));
+        recorded.lock().unwrap().push((context.key().id().as_str().to_owned(), trace));
         async { Ok::<(), Failure>(()) }
     };
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
@@ -80,82 +80,82 @@ async fn a_record_has_its_id_and_headers_and_a_worker_finds_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_go_where_java_puts_them_unless_a_partition_is_named() {
-    let test = "keys_go_where_java_puts_them_unless_a_partition_is_named";
+async fn keys_are_partitioned_as_in_the_java_client_unless_a_partition_is_named() {
+    let test = "keys_are_partitioned_as_in_the_java_client_unless_a_partition_is_named";
     let Some(topic) = Topic::for_test(test, 7, &[]).await.unwrap() else { return };
-    let relayed = relay(topic.client(), &topic.name, strict());
+    let test_relay = relay(topic.client(), &topic.name, single_attempt());
     // From Kafka's own test of its murmur2.
     let hashes = [("21", -973_932_308), ("foobar", -790_332_482), ("abc", 479_470_107_i32)];
     let mut expected = [0; 7];
     for (nth, (key, hash)) in hashes.into_iter().enumerate() {
-        relayed.send((0..1 << nth).map(|_| message().key(key))).await;
+        test_relay.send((0..1 << nth).map(|_| message().key(key))).await;
         expected[usize::try_from(hash & i32::MAX).unwrap() % 7] += 1 << nth;
     }
-    relayed.send((0..8).map(|_| message().key("21").partition(6))).await;
+    test_relay.send((0..8).map(|_| message().key("21").partition(6))).await;
     expected[6] += 8;
-    let astray = relayed.send([message().partition(7)]).await;
-    relayed.until_sent(15, 1).await;
-    relayed.until_said(Which::Dead, &astray[0], "has no partition 7").await;
+    let misrouted = test_relay.send([message().partition(7)]).await;
+    test_relay.until_sent(15, 1).await;
+    test_relay.until_error(Which::Dead, &misrouted[0], "has no partition 7").await;
     assert_eq!([0, 1, 2, 3, 4, 5, 6].map(|partition| topic.bounds(partition).unwrap().1), expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_is_too_large_holds_up_its_key_and_no_other() {
-    let test = "a_record_that_is_too_large_holds_up_its_key_and_no_other";
+async fn oversized_record_blocks_only_its_own_ordering_key() {
+    let test = "oversized_record_blocks_only_its_own_ordering_key";
     let Some(topic) = Topic::for_test(test, 1, &[("max.message.bytes", "20000")]).await.unwrap() else {
         return;
     };
-    let relayed = relay(topic.client(), &topic.name, patient());
+    let test_relay = relay(topic.client(), &topic.name, unlimited_attempts());
     let payloads = [vec![b'1'; 30_000], b"2".to_vec(), b"3".to_vec()];
     let held = payloads.clone().map(|payload| message().in_order_of("held").payload(payload));
-    let ids = relayed.send(held.into_iter().chain(numbered(0..100, 20))).await;
-    relayed.until_sent(100, 0).await;
-    let large = relayed.until_said(Which::Waiting, &ids[0], "max.message.bytes").await;
+    let ids = test_relay.send(held.into_iter().chain(numbered(0..100, 20))).await;
+    test_relay.until_sent(100, 0).await;
+    let large = test_relay.until_error(Which::Waiting, &ids[0], "max.message.bytes").await;
     assert!(large.history.failures > 0);
     assert_in_order(read(&topic), 100, 20);
 
     let more = AlterConfig::new(ResourceSpecifier::Topic(&topic.name)).set("max.message.bytes", "100000");
     topic.admin().unwrap().alter_configs([&more], &options()).await.unwrap().remove(0).unwrap();
-    relayed.until_sent(103, 0).await;
+    test_relay.until_sent(103, 0).await;
     let mut rest: Vec<_> = read(&topic).into_iter().filter(|(id, _)| ids[..3].contains(id)).collect();
     rest.dedup();
     assert!(rest.into_iter().map(|(_, payload)| payload).eq(payloads));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_a_refused_batch_only_the_culprit_is_charged() {
-    let test = "of_a_refused_batch_only_the_culprit_is_charged";
+async fn rejected_batch_counts_an_attempt_only_for_the_invalid_record() {
+    let test = "rejected_batch_counts_an_attempt_only_for_the_invalid_record";
     let settings = [("max.message.bytes", "20000"), ("cleanup.policy", "compact")];
     let Some(topic) = Topic::for_test(test, 1, &settings).await.unwrap() else { return };
-    let relayed = relay(topic.client(), &topic.name, strict());
+    let test_relay = relay(topic.client(), &topic.name, single_attempt());
     let large = message().key("large").payload(vec![0; 30_000]);
-    let large = relayed.send(numbered(0..50, 50).chain([large])).await.remove(50);
-    relayed.until_sent(50, 1).await;
-    let keyless = relayed.send(numbered(50..100, 50).chain([message()])).await.remove(50);
-    relayed.until_sent(100, 2).await;
-    relayed.until_said(Which::Dead, &large, "30000 bytes it is too large").await;
-    relayed.until_said(Which::Dead, &keyless, "without a key").await;
-    relayed.until_said(Which::Dead, &keyless, "cleanup.policy").await;
+    let large = test_relay.send(numbered(0..50, 50).chain([large])).await.remove(50);
+    test_relay.until_sent(50, 1).await;
+    let keyless = test_relay.send(numbered(50..100, 50).chain([message()])).await.remove(50);
+    test_relay.until_sent(100, 2).await;
+    test_relay.until_error(Which::Dead, &large, "30000 bytes it is too large").await;
+    test_relay.until_error(Which::Dead, &keyless, "without a key").await;
+    test_relay.until_error(Which::Dead, &keyless, "cleanup.policy").await;
     assert_in_order(read(&topic), 100, 50);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_topic_is_named_and_charges_nobody() {
-    let test = "a_missing_topic_is_named_and_charges_nobody";
+async fn missing_topic_is_reported_and_counts_no_attempt() {
+    let test = "missing_topic_is_reported_and_counts_no_attempt";
     let Some(mut topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     topic.name.push_str("-later");
-    let relayed = relay(topic.client(), &topic.name, strict());
-    relayed.send(numbered(0..2000, 100)).await;
-    relayed.until_down(&format!("there is no topic {}", topic.name)).await;
+    let test_relay = relay(topic.client(), &topic.name, single_attempt());
+    test_relay.send(numbered(0..2000, 100)).await;
+    test_relay.until_down(&format!("there is no topic {}", topic.name)).await;
     topic.make(&[]).await.unwrap();
-    relayed.until_sent(2000, 0).await;
-    relayed.until_healthy().await;
+    test_relay.until_sent(2000, 0).await;
+    test_relay.until_healthy().await;
     assert_in_order(read(&topic), 2000, 100);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_rights_and_a_broker_that_is_away_are_named_and_charge_nobody() {
-    let test = "no_rights_and_a_broker_that_is_away_are_named_and_charge_nobody";
+async fn missing_acl_and_unavailable_broker_are_reported_and_count_no_attempt() {
+    let test = "missing_acl_and_unavailable_broker_are_reported_and_count_no_attempt";
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
@@ -165,24 +165,24 @@ async fn no_rights_and_a_broker_that_is_away_are_named_and_charge_nobody() {
     let address = broker.proxy.address();
     let topic = Topic::create(address.to_string(), "away", 1, &[]).await.unwrap();
     Resource::Topic(&topic.name).show_only(address).unwrap();
-    let relayed = relay(topic.client(), &topic.name, strict());
-    relayed.send(numbered(0..3000, 30)).await;
-    relayed.until_down("may not write").await;
+    let test_relay = relay(topic.client(), &topic.name, single_attempt());
+    test_relay.send(numbered(0..3000, 30)).await;
+    test_relay.until_down("may not write").await;
     Resource::Topic(&topic.name).open(address).unwrap();
-    relayed.until_sent(100, 0).await;
+    test_relay.until_sent(100, 0).await;
 
     broker.proxy.down();
-    relayed.send(numbered(3000..3030, 30)).await;
-    relayed.until_down(&address.to_string()).await;
+    test_relay.send(numbered(3000..3030, 30)).await;
+    test_relay.until_down(&address.to_string()).await;
     broker.proxy.resume();
-    relayed.until_sent(3030, 0).await;
-    relayed.until_healthy().await;
+    test_relay.until_sent(3030, 0).await;
+    test_relay.until_healthy().await;
     assert_in_order(read(&topic), 3030, 30);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_login_is_named_and_the_password_asked_for_again() {
-    let test = "a_refused_login_is_named_and_the_password_asked_for_again";
+async fn refused_login_is_reported_and_the_password_is_fetched_again() {
+    let test = "refused_login_is_reported_and_the_password_is_fetched_again";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let asked = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&asked);
@@ -194,32 +194,32 @@ async fn a_refused_login_is_named_and_the_password_asked_for_again() {
     let mut client = topic.client();
     client.set("security.protocol", "SASL_PLAINTEXT").set("sasl.mechanism", "PLAIN");
     let builder = KafkaDestination::builder(client, &topic.name).user("app").password(password);
-    let relayed = Relayed::start(builder.policy(strict()).build().unwrap());
-    relayed.send(numbered(0..100, 100)).await;
-    assert!(!relayed.until_down("do not accept each other").await.contains("hush"));
+    let test_relay = TestRelay::start(builder.policy(single_attempt()).build().unwrap());
+    test_relay.send(numbered(0..100, 100)).await;
+    assert!(!test_relay.until_down("do not accept each other").await.contains("hush"));
     until("a second question", || Ok(asked.load(Ordering::SeqCst) > 1)).await.unwrap();
     assert!(asked.load(Ordering::SeqCst) < 100, "it was asked for each message");
-    assert_eq!(relayed.sent(), 0);
+    assert_eq!(test_relay.sent(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_producer_that_has_failed_for_good_is_replaced() {
+async fn producer_with_a_fatal_error_is_replaced() {
     let cluster = MockCluster::new(1).unwrap();
     cluster.create_topic("t", 1, 1).unwrap();
     let fatal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_CLUSTER_AUTHORIZATION_FAILED;
     cluster.request_errors(RDKafkaApiKey::InitProducerId, &[fatal; 1000]);
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", cluster.bootstrap_servers());
-    let relayed = relay(client, "t", strict());
-    relayed.send(numbered(0..10, 5)).await;
-    assert!(relayed.until_down("a new one is made").await.contains("Cluster authorization failed"));
-    assert!(!relayed.is_delivering());
+    let test_relay = relay(client, "t", single_attempt());
+    test_relay.send(numbered(0..10, 5)).await;
+    assert!(test_relay.until_down("a new one is made").await.contains("Cluster authorization failed"));
+    assert!(!test_relay.is_delivering());
     cluster.clear_request_errors(RDKafkaApiKey::InitProducerId);
-    relayed.until_sent(10, 0).await;
+    test_relay.until_sent(10, 0).await;
 }
 
 #[test]
-fn a_wrong_setting_of_a_destination_is_named() {
+fn invalid_destination_setting_is_named_in_the_error() {
     let with = |field: &str, value: &str, topic: &str| {
         let mut client = ClientConfig::new();
         client.set("test.mock.num.brokers", "1").set(field, value);
@@ -235,13 +235,13 @@ fn a_wrong_setting_of_a_destination_is_named() {
         ("max.in.flight", "6"),
         ("sasl.passwort", "hush"),
     ] {
-        let said = with(field, value, "t").build().unwrap_err().to_string();
-        assert!(said.contains(field) && !said.contains("hush"), "{said}");
+        let message = with(field, value, "t").build().unwrap_err().to_string();
+        assert!(message.contains(field) && !message.contains("hush"), "{said}");
     }
     assert!(with("acks", "all", "a b").build().unwrap_err().to_string().starts_with("topic must"));
-    let hasty = DeliveryPolicy { time_limit: Duration::from_secs(1), ..strict() };
+    let too_short = DeliveryPolicy { time_limit: Duration::from_secs(1), ..single_attempt() };
     assert!(
-        with("acks", "all", "t").policy(hasty).build().unwrap_err().to_string().starts_with("time_limit")
+        with("acks", "all", "t").policy(too_short).build().unwrap_err().to_string().starts_with("time_limit")
     );
     let builder = with("sasl.password", "hush", "t");
     assert!(!format!("{builder:?} {:?}", builder.clone().build().unwrap()).contains("hush"));

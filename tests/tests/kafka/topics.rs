@@ -20,14 +20,14 @@ fn by_header(topic: &Topic) -> (Running, Runs) {
 }
 
 #[tokio::test]
-async fn scenario_13_the_holes_of_a_compacted_topic_are_passed() {
+async fn commits_pass_the_gaps_of_a_compacted_topic() {
     let settings = [
         ("cleanup.policy", "compact"),
         ("min.cleanable.dirty.ratio", "0.01"),
         ("segment.ms", "200"),
         ("delete.retention.ms", "0"),
     ];
-    let test = "scenario_13_the_holes_of_a_compacted_topic_are_passed";
+    let test = "commits_pass_the_gaps_of_a_compacted_topic";
     let Some(topic) = Topic::for_test(test, 1, &settings).await.unwrap() else { return };
     // One batch a send, so that a segment can end between them.
     let mut sent = 0;
@@ -56,8 +56,8 @@ async fn scenario_13_the_holes_of_a_compacted_topic_are_passed() {
 }
 
 #[tokio::test]
-async fn scenario_13_aborted_transactions_are_not_seen_and_markers_are_passed() {
-    let test = "scenario_13_aborted_transactions_are_not_seen_and_markers_are_passed";
+async fn aborted_records_are_not_delivered_and_commits_pass_transaction_markers() {
+    let test = "aborted_records_are_not_delivered_and_commits_pass_transaction_markers";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let mut client = topic.client();
     client.set("transactional.id", &topic.name);
@@ -96,8 +96,8 @@ async fn scenario_13_aborted_transactions_are_not_seen_and_markers_are_passed() 
 }
 
 #[tokio::test]
-async fn partitions_that_are_added_are_read_from_their_beginning() {
-    let test = "partitions_that_are_added_are_read_from_their_beginning";
+async fn added_partitions_are_read_from_their_start() {
+    let test = "added_partitions_are_read_from_their_start";
     let Some(mut topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     topic.produce(0..10).unwrap();
     let (worker, runs) = by_header(&topic);
@@ -135,8 +135,8 @@ async fn delete_before(topic: &Topic, offset: i64) {
 }
 
 #[tokio::test]
-async fn scenario_12_a_committed_offset_below_the_log_start() {
-    let test = "scenario_12_a_committed_offset_below_the_log_start";
+async fn committed_offset_below_the_log_start_resets_to_the_start() {
+    let test = "committed_offset_below_the_log_start_resets_to_the_start";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     topic.produce(0..10).unwrap();
     let (worker, _) = by_header(&topic);
@@ -159,8 +159,8 @@ async fn scenario_12_a_committed_offset_below_the_log_start() {
 
 /// The new topic has more messages than the old one, so that an offset of the old one lies within it.
 #[tokio::test]
-async fn a_topic_that_was_seen_to_go_is_read_from_the_beginning_of_the_next_one() {
-    let test = "a_topic_that_was_seen_to_go_is_read_from_the_beginning_of_the_next_one";
+async fn topic_recreated_after_its_deletion_was_noticed_is_read_from_its_start() {
+    let test = "topic_recreated_after_its_deletion_was_noticed_is_read_from_its_start";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     topic.produce(0..20).unwrap();
     let (worker, runs) = by_header(&topic);
@@ -176,8 +176,8 @@ async fn a_topic_that_was_seen_to_go_is_read_from_the_beginning_of_the_next_one(
 }
 
 #[tokio::test]
-async fn a_topic_that_is_made_again_while_no_member_runs_is_read_from_its_beginning() {
-    let test = "a_topic_that_is_made_again_while_no_member_runs_is_read_from_its_beginning";
+async fn topic_recreated_while_no_member_runs_is_read_from_its_start() {
+    let test = "topic_recreated_while_no_member_runs_is_read_from_its_start";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     topic.produce(0..20).unwrap();
     let (worker, _) = by_header(&topic);
@@ -193,9 +193,9 @@ async fn a_topic_that_is_made_again_while_no_member_runs_is_read_from_its_beginn
 }
 
 #[tokio::test]
-async fn messages_of_one_mebibyte_come_through() {
+async fn messages_of_one_mebibyte_are_consumed() {
     let settings = [("max.message.bytes", "2000000"), ("segment.bytes", "16000000")];
-    let test = "messages_of_one_mebibyte_come_through";
+    let test = "messages_of_one_mebibyte_are_consumed";
     let Some(topic) = Topic::for_test(test, 2, &settings).await.unwrap() else { return };
     let more = "x".repeat(1 << 20);
     topic.produce_with(&topic.client(), 0..40, &more).unwrap();
@@ -216,8 +216,8 @@ async fn messages_of_one_mebibyte_come_through() {
 }
 
 #[tokio::test]
-async fn compressed_messages_come_through() {
-    let test = "compressed_messages_come_through";
+async fn gzip_snappy_and_lz4_messages_are_consumed() {
+    let test = "gzip_snappy_and_lz4_messages_are_consumed";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let codecs = ["gzip", "snappy", "lz4"];
     for (turn, codec) in codecs.iter().enumerate() {
@@ -233,8 +233,8 @@ async fn compressed_messages_come_through() {
 
 /// Beside one that is, and for longer than the client speaks of it.
 #[tokio::test]
-async fn a_topic_that_is_not_there_is_said_until_it_is() {
-    let test = "a_topic_that_is_not_there_is_said_until_it_is";
+async fn missing_topic_is_reported_until_it_is_created() {
+    let test = "missing_topic_is_reported_until_it_is_created";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let missing = Topic::create(topic.brokers.clone(), test, 1, &[]).await.unwrap();
     missing.admin().unwrap().delete_topics(&[&missing.name], &options()).await.unwrap();
@@ -244,8 +244,8 @@ async fn a_topic_that_is_not_there_is_said_until_it_is() {
     let identify = Identify::default().shared_across_origins();
     let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
     worker.until_committed(&topic, &[10]).await.unwrap();
-    let said = worker.until_degraded(&missing.name).await.unwrap();
-    println!("{said}");
+    let message = worker.until_degraded(&missing.name).await.unwrap();
+    println!("{message}");
     // What works says nothing of what does not.
     topic.produce(10..20).unwrap();
     worker.until_committed(&topic, &[20]).await.unwrap();
@@ -260,8 +260,8 @@ async fn a_topic_that_is_not_there_is_said_until_it_is() {
 
 /// By itself the client would look again after five minutes.
 #[tokio::test]
-async fn a_topic_that_is_made_late_is_read_soon_and_said_until_then() {
-    let test = "a_topic_that_is_made_late_is_read_soon_and_said_until_then";
+async fn missing_topic_is_found_with_the_default_metadata_refresh() {
+    let test = "missing_topic_is_found_with_the_default_metadata_refresh";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let missing = Topic::create(topic.brokers.clone(), test, 1, &[]).await.unwrap();
     missing.admin().unwrap().delete_topics(&[&missing.name], &options()).await.unwrap();
@@ -299,16 +299,16 @@ async fn pattern_without_a_match_is_reported_until_a_topic_matches() {
 
 /// The letters' own topic has a name that the pattern likes.
 #[tokio::test]
-async fn letters_that_a_pattern_finds_are_not_consumed() {
-    let test = "letters_that_a_pattern_finds_are_not_consumed";
+async fn pattern_subscription_excludes_the_dead_letter_topic() {
+    let test = "pattern_subscription_excludes_the_dead_letter_topic";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let letters = topic.dead_letters().await.unwrap();
-    let worker = of_pattern(&topic, None);
+    let dead_letters = topic.dead_letters().await.unwrap();
+    let worker = start_with_pattern(&topic, None);
     let no_id = Special { payload: Some(b"no id"), ..Special::default() };
     for sent in 1..=3 {
         topic.send(std::slice::from_ref(&no_id)).unwrap();
         worker.until_committed(&topic, &[sent]).await.unwrap();
-        assert_eq!(topic.read(&letters).unwrap().len(), sent);
+        assert_eq!(topic.read(&dead_letters).unwrap().len(), sent);
     }
     assert!(worker.worker().health().read().ready, "{:?}", worker.worker().health().read());
     assert_eq!(worker.stop().await.unwrap().received, 3);
@@ -316,20 +316,20 @@ async fn letters_that_a_pattern_finds_are_not_consumed() {
 
 /// They can't be left out here: another topic of letters is consumed by its name.
 #[tokio::test]
-async fn letters_that_a_pattern_finds_do_not_become_letters_again() {
-    let test = "letters_that_a_pattern_finds_do_not_become_letters_again";
+async fn dead_letters_matched_by_a_pattern_are_not_dead_lettered_again() {
+    let test = "dead_letters_matched_by_a_pattern_are_not_dead_lettered_again";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let letters = topic.dead_letters().await.unwrap();
+    let dead_letters = topic.dead_letters().await.unwrap();
     let other = Topic::create(topic.brokers.clone(), "another", 1, &[]).await.unwrap();
     topic.send(&[Special { payload: Some(b"no id"), ..Special::default() }]).unwrap();
-    let worker = of_pattern(&topic, Some(other.dead_letters().await.unwrap()));
+    let worker = start_with_pattern(&topic, Some(other.dead_letters().await.unwrap()));
     worker.until_degraded("leave it out of the pattern").await.unwrap();
     worker.until_committed(&topic, &[1]).await.unwrap();
-    assert_eq!(topic.read(&letters).unwrap().len(), 1);
+    assert_eq!(topic.read(&dead_letters).unwrap().len(), 1);
     worker.stop().await.unwrap();
 }
 
-fn of_pattern(topic: &Topic, by_name: Option<String>) -> Running {
+fn start_with_pattern(topic: &Topic, by_name: Option<String>) -> Running {
     let topics = std::iter::once(format!("^{}.*", topic.name)).chain(by_name);
     let config = KafkaConfig::builder(topic.member()).topics(topics).drain(Duration::from_secs(3));
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));

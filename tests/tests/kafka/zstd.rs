@@ -8,13 +8,13 @@ async fn compress(topic: &Topic, codec: &str) {
     use einmal_tests::kafka::options;
     use rdkafka::admin::{AlterConfig, ResourceSpecifier};
     let change = AlterConfig::new(ResourceSpecifier::Topic(&topic.name)).set("compression.type", codec);
-    let answers = topic.admin().unwrap().alter_configs([&change], &options()).await.unwrap();
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    let results = topic.admin().unwrap().alter_configs([&change], &options()).await.unwrap();
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
 }
 
 #[tokio::test]
-async fn zstd_comes_through_with_its_feature() {
-    let test = "zstd_comes_through_with_its_feature";
+async fn zstd_messages_are_consumed_with_the_feature() {
+    let test = "zstd_messages_are_consumed_with_the_feature";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let mut client = topic.client();
     client.set("compression.type", "zstd").set("linger.ms", "20");

@@ -8,20 +8,20 @@ use crate::support::{Cluster, id, offset, until};
 
 /// One cluster, many groups.
 #[tokio::test]
-async fn only_what_is_settled_is_committed() {
+async fn only_settled_offsets_are_committed() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
     tokio::join!(
-        scenario_10_nothing_settled_nothing_committed(&cluster),
-        scenario_11_a_stalled_message_holds_the_offset(&cluster),
-        scenario_16_what_runs_when_the_partition_goes_may_end_and_is_committed(&cluster),
-        scenario_17_settles_pending_at_the_stop(&cluster),
-        one_settled_of_twenty_one_then_dropped(&cluster),
-        given_back_it_is_offered_again_in_order(&cluster),
+        nothing_is_committed_if_nothing_is_settled(&cluster),
+        stalled_message_holds_back_the_offset(&cluster),
+        deliveries_settled_during_a_revocation_are_committed(&cluster),
+        close_commits_the_pending_offsets(&cluster),
+        dropped_consumer_commits_no_unsettled_offset(&cluster),
+        dropped_deliveries_are_redelivered_in_order(&cluster),
     );
 }
 
-async fn scenario_10_nothing_settled_nothing_committed(cluster: &Cluster) {
+async fn nothing_is_committed_if_nothing_is_settled(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("g10"));
     let taken = member.take(21).await;
     assert_eq!(taken.iter().map(offset).collect::<Vec<_>>(), (0..21).collect::<Vec<_>>());
@@ -34,7 +34,7 @@ async fn scenario_10_nothing_settled_nothing_committed(cluster: &Cluster) {
     member.close().await;
 }
 
-async fn scenario_11_a_stalled_message_holds_the_offset(cluster: &Cluster) {
+async fn stalled_message_holds_back_the_offset(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("g11"));
     let mut taken = member.take(21).await;
     let stalled = taken.remove(10);
@@ -57,7 +57,7 @@ async fn scenario_11_a_stalled_message_holds_the_offset(cluster: &Cluster) {
     assert_eq!(cluster.committed("g11", 1).get(&0), Some(&21));
 }
 
-async fn scenario_16_what_runs_when_the_partition_goes_may_end_and_is_committed(cluster: &Cluster) {
+async fn deliveries_settled_during_a_revocation_are_committed(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("g16"));
     let mut taken = member.take(21).await;
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
@@ -75,7 +75,7 @@ async fn scenario_16_what_runs_when_the_partition_goes_may_end_and_is_committed(
     assert_eq!(cluster.committed("g16", 1).get(&0), Some(&10));
 }
 
-async fn scenario_17_settles_pending_at_the_stop(cluster: &Cluster) {
+async fn close_commits_the_pending_offsets(cluster: &Cluster) {
     // No commit is due before the stop, so that all of it is left to the last one.
     let config = cluster.config("g17").commit_every(Duration::from_secs(60));
     let mut member = cluster.start(config);
@@ -92,7 +92,7 @@ async fn scenario_17_settles_pending_at_the_stop(cluster: &Cluster) {
 }
 
 /// A client that is dropped polls on, and throws away what it gets. None of it may be committed.
-async fn one_settled_of_twenty_one_then_dropped(cluster: &Cluster) {
+async fn dropped_consumer_commits_no_unsettled_offset(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("drop"));
     let first = member.next().await;
     assert_eq!(id(&first.delivery), "0:0");
@@ -108,7 +108,7 @@ async fn one_settled_of_twenty_one_then_dropped(cluster: &Cluster) {
     member.close().await;
 }
 
-async fn given_back_it_is_offered_again_in_order(cluster: &Cluster) {
+async fn dropped_deliveries_are_redelivered_in_order(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("back"));
     let mut taken = member.take(8).await;
     // 0 is done, 1 comes back while 2 and 3 run on and 4 to 7 are done.
@@ -146,7 +146,7 @@ async fn given_back_it_is_offered_again_in_order(cluster: &Cluster) {
 
 /// A loop of one's own that gives back what it can't do now: the partition's order holds.
 #[tokio::test]
-async fn what_was_given_back_comes_again_before_what_is_behind_it() {
+async fn dropped_delivery_is_redelivered_before_later_messages() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
     let mut member = cluster.start(cluster.config("given-back"));

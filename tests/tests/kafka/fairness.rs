@@ -11,10 +11,10 @@ use einmal_tests::kafka_worker::Running;
 
 /// The client gives out what it has fetched in the order in which it came: thousands of one partition in a row.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backlog_is_worked_off_in_all_partitions_at_the_same_pace() {
+async fn backlog_is_processed_at_a_similar_rate_in_all_partitions() {
     const PARTITIONS: usize = 6;
     const EACH: usize = 10_000;
-    let test = "a_backlog_is_worked_off_in_all_partitions_at_the_same_pace";
+    let test = "backlog_is_processed_at_a_similar_rate_in_all_partitions";
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
     topic.produce(0..PARTITIONS * EACH).unwrap();
     let ran = Arc::new(Mutex::new([0_usize; PARTITIONS]));
@@ -41,6 +41,6 @@ async fn a_backlog_is_worked_off_in_all_partitions_at_the_same_pace() {
     running.until("9,000 runs", || Ok(all().iter().sum::<usize>() >= 9_000)).await.unwrap();
     let ran = all();
     running.stop().await.unwrap();
-    let (least, most) = (ran.iter().min().unwrap(), ran.iter().max().unwrap());
-    assert!(least * 2 > *most, "{ran:?}");
+    let (min, max) = (ran.iter().min().unwrap(), ran.iter().max().unwrap());
+    assert!(min * 2 > *max, "{ran:?}");
 }

@@ -9,10 +9,10 @@ use einmal_tests::running::{Running, Runs};
 use einmal_tests::trial::Trial;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_10_while_the_store_is_down_nothing_is_acknowledged_and_intake_pauses() {
+async fn worker_acks_nothing_and_applies_backpressure_while_the_store_is_down() {
     const MESSAGES: usize = 10_000;
     const PREFETCH: usize = 256;
-    let test = "scenario_10_while_the_store_is_down_nothing_is_acknowledged_and_intake_pauses";
+    let test = "worker_acks_nothing_and_applies_backpressure_while_the_store_is_down";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         queue.publish(0..MESSAGES).await.unwrap();
@@ -31,18 +31,18 @@ async fn scenario_10_while_the_store_is_down_nothing_is_acknowledged_and_intake_
         };
         let config = queue.config().prefetch(u16::try_from(PREFETCH).unwrap());
         let running = Running::start(queue.worker(config).unwrap().build(store, handler).unwrap());
-        let answered = || {
+        let finished = || {
             let summary = running.worker().summary();
             summary.received - summary.in_flight
         };
-        running.until("some answers", || Ok(answered() > 400)).await.unwrap();
+        running.until("some answers", || Ok(finished() > 400)).await.unwrap();
 
         faults.down(true);
         let health = running.worker().health();
         running.until("a word that the store is down", || Ok(!health.read().ready)).await.unwrap();
         let failed = faults.total();
         running.until("some more tries", || Ok(faults.total() > failed + 20)).await.unwrap();
-        let settled = answered();
+        let settled = finished();
         // All that is neither answered nor with the worker. The last acknowledgements are on their way yet.
         let waiting = MESSAGES - usize::try_from(settled).unwrap() - PREFETCH;
         queue.until_count(&queue.name, waiting).await.unwrap();
@@ -50,7 +50,7 @@ async fn scenario_10_while_the_store_is_down_nothing_is_acknowledged_and_intake_
         running.until("many more tries", || Ok(faults.total() > failed + 200)).await.unwrap();
         // One was waited for before the store went down.
         assert!(running.worker().summary().received <= received + 1, "intake pauses");
-        assert_eq!(answered(), settled, "nothing is settled");
+        assert_eq!(finished(), settled, "nothing is settled");
         queue.until_count(&queue.name, waiting).await.unwrap();
         assert!(waiting > 0, "the store went down too late");
 

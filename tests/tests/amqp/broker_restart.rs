@@ -9,7 +9,7 @@ use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::running::{Running, Runs};
 use rustix::process::Signal;
 
-async fn comes_back(test: &str, release: Release, version: &str) {
+async fn restarts_with_its_messages(test: &str, release: Release, version: &str) {
     let broker = OwnBroker::for_test(test, release, "consumer_timeout = 60000").await.unwrap();
     let Some(mut broker) = broker else { return };
     let queue = Queue::on(broker.address(), test, Queues::quorum()).await.unwrap();
@@ -28,11 +28,11 @@ async fn comes_back(test: &str, release: Release, version: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_broker_comes_back_with_its_messages() {
-    comes_back("a_killed_broker_comes_back_with_its_messages", Release::System, "").await;
+async fn killed_broker_restarts_with_its_messages() {
+    restarts_with_its_messages("killed_broker_restarts_with_its_messages", Release::System, "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_rabbitmq_4_comes_back_with_its_messages() {
-    comes_back("a_killed_rabbitmq_4_comes_back_with_its_messages", Release::Four, "4.2").await;
+async fn killed_rabbitmq_4_restarts_with_its_messages() {
+    restarts_with_its_messages("killed_rabbitmq_4_restarts_with_its_messages", Release::Four, "4.2").await;
 }

@@ -18,7 +18,7 @@ const OUT: &str = "out";
 pub(crate) const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 /// One charge makes a dead letter, so that none goes unseen.
-pub(crate) fn strict() -> DeliveryPolicy {
+pub(crate) fn single_attempt() -> DeliveryPolicy {
     let backoff =
         Backoff { initial: Duration::from_millis(50), factor: 2.0, max: Duration::from_millis(400) };
     DeliveryPolicy {
@@ -29,8 +29,8 @@ pub(crate) fn strict() -> DeliveryPolicy {
     }
 }
 
-pub(crate) fn patient() -> DeliveryPolicy {
-    DeliveryPolicy { max_attempts: u32::MAX, ..strict() }
+pub(crate) fn unlimited_attempts() -> DeliveryPolicy {
+    DeliveryPolicy { max_attempts: u32::MAX, ..single_attempt() }
 }
 
 pub(crate) fn message() -> Message {
@@ -53,13 +53,13 @@ pub(crate) fn assert_in_order(read: impl IntoIterator<Item = (String, Vec<u8>)>,
     assert_eq!(by_key, (0..keys).map(|key| (key, (key..all).step_by(keys).collect())).collect());
 }
 
-pub(crate) struct Relayed {
+pub(crate) struct TestRelay {
     store: Arc<MemoryStore>,
     relay: Arc<Relay>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Relayed {
+impl TestRelay {
     pub(crate) fn start(destination: impl Destination) -> Self {
         let store = Arc::new(MemoryStore::default());
         let relay =
@@ -102,12 +102,12 @@ impl Relayed {
         }
     }
 
-    /// Waits until the health says `words`, and gives its whole sentence.
-    pub(crate) async fn until_down(&self, words: &str) -> String {
-        let said = || self.relay.health().read().reasons.into_iter().find(|reason| reason.contains(words));
+    /// Waits until the health says `expected`, and gives its whole sentence.
+    pub(crate) async fn until_down(&self, expected: &str) -> String {
+        let message = || self.relay.health().read().reasons.into_iter().find(|reason| reason.contains(expected));
         let mut found = None;
-        let waited = until(words, || {
-            found = said();
+        let waited = until(expected, || {
+            found = message();
             Ok(found.is_some())
         });
         waited.await.unwrap_or_else(|error| panic!("{error}: {:?}", self.relay.health().read()));
@@ -129,11 +129,11 @@ impl Relayed {
         self.store.queue().unwrap().list(&queue, which, None, 1000).await.unwrap().entries
     }
 
-    /// Waits until the store says `words` of the message with this id.
-    pub(crate) async fn until_said(&self, which: Which, id: &str, words: &str) -> Listed {
+    /// Waits until the store says `expected` of the message with this id.
+    pub(crate) async fn until_error(&self, which: Which, id: &str, expected: &str) -> Listed {
         let is_it = |listed: &Listed| {
             listed.id.to_string() == id
-                && listed.history.last_error.as_ref().is_some_and(|why| why.contains(words))
+                && listed.history.last_error.as_ref().is_some_and(|error| error.contains(expected))
         };
         let found = async {
             loop {
@@ -145,7 +145,7 @@ impl Relayed {
         };
         match tokio::time::timeout(PATIENCE, found).await {
             Ok(listed) => listed,
-            Err(_) => panic!("no word of {words:?}: {:?}", self.list(which).await),
+            Err(_) => panic!("no word of {expected:?}: {:?}", self.list(which).await),
         }
     }
 }

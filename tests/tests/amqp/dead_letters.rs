@@ -22,38 +22,38 @@ use lapin::types::{AMQPValue, FieldTable};
 /// By itself the client mixes up which of many messages under way was returned: some of those that nobody kept look
 /// kept.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_22_of_many_letters_at_once_each_that_has_no_queue_is_reported() {
-    const LETTERS: usize = 2_000;
-    let test = "scenario_22_of_many_letters_at_once_each_that_has_no_queue_is_reported";
+async fn each_unroutable_dead_letter_fails_among_concurrent_publishes() {
+    const DEAD_LETTERS: usize = 2_000;
+    let test = "each_unroutable_dead_letter_fails_among_concurrent_publishes";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         // Of a queue `nowhere`, the letters have none.
         let config = AmqpConfig::builder(&queue.address, "consumed").build().unwrap();
-        let letters = AmqpDeadLetters::new(&config, DeadLetterQueue::default()).unwrap();
+        let dead_letters = AmqpDeadLetters::new(&config, DeadLetterQueue::default()).unwrap();
         let publish = |number: usize| {
             let source =
                 if number.is_multiple_of(2) { queue.name.clone() } else { format!("nowhere-{}", queue.name) };
             let delivery = Delivery::new(Position::in_queue(source), Some(number.to_string().into()));
             let at = Timestamp::from_micros(1);
-            letters.publish(DeadLetter::of_message(delivery, DeadLetterReason::Conflict, at))
+            dead_letters.publish(DeadLetter::of_message(delivery, DeadLetterReason::Conflict, at))
         };
-        let published = join_all((0..LETTERS).map(publish)).await;
+        let published = join_all((0..DEAD_LETTERS).map(publish)).await;
         for (number, published) in published.iter().enumerate() {
             assert_eq!(published.is_ok(), number % 2 == 0, "{number}: {published:?}");
         }
         let problem = published[1].as_ref().unwrap_err().to_string();
         assert!(problem.contains("no queue"), "{problem}");
-        let kept: HashSet<_> =
-            queue.take(&queue.dead_letters()).await.unwrap().into_iter().map(|letter| letter.data).collect();
-        assert_eq!(kept, (0..LETTERS).step_by(2).map(|number| number.to_string().into_bytes()).collect());
+        let arrived: HashSet<_> =
+            queue.take(&queue.dead_letters()).await.unwrap().into_iter().map(|dead_letter| dead_letter.data).collect();
+        assert_eq!(arrived, (0..DEAD_LETTERS).step_by(2).map(|number| number.to_string().into_bytes()).collect());
     }
 }
 
 /// Killed again and again around the publishing of a letter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_36b_killed_around_the_publish_each_letter_arrives_and_nothing_runs_again() {
+async fn worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run() {
     const MESSAGES: usize = 1_000;
-    let test = "scenario_36b_killed_around_the_publish_each_letter_arrives_and_nothing_runs_again";
+    let test = "worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run";
     for (kind, point) in KINDS.into_iter().zip(Point::OF_LETTERS) {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         queue.publish(0..MESSAGES).await.unwrap();
@@ -74,10 +74,10 @@ async fn scenario_36b_killed_around_the_publish_each_letter_arrives_and_nothing_
         let expected: HashSet<_> = (0..MESSAGES).map(id_of).filter(|id| is_rejected(id)).collect();
         let mut of: HashMap<String, HashSet<String>> = HashMap::new();
         let arrived = queue.take(&queue.dead_letters()).await.unwrap();
-        for letter in &arrived {
-            assert_eq!(header(letter, "einmal-reason").unwrap(), "rejected");
-            let id = header(letter, "einmal-id").unwrap();
-            of.entry(id).or_default().insert(header(letter, "einmal-letter-id").unwrap());
+        for dead_letter in &arrived {
+            assert_eq!(header(dead_letter, "einmal-reason").unwrap(), "rejected");
+            let id = header(dead_letter, "einmal-id").unwrap();
+            of.entry(id).or_default().insert(header(dead_letter, "einmal-letter-id").unwrap());
         }
         assert_eq!(of.keys().cloned().collect::<HashSet<_>>(), expected, "exactly those, {point:?}");
         assert!(of.values().all(|ids| ids.len() == 1), "each under one id: {of:?}");
@@ -97,8 +97,8 @@ async fn scenario_36b_killed_around_the_publish_each_letter_arrives_and_nothing_
 
 /// No JSON, with properties and headers of every type.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_37_and_38_what_does_not_parse_is_put_aside_as_it_came() {
-    let test = "scenario_37_and_38_what_does_not_parse_is_put_aside_as_it_came";
+async fn unparsable_payload_is_dead_lettered_unchanged() {
+    let test = "unparsable_payload_is_dead_lettered_unchanged";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         let garbage: Vec<u8> = (0..=255).cycle().take(1_000).collect();
@@ -144,37 +144,37 @@ async fn scenario_37_and_38_what_does_not_parse_is_put_aside_as_it_came() {
         assert_eq!(runs.once().unwrap(), ["after", "before", "empty", "garbage"]);
 
         let mut arrived = queue.take(&queue.dead_letters()).await.unwrap();
-        arrived.sort_by_key(|letter| header(letter, "einmal-id"));
+        arrived.sort_by_key(|dead_letter| header(dead_letter, "einmal-id"));
         assert_eq!(arrived.len(), 2);
         assert!(arrived[0].data.is_empty());
-        let letter = &arrived[1];
-        assert_eq!(letter.data, garbage);
-        let (kept, given) = (&letter.properties, &odd);
-        assert_eq!(kept.message_id(), given.message_id());
-        assert_eq!(kept.content_type(), given.content_type());
-        assert_eq!(kept.correlation_id(), given.correlation_id());
-        assert_eq!((kept.priority(), kept.timestamp()), (given.priority(), given.timestamp()));
-        assert_eq!((kept.expiration(), kept.user_id()), (&None, &None));
-        let table = kept.headers().as_ref().unwrap().inner();
+        let dead_letter = &arrived[1];
+        assert_eq!(dead_letter.data, garbage);
+        let (published_properties, given) = (&dead_letter.properties, &odd);
+        assert_eq!(published_properties.message_id(), given.message_id());
+        assert_eq!(published_properties.content_type(), given.content_type());
+        assert_eq!(published_properties.correlation_id(), given.correlation_id());
+        assert_eq!((published_properties.priority(), published_properties.timestamp()), (given.priority(), given.timestamp()));
+        assert_eq!((published_properties.expiration(), published_properties.user_id()), (&None, &None));
+        let table = published_properties.headers().as_ref().unwrap().inner();
         for (name, value) in headers.inner().iter().filter(|(name, _)| name.as_str() != "CC") {
             assert_eq!(table.get(name), Some(value), "{name}");
         }
         assert!(!table.contains_key("CC"));
-        let told = |name| header(letter, name).unwrap_or_else(|| panic!("no {name}"));
-        assert_eq!((told("einmal-queue"), told("einmal-scope")), (queue.name.clone(), queue.name.clone()));
+        let header_value = |name| header(dead_letter, name).unwrap_or_else(|| panic!("no {name}"));
+        assert_eq!((header_value("einmal-queue"), header_value("einmal-scope")), (queue.name.clone(), queue.name.clone()));
         assert_eq!(
-            (told("einmal-exchange"), told("einmal-routing-key")),
+            (header_value("einmal-exchange"), header_value("einmal-routing-key")),
             (String::new(), queue.name.clone())
         );
-        assert_eq!((told("einmal-reason"), told("einmal-attempts")), ("rejected".to_owned(), "1".to_owned()));
-        assert_eq!(told("einmal-sent-at"), "1700000000000000");
+        assert_eq!((header_value("einmal-reason"), header_value("einmal-attempts")), ("rejected".to_owned(), "1".to_owned()));
+        assert_eq!(header_value("einmal-sent-at"), "1700000000000000");
     }
 }
 
 /// Sent again as it lies in the queue of the dead letters, and then forced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim() {
-    let test = "scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim";
+async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
+    let test = "resent_dead_letter_runs_only_after_its_key_is_forced";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         queue.send(b"{".to_vec(), properties("order")).await.unwrap();
@@ -195,10 +195,10 @@ async fn scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim() {
         let worker = queue.worker(queue.config()).unwrap();
         let running = Running::start(worker.build(store.clone(), handler).unwrap());
         running.until_answered(1).await.unwrap();
-        let letter = queue.take(&queue.dead_letters()).await.unwrap().pop().unwrap();
+        let dead_letter = queue.take(&queue.dead_letters()).await.unwrap().pop().unwrap();
         // Not forced, it is a repeat of what has failed.
         for _ in 0..2 {
-            queue.send(letter.data.clone(), letter.properties.clone()).await.unwrap();
+            queue.send(dead_letter.data.clone(), dead_letter.properties.clone()).await.unwrap();
         }
         running.until_answered(3).await.unwrap();
         let summary = running.worker().summary();
@@ -206,14 +206,14 @@ async fn scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim() {
         // Taken from where the letters lie, it would be nowhere.
         queue.until_count(&queue.dead_letters(), 2).await.unwrap();
         for back in queue.take(&queue.dead_letters()).await.unwrap() {
-            assert_eq!((&back.data, &back.properties), (&letter.data, &letter.properties));
+            assert_eq!((&back.data, &back.properties), (&dead_letter.data, &dead_letter.properties));
         }
 
         let key = DedupKey::new(Scope::new(&queue.name).unwrap(), MessageId::new("order").unwrap());
         let before = store.get(&key).await.unwrap().unwrap();
         store.force(&key, Duration::from_secs(3_600)).await.unwrap();
         for _ in 0..2 {
-            queue.send(letter.data.clone(), letter.properties.clone()).await.unwrap();
+            queue.send(dead_letter.data.clone(), dead_letter.properties.clone()).await.unwrap();
         }
         running.until_answered(5).await.unwrap();
         let summary = running.stop().await.unwrap();
@@ -226,8 +226,8 @@ async fn scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim() {
 
 /// A text with a NUL, which the client reads and does not write, and headers that leave no room for more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_whose_properties_can_not_be_written_again_is_a_letter_all_the_same() {
-    let test = "a_message_whose_properties_can_not_be_written_again_is_a_letter_all_the_same";
+async fn message_with_unwritable_properties_is_still_dead_lettered() {
+    let test = "message_with_unwritable_properties_is_still_dead_lettered";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         let nested = [short(b"table"), b"F".to_vec(), long(&header_of(b"a\0b", b"1"))].concat();
@@ -245,6 +245,6 @@ async fn a_message_whose_properties_can_not_be_written_again_is_a_letter_all_the
         running.stop().await.unwrap();
         let arrived = queue.take(&queue.dead_letters()).await.unwrap();
         assert_eq!(arrived.len(), sent.len());
-        assert!(arrived.iter().all(|letter| letter.data == b"bad"));
+        assert!(arrived.iter().all(|dead_letter| dead_letter.data == b"bad"));
     }
 }

@@ -26,12 +26,12 @@ pub(crate) fn header(message: &OwnedMessage, name: &str) -> Option<String> {
 
 /// Killed again and again around the publishing of a letter. The one lane lets nothing else run meanwhile.
 #[tokio::test]
-async fn scenario_36b_killed_around_the_publish_each_letter_arrives_and_nothing_runs_again() {
+async fn worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run() {
     const MESSAGES: usize = 2_000;
-    let test = "scenario_36b_killed_around_the_publish_each_letter_arrives_and_nothing_runs_again";
+    let test = "worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run";
     for point in Point::OF_LETTERS {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-        let letters = topic.dead_letters().await.unwrap();
+        let dead_letters = topic.dead_letters().await.unwrap();
         topic.produce(0..MESSAGES).unwrap();
         let source = format!("{}/{}", topic.brokers, topic.name);
         let program = env!("CARGO_BIN_EXE_kill-worker");
@@ -49,11 +49,11 @@ async fn scenario_36b_killed_around_the_publish_each_letter_arrives_and_nothing_
 
         let expected: HashSet<_> = (0..MESSAGES).map(id_of).filter(|id| is_rejected(id)).collect();
         let mut of: HashMap<String, HashSet<String>> = HashMap::new();
-        let arrived = topic.read(&letters).unwrap();
-        for letter in &arrived {
-            assert_eq!(header(letter, "einmal-reason").unwrap(), "rejected");
-            let id = header(letter, "einmal-id").unwrap();
-            of.entry(id).or_default().insert(header(letter, "einmal-letter-id").unwrap());
+        let arrived = topic.read(&dead_letters).unwrap();
+        for dead_letter in &arrived {
+            assert_eq!(header(dead_letter, "einmal-reason").unwrap(), "rejected");
+            let id = header(dead_letter, "einmal-id").unwrap();
+            of.entry(id).or_default().insert(header(dead_letter, "einmal-letter-id").unwrap());
         }
         assert_eq!(of.keys().cloned().collect::<HashSet<_>>(), expected, "exactly those, {point:?}");
         assert!(of.values().all(|ids| ids.len() == 1), "each under one id: {of:?}");
@@ -73,11 +73,11 @@ async fn scenario_36b_killed_around_the_publish_each_letter_arrives_and_nothing_
 
 /// No JSON, among messages that are.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_37_and_38_what_does_not_parse_is_put_aside_as_it_came() {
-    let test = "scenario_37_and_38_what_does_not_parse_is_put_aside_as_it_came";
+async fn unparsable_payload_is_dead_lettered_unchanged() {
+    let test = "unparsable_payload_is_dead_lettered_unchanged";
     for lanes in [Lanes::Partition, Lanes::None] {
         let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
-        let letters = topic.dead_letters().await.unwrap();
+        let dead_letters = topic.dead_letters().await.unwrap();
         let garbage: Vec<u8> = (0..=255).cycle().take(1_000).collect();
         let one = |id, payload| Special { partition: 1, id: Some(id), payload, ..Special::default() };
         let headers = vec![("x", Some(&b"1"[..])), ("x", Some(b"\xff")), ("none", None)];
@@ -109,8 +109,8 @@ async fn scenario_37_and_38_what_does_not_parse_is_put_aside_as_it_came() {
         assert_eq!((summary.ran_ok, summary.ran_failed), (2, 2), "{summary:?}");
         assert_eq!(runs.once().unwrap(), ["after", "before", "garbage", "null"]);
 
-        let mut arrived = topic.read(&letters).unwrap();
-        arrived.sort_by_key(|letter| header(letter, "einmal-offset"));
+        let mut arrived = topic.read(&dead_letters).unwrap();
+        arrived.sort_by_key(|dead_letter| header(dead_letter, "einmal-offset"));
         assert_eq!(arrived.len(), 2);
         let (first, second) = (&arrived[0], &arrived[1]);
         assert_eq!((first.payload(), first.key()), (Some(&garbage[..]), Some(&b"k\0y"[..])));
@@ -120,20 +120,20 @@ async fn scenario_37_and_38_what_does_not_parse_is_put_aside_as_it_came() {
         let own =
             [("message-id", Some(&b"garbage"[..])), ("x", Some(b"1")), ("x", Some(b"\xff")), ("none", None)];
         assert_eq!(given[..4], own);
-        for (letter, id, offset) in [(first, "garbage", "1"), (second, "null", "2")] {
-            let told = |name| header(letter, name).unwrap_or_else(|| panic!("no {name}"));
-            assert_eq!(told("einmal-id"), id);
-            assert_eq!(told("einmal-scope"), topic.name);
-            assert_eq!(told("einmal-topic"), topic.name);
+        for (dead_letter, id, offset) in [(first, "garbage", "1"), (second, "null", "2")] {
+            let header_value = |name| header(dead_letter, name).unwrap_or_else(|| panic!("no {name}"));
+            assert_eq!(header_value("einmal-id"), id);
+            assert_eq!(header_value("einmal-scope"), topic.name);
+            assert_eq!(header_value("einmal-topic"), topic.name);
             assert_eq!(
-                (told("einmal-partition"), told("einmal-offset")),
+                (header_value("einmal-partition"), header_value("einmal-offset")),
                 ("1".to_owned(), offset.to_owned())
             );
             assert_eq!(
-                (told("einmal-reason"), told("einmal-attempts")),
+                (header_value("einmal-reason"), header_value("einmal-attempts")),
                 ("rejected".to_owned(), "1".to_owned())
             );
-            let at = |name| told(name).parse::<i64>().unwrap();
+            let at = |name| header_value(name).parse::<i64>().unwrap();
             assert!(
                 at("einmal-sent-at") <= at("einmal-last-at") && at("einmal-first-at") <= at("einmal-last-at")
             );
@@ -144,10 +144,10 @@ async fn scenario_37_and_38_what_does_not_parse_is_put_aside_as_it_came() {
 
 /// Sent again as it lies in the topic of the dead letters, and then forced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim() {
-    let test = "scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim";
+async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
+    let test = "resent_dead_letter_runs_only_after_its_key_is_forced";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let letters = topic.dead_letters().await.unwrap();
+    let dead_letters = topic.dead_letters().await.unwrap();
     topic.send(&[Special { id: Some("order"), payload: Some(b"{"), ..Special::default() }]).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
@@ -164,10 +164,10 @@ async fn scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim() {
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
     let running = Running::start(worker.build(store.clone(), handler).unwrap());
     running.until_committed(&topic, &[1]).await.unwrap();
-    let letter = topic.read(&letters).unwrap().pop().unwrap();
+    let dead_letter = topic.read(&dead_letters).unwrap().pop().unwrap();
     let replay = |count: usize| {
-        let headers = letter.headers().unwrap().iter().map(|header| (header.key, header.value)).collect();
-        let again = Special { payload: letter.payload(), headers, ..Special::default() };
+        let headers = dead_letter.headers().unwrap().iter().map(|header| (header.key, header.value)).collect();
+        let again = Special { payload: dead_letter.payload(), headers, ..Special::default() };
         topic.send(&vec![again; count]).unwrap();
     };
     // Not forced, it is a repeat of what has failed.
@@ -185,16 +185,16 @@ async fn scenario_24_a_dead_letter_that_is_sent_again_goes_through_the_claim() {
     assert_eq!((runs.of("order"), summary.ran_ok, summary.duplicate), (2, 1, 3), "{summary:?}");
     let after = store.get(&key).await.unwrap().unwrap();
     assert!(after.generation > before.generation, "a new operation");
-    assert_eq!(topic.read(&letters).unwrap().len(), 1, "no other letter");
+    assert_eq!(topic.read(&dead_letters).unwrap().len(), 1, "no other letter");
     store.close().await.unwrap();
 }
 
 /// It came in a batch that was compressed; and its letter has headers more.
 #[tokio::test]
-async fn a_letter_of_the_largest_message_is_compressed_to_fit() {
-    let test = "a_letter_of_the_largest_message_is_compressed_to_fit";
+async fn dead_letter_of_a_large_compressed_message_is_compressed_to_fit() {
+    let test = "dead_letter_of_a_large_compressed_message_is_compressed_to_fit";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let letters = topic.dead_letters().await.unwrap();
+    let dead_letters = topic.dead_letters().await.unwrap();
     // More than either topic takes, and less when it is compressed.
     let payload = b"no id, and three times what the topic takes. ".repeat(70_000);
     let mut client = topic.client();
@@ -208,17 +208,17 @@ async fn a_letter_of_the_largest_message_is_compressed_to_fit() {
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
     running.until_committed(&topic, &[1]).await.unwrap();
     running.stop().await.unwrap();
-    let arrived = topic.read(&letters).unwrap();
+    let arrived = topic.read(&dead_letters).unwrap();
     assert_eq!(arrived.len(), 1);
     assert!(arrived[0].payload() == Some(&payload[..]), "byte for byte");
 }
 
 /// Nothing makes it smaller. It is not cut, the health says what to do, and that helps at once.
 #[tokio::test]
-async fn a_letter_that_is_too_large_is_said_until_its_topic_takes_it() {
-    let test = "a_letter_that_is_too_large_is_said_until_its_topic_takes_it";
+async fn oversized_dead_letter_is_reported_until_its_topic_accepts_it() {
+    let test = "oversized_dead_letter_is_reported_until_its_topic_accepts_it";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let letters = topic.dead_letters().await.unwrap();
+    let dead_letters = topic.dead_letters().await.unwrap();
     // A batch of 1,048,588 bytes is taken: 88 are left for what is around the payload, and for no header.
     let mut payload = vec![0; 1_048_500];
     rand::fill(&mut payload[..]);
@@ -227,22 +227,22 @@ async fn a_letter_that_is_too_large_is_said_until_its_topic_takes_it() {
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
-    let mut alter = AlterConfig::new(ResourceSpecifier::Topic(&letters));
+    let mut alter = AlterConfig::new(ResourceSpecifier::Topic(&dead_letters));
     // The second because the test's broker begins a new segment after each mebibyte.
     for setting in ["max.message.bytes", "segment.bytes"] {
-        let ask = format!("for the topic {letters}: raise that topic's {setting}, to ");
-        let said = running.until_degraded(&ask).await.unwrap();
-        println!("{said}");
+        let advice = format!("for the topic {dead_letters}: raise that topic's {setting}, to ");
+        let message = running.until_degraded(&advice).await.unwrap();
+        println!("{message}");
         assert_eq!(topic.committed().unwrap(), [0], "owed");
         // What it asks for is enough.
-        let asked = said.split(&ask).nth(1).unwrap().split(' ').next().unwrap();
-        alter.entries.insert(setting, asked.to_owned().leak());
+        let advised_size = message.split(&advice).nth(1).unwrap().split(' ').next().unwrap();
+        alter.entries.insert(setting, advised_size.to_owned().leak());
         let altered = topic.admin().unwrap().alter_configs([&alter], &options()).await.unwrap();
         altered.into_iter().for_each(|altered| assert!(altered.is_ok(), "{altered:?}"));
     }
     running.until_committed(&topic, &[1]).await.unwrap();
     running.until("good health", || Ok(running.worker().health().read().reasons.is_empty())).await.unwrap();
     running.stop().await.unwrap();
-    let arrived = topic.read(&letters).unwrap();
+    let arrived = topic.read(&dead_letters).unwrap();
     assert!(arrived.len() == 1 && arrived[0].payload() == Some(&payload[..]), "byte for byte");
 }

@@ -6,10 +6,10 @@ use einmal::worker::{Ack, Source};
 use einmal_kafka::KafkaErrorKind;
 use rdkafka::types::{RDKafkaApiKey as Api, RDKafkaRespErr as Resp};
 
-use crate::support::{Cluster, PATIENCE, offset, until};
+use crate::support::{Cluster, TIMEOUT, offset, until};
 
 #[tokio::test]
-async fn scenario_15_a_failed_commit_is_computed_anew_and_never_sent_again_later() {
+async fn failed_commits_are_retried_and_reported_until_one_succeeds() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
     let mut member = cluster.start(cluster.config("g15").commit_trouble_after(Duration::from_secs(1)));
@@ -38,7 +38,7 @@ async fn scenario_15_a_failed_commit_is_computed_anew_and_never_sent_again_later
 
 /// More is settled between the commit that fails and the one after it, which therefore names a later offset.
 #[tokio::test]
-async fn scenario_15_what_failed_to_be_committed_is_not_committed_after_something_later() {
+async fn failed_commit_is_not_resent_after_a_later_one() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
     let mut member = cluster.start(cluster.config("later").commit_trouble_after(Duration::from_secs(1)));
@@ -56,7 +56,7 @@ async fn scenario_15_what_failed_to_be_committed_is_not_committed_after_somethin
 }
 
 #[tokio::test]
-async fn a_lost_assignment_moves_no_offset() {
+async fn settling_after_a_lost_assignment_commits_nothing() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
     let mut member = cluster.start(cluster.config("lost"));
@@ -80,7 +80,7 @@ async fn a_lost_assignment_moves_no_offset() {
 
 /// The client keeps the pause of a partition that it loses, and would never fetch from it again.
 #[tokio::test]
-async fn a_partition_that_was_lost_while_it_was_paused_goes_on_when_it_is_back() {
+async fn partition_lost_while_paused_resumes_when_it_is_reassigned() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..200);
     let config = cluster.config("lost-paused").queue(10, 1 << 20).pause_after(Duration::ZERO);
@@ -100,7 +100,7 @@ async fn a_partition_that_was_lost_while_it_was_paused_goes_on_when_it_is_back()
 }
 
 #[tokio::test]
-async fn a_fatal_error_ends_the_source_and_is_told() {
+async fn fatal_error_ends_the_source_and_is_returned_by_close() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..3);
     let mut member = cluster.start(cluster.config("fatal"));
@@ -109,7 +109,7 @@ async fn a_fatal_error_ends_the_source_and_is_told() {
     // Another member has come under this one's `group.instance.id`.
     cluster.mock.request_errors(Api::OffsetCommit, &[Resp::RD_KAFKA_RESP_ERR_FENCED_INSTANCE_ID]);
     taken.into_iter().for_each(|incoming| incoming.ack.settle());
-    let end = tokio::time::timeout(PATIENCE, member.source.next()).await.expect("an end");
+    let end = tokio::time::timeout(TIMEOUT, member.source.next()).await.expect("an end");
     assert!(end.is_none());
     assert!(lost.is_cancelled() && !member.health.read().live);
     let error = member.consumer.close().await.unwrap_err();
@@ -118,7 +118,7 @@ async fn a_fatal_error_ends_the_source_and_is_told() {
 }
 
 #[tokio::test]
-async fn with_the_broker_away_closing_keeps_its_budget_and_blocks_nobody() {
+async fn close_without_a_broker_ends_in_time_and_does_not_block_the_runtime() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
     let mut member = cluster.start(cluster.config("away").close(Duration::from_secs(2)));
@@ -151,7 +151,7 @@ async fn with_the_broker_away_closing_keeps_its_budget_and_blocks_nobody() {
 
 /// No message says that the broker is back, nor any commit.
 #[tokio::test]
-async fn a_member_without_work_is_ready_again_when_its_broker_is_back() {
+async fn idle_member_is_ready_again_when_its_broker_is_back() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..1);
     let mut member = cluster.start(cluster.config("idle"));

@@ -18,8 +18,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// A long back-off is spent with the broker, and costs no attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_waits_for_long_waits_with_the_broker() {
-    let test = "a_message_that_waits_for_long_waits_with_the_broker";
+async fn long_backoff_is_spent_in_a_delay_queue_and_counts_no_attempt() {
+    let test = "long_backoff_is_spent_in_a_delay_queue_and_counts_no_attempt";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         let sent = properties("later").with_correlation_id("c".into());
@@ -68,8 +68,8 @@ async fn a_message_that_waits_for_long_waits_with_the_broker() {
 
 /// Handled by somebody else, for longer than a copy waits here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_of_what_runs_elsewhere_is_given_back_for_later() {
-    let test = "a_copy_of_what_runs_elsewhere_is_given_back_for_later";
+async fn duplicate_of_a_message_in_progress_elsewhere_is_delayed() {
+    let test = "duplicate_of_a_message_in_progress_elsewhere_is_delayed";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         // The other one's lease does not end.
@@ -108,8 +108,8 @@ async fn a_copy_of_what_runs_elsewhere_is_given_back_for_later() {
 
 /// Nobody has made the queue for that delay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_queue_to_wait_in_a_message_waits_in_the_worker() {
-    let test = "without_a_queue_to_wait_in_a_message_waits_in_the_worker";
+async fn message_waits_in_the_worker_if_its_delay_queue_is_missing() {
+    let test = "message_waits_in_the_worker_if_its_delay_queue_is_missing";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
     queue.send(b"once".to_vec(), properties("later")).await.unwrap();
     let runs = Runs::default();
@@ -138,8 +138,8 @@ async fn without_a_queue_to_wait_in_a_message_waits_in_the_worker() {
 
 /// It would get each message back at once, and deliver it again, without end.
 #[tokio::test]
-async fn an_old_broker_is_not_trusted_with_delays_of_its_own() {
-    let test = "an_old_broker_is_not_trusted_with_delays_of_its_own";
+async fn broker_delays_are_refused_before_rabbitmq_4_3() {
+    let test = "broker_delays_are_refused_before_rabbitmq_4_3";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
     let config =
         AmqpConfig::builder(&queue.address, &queue.name).delays(Delays::by_the_broker(SECOND, SECOND * 60));
@@ -160,8 +160,8 @@ async fn an_old_broker_is_not_trusted_with_delays_of_its_own() {
 /// It was a dead letter of this very queue before, as one that had expired and was moved back. By the header that says so
 /// the broker takes a message that comes back from its delay for one that goes in circles, and loses it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_expired_here_before_comes_back_from_its_delay() {
-    let test = "a_message_that_expired_here_before_comes_back_from_its_delay";
+async fn message_with_an_old_x_death_header_returns_from_its_delay_queue() {
+    let test = "message_with_an_old_x_death_header_returns_from_its_delay_queue";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         let text = |text: &str| AMQPValue::LongString(text.into());

@@ -34,7 +34,7 @@ fn settled(trials: &[Trial]) -> HashMap<usize, Vec<u32>> {
     settled
 }
 
-async fn at_one_queue(test: &str, kind: Queues, workers: usize) {
+async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
     let Some(queue) = Queue::for_test(test, kind).await.unwrap() else { return };
     let trial = |_| {
         let program = env!("CARGO_BIN_EXE_kill-worker");
@@ -47,7 +47,7 @@ async fn at_one_queue(test: &str, kind: Queues, workers: usize) {
     let mut children: Vec<Child> = trials.iter().map(|trial| trial.spawn(None).unwrap()).collect();
 
     let mut random = StdRng::seed_from_u64(5);
-    let (mut killed, mut cut_off, mut sent, mut kills) = (HashSet::new(), 0, 0, 0);
+    let (mut killed, mut interrupted, mut sent, mut kills) = (HashSet::new(), 0, 0, 0);
     for turn in 0.. {
         if kills == KILLS {
             break;
@@ -68,7 +68,7 @@ async fn at_one_queue(test: &str, kind: Queues, workers: usize) {
         let cut = trial.after(child.id()).unwrap();
         kills += usize::from(cut > 0);
         killed.insert(child.id());
-        cut_off += cut;
+        interrupted += cut;
         *child = trial.spawn(None).unwrap();
     }
     let (done, all) = (settled(&trials).len(), sent.max(MESSAGES));
@@ -95,7 +95,7 @@ async fn at_one_queue(test: &str, kind: Queues, workers: usize) {
         assert!(living <= 1, "{number} was acknowledged and came again: settled by {by:?}");
     }
     println!(
-        "{workers} workers: {KILLS} kills cut off {cut_off} handlers; {} messages were settled after the last; {} were \
+        "{workers} workers: {KILLS} kills cut off {interrupted} handlers; {} messages were settled after the last; {} were \
          settled again, as their acknowledgement died with their worker",
         all - done,
         twice.count()
@@ -103,9 +103,9 @@ async fn at_one_queue(test: &str, kind: Queues, workers: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_and_three_processes_of_which_one_after_the_other_is_killed_lose_nothing() {
-    let test = "two_and_three_processes_of_which_one_after_the_other_is_killed_lose_nothing";
+async fn workers_on_one_queue_that_are_killed_in_turn_lose_nothing() {
+    let test = "workers_on_one_queue_that_are_killed_in_turn_lose_nothing";
     for (kind, workers) in KINDS.into_iter().zip([3, 2]) {
-        at_one_queue(test, kind(), workers).await;
+        kill_workers_in_turn(test, kind(), workers).await;
     }
 }

@@ -11,28 +11,28 @@ use rdkafka::producer::{BaseRecord, Producer};
 use tokio::sync::Barrier;
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{Cluster, PATIENCE, TOPIC, id, offset, place, until};
+use crate::support::{Cluster, TIMEOUT, TOPIC, id, offset, position_of, until};
 
 /// Messages in each partition.
 const COUNT: i64 = 150;
 
 #[tokio::test]
-async fn bounds_hold_and_nothing_is_lost_or_doubled_by_them() {
+async fn backpressure_neither_loses_nor_duplicates_messages() {
     let cluster = Cluster::new(3);
     for partition in 0..3 {
         cluster.produce(partition, 0..COUNT);
     }
     tokio::join!(
-        a_storm_of_pauses_leaves_no_gap_and_no_double(&cluster),
-        scenario_40_one_slow_message_holds_back_its_own_partition_only(&cluster),
-        paused_when_taken_away_it_goes_on_when_it_comes_back(&cluster),
+        frequent_pauses_cause_no_gap_and_no_duplicate(&cluster),
+        slow_message_blocks_only_its_own_partition(&cluster),
+        partition_revoked_while_paused_resumes_when_it_is_reassigned(&cluster),
     );
 }
 
 /// The first message of each partition ends when all three have begun. The others' come when the worker takes no
 /// more of the first one: if that could have all of the worker, they would never have their turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partition_that_stands_still_leaves_room_for_the_others() {
+async fn stalled_partition_leaves_capacity_for_the_others() {
     const BEHIND: i64 = 4_000;
     for lanes in [Lanes::Partition, Lanes::Key] {
         let cluster = Cluster::new(3);
@@ -42,7 +42,7 @@ async fn a_partition_that_stands_still_leaves_room_for_the_others() {
                 let payload = number.to_string();
                 cluster.producer.send(record.payload(&payload)).map_err(|(error, _)| error).unwrap();
             }
-            cluster.producer.flush(PATIENCE).unwrap();
+            cluster.producer.flush(TIMEOUT).unwrap();
         };
         produce(0, 0..BEHIND);
         let all_three = Arc::new(Barrier::new(3));
@@ -65,12 +65,12 @@ async fn a_partition_that_stands_still_leaves_room_for_the_others() {
             .unwrap();
         let shutdown = CancellationToken::new();
         let script = async {
-            let (mut received, mut looks) = (0, 0);
+            let (mut received, mut unchanged_polls) = (0, 0);
             until("the worker to take no more", || {
                 let now = worker.summary().received;
-                looks = if now == received { looks + 1 } else { 0 };
+                unchanged_polls = if now == received { unchanged_polls + 1 } else { 0 };
                 received = now;
-                now >= 512 && looks > 30
+                now >= 512 && unchanged_polls > 30
             })
             .await;
             produce(1, 0..BEHIND);
@@ -86,12 +86,12 @@ async fn a_partition_that_stands_still_leaves_room_for_the_others() {
     }
 }
 
-async fn a_storm_of_pauses_leaves_no_gap_and_no_double(cluster: &Cluster) {
+async fn frequent_pauses_cause_no_gap_and_no_duplicate(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("storm").queue(4, 1 << 20).pause_after(Duration::ZERO));
     let mut got: BTreeMap<i32, Vec<i64>> = BTreeMap::new();
     for taken in 0..3 * COUNT {
         let incoming = member.next().await;
-        let (partition, offset) = place(&incoming);
+        let (partition, offset) = position_of(&incoming);
         assert_eq!(id(&incoming.delivery), format!("{partition}:{offset}"));
         got.entry(partition).or_default().push(offset);
         incoming.ack.settle();
@@ -108,13 +108,13 @@ async fn a_storm_of_pauses_leaves_no_gap_and_no_double(cluster: &Cluster) {
     member.close().await;
 }
 
-async fn scenario_40_one_slow_message_holds_back_its_own_partition_only(cluster: &Cluster) {
+async fn slow_message_blocks_only_its_own_partition(cluster: &Cluster) {
     const SPAN: usize = 50;
     let mut member = cluster.start(cluster.config("slow").max_span(SPAN));
     let (mut slow, mut got) = (None, BTreeMap::<i32, i64>::new());
     while got.get(&1) != Some(&COUNT) || got.get(&2) != Some(&COUNT) {
         let incoming = member.next().await;
-        let (partition, offset) = place(&incoming);
+        let (partition, offset) = position_of(&incoming);
         assert_eq!(offset, *got.entry(partition).or_default());
         got.insert(partition, offset + 1);
         if (partition, offset) == (0, 0) {
@@ -144,7 +144,7 @@ async fn scenario_40_one_slow_message_holds_back_its_own_partition_only(cluster:
     assert_eq!(cluster.committed("slow", 3), BTreeMap::from([(0, COUNT), (1, COUNT), (2, COUNT)]));
 }
 
-async fn paused_when_taken_away_it_goes_on_when_it_comes_back(cluster: &Cluster) {
+async fn partition_revoked_while_paused_resumes_when_it_is_reassigned(cluster: &Cluster) {
     let config = || cluster.config("moved").queue(1, 1 << 20).pause_after(Duration::ZERO);
     // It never takes anything, so that it is paused all the time.
     let mut first = cluster.start(config());
@@ -158,7 +158,7 @@ async fn paused_when_taken_away_it_goes_on_when_it_comes_back(cluster: &Cluster)
         // Each message costs a pause and a fetch here.
         while next.len() < 3 || next.values().any(|next| *next < 4) {
             let incoming = first.next().await;
-            let (partition, offset) = place(&incoming);
+            let (partition, offset) = position_of(&incoming);
             if incoming.assignment.closing.is_cancelled() {
                 continue;
             }
@@ -172,7 +172,7 @@ async fn paused_when_taken_away_it_goes_on_when_it_comes_back(cluster: &Cluster)
             incoming.ack.settle();
         }
     };
-    let taken = tokio::time::timeout(PATIENCE, take_all).await;
+    let taken = tokio::time::timeout(TIMEOUT, take_all).await;
     assert!(taken.is_ok(), "nothing stays paused: {next:?}");
     first.close().await;
 }

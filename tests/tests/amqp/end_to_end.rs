@@ -8,8 +8,8 @@ use einmal_tests::log_broker::id_of;
 use einmal_tests::running::{Running, Runs};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_id_runs_once_and_all_is_acknowledged() {
-    let test = "each_id_runs_once_and_all_is_acknowledged";
+async fn each_id_runs_once_and_is_acknowledged_with_any_prefetch() {
+    let test = "each_id_runs_once_and_is_acknowledged_with_any_prefetch";
     for kind in KINDS {
         for (prefetch, messages) in [(1, 1_000), (64, 10_000), (1_024, 10_000)] {
             let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
@@ -28,9 +28,9 @@ async fn each_id_runs_once_and_all_is_acknowledged() {
 
 /// More than there is memory for at once, if it were all taken in.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_of_a_mebibyte_come_through_whole() {
+async fn messages_of_one_mebibyte_are_consumed_intact() {
     const MESSAGES: usize = 100;
-    let test = "messages_of_a_mebibyte_come_through_whole";
+    let test = "messages_of_one_mebibyte_are_consumed_intact";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         for number in 0..MESSAGES {
@@ -60,11 +60,11 @@ async fn messages_of_a_mebibyte_come_through_whole() {
 
 /// Two workers, of which the queue has one at a time: the other one goes on where it stops.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_one_consumer_at_a_time_the_queues_order_is_kept_across_workers() {
+async fn single_active_consumer_keeps_the_order_across_workers() {
     // The last one is no repeat: when it has run, none is left.
     const MESSAGES: usize = 2_001;
     assert_eq!(ids_of(0..MESSAGES).len(), ids_of(0..MESSAGES - 1).len() + 1);
-    let test = "with_one_consumer_at_a_time_the_queues_order_is_kept_across_workers";
+    let test = "single_active_consumer_keeps_the_order_across_workers";
     for kind in KINDS {
         let kind = kind().single_active_consumer();
         let Some(queue) = Queue::for_test(test, kind).await.unwrap() else { return };
@@ -83,9 +83,9 @@ async fn with_one_consumer_at_a_time_the_queues_order_is_kept_across_workers() {
             Running::start(worker.build(store.clone(), handler).unwrap())
         };
         let (first, second) = (start(), start());
-        let ran = |most: usize| {
+        let ran = |max: usize| {
             let order = order.clone();
-            move || Ok(order.lock().unwrap().len() >= most)
+            move || Ok(order.lock().unwrap().len() >= max)
         };
         first.until("a part", ran(300)).await.unwrap();
         // Either one has the queue.

@@ -22,9 +22,9 @@ fn config(lanes: Lanes) -> WorkerConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_10_while_the_store_is_down_nothing_is_committed_and_intake_pauses() {
+async fn worker_commits_nothing_and_applies_backpressure_while_the_store_is_down() {
     const MESSAGES: usize = 10_000;
-    let test = "scenario_10_while_the_store_is_down_nothing_is_committed_and_intake_pauses";
+    let test = "worker_commits_nothing_and_applies_backpressure_while_the_store_is_down";
     let Some(topic) = Topic::for_test(test, 4, &[]).await.unwrap() else { return };
     topic.produce(0..MESSAGES).unwrap();
     let (runs, store) = (Runs::default(), FaultyStore::new(MemoryStore::default()));
@@ -77,9 +77,9 @@ async fn scenario_10_while_the_store_is_down_nothing_is_committed_and_intake_pau
 
 /// Offset 10 stalls, what comes after it is done, and the process is killed.
 #[tokio::test]
-async fn scenario_11_a_stalled_message_is_delivered_again_and_what_came_after_it_is_not_run() {
+async fn after_a_kill_only_the_stalled_message_runs_again() {
     const MESSAGES: usize = 21;
-    let test = "scenario_11_a_stalled_message_is_delivered_again_and_what_came_after_it_is_not_run";
+    let test = "after_a_kill_only_the_stalled_message_runs_again";
     for lanes in ["none", "key"] {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         topic.produce(0..MESSAGES).unwrap();
@@ -116,8 +116,8 @@ async fn scenario_11_a_stalled_message_is_delivered_again_and_what_came_after_it
 /// Commits are not answered for long, later ones are, and then the group forms anew. (The client itself may send
 /// those again when it is back; what a commit that is refused does is shown on the mock.)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_15_a_commit_that_fails_never_takes_a_later_one_back() {
-    let test = "scenario_15_a_commit_that_fails_never_takes_a_later_one_back";
+async fn timed_out_commit_never_overwrites_a_later_one() {
+    let test = "timed_out_commit_never_overwrites_a_later_one";
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
@@ -184,7 +184,7 @@ async fn scenario_15_a_commit_that_fails_never_takes_a_later_one_back() {
 }
 
 /// Two members with a store each: whatever the second ran of what the first had processed would run twice.
-async fn handed_over(test: &str, strategy: &str) {
+async fn hand_over_partitions(test: &str, strategy: &str) {
     const PARTITIONS: usize = 4;
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
     let (runs, cut, ended) = (Runs::default(), Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
@@ -239,13 +239,13 @@ async fn handed_over(test: &str, strategy: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_16_what_is_taken_away_is_handed_over_committed_eager() {
-    let test = "scenario_16_what_is_taken_away_is_handed_over_committed_eager";
-    handed_over(test, "range").await;
+async fn eager_rebalance_commits_finished_work_before_the_handover() {
+    let test = "eager_rebalance_commits_finished_work_before_the_handover";
+    hand_over_partitions(test, "range").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_16_what_is_taken_away_is_handed_over_committed_cooperative() {
-    let test = "scenario_16_what_is_taken_away_is_handed_over_committed_cooperative";
-    handed_over(test, "cooperative-sticky").await;
+async fn cooperative_rebalance_commits_finished_work_before_the_handover() {
+    let test = "cooperative_rebalance_commits_finished_work_before_the_handover";
+    hand_over_partitions(test, "cooperative-sticky").await;
 }

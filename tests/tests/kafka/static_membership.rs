@@ -8,8 +8,8 @@ use einmal_tests::kafka_worker::Running;
 /// The session is longer than any wait of a test: whoever gets partitions before its end gets them because another has
 /// left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_static_member_comes_back_without_a_rebalance_and_a_dynamic_one_leaves_at_once() {
-    let test = "a_static_member_comes_back_without_a_rebalance_and_a_dynamic_one_leaves_at_once";
+async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_immediately() {
+    let test = "static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_immediately";
     let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
     let mut client = topic.member();
     client.set("session.timeout.ms", "300000");

@@ -10,7 +10,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use crate::support::{Cluster, Member, TOPIC, until};
 
 #[tokio::test]
-async fn a_partition_without_an_offset_is_said_whatever_else_is_read() {
+async fn partition_without_an_offset_stays_reported_while_others_are_read() {
     let cluster = Cluster::new(2);
     (0..2).for_each(|partition| cluster.produce(partition, 0..10));
     let mut client = cluster.client();

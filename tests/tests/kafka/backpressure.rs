@@ -8,8 +8,8 @@ use einmal_tests::kafka::{PATIENCE, Topic, until};
 
 /// The consumer is polled on, whatever the handler does.
 #[tokio::test]
-async fn a_handler_longer_than_the_poll_interval_keeps_its_partition() {
-    let test = "a_handler_longer_than_the_poll_interval_keeps_its_partition";
+async fn handler_longer_than_the_poll_interval_keeps_its_partition() {
+    let test = "handler_longer_than_the_poll_interval_keeps_its_partition";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     topic.produce(0..2).unwrap();
     let mut client = topic.member();
@@ -28,8 +28,8 @@ async fn a_handler_longer_than_the_poll_interval_keeps_its_partition() {
 
 /// So it is while nobody takes anything and its queue is full, with more waiting on the broker.
 #[tokio::test]
-async fn a_full_queue_for_longer_than_the_poll_interval_keeps_the_partition() {
-    let test = "a_full_queue_for_longer_than_the_poll_interval_keeps_the_partition";
+async fn backpressure_longer_than_the_poll_interval_keeps_the_partition() {
+    let test = "backpressure_longer_than_the_poll_interval_keeps_the_partition";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     topic.produce(0..20).unwrap();
     let mut client = topic.member();

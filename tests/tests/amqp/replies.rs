@@ -7,15 +7,15 @@ use einmal_tests::running::{Running, Runs};
 use lapin::types::{AMQPValue, FieldTable};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_is_answered_and_its_repeat_with_the_same() {
+async fn duplicate_request_gets_the_same_reply() {
     const REQUESTS: usize = 500;
-    let test = "a_request_is_answered_and_its_repeat_with_the_same";
+    let test = "duplicate_request_gets_the_same_reply";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
-        let Some(answers) = Queue::for_test("answers", kind()).await.unwrap() else { return };
+        let Some(reply_queue) = Queue::for_test("answers", kind()).await.unwrap() else { return };
         let request = |number: usize, repeat: usize| {
             properties(&format!("request-{number}"))
-                .with_reply_to(answers.name.as_str().into())
+                .with_reply_to(reply_queue.name.as_str().into())
                 .with_correlation_id(format!("{number}.{repeat}").into())
         };
         for number in 0..REQUESTS {
@@ -45,13 +45,13 @@ async fn a_request_is_answered_and_its_repeat_with_the_same() {
         assert_eq!(runs.once().unwrap().len(), REQUESTS + 2);
         queue.until_empty().await.unwrap();
 
-        let mut replies: Vec<_> = answers.take(&answers.name).await.unwrap().into_iter().collect();
+        let mut replies: Vec<_> = reply_queue.take(&reply_queue.name).await.unwrap().into_iter().collect();
         replies.sort_by_key(|reply| reply.properties.correlation_id().as_ref().unwrap().to_string());
         assert_eq!(replies.len(), 2 * REQUESTS);
         for pair in replies.chunks(2) {
-            let asked = |at: usize| pair[at].properties.correlation_id().as_ref().unwrap().to_string();
-            let number = asked(0).split('.').next().unwrap().to_owned();
-            assert_eq!([asked(0), asked(1)], [format!("{number}.0"), format!("{number}.1")]);
+            let correlation_id = |index: usize| pair[index].properties.correlation_id().as_ref().unwrap().to_string();
+            let number = correlation_id(0).split('.').next().unwrap().to_owned();
+            assert_eq!([correlation_id(0), correlation_id(1)], [format!("{number}.0"), format!("{number}.1")]);
             assert_eq!(pair[0].data, pair[1].data);
             assert!(pair[0].data.starts_with(format!("request-{number} ").as_bytes()));
         }
@@ -60,19 +60,19 @@ async fn a_request_is_answered_and_its_repeat_with_the_same() {
 
 /// Its client does not take its replies. Another one's requests go on, and the health says nothing wrong for long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_whose_queue_is_full_holds_up_no_other() {
+async fn full_reply_queue_blocks_no_other_client() {
     const REQUESTS: usize = 300;
-    let test = "a_client_whose_queue_is_full_holds_up_no_other";
+    let test = "full_reply_queue_blocks_no_other_client";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
-    let Some(answers) = Queue::for_test("answers", Queues::quorum()).await.unwrap() else { return };
+    let Some(reply_queue) = Queue::for_test("answers", Queues::quorum()).await.unwrap() else { return };
     let full = format!("{}-full", queue.name);
     let mut arguments = FieldTable::default();
     arguments.insert("x-max-length".into(), AMQPValue::LongLongInt(5));
     arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
     declare(&queue.address, &full, arguments).await.unwrap();
-    for (to, who) in [(&full, "full"), (&answers.name, "other")] {
+    for (to, client) in [(&full, "full"), (&reply_queue.name, "other")] {
         for number in 0..REQUESTS {
-            let request = properties(&format!("{who}-{number}")).with_reply_to(to.as_str().into());
+            let request = properties(&format!("{client}-{number}")).with_reply_to(to.as_str().into());
             queue.send(b"?".to_vec(), request).await.unwrap();
         }
     }
@@ -82,7 +82,7 @@ async fn a_client_whose_queue_is_full_holds_up_no_other() {
     let running =
         Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), handler).unwrap());
     running.until_answered(2 * REQUESTS).await.unwrap();
-    answers.until_count(&answers.name, REQUESTS).await.unwrap();
+    reply_queue.until_count(&reply_queue.name, REQUESTS).await.unwrap();
     running.until_no_issue().await.unwrap();
     running.stop().await.unwrap();
     queue.until_empty().await.unwrap();

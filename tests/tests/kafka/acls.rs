@@ -9,8 +9,8 @@ use einmal_tests::kafka_rights::Resource;
 use einmal_tests::kafka_worker::{Running, ids_of};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_may_not_be_read_is_said_until_it_may_whatever_else_is_read() {
-    let test = "what_may_not_be_read_is_said_until_it_may_whatever_else_is_read";
+async fn missing_acl_is_reported_until_it_is_granted() {
+    let test = "missing_acl_is_reported_until_it_is_granted";
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
@@ -18,17 +18,17 @@ async fn what_may_not_be_read_is_said_until_it_may_whatever_else_is_read() {
         return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
     };
     let create = async |name| Topic::create(broker.proxy.address().to_string(), name, 1, &[]).await.unwrap();
-    let (open, shut) = (create("open").await, create("shut").await);
+    let (open, denied) = (create("open").await, create("shut").await);
     open.produce(0..10).unwrap();
-    shut.produce(10..20).unwrap();
+    denied.produce(10..20).unwrap();
     let (address, group, topic) =
-        (broker.proxy.address(), Resource::Group(&open.name), Resource::Topic(&shut.name));
+        (broker.proxy.address(), Resource::Group(&open.name), Resource::Topic(&denied.name));
     group.show_only(address).unwrap();
     topic.show_only(address).unwrap();
 
     let mut client = open.member();
     client.set("statistics.interval.ms", "500");
-    let topics = [&open.name, &shut.name];
+    let topics = [&open.name, &denied.name];
     let config = KafkaConfig::builder(client).topics(topics).build().unwrap();
     let identify = Identify::default().shared_across_origins();
     let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
@@ -41,8 +41,8 @@ async fn what_may_not_be_read_is_said_until_it_may_whatever_else_is_read() {
     open.produce(20..30).unwrap();
     worker.until_committed(&open, &[20]).await.unwrap();
     // By now its partition is known, too.
-    let said = worker.until_degraded(&format!("nothing is read of {} [0]", shut.name)).await.unwrap();
-    assert!(said.contains("right to read the topic"), "{said}");
+    let message = worker.until_degraded(&format!("nothing is read of {} [0]", denied.name)).await.unwrap();
+    assert!(message.contains("right to read the topic"), "{said}");
     topic.open(address).unwrap();
     worker.until_healthy().await.unwrap();
     worker.until("the rest", || Ok(runs.once()? == ids_of(0..30))).await.unwrap();

@@ -9,12 +9,12 @@ use lapin::options::{BasicConsumeOptions, BasicQosOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ConnectionProperties};
 
-use crate::undeclared::made;
+use crate::existing_queues::existing_queue;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_behind_a_stuck_active_consumer_is_degraded_until_it_receives_messages() {
     let test = "consumer_behind_a_stuck_active_consumer_is_degraded_until_it_receives_messages";
-    let Some(queue) = made(test, &[("x-single-active-consumer", AMQPValue::Boolean(true))]).await else {
+    let Some(queue) = existing_queue(test, &[("x-single-active-consumer", AMQPValue::Boolean(true))]).await else {
         return;
     };
     let stuck = Connection::connect(&queue.address, ConnectionProperties::default()).await.unwrap();

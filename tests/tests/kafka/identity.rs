@@ -7,10 +7,10 @@ use einmal_tests::kafka_worker::{Running, ids_of};
 use einmal_tests::running::Runs;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn equal_records_in_a_topic_that_was_made_anew_are_no_duplicates() {
-    let test = "equal_records_in_a_topic_that_was_made_anew_are_no_duplicates";
+async fn equal_positions_in_a_recreated_topic_are_conflicts_and_not_duplicates() {
+    let test = "equal_positions_in_a_recreated_topic_are_conflicts_and_not_duplicates";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let (store, letters) = (MemoryStore::default(), topic.dead_letters().await.unwrap());
+    let (store, dead_letters) = (MemoryStore::default(), topic.dead_letters().await.unwrap());
     let ten = async || {
         topic.produce(0..10).unwrap();
         let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
@@ -25,12 +25,12 @@ async fn equal_records_in_a_topic_that_was_made_anew_are_no_duplicates() {
     topic.admin().unwrap().delete_topics(&[&topic.name], &options()).await.unwrap();
     topic.make(&[]).await.unwrap();
     assert_eq!(ten().await, (0, 0, 10));
-    assert_eq!(topic.read(&letters).unwrap().len(), 10);
+    assert_eq!(topic.read(&dead_letters).unwrap().len(), 10);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn equal_ids_of_two_topics_run_each_where_the_topic_is_a_part_of_them() {
-    let test = "equal_ids_of_two_topics_run_each_where_the_topic_is_a_part_of_them";
+async fn per_topic_ids_run_once_in_each_topic() {
+    let test = "per_topic_ids_run_once_in_each_topic";
     let Some(orders) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let Some(customers) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     for topic in [&orders, &customers, &orders] {

@@ -21,7 +21,7 @@ pub(crate) fn text(text: &str) -> AMQPValue {
 }
 
 /// A queue with these arguments, which no worker has made.
-pub(crate) async fn made(test: &str, arguments: Arguments<'_>) -> Option<Queue> {
+pub(crate) async fn existing_queue(test: &str, arguments: Arguments<'_>) -> Option<Queue> {
     let address = address_or_skip(Service::RabbitMq, test)?;
     let name = format!("{}-{:08x}", test.get(..40).unwrap_or(test), rand::random::<u32>());
     let mut table = FieldTable::default();
@@ -67,7 +67,7 @@ async fn until_at_least(queue: &Queue, messages: usize) {
 async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
     const MESSAGES: usize = 20;
     let arguments = [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(limit))];
-    let Some(queue) = made(test, &arguments).await else { return };
+    let Some(queue) = existing_queue(test, &arguments).await else { return };
     let (proxy, address) = proxy_to(&queue).await;
     for number in 0..MESSAGES {
         queue.send(b"x".to_vec(), properties(&format!("{number:02}"))).await.unwrap();
@@ -107,24 +107,24 @@ async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_connections_do_not_use_up_the_deliveries_of_a_quorum_queue() {
-    let test = "lost_connections_do_not_use_up_the_deliveries_of_a_quorum_queue";
+async fn lost_connections_do_not_exhaust_the_delivery_limit() {
+    let test = "lost_connections_do_not_exhaust_the_delivery_limit";
     outlives_lost_connections(test, 4, Lanes::None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_connections_use_up_the_deliveries_of_no_queue_in_order() {
-    let test = "lost_connections_use_up_the_deliveries_of_no_queue_in_order";
+async fn lost_connections_keep_the_order_and_do_not_exhaust_the_delivery_limit() {
+    let test = "lost_connections_keep_the_order_and_do_not_exhaust_the_delivery_limit";
     outlives_lost_connections(test, 6, Lanes::Partition).await;
 }
 
 /// They wait for a queue that nobody has made, and their deliveries are used up meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_messages_outlive_their_limit_until_there_is_a_queue_for_dead_letters() {
+async fn rejected_messages_survive_the_delivery_limit_until_the_dead_letter_queue_exists() {
     const MESSAGES: usize = 10;
-    let test = "rejected_messages_outlive_their_limit_until_there_is_a_queue_for_dead_letters";
+    let test = "rejected_messages_survive_the_delivery_limit_until_the_dead_letter_queue_exists";
     let arguments = [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(4))];
-    let Some(queue) = made(test, &arguments).await else { return };
+    let Some(queue) = existing_queue(test, &arguments).await else { return };
     let (proxy, address) = proxy_to(&queue).await;
     for number in 0..MESSAGES {
         queue.send(b"x".to_vec(), properties(&number.to_string())).await.unwrap();
@@ -143,11 +143,11 @@ async fn rejected_messages_outlive_their_limit_until_there_is_a_queue_for_dead_l
     running.until("all to run", || Ok(runs.ids() == MESSAGES)).await.unwrap();
     cut(&queue, &proxy, &running, MESSAGES, 7).await;
     declare(&queue.address, &queue.dead_letters(), FieldTable::default()).await.unwrap();
-    let mut letters = HashSet::new();
-    while letters.len() < MESSAGES {
+    let mut dead_letters = HashSet::new();
+    while dead_letters.len() < MESSAGES {
         queue.until_filled(&queue.dead_letters()).await.unwrap();
         let more = queue.take(&queue.dead_letters()).await.unwrap();
-        letters.extend(more.iter().map(|letter| header(letter, "einmal-id")));
+        dead_letters.extend(more.iter().map(|dead_letter| header(dead_letter, "einmal-id")));
     }
     running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
     running.stop().await.unwrap();
@@ -157,9 +157,9 @@ async fn rejected_messages_outlive_their_limit_until_there_is_a_queue_for_dead_l
 
 /// A stream gives nothing back, and each consumer begins where it ends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_is_refused_by_name() {
-    let test = "a_stream_is_refused_by_name";
-    let Some(queue) = made(test, &[("x-queue-type", text("stream"))]).await else { return };
+async fn stream_is_refused_with_its_name() {
+    let test = "stream_is_refused_with_its_name";
+    let Some(queue) = existing_queue(test, &[("x-queue-type", text("stream"))]).await else { return };
     let config = AmqpConfig::builder(&queue.address, &queue.name).build().unwrap();
     let runs = Runs::default();
     let worker = AmqpWorker::builder(config).build(MemoryStore::default(), runs.counter()).unwrap();
@@ -170,12 +170,12 @@ async fn a_stream_is_refused_by_name() {
 
 /// More than the broker hands out at once, each waiting for longer than this test is patient.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_wait_for_their_retry_stop_no_other() {
+async fn messages_that_wait_for_a_retry_block_no_others() {
     const BAD: usize = 300;
     const GOOD: usize = 100;
-    let test = "messages_that_wait_for_their_retry_stop_no_other";
+    let test = "messages_that_wait_for_a_retry_block_no_others";
     for kind in ["quorum", "classic"] {
-        let Some(queue) = made(test, &[("x-queue-type", text(kind))]).await else { return };
+        let Some(queue) = existing_queue(test, &[("x-queue-type", text(kind))]).await else { return };
         for number in 0..BAD {
             queue.send(b"x".to_vec(), properties(&format!("bad-{number}"))).await.unwrap();
         }
@@ -209,10 +209,10 @@ async fn messages_that_wait_for_their_retry_stop_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_queues_beside_one_of_somebody_else_are_made() {
-    let test = "the_queues_beside_one_of_somebody_else_are_made";
+async fn auxiliary_queues_are_declared_for_an_existing_queue() {
+    let test = "auxiliary_queues_are_declared_for_an_existing_queue";
     let bounded = [("x-max-length", AMQPValue::LongLongInt(9)), ("x-overflow", text("reject-publish"))];
-    let Some(queue) = made(test, &bounded).await else { return };
+    let Some(queue) = existing_queue(test, &bounded).await else { return };
     queue.send(b"x".to_vec(), properties("a")).await.unwrap();
     let start = |queues| {
         let config = AmqpConfig::builder(&queue.address, &queue.name).declare(queues).build().unwrap();
@@ -239,10 +239,10 @@ async fn the_queues_beside_one_of_somebody_else_are_made() {
 
 /// Copies would push others out of the one queue, and come first again in the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_wait_and_can_not_make_way_are_in_the_health_and_push_none_out() {
-    let test = "messages_that_wait_and_can_not_make_way_are_in_the_health_and_push_none_out";
+async fn retries_that_fill_the_prefetch_are_reported_and_displace_no_message() {
+    let test = "retries_that_fill_the_prefetch_are_reported_and_displace_no_message";
     for (argument, copies) in [("x-max-length", false), ("x-max-priority", true)] {
-        let Some(queue) = made(test, &[(argument, AMQPValue::LongInt(5))]).await else { return };
+        let Some(queue) = existing_queue(test, &[(argument, AMQPValue::LongInt(5))]).await else { return };
         let config = AmqpConfig::builder(&queue.address, &queue.name).prefetch(4).build().unwrap();
         let fails = |_: Context| async { Err::<(), _>(Failure::retry_after(Duration::from_secs(300))) };
         let running =
