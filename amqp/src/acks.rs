@@ -70,7 +70,9 @@ impl<A> Acks<A> {
     /// Records that the delivery is settled and may be acknowledged.
     pub(crate) fn settle(&mut self, tag: u64) {
         let index = tag.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
-        let Some(entry @ Entry::Unsettled(_)) = index.and_then(|index| self.entries.get_mut(index)) else { return };
+        let Some(entry @ Entry::Unsettled(_)) = index.and_then(|index| self.entries.get_mut(index)) else {
+            return;
+        };
         if let Entry::Unsettled(ack) = mem::replace(entry, Entry::Acknowledged) {
             *entry = Entry::Settled { ack, late: false };
             self.settled += 1;
@@ -80,9 +82,12 @@ impl<A> Acks<A> {
     /// Records that the delivery must be requeued.
     pub(crate) fn requeue(&mut self, tag: u64, failed: bool) {
         let index = tag.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
-        let Some(entry @ Entry::Unsettled(_)) = index.and_then(|index| self.entries.get_mut(index)) else { return };
+        let Some(entry @ Entry::Unsettled(_)) = index.and_then(|index| self.entries.get_mut(index)) else {
+            return;
+        };
         if let Entry::Unsettled(ack) = mem::replace(entry, Entry::Acknowledged) {
-            self.returned.push(PendingAck { ack, kind: if failed { AckKind::Reject } else { AckKind::Nack } });
+            self.returned
+                .push(PendingAck { ack, kind: if failed { AckKind::Reject } else { AckKind::Nack } });
         }
     }
 
@@ -162,7 +167,8 @@ mod tests {
                 return vec![ready.ack];
             }
             let later = self.unacknowledged.split_off(&ready.ack);
-            let mut acknowledged: Vec<_> = mem::replace(&mut self.unacknowledged, later).into_iter().collect();
+            let mut acknowledged: Vec<_> =
+                mem::replace(&mut self.unacknowledged, later).into_iter().collect();
             acknowledged.push(ready.ack);
             acknowledged
         }

@@ -11,25 +11,25 @@
 //! - `wire` is a frame-level connection for messages that lapin can't parse. `unreadable` uses it to dead-letter
 //!   them, and `drain` to collect dead letters.
 
+pub(crate) mod arguments;
 pub(crate) mod channel;
+pub(crate) mod channel_error;
 mod close;
 pub(crate) mod connection;
 pub(crate) mod consumer;
 pub(crate) mod delivery_limit;
 pub(crate) mod drain;
-pub(crate) mod arguments;
 pub(crate) mod inspect;
-pub(crate) mod channel_error;
+pub(crate) mod monitor;
 mod origin;
 pub(crate) mod prefetch;
 pub(crate) mod publisher;
 pub(crate) mod queues;
 pub(crate) mod replies;
-pub(crate) mod rescue;
 pub(crate) mod requeue;
+pub(crate) mod rescue;
 mod starvation;
 pub(crate) mod subscription;
 pub(crate) mod tls;
 pub(crate) mod unreadable;
-pub(crate) mod monitor;
 pub(crate) mod wire;

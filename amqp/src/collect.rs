@@ -65,7 +65,8 @@ impl AmqpCollector {
         let counts = async {
             let channel = broker.with_timeout(connection.create_channel()).await?;
             let (queue, passive) = (short(config.queue()), QueueDeclareOptions::default().passive());
-            let queue = broker.with_timeout(channel.queue_declare(queue, passive, FieldTable::default())).await?;
+            let queue =
+                broker.with_timeout(channel.queue_declare(queue, passive, FieldTable::default())).await?;
             broker.with_timeout(channel.close(200, "done".into())).await?;
             Ok((queue.message_count(), queue.consumer_count()))
         };

@@ -74,7 +74,11 @@ impl AmqpDeadLetters {
         Ok(Self::with_publisher(Arc::new(Publisher::new(Broker::new(config))), config, queue))
     }
 
-    pub(crate) fn with_publisher(publisher: Arc<Publisher>, config: &AmqpConfig, queue: DeadLetterQueue) -> Self {
+    pub(crate) fn with_publisher(
+        publisher: Arc<Publisher>,
+        config: &AmqpConfig,
+        queue: DeadLetterQueue,
+    ) -> Self {
         Self { publisher, queue, order_key: config.order_key.clone() }
     }
 }

@@ -189,9 +189,11 @@ impl AmqpDestination {
                 "the message's headers are larger than a frame: send fewer, or raise the broker's frame_max",
             ),
             PublishError::Broker(error) => match close_reason(&error) {
-                Some((PRECONDITION_FAILED, reply_text)) if reply_text.contains("message size") => Undelivered::failed(
-                    format!("the message is too large: raise the broker's max_message_size ({reply_text})"),
-                ),
+                Some((PRECONDITION_FAILED, reply_text)) if reply_text.contains("message size") => {
+                    Undelivered::failed(format!(
+                        "the message is too large: raise the broker's max_message_size ({reply_text})"
+                    ))
+                }
                 // Drop the broker's error text, because it quotes a header's value.
                 Some((PRECONDITION_FAILED, _)) => Undelivered::failed(
                     "the broker rejects one of the message's headers, such as `CC` or `BCC`: see the broker's log",

@@ -64,7 +64,9 @@ impl fmt::Display for AmqpError {
         f.write_str(match self.kind {
             AmqpErrorKind::Queues => "; change the settings, or delete the queue",
             AmqpErrorKind::Stream => "; bind a quorum queue to the same exchange, and consume that",
-            AmqpErrorKind::Refused => "; check user, password and vhost, and the user's permissions on the vhost",
+            AmqpErrorKind::Refused => {
+                "; check user, password and vhost, and the user's permissions on the vhost"
+            }
             AmqpErrorKind::Broker => "; try again",
             AmqpErrorKind::Panicked => "; restart the process and report this",
             AmqpErrorKind::NotClosed => "; messages whose acks were not sent will be redelivered",

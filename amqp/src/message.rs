@@ -1,8 +1,8 @@
 //! Converts an AMQP message into Einmal's [`Delivery`], and a delivery back into properties for republishing.
 
-pub(crate) mod stored;
 pub(crate) mod dead_letter;
 pub(crate) mod properties;
+pub(crate) mod stored;
 
 use std::sync::Arc;
 

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::prefetch::{RetryWait, PrefetchWindow};
+use crate::client::prefetch::{PrefetchWindow, RetryWait};
 use crate::client::replies::Replies;
 use crate::client::requeue::Requeuer;
 use crate::names;
@@ -100,7 +100,12 @@ pub struct AmqpAck {
 }
 
 impl AmqpAck {
-    pub(crate) fn new(tag: u64, delivery: Delivery, generation: Arc<Generation>, ack_context: Arc<AckContext>) -> Self {
+    pub(crate) fn new(
+        tag: u64,
+        delivery: Delivery,
+        generation: Arc<Generation>,
+        ack_context: Arc<AckContext>,
+    ) -> Self {
         let (tag, delivered, waiting) = (Some(tag), Instant::now(), None);
         Self { tag, delivery, generation, ack_context, delivered, waiting }
     }
@@ -115,7 +120,8 @@ impl AmqpAck {
             }
             return true;
         }
-        let returned = requeuer.to_delay_queue(&self.delivery, delay).await || self.wait_then_republish(delay).await;
+        let returned =
+            requeuer.to_delay_queue(&self.delivery, delay).await || self.wait_then_republish(delay).await;
         if returned && let Some(tag) = self.tag.take() {
             self.generation.settle(tag);
         }

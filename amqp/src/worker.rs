@@ -8,14 +8,14 @@ use einmal::worker::{
 use einmal::{InvalidSetting, Settings};
 use tokio_util::sync::CancellationToken;
 
+use crate::client::arguments::Expectations;
 use crate::client::connection::Broker;
 use crate::client::consumer::AmqpConsumer;
-use crate::client::arguments::Expectations;
 use crate::client::publisher::Publisher;
 use crate::config::AmqpConfig;
 use crate::dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 use crate::error::AmqpError;
-use crate::message::stored::{to_stored, from_stored};
+use crate::message::stored::{from_stored, to_stored};
 
 /// The error with which an [`AmqpWorker`] stopped.
 #[derive(Debug, thiserror::Error)]
@@ -114,11 +114,15 @@ impl Adapter for AmqpConfig {
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_max_run(policy.max_run())?;
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
-        let (expected, in_order) = (Some(Expectations::from_policy(&policy)), worker_config.lanes != Lanes::None);
+        let (expected, in_order) =
+            (Some(Expectations::from_policy(&policy)), worker_config.lanes != Lanes::None);
         if let Some(queue) = &dead_letters {
             queue.check(self.queue())?;
-            settings =
-                settings.dead_letters(AmqpDeadLetters::with_publisher(Arc::clone(&publisher), &self, queue.clone()));
+            settings = settings.dead_letters(AmqpDeadLetters::with_publisher(
+                Arc::clone(&publisher),
+                &self,
+                queue.clone(),
+            ));
         }
         let worker = Arc::new(worker(settings.originals(to_stored, from_stored))?);
         Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expected, in_order })

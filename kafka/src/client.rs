@@ -11,12 +11,13 @@
 //! - `rotation` replaces the consumer when its password changes.
 //! - `producer` publishes dead letters and relayed messages. `scan` reads a dead-letter topic outside the group.
 
-pub(crate) mod metadata;
 pub(crate) mod commit;
 pub(crate) mod consumer;
 pub(crate) mod context;
 pub(crate) mod corrupt_batch;
+pub(crate) mod health;
 pub(crate) mod membership;
+pub(crate) mod metadata;
 pub(crate) mod monitor;
 pub(crate) mod poll;
 pub(crate) mod probe;
@@ -29,4 +30,3 @@ pub(crate) mod start_offset;
 pub(crate) mod state;
 pub(crate) mod topic_ids;
 pub(crate) mod topics;
-pub(crate) mod health;

@@ -64,7 +64,10 @@ pub async fn collect_dead_letters(
 ) -> Result<Copied, CollectError> {
     let setup = |problem: String| KafkaError::new(KafkaErrorKind::Setup, problem);
     if let Some(pattern) = config.topics().iter().find(|topic| topic.starts_with('^')) {
-        return Err(setup(format!("dead letters are collected from a topic name, not from the pattern {pattern:?}")).into());
+        return Err(setup(format!(
+            "dead letters are collected from a topic name, not from the pattern {pattern:?}"
+        ))
+        .into());
     }
     let client = match &config.password {
         Some(password) => config.with_password(&current(password).await.map_err(setup)?).client,

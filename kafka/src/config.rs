@@ -1,8 +1,8 @@
 //! [`KafkaConfig`], the settings of a consumer. They are validated once, when the configuration is built.
 
 pub(crate) mod check;
-pub(crate) mod features;
 pub(crate) mod credentials;
+pub(crate) mod features;
 mod normalize;
 pub(crate) mod redact;
 

@@ -53,14 +53,17 @@ impl DeadLetterTopic {
             return Err(InvalidSetting::new("dead_letters", problem));
         }
         let exact = || consumed.iter().filter(|topic| !topic.starts_with('^'));
-        if let Some(target) = exact().map(|topic| self.for_source(topic)).find(|target| !is_valid_topic_name(target)) {
+        if let Some(target) =
+            exact().map(|topic| self.for_source(topic)).find(|target| !is_valid_topic_name(target))
+        {
             let problem = format!("must go to names {TOPIC_NAME_RULE}, not {target:?}");
             return Err(InvalidSetting::new("dead_letters", problem));
         }
         match exact().map(|topic| self.for_source(topic)).find(|target| consumed.contains(target)) {
             Some(target) => {
-                let problem =
-                    format!("must not go to {target:?}, which is consumed: each dead letter would be consumed and dead-lettered again");
+                let problem = format!(
+                    "must not go to {target:?}, which is consumed: each dead letter would be consumed and dead-lettered again"
+                );
                 Err(InvalidSetting::new("dead_letters", problem))
             }
             None => Ok(()),
@@ -242,7 +245,10 @@ fn problem(error: &ClientError, topic: &str, dead_letter: &DeadLetter) -> String
     )
 }
 
-fn create_producer(config: ClientConfig, password: Option<Password>) -> Result<ReplaceableProducer<LogContext>, KafkaError> {
+fn create_producer(
+    config: ClientConfig,
+    password: Option<Password>,
+) -> Result<ReplaceableProducer<LogContext>, KafkaError> {
     ReplaceableProducer::new(config, password, LogContext).started("dead letters")
 }
 
@@ -287,7 +293,10 @@ fn size(dead_letter: &DeadLetter) -> usize {
         delivery.headers().iter().map(|(name, value)| name.len() + len(value.as_ref().map(|v| v.len())));
     let own = dead_letter.headers().into_iter().map(|(name, value)| name.len() + value.len());
     let headers: usize = given.chain(own).map(|bytes| bytes + HEADER_OVERHEAD).sum();
-    BATCH_OVERHEAD + headers + len(delivery.key().map(|key| key.len())) + len(delivery.payload().map(|p| p.len()))
+    BATCH_OVERHEAD
+        + headers
+        + len(delivery.key().map(|key| key.len()))
+        + len(delivery.payload().map(|p| p.len()))
 }
 
 #[cfg(test)]
@@ -351,7 +360,11 @@ mod tests {
         let suffix = DeadLetterTopic::default();
         assert_eq!(hidden(&suffix, &["^a.*"]).as_deref(), Some("[.]dead-letter$"));
         assert_eq!(hidden(&suffix, &["a"]), None);
-        assert_eq!(hidden(&suffix, &["^a.*", "b.dead-letter"]), None, "a topic that is subscribed by name must stay visible");
+        assert_eq!(
+            hidden(&suffix, &["^a.*", "b.dead-letter"]),
+            None,
+            "a topic that is subscribed by name must stay visible"
+        );
         let fixed = DeadLetterTopic::Fixed("all.dlq".to_owned());
         assert_eq!(hidden(&fixed, &["^a.*", "b.dead-letter"]).as_deref(), Some("^all[.]dlq$"));
     }

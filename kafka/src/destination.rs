@@ -18,10 +18,12 @@ use tokio::time::{Instant, timeout_at};
 
 use self::errors::ProducerErrors;
 use crate::client::context::code;
-use crate::client::producer::{Generation, ReplaceableProducer, TIMEOUTS, idempotent_producer_config, is_unset_or};
+use crate::client::producer::{
+    Generation, ReplaceableProducer, TIMEOUTS, idempotent_producer_config, is_unset_or,
+};
 use crate::config::check::{self, TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
-use crate::config::{credentials, tidy};
 use crate::config::redact::redacted;
+use crate::config::{credentials, tidy};
 use crate::worker::KafkaBuildError;
 
 /// A delivery times out this long before the relay's time limit, so that it can still report the cause.
@@ -111,7 +113,8 @@ impl KafkaDestinationBuilder {
         let ProducerSettings { batched, unbatched, unbatched_deadline } = ProducerSettings::new(&self)?;
         let (Self { topic, password, policy, .. }, errors) = (self, ProducerErrors::new(&batched));
         Ok(KafkaDestination {
-            batched: ReplaceableProducer::new(batched, password.clone(), errors.clone()).started("a destination")?,
+            batched: ReplaceableProducer::new(batched, password.clone(), errors.clone())
+                .started("a destination")?,
             unbatched: ReplaceableProducer::new(unbatched, password, errors.clone()),
             unbatched_deadline,
             topic,
@@ -156,7 +159,12 @@ impl KafkaDestination {
         KafkaDestinationBuilder { client, topic: topic.into(), tls, password: None, policy }
     }
 
-    async fn send(&self, producers: &ReplaceableProducer<ProducerErrors>, message: &Outgoing, until: Instant) -> Result<(), SendError> {
+    async fn send(
+        &self,
+        producers: &ReplaceableProducer<ProducerErrors>,
+        message: &Outgoing,
+        until: Instant,
+    ) -> Result<(), SendError> {
         let down = |reason: String| SendError::Other(Undelivered::down(reason));
         let (generation, producer) = match timeout_at(until, producers.get()).await {
             Ok(created) => created.map_err(down)?,
@@ -180,7 +188,13 @@ impl KafkaDestination {
         Err(self.classify(code, message, producers, generation))
     }
 
-    fn classify(&self, code: Code, message: &Outgoing, producers: &ReplaceableProducer<ProducerErrors>, used: Generation) -> SendError {
+    fn classify(
+        &self,
+        code: Code,
+        message: &Outgoing,
+        producers: &ReplaceableProducer<ProducerErrors>,
+        used: Generation,
+    ) -> SendError {
         let topic = &self.topic;
         SendError::Other(match (code, message.partition()) {
             _ if errors::is_record_error(code) => return SendError::RecordRejected(code),
@@ -191,7 +205,9 @@ impl KafkaDestination {
                 "the producer's queue is full: raise queue.buffering.max.messages or queue.buffering.max.kbytes",
             ),
             // Keep the producer, which retries by itself, unless it needs a new password.
-            (Code::MessageTimedOut, _) if !(producers.has_password_provider() && self.errors.is_refused()) => {
+            (Code::MessageTimedOut, _)
+                if !(producers.has_password_provider() && self.errors.is_refused()) =>
+            {
                 Undelivered::down(self.errors.describe(code, topic))
             }
             // Replace the producer. The new one rechecks the topic and its ACLs immediately, and the old one can't
@@ -254,12 +270,16 @@ impl Destination for KafkaDestination {
         let mut sent = self.send(&self.batched, message, until).await;
         if let Err(SendError::RecordRejected(code)) = sent {
             if began.elapsed() > self.unbatched_deadline {
-                return Err(Undelivered::postponed(format!("the broker rejected the record's batch: {code}")));
+                return Err(Undelivered::postponed(format!(
+                    "the broker rejected the record's batch: {code}"
+                )));
             }
             sent = self.send(&self.unbatched, message, until).await;
         }
         sent.map_err(|error| match error {
-            SendError::RecordRejected(code) => Undelivered::failed(errors::describe_rejection(code, &self.topic, message)),
+            SendError::RecordRejected(code) => {
+                Undelivered::failed(errors::describe_rejection(code, &self.topic, message))
+            }
             SendError::Other(undelivered) => undelivered,
         })
     }
@@ -285,7 +305,10 @@ impl ProducerSettings {
         policy.check()?;
         within("time_limit", &policy.time_limit, Duration::from_secs(2)..=Duration::from_secs(600))?;
         if !is_valid_topic_name(topic) {
-            return Err(InvalidSetting::new("topic", format!("must be a name {TOPIC_NAME_RULE}, not {topic:?}")));
+            return Err(InvalidSetting::new(
+                "topic",
+                format!("must be a name {TOPIC_NAME_RULE}, not {topic:?}"),
+            ));
         }
         let mut client = client.clone();
         tidy(&mut client)?;
@@ -340,7 +363,10 @@ fn reject_incompatible(client: &ClientConfig) -> Result<(), InvalidSetting> {
     }
     for (field, problem) in [
         ("delivery.report.only.error", "must be false or left out: the relay waits for each delivery report"),
-        ("enable.gapless.guarantee", "must be false or left out: one rejected record would be fatal for the producer"),
+        (
+            "enable.gapless.guarantee",
+            "must be false or left out: one rejected record would be fatal for the producer",
+        ),
     ] {
         if !is_unset_or(client, field, &["false", "f", "0"]) {
             return Err(InvalidSetting::new(field, problem));

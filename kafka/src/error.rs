@@ -101,7 +101,10 @@ mod tests {
         let mut config = ClientConfig::new();
         config.set("sasl.mechanisms", "PLAIN").set("sasl.passwort", "hunter2");
         let error = config.create::<BaseProducer>().map(drop).unwrap_err();
-        assert!(error.to_string().contains("hunter2"), "rdkafka's error is expected to show the value: {error}");
+        assert!(
+            error.to_string().contains("hunter2"),
+            "rdkafka's error is expected to show the value: {error}"
+        );
         let error = KafkaError::from_client(KafkaErrorKind::Setup, "could not create the client", error);
         let shown = format!("{error} {error:?} {:?}", error.source().map(ToString::to_string));
         assert!(shown.contains("`sasl.passwort`") && !shown.contains("hunter2"), "{shown}");

@@ -28,8 +28,9 @@ fn headers(source: &impl Headers) -> Vec<Header> {
 /// Reads one header. rdkafka panics on a header *name* that is not UTF-8, and has no other way to read it. The panic
 /// is caught, because one such message must not stop the poll thread. No message ID is read from such a header.
 fn header(source: &impl Headers, index: usize) -> Header {
-    let read =
-        || source.try_get(index).map(|header| (Arc::from(header.key), header.value.map(Bytes::copy_from_slice)));
+    let read = || {
+        source.try_get(index).map(|header| (Arc::from(header.key), header.value.map(Bytes::copy_from_slice)))
+    };
     match catch_unwind(AssertUnwindSafe(read)) {
         Ok(Some(header)) => header,
         Ok(None) | Err(_) => (UNREADABLE.into(), None),

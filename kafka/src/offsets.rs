@@ -70,7 +70,9 @@ impl Tracker {
 
     /// Records that `offset` is settled. Returns false if it was already settled or never received.
     pub(crate) fn done(&mut self, offset: i64) -> bool {
-        let Ok(index) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else { return false };
+        let Ok(index) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else {
+            return false;
+        };
         let was_open = self.window.get_mut(index).is_some_and(|(_, done)| !std::mem::replace(done, true));
         while self.window.front().is_some_and(|(_, done)| *done) {
             self.window.pop_front();

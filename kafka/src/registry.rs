@@ -83,7 +83,8 @@ impl SchemaRegistry {
     }
 
     async fn decode(&self, delivery: &Delivery, with_defaults: bool) -> Result<Value, Undecoded> {
-        let (RegistryInner { avro, protobuf, .. }, payload) = (&*self.0, delivery.payload().map(AsRef::as_ref));
+        let (RegistryInner { avro, protobuf, .. }, payload) =
+            (&*self.0, delivery.payload().map(AsRef::as_ref));
         let BytesResult::Valid(id, content) = get_bytes_result(payload) else {
             return Err(Undecoded::Unreadable("it has no schema registry prefix".to_owned()));
         };

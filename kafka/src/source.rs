@@ -211,7 +211,8 @@ impl DeliveryQueue {
     pub(crate) fn remove_if(&self, belongs: impl Fn(&Position) -> bool) {
         let mut waiting = self.lock();
         let all = std::mem::take(&mut waiting.deliveries);
-        let (removed, retained): (VecDeque<_>, _) = all.into_iter().partition(|i| belongs(i.delivery.position()));
+        let (removed, retained): (VecDeque<_>, _) =
+            all.into_iter().partition(|i| belongs(i.delivery.position()));
         waiting.bytes = retained.iter().map(|incoming: &Incoming<_>| incoming.delivery.size()).sum();
         waiting.deliveries = retained;
         drop(waiting);

@@ -75,8 +75,9 @@ impl KafkaWorker {
             let (sources, members) = PasswordRotation { config, password, worker, worker_settings }.start();
             return self.worker.run_member(sources, members, shutdown).await;
         }
-        let (source, consumer) = KafkaConsumer::start_for_worker(&self.config, health.clone(), Some(worker_settings))
-            .inspect_err(|error| health.fatal(error.to_string()))?;
+        let (source, consumer) =
+            KafkaConsumer::start_for_worker(&self.config, health.clone(), Some(worker_settings))
+                .inspect_err(|error| health.fatal(error.to_string()))?;
         self.worker.run_member(source, consumer, shutdown).await
     }
 
@@ -114,15 +115,20 @@ impl Adapter for KafkaConfig {
         chosen: Chosen<DeadLetterTopic>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<KafkaWorker, KafkaBuildError> {
-        let Chosen { mut settings, policy, letters: dead_letters, worker: WorkerConfig { limits, .. }, .. } = chosen;
+        let Chosen {
+            mut settings, policy, letters: dead_letters, worker: WorkerConfig { limits, .. }, ..
+        } = chosen;
         self.check_max_run(policy.max_run())?;
         if let Some(topic) = &dead_letters {
             topic.check(self.topics())?;
-            let published = KafkaDeadLetters::with_password(&self.client, self.password.clone(), topic.clone())?;
+            let published =
+                KafkaDeadLetters::with_password(&self.client, self.password.clone(), topic.clone())?;
             settings = settings.dead_letters(published.consuming(self.topics()));
         }
         let worker = Arc::new(worker(settings)?);
-        if let Some(pattern) = dead_letters.as_ref().and_then(|dead_letters| dead_letters.blacklist_pattern(self.topics())) {
+        if let Some(pattern) =
+            dead_letters.as_ref().and_then(|dead_letters| dead_letters.blacklist_pattern(self.topics()))
+        {
             self.blacklist(&pattern);
         }
         let expected = Expectations { outcome_retention: policy.rules().retention, dead_letters };

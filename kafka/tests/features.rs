@@ -1,7 +1,7 @@
-//! The features bring what they say, and a setting that needs one which is not there is refused when it is built: the
-//! client itself would refuse the same.
+//! Checks that each Cargo feature enables its settings, and that `KafkaConfig` rejects exactly the settings that this
+//! build of librdkafka rejects.
 
-#![allow(clippy::unwrap_used, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, reason = "tests report errors by panicking")]
 
 use einmal_kafka::KafkaConfig;
 use rdkafka::ClientConfig;
@@ -22,7 +22,7 @@ fn setting_that_needs_a_feature_is_accepted_only_with_it() {
         for (field, value) in settings {
             client.set(field, value);
         }
-        // A feature can be turned on by another crate too.
+        // Another crate in the build can enable a librdkafka feature too.
         let taken = client.create::<BaseProducer>().is_ok();
         assert!(taken || !is_enabled, "{settings:?}");
         let built = KafkaConfig::builder(client).topics(["payments"]).build();

@@ -1,8 +1,9 @@
-//! Members of one group come, go and die in one process, on one store, while messages keep coming.
+//! Members of one Kafka consumer group join, leave and crash under load. They run in one process and share one store.
 //!
-//! A program of its own: a message that two deaths interrupted runs alone in its process, and would hold up other tests.
+//! This is a separate test program, because a message that two crashes interrupted runs in isolation within its
+//! process, and would block other tests.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests report errors by panicking")]
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,10 +22,10 @@ const INCARNATIONS: usize = 20;
 const MESSAGES: usize = 10_000;
 const MAX_MEMBERS: usize = 3;
 
-/// Writes a row in the outcome's transaction.
+/// A handler that writes a row in the outcome's transaction.
 struct Row {
     runs: Runs,
-    /// From then on no run ends.
+    /// Once this is cancelled, no run finishes.
     stuck: CancellationToken,
 }
 
@@ -51,7 +52,7 @@ impl TxHandler<SledStore> for Row {
 fn join(topic: &Topic, strategy: &str, lease: Duration, store: &SledStore, runs: &Runs) -> Member {
     let mut client = topic.member();
     client.set("partition.assignment.strategy", strategy);
-    // Who dies is missed after so long.
+    // A crashed member is evicted after this time.
     client.set("session.timeout.ms", "6000");
     let stuck = CancellationToken::new();
     let row = Row { runs: runs.clone(), stuck: stuck.clone() };
@@ -65,7 +66,7 @@ fn join(topic: &Topic, strategy: &str, lease: Duration, store: &SledStore, runs:
     Member { running: Running::start(worker), stuck }
 }
 
-/// Whatever is committed has its row, and no offset goes back.
+/// Checks that each committed message has its row, and that no offset has gone backwards since `before`.
 fn check(topic: &Topic, store: &SledStore, before: &mut [usize]) {
     let committed = topic.committed().unwrap();
     let rows = store.view("rows").unwrap();
@@ -83,14 +84,14 @@ fn check(topic: &Topic, store: &SledStore, before: &mut [usize]) {
     }
 }
 
-/// Each new member is waited for until it has settled something, and meanwhile the oldest leaves; every
-/// `dying`-th is dropped instead, with work in flight.
+/// Starts members one after another, and waits until each has settled a message. Then the oldest member leaves. Every
+/// `dying`-th member is instead dropped with work in flight, which simulates a crash.
 async fn churn_members(test: &str, strategy: &str, dying: usize) {
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let runs = Runs::default();
-    // Who dies holds its claims so long; nobody else may lose a lease.
+    // A crashed member holds its claims for this long. The lease must not expire for any other member.
     let lease = Duration::from_secs(if dying > INCARNATIONS { 30 } else { 5 });
     let (mut before, mut produced, mut deaths, mut interrupted) = (vec![0; PARTITIONS], 0, 0, 0);
     let mut members = VecDeque::new();
@@ -106,7 +107,7 @@ async fn churn_members(test: &str, strategy: &str, dying: usize) {
         settled.await.unwrap();
         members.push_back(member);
         if nth % dying == 0 {
-            // The youngest dies: it is the one that surely gets work.
+            // Crash the newest member, because it is known to have partitions.
             let Member { running, stuck } = members.pop_back().unwrap();
             stuck.cancel();
             let busy = running.until("work in flight", || {
@@ -122,7 +123,7 @@ async fn churn_members(test: &str, strategy: &str, dying: usize) {
         }
         check(&topic, &store, &mut before);
     }
-    // A multiple of the partitions, so that all end alike.
+    // Round up, so that all partitions end at the same offset.
     let total = produced.max(MESSAGES).next_multiple_of(PARTITIONS);
     topic.produce(produced..total).unwrap();
     let last = &members.back().unwrap().running;
@@ -140,14 +141,21 @@ async fn churn_members(test: &str, strategy: &str, dying: usize) {
     let rows = store.view("rows").unwrap();
     for number in 0..total {
         let id = id_of(number);
-        assert_eq!(rows.get(id.as_bytes()).unwrap().as_deref(), Some(&[1][..]), "{id} has not one row");
+        assert_eq!(
+            rows.get(id.as_bytes()).unwrap().as_deref(),
+            Some(&[1][..]),
+            "{id} does not have exactly one row"
+        );
     }
     let again = runs.again() as u64;
-    assert!(again <= interrupted, "{again} runs again, and deaths cut off {interrupted} deliveries");
+    assert!(
+        again <= interrupted,
+        "{again} runs were repeated, but crashes interrupted only {interrupted} deliveries"
+    );
     store.close().await.unwrap();
     println!(
         "{strategy}: {INCARNATIONS} members settled something, {deaths} died and left {interrupted} deliveries; \
-         {total} messages, {} ids, each once, {again} runs again",
+         {total} messages, {} IDs, {again} repeated runs",
         runs.ids()
     );
 }

@@ -1,11 +1,12 @@
-//! A message that does not end, with a million behind it, and the memory that takes. A program of its own, so that
-//! no other test's memory is measured.
+//! Measures a Kafka worker's memory while one message is stuck and a million wait behind it.
+//!
+//! This is a separate test program, so that no other test's memory is measured.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report errors by panicking"
 )]
 
 use std::sync::Arc;
@@ -18,13 +19,14 @@ use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_worker::Running;
 use tokio_util::sync::CancellationToken;
 
-/// A million wait on the broker, and not in memory.
+/// The million messages must wait on the broker, and not in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stuck_message_blocks_only_its_partition_and_memory_stays_bounded() {
     const BEHIND: usize = 1_000_000;
     const OTHERS: usize = 60_000;
     const SPAN: usize = 1_000;
-    // The client's own queue holds up to 64 MiB, whatever its messages are; what Einmal holds is little next to it.
+    // librdkafka's prefetch queue holds up to 64 MiB, whatever the message size. Einmal's buffers are small in
+    // comparison.
     const ALLOWED_GROWTH_KIB: usize = 160 * 1_024;
     let test = "stuck_message_blocks_only_its_partition_and_memory_stays_bounded";
     let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
@@ -58,17 +60,17 @@ async fn stuck_message_blocks_only_its_partition_and_memory_stays_bounded() {
     let before = resident_kib();
     let running = Running::start(worker);
     let mut max = 0;
-    let others = running.until("the end of the other partition", || {
+    let others = running.until("the other partition to be committed", || {
         max = max.max(resident_kib());
         Ok(topic.committed()? == [0, OTHERS])
     });
     others.await.unwrap();
     let ran = behind.load(Ordering::SeqCst);
-    assert!(ran <= SPAN, "{ran} ran of the stuck one's partition");
-    println!("{ran} of {BEHIND} ran behind the stuck one; {before} KiB resident before, {max} at most");
+    assert!(ran <= SPAN, "{ran} messages of the stuck partition ran");
+    println!("{ran} of {BEHIND} ran behind the stuck message; {before} KiB resident before, {max} at most");
     assert!(max < before + ALLOWED_GROWTH_KIB, "{before} KiB resident before, {max} at most");
     release.cancel();
-    running.until("the partition to go on", || Ok(topic.committed()?[0] > 50 * SPAN)).await.unwrap();
+    running.until("the partition to resume", || Ok(topic.committed()?[0] > 50 * SPAN)).await.unwrap();
     running.stop().await.unwrap();
 }
 

@@ -119,7 +119,9 @@ pub(crate) async fn read_queue(
         tracing::debug!(queue, "the queue's arguments could not be read from the broker");
         let (single_active, when_unused) = (None, WhenUnused::KeepConsumer);
         let known = match previous {
-            Some(known) => QueueProperties { single_active, when_unused: known.when_unused.max(when_unused), ..known },
+            Some(known) => {
+                QueueProperties { single_active, when_unused: known.when_unused.max(when_unused), ..known }
+            }
             None => {
                 let deliveries = default_deliveries(broker).await;
                 QueueProperties { deliveries, timeout: None, drops: false, single_active, when_unused }
@@ -285,7 +287,9 @@ mod tests {
 
     #[test]
     fn ordered_backoff_longer_than_the_consumer_timeout_is_reported() {
-        let judged = |seconds| Expectations::from_policy(&Policy::default()).check_ordered_backoff(Duration::from_secs(seconds));
+        let judged = |seconds| {
+            Expectations::from_policy(&Policy::default()).check_ordered_backoff(Duration::from_secs(seconds))
+        };
         assert!(judged(10).unwrap().contains("for up to 15s"));
         assert_eq!(judged(16), None);
     }
@@ -321,7 +325,10 @@ mod tests {
                 found("x-max-age", None),
             ),
             (format!("'x-message-ttl' {middle} none but current is the value '10"), None),
-            (format!("'x-message-ttl' {middle} none but current is the value 'soon' of type 'signedint'"), None),
+            (
+                format!("'x-message-ttl' {middle} none but current is the value 'soon' of type 'signedint'"),
+                None,
+            ),
             (
                 "'x-message-ttl' for queue 'other' in vhost '/': received none but current is none"
                     .to_owned(),
@@ -362,7 +369,10 @@ mod tests {
         ];
         for (arguments, wanted) in bad {
             let warnings = warnings(arguments);
-            assert!(warnings.len() == 1 && warnings.iter().all(|fault| fault.contains(wanted)), "{warnings:?}");
+            assert!(
+                warnings.len() == 1 && warnings.iter().all(|fault| fault.contains(wanted)),
+                "{warnings:?}"
+            );
         }
     }
 }

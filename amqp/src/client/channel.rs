@@ -17,14 +17,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
-use crate::acks::{Acks, AckKind, PendingAck};
+use crate::acks::{AckKind, Acks, PendingAck};
+use crate::client::arguments::Expectations;
+use crate::client::channel_error::ChannelError;
 use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::StopTokens;
 use crate::client::delivery_limit::{DeliveryLimit, Risk};
-use crate::client::arguments::Expectations;
 use crate::client::inspect::Inspected;
-use crate::client::channel_error::ChannelError;
-use crate::client::queues::{Delays, DeclareError, supports_delayed_retry};
+use crate::client::queues::{DeclareError, Delays, supports_delayed_retry};
 use crate::client::rescue::{Rescue, backup_id};
 use crate::client::subscription::Subscription;
 use crate::client::wire::Wire;
@@ -33,7 +33,7 @@ use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::message;
 use crate::names;
-use crate::source::{AmqpAck, Generation, DeliveryQueue, AckContext};
+use crate::source::{AckContext, AmqpAck, DeliveryQueue, Generation};
 
 /// The health issue of a consumer that is not subscribed to its queue.
 pub(crate) const CONSUMER: &str = "consumer";
@@ -189,9 +189,10 @@ impl ConsumerState {
         self.intake.clear();
         match ended {
             // Prefer the error from the delivery stream, which is the most specific one.
-            Err(lost) => {
-                Err(OptionFuture::from(deliveries.consumer.as_mut().map(consumer_error)).await.flatten().unwrap_or(lost))
-            }
+            Err(lost) => Err(OptionFuture::from(deliveries.consumer.as_mut().map(consumer_error))
+                .await
+                .flatten()
+                .unwrap_or(lost)),
             Ok(()) => Ok(self.close(&channel, subscription.tag(), &monitor_channel).await?),
         }
     }
@@ -252,10 +253,15 @@ impl ConsumerState {
     }
 
     /// Dispatches `next` and all deliveries that have already arrived. The prefetch limits their number.
-    fn receive(&self, mut next: Option<lapin::Result<Native>>, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
+    fn receive(
+        &self,
+        mut next: Option<lapin::Result<Native>>,
+        deliveries: &mut ChannelDeliveries,
+    ) -> Result<(), ChannelError> {
         while let Some(native) = next {
             self.dispatch(native?, deliveries)?;
-            let Some(more) = deliveries.consumer.as_mut().and_then(|consumer| consumer.next().now_or_never()) else {
+            let Some(more) = deliveries.consumer.as_mut().and_then(|consumer| consumer.next().now_or_never())
+            else {
                 return Ok(());
             };
             next = more;
@@ -290,7 +296,8 @@ impl ConsumerState {
     }
 
     fn incoming(&self, tag: u64, delivery: Delivery, deliveries: &ChannelDeliveries) -> Incoming<AmqpAck> {
-        let ack = AmqpAck::new(tag, delivery.clone(), Arc::clone(&deliveries.generation), self.ack_context.clone());
+        let ack =
+            AmqpAck::new(tag, delivery.clone(), Arc::clone(&deliveries.generation), self.ack_context.clone());
         Incoming { delivery, assignment: deliveries.assignment.clone(), ack }
     }
 
@@ -306,7 +313,11 @@ impl ConsumerState {
             .settled(events.settled.iter().chain(events.returned.iter().map(|(tag, _)| tag)).copied());
         let count = events.settled.len() + events.returned.len() + events.dropped.len();
         deliveries.subscription.count_settled(events.settled.len() + events.returned.len());
-        events.settled.iter().filter_map(|tag| deliveries.backups.remove(tag)).for_each(|id| self.rescue.release(id));
+        events
+            .settled
+            .iter()
+            .filter_map(|tag| deliveries.backups.remove(tag))
+            .for_each(|id| self.rescue.release(id));
         // A requeued message keeps its backup.
         events.returned.iter().for_each(|(tag, _)| _ = deliveries.backups.remove(tag));
         events.settled.into_iter().for_each(|tag| deliveries.acks.settle(tag));

@@ -73,7 +73,10 @@ impl AmqpConfig {
     /// # Errors
     /// Fails if no host responds or the login is refused.
     pub async fn connect(&self) -> Result<Connection, AmqpError> {
-        Broker::new(self).connect("own").await.map_err(|error| error.into_error("could not connect to the broker"))
+        Broker::new(self)
+            .connect("own")
+            .await
+            .map_err(|error| error.into_error("could not connect to the broker"))
     }
 }
 
@@ -129,7 +132,8 @@ impl Broker {
         F: Future<Output = lapin::Result<T>>,
     {
         let BrokerInner { address, password, timeout: limit, .. } = &*self.0;
-        let timed_out = |_| BrokerError::Other(format!("the password function did not return within {limit:?}"));
+        let timed_out =
+            |_| BrokerError::Other(format!("the password function did not return within {limit:?}"));
         let password = match password {
             Some(password) => Some(timeout(*limit, password.get()).await.map_err(timed_out)??),
             None => None,
@@ -152,7 +156,11 @@ impl Broker {
                 }
             }
         }
-        Err(if is_refused { BrokerError::Refused(failures.join("; ")) } else { BrokerError::Other(failures.join("; ")) })
+        Err(if is_refused {
+            BrokerError::Refused(failures.join("; "))
+        } else {
+            BrokerError::Other(failures.join("; "))
+        })
     }
 
     fn last_node(&self) -> MutexGuard<'_, Option<usize>> {
@@ -169,7 +177,10 @@ impl Broker {
     }
 
     /// Awaits a call to the broker, with the configured response timeout.
-    pub(crate) async fn with_timeout<T>(&self, call: impl Future<Output = lapin::Result<T>>) -> Result<T, BrokerError> {
+    pub(crate) async fn with_timeout<T>(
+        &self,
+        call: impl Future<Output = lapin::Result<T>>,
+    ) -> Result<T, BrokerError> {
         let limit = self.0.timeout;
         Ok(timeout(limit, call).await.map_err(|_| BrokerError::Timeout(limit))??)
     }

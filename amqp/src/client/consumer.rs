@@ -15,22 +15,22 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::client::channel::{CONSUMER, ChannelEnd, ConsumerState, UNREADABLE};
-use crate::client::connection::Broker;
 use crate::client::arguments::Expectations;
+use crate::client::channel::{CONSUMER, ChannelEnd, ConsumerState, UNREADABLE};
 use crate::client::channel_error::ChannelError;
+use crate::client::connection::Broker;
+use crate::client::monitor::TIMED_OUT;
 use crate::client::prefetch::PrefetchWindow;
 use crate::client::publisher::{PublishError, Publisher};
 use crate::client::replies::Replies;
-use crate::client::rescue::Rescue;
 use crate::client::requeue::Requeuer;
+use crate::client::rescue::Rescue;
 use crate::client::unreadable;
-use crate::client::monitor::TIMED_OUT;
 use crate::config::AmqpConfig;
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::names;
-use crate::source::{AmqpSource, DeliveryQueue, AckContext};
+use crate::source::{AckContext, AmqpSource, DeliveryQueue};
 
 /// The reconnect delay after an unparsable message, if there is no dead-letter queue. It is long, because each
 /// attempt counts towards the delivery limit of all prefetched messages.
@@ -141,7 +141,9 @@ impl AmqpConsumer {
             in_order,
             requeuer: ack_context.requeuer.clone(),
             publisher: Arc::clone(&publisher),
-            dead_letter_queue: dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(&config.queue)),
+            dead_letter_queue: dead_letters
+                .as_ref()
+                .map(|dead_letters| dead_letters.for_source(&config.queue)),
             backups: worker.as_deref().map(Backups::new),
             copied: Mutex::default(),
             backed_up: Mutex::default(),
@@ -238,7 +240,8 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             };
             let (broker, dead_letters, stop) =
                 (&state.broker, state.dead_letters.as_ref(), &state.stopping.intake);
-            match unreadable::dead_letter_unreadable(broker, &state.config, dead_letters, report, stop).await {
+            match unreadable::dead_letter_unreadable(broker, &state.config, dead_letters, report, stop).await
+            {
                 _ if stop.is_cancelled() => return Ok(()),
                 // The messages that broke the channel are dead-lettered, so reconnect immediately.
                 Ok(1..) => {

@@ -52,7 +52,11 @@ impl DeliveryLimit {
     /// broker's retry delay. If that matters (`republish_has_cost`), it is only a last resort.
     pub(crate) fn new(limit: Limit, republish_has_cost: bool) -> Self {
         let (Limit::Declared(max) | Limit::Assumed(Some(max))) = limit else {
-            return Self { possible: CAUTIOUS, high: if republish_has_cost { u64::MAX } else { CAUTIOUS }, ..Self::NONE };
+            return Self {
+                possible: CAUTIOUS,
+                high: if republish_has_cost { u64::MAX } else { CAUTIOUS },
+                ..Self::NONE
+            };
         };
         let imminent = max - max.div_ceil(4);
         let high = match limit {

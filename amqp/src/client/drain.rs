@@ -29,7 +29,11 @@ impl Drain {
     }
 
     /// Takes at most `count` messages, and returns them with their delivery tags. `count` must not be 0.
-    pub(crate) async fn take(&mut self, queue: &str, count: u16) -> Result<Vec<(u64, RawMessage)>, BrokerError> {
+    pub(crate) async fn take(
+        &mut self,
+        queue: &str,
+        count: u16,
+    ) -> Result<Vec<(u64, RawMessage)>, BrokerError> {
         let wire = &mut self.0;
         wire.call(qos(count)).await?;
         wire.call(consume(queue, CONSUMER)).await?;
@@ -58,7 +62,9 @@ impl Drain {
     }
 
     pub(crate) async fn acknowledge(&mut self, tag: u64) -> Result<(), BrokerError> {
-        self.0.send_method(AMQPClass::Basic(BasicMethod::Ack(Ack { delivery_tag: tag, multiple: false }))).await
+        self.0
+            .send_method(AMQPClass::Basic(BasicMethod::Ack(Ack { delivery_tag: tag, multiple: false })))
+            .await
     }
 
     /// Closes the channel after giving the last acks time to reach the queue. See [`close`](super::close).

@@ -5,10 +5,10 @@ use std::sync::{MutexGuard, PoisonError};
 
 use lapin::Channel;
 
-use crate::client::channel::ConsumerState;
-use crate::client::delivery_limit::{DeliveryLimit, Limit};
 use crate::client::arguments::{self, QueueProperties};
+use crate::client::channel::ConsumerState;
 use crate::client::channel_error::ChannelError;
+use crate::client::delivery_limit::{DeliveryLimit, Limit};
 use crate::client::subscription::WhenUnused;
 
 /// The health issue of a dead-letter queue that deletes dead letters.
@@ -50,7 +50,8 @@ impl ConsumerState {
         let known = self.inspected().known;
         match known.filter(|_| !self.declares_queue()) {
             Some(known) => {
-                let republish_has_cost = self.in_order || known.drops || self.ack_context.requeuer.uses_broker_delays();
+                let republish_has_cost =
+                    self.in_order || known.drops || self.ack_context.requeuer.uses_broker_delays();
                 DeliveryLimit::new(known.deliveries, republish_has_cost)
             }
             None if self.dead_letters.is_some() => DeliveryLimit::NONE,
@@ -85,7 +86,9 @@ impl ConsumerState {
                     Err(error) => return Err(error.into()),
                 };
                 let (broker, config) = (&self.broker, &self.config);
-                if let Some(dead_letters) = self.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(config.queue())) {
+                if let Some(dead_letters) =
+                    self.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(config.queue()))
+                {
                     let arguments = if arguments::is_missing(broker, &connection, &dead_letters).await {
                         warnings.push(format!(
                             "the dead-letter queue {dead_letters} does not exist, so a message that must be \
@@ -95,7 +98,8 @@ impl ConsumerState {
                     } else {
                         arguments::probe(broker, &connection, config, &dead_letters).await
                     };
-                    let loss = arguments.and_then(|(arguments, _)| dead_letter_loss(&dead_letters, &arguments));
+                    let loss =
+                        arguments.and_then(|(arguments, _)| dead_letter_loss(&dead_letters, &arguments));
                     self.inspected().loses_dead_letters = loss.is_some();
                     self.health.set_degraded(LOSSY, loss);
                 }
@@ -112,7 +116,9 @@ impl ConsumerState {
         }
         self.ack_context.requeuer.allow_copies(!known.drops);
         let ordered = self.expected.filter(|_| self.in_order);
-        warnings.extend(ordered.and_then(|expected| expected.check_ordered_backoff(self.ack_context.window.timeout())));
+        warnings.extend(
+            ordered.and_then(|expected| expected.check_ordered_backoff(self.ack_context.window.timeout())),
+        );
         let mut inspected = self.inspected();
         for warning in warnings.iter().filter(|warning| !inspected.warnings.contains(warning)) {
             tracing::warn!(queue = self.config.queue(), "{warning}");

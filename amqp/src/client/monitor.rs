@@ -74,7 +74,9 @@ impl ConsumerState {
             if window.was_crowded() && found.message_count() > 0 {
                 let fix = match self.ack_context.requeuer.makes_copies() {
                     true => "configure delay queues (`delays`)",
-                    false => "give the queue x-overflow reject-publish, so that they can be republished to it",
+                    false => {
+                        "give the queue x-overflow reject-publish, so that they can be republished to it"
+                    }
                 };
                 let problem = format!(
                     "so many messages of {queue:?} wait for their retry that they block the others: {fix}, or set a \

@@ -140,7 +140,8 @@ impl Publisher {
             published.await?.await
         };
         let confirmation = timeout(confirm_timeout, confirmed).await;
-        let confirmation = confirmation.map_err(|_| BrokerError::Timeout(confirm_timeout))?.map_err(BrokerError::from)?;
+        let confirmation =
+            confirmation.map_err(|_| BrokerError::Timeout(confirm_timeout))?.map_err(BrokerError::from)?;
         self.idle().push(channel);
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
@@ -185,16 +186,20 @@ impl Publisher {
                 return Err(BrokerError::Other(reason.clone()));
             }
             let connection = self.broker.connect("publishing").await;
-            let connection =
-                connection.inspect_err(|reason| state.failure = Some((Instant::now(), reason.to_string())))?;
+            let connection = connection
+                .inspect_err(|reason| state.failure = Some((Instant::now(), reason.to_string())))?;
             self.frame_max.store(connection.configuration().frame_max(), Ordering::Relaxed);
             let (health, blocked_reason) = (self.health.get().cloned().unwrap_or_default(), Arc::default());
-            let events =
-                AbortOnDropHandle::new(tokio::spawn(report_blocking(&connection, health, Arc::clone(&blocked_reason))));
+            let events = AbortOnDropHandle::new(tokio::spawn(report_blocking(
+                &connection,
+                health,
+                Arc::clone(&blocked_reason),
+            )));
             state.open = Some(OpenConnection { connection, blocked_reason, _events: events });
         }
-        RwLockReadGuard::try_map(state.downgrade(), ConnectionState::connected)
-            .map_err(|_| BrokerError::Other("the connection closed immediately after it was opened".to_owned()))
+        RwLockReadGuard::try_map(state.downgrade(), ConnectionState::connected).map_err(|_| {
+            BrokerError::Other("the connection closed immediately after it was opened".to_owned())
+        })
     }
 
     /// Closes the connection.

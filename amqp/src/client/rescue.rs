@@ -15,10 +15,10 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::client::delivery_limit::{Risk, return_count};
+use crate::client::monitor::DELIVERY_LIMIT;
 use crate::client::publisher::Publisher;
 use crate::client::requeue::Requeuer;
-use crate::client::monitor::DELIVERY_LIMIT;
-use crate::message::{republish_properties, is_broker_header};
+use crate::message::{is_broker_header, republish_properties};
 use crate::source::{AmqpAck, DeliveryQueue};
 
 /// The dead-letter reason that makes a redrive derive the message ID in the same way as a first delivery.
@@ -231,7 +231,8 @@ impl Rescue {
             ("einmal-scope", scope),
             ("einmal-queue", &self.queue),
         ];
-        let properties = republish_properties(delivery, headers.map(|(name, value)| (name, value.to_owned())));
+        let properties =
+            republish_properties(delivery, headers.map(|(name, value)| (name, value.to_owned())));
         let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
         self.publisher.publish(to, properties, payload).await.map_err(|error| error.to_string())?;
         metrics::counter!(einmal::names::DEAD_LETTERED, "scope" => scope.to_owned(), "reason" => REASON)

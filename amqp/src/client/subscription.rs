@@ -134,7 +134,11 @@ impl ConsumerState {
         worker.check_store().await.err()
     }
 
-    async fn subscribe(&self, channel: &Channel, subscription: &Subscription) -> Result<Consumer, ChannelError> {
+    async fn subscribe(
+        &self,
+        channel: &Channel,
+        subscription: &Subscription,
+    ) -> Result<Consumer, ChannelError> {
         let (queue, mut arguments) = (&self.config.queue, FieldTable::default());
         // 0 is the default priority. Only a stream rejects this argument.
         arguments.insert(PRIORITY.into(), AMQPValue::LongInt(0));

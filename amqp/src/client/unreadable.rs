@@ -87,7 +87,8 @@ pub(crate) async fn dead_letter_unreadable(
 
     let (mut found, mut publisher) = (0, None);
     for _ in 0..window {
-        let first = timeout(if found == 0 { FIRST_MESSAGE_TIMEOUT } else { NEXT_MESSAGE_TIMEOUT }, source.next());
+        let first =
+            timeout(if found == 0 { FIRST_MESSAGE_TIMEOUT } else { NEXT_MESSAGE_TIMEOUT }, source.next());
         let first = match stop.run_until_cancelled(first).await {
             None | Some(Err(_) | Ok(Err(BrokerError::Timeout(_)))) => break,
             Some(Ok(frame)) => frame?,
@@ -111,7 +112,9 @@ pub(crate) async fn dead_letter_unreadable(
                 return Err(error);
             }
         }
-        source.send_method(AMQPClass::Basic(BasicMethod::Ack(Ack { delivery_tag: tag, multiple: false }))).await?;
+        source
+            .send_method(AMQPClass::Basic(BasicMethod::Ack(Ack { delivery_tag: tag, multiple: false })))
+            .await?;
         found += 1;
         let (queue, bytes) = (&*config.queue, message.body.len());
         metrics::counter!(names::UNREADABLE, "queue" => Arc::clone(&config.queue)).increment(1);
@@ -202,7 +205,12 @@ async fn open_publisher(broker: &Broker) -> Result<Wire, BrokerError> {
 }
 
 /// Publishes a message unchanged except for Einmal's headers, and waits for the confirm.
-async fn publish(wire: &mut Wire, to: &str, queue: &Arc<str>, message: &RawMessage) -> Result<(), PublishError> {
+async fn publish(
+    wire: &mut Wire,
+    to: &str,
+    queue: &Arc<str>,
+    message: &RawMessage,
+) -> Result<(), PublishError> {
     let RawMessage { exchange, routing_key, properties, body } = message;
     let malformed = || BrokerError::Other("the message's properties are malformed".to_owned());
     let properties = Properties::split(properties).ok_or_else(malformed)?.stable();

@@ -125,7 +125,9 @@ impl Wire {
 
     async fn send(&mut self, frame: &AMQPFrame) -> Result<(), BrokerError> {
         let written = gen_frame(frame)(Vec::new().into());
-        let (bytes, _) = written.map_err(|error| BrokerError::Other(format!("a frame could not be encoded: {error}")))?.into_inner();
+        let (bytes, _) = written
+            .map_err(|error| BrokerError::Other(format!("a frame could not be encoded: {error}")))?
+            .into_inner();
         self.write(&bytes).await
     }
 
@@ -155,8 +157,8 @@ impl Wire {
 
     /// Sends a content header or body frame.
     pub(crate) async fn send_content(&mut self, kind: u8, payload: &[u8]) -> Result<(), BrokerError> {
-        let length =
-            u32::try_from(payload.len()).map_err(|_| BrokerError::Other("a frame is too large".to_owned()))?;
+        let length = u32::try_from(payload.len())
+            .map_err(|_| BrokerError::Other("a frame is too large".to_owned()))?;
         let [high, low] = CHANNEL.to_be_bytes();
         let mut bytes = vec![kind, high, low];
         bytes.extend(length.to_be_bytes());

@@ -27,8 +27,9 @@ impl Address {
         let (mut nodes, mut is_ambiguous, mut queries) = (Vec::new(), false, Vec::new());
         check_start(unquoted(text), "amqp")?;
         for url in urls(unquoted(text)) {
-            let (scheme, rest) =
-                url.split_once("://").ok_or_else(|| invalid(format!("{EXPECTED_FORMAT}: it has no `://`")))?;
+            let (scheme, rest) = url
+                .split_once("://")
+                .ok_or_else(|| invalid(format!("{EXPECTED_FORMAT}: it has no `://`")))?;
             let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
             let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
             let may_be_login = rest.contains('@') && authority.contains(':') && !authority.contains('@');
@@ -39,9 +40,15 @@ impl Address {
             queries.push(query);
             for authority in authorities(authority) {
                 // The parser's errors never contain the credentials.
-                let unparsable =
-                    |reason| if rest.contains('@') { unescaped() } else { invalid(format!("{EXPECTED_FORMAT}: {reason}")) };
-                let mut node: AMQPUri = format!("{scheme}://{authority}{rest}").parse().map_err(unparsable)?;
+                let unparsable = |reason| {
+                    if rest.contains('@') {
+                        unescaped()
+                    } else {
+                        invalid(format!("{EXPECTED_FORMAT}: {reason}"))
+                    }
+                };
+                let mut node: AMQPUri =
+                    format!("{scheme}://{authority}{rest}").parse().map_err(unparsable)?;
                 check_name(&node.authority.host).and(check_name(&node.vhost))?;
                 node.authority.userinfo.username =
                     user.map_or(node.authority.userinfo.username, str::to_owned);
@@ -138,7 +145,8 @@ fn urls(text: &str) -> Vec<&str> {
 /// Splits `user:password@one,two` or `user:password@one,user:password@two` into its hosts, each with the credentials.
 fn authorities(all: &str) -> Vec<String> {
     let has_login = |part: &str| part.split_once('@').is_some_and(|(login, _)| login.contains(':'));
-    let hosts_from = if all.split(',').all(has_login) { 0 } else { all.rfind('@').map_or(0, |index| index + 1) };
+    let hosts_from =
+        if all.split(',').all(has_login) { 0 } else { all.rfind('@').map_or(0, |index| index + 1) };
     let (login, hosts) = all.split_at(hosts_from);
     // Drop a trailing comma, because lapin would read the empty host after it as localhost.
     hosts.trim_matches(',').split(',').map(|host| format!("{login}{}", host.trim())).collect()

@@ -8,8 +8,8 @@ use lapin::types::{AMQPValue, FieldTable};
 use crate::client::unreadable::RawMessage;
 use crate::config::OrderKey;
 use crate::dead_letter::DeadLetterQueue;
-use crate::message::stored::encode;
 use crate::message::properties::Properties;
+use crate::message::stored::encode;
 use crate::message::{AmqpMessage, EXCHANGE, ORDER_HEADER, ROUTING_KEY, delivery};
 
 /// Returns the dead letter, and the scope of the queue that it came from. `order_key` is the default for a dead
@@ -33,7 +33,8 @@ pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -
         redelivered: false,
         properties,
     };
-    let original = encode(&message, &split.map_or(raw.properties, |split| split.without_einmal_headers().join()));
+    let original =
+        encode(&message, &split.map_or(raw.properties, |split| split.without_einmal_headers().join()));
     let source = scope.as_ref().map_or(current_queue, Scope::as_str);
     (delivery(source.into(), &order_key, message, raw.body.into()).with_original(original), scope)
 }

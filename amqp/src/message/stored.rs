@@ -28,7 +28,8 @@ pub(crate) fn encode(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {
 pub(crate) fn to_stored(delivery: Delivery) -> Delivery {
     let Some(message) = delivery.original::<AmqpMessage>() else { return delivery };
     // lapin can't write every string that it reads. In that case, escape them as in a dead letter on the broker.
-    let properties = encode_properties(&message.properties).or_else(|| encode_properties(&republish_properties(&delivery, [])));
+    let properties = encode_properties(&message.properties)
+        .or_else(|| encode_properties(&republish_properties(&delivery, [])));
     let encode = encode(message, &properties.unwrap_or_default());
     delivery.with_original(encode)
 }
@@ -86,7 +87,10 @@ mod tests {
             from_stored(delivery(KeptOriginal(golden[..cut].into())));
         }
         let later = KeptOriginal([&[2], &golden[1..]].concat().into());
-        assert_eq!(to_stored(from_stored(delivery(later.clone()))).original::<KeptOriginal>().unwrap().0, later.0);
+        assert_eq!(
+            to_stored(from_stored(delivery(later.clone()))).original::<KeptOriginal>().unwrap().0,
+            later.0
+        );
     }
 
     #[test]

@@ -41,7 +41,11 @@ pub(crate) struct OffsetCommit {
 }
 
 /// Runs `jobs` until their sender is dropped.
-pub(crate) fn run(consumer: &BaseConsumer<GroupContext>, jobs: &Receiver<CommitJob>, results: &Sender<Command>) {
+pub(crate) fn run(
+    consumer: &BaseConsumer<GroupContext>,
+    jobs: &Receiver<CommitJob>,
+    results: &Sender<Command>,
+) {
     let mut knows_cluster = false;
     while let Ok(first) = jobs.recv() {
         // Batch all queued jobs. Of two commits for one partition, only the later one is sent.
@@ -145,7 +149,7 @@ mod tests {
     use crate::config::KafkaConfig;
     use crate::offsets::Tracker;
     use crate::offsets::ledger::Ledger;
-    use crate::source::{DeliveryQueue, AckSender};
+    use crate::source::{AckSender, DeliveryQueue};
 
     fn due(partition: i32, ended: bool) -> OffsetCommit {
         let mut tracker = Tracker::default();

@@ -20,7 +20,7 @@ use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::names;
 use crate::offsets::ledger::Ledger;
-use crate::source::{Command, KafkaSource, DeliveryQueue, AckSender};
+use crate::source::{AckSender, Command, DeliveryQueue, KafkaSource};
 
 /// The partitions' backlogs together hold up to this many times as many messages as the delivery queue.
 const BACKLOG_FACTOR: usize = 64;
@@ -56,7 +56,10 @@ impl KafkaConsumer {
                 return Self::start_for_worker(&config.with_password(&password), health, None);
             }
             Some(Err(error)) => error.to_string(),
-            None => "the password function did not return immediately, and only a KafkaWorker can wait for it".to_owned(),
+            None => {
+                "the password function did not return immediately, and only a KafkaWorker can wait for it"
+                    .to_owned()
+            }
         };
         Err(KafkaError::new(KafkaErrorKind::Setup, problem))
     }
@@ -74,7 +77,8 @@ impl KafkaConsumer {
         // A custom consumer loop has no in-flight limit.
         let (messages, bytes) = in_flight.unwrap_or((usize::MAX, usize::MAX));
         let in_flight = Amount { messages, bytes };
-        let waiting = Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
+        let waiting =
+            Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
         let ledger = Ledger::new(AckSender::new(commands.clone()), in_flight, waiting);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
         let expected = worker.map(|(expected, _)| expected);

@@ -33,8 +33,13 @@ mod tests {
         let position = |number, next| ("t".to_owned(), number, next);
         let error_text =
             "MessageSet at offset 40 (900 bytes) failed CRC32C check (original 0x1 != calculated 0x2)";
-        let check = |positions: &[PartitionPosition], named: &str| assert_eq!(describe_candidates(error_text, positions), named);
-        check(&[position(0, Some(7)), position(1, Some(40)), position(2, Some(41)), position(3, None)], "t [1]");
+        let check = |positions: &[PartitionPosition], named: &str| {
+            assert_eq!(describe_candidates(error_text, positions), named)
+        };
+        check(
+            &[position(0, Some(7)), position(1, Some(40)), position(2, Some(41)), position(3, None)],
+            "t [1]",
+        );
         check(&[position(0, Some(40)), position(1, Some(40))], "t [0] or t [1]");
         // The log has gaps before the corrupt batch, or nothing has been read yet.
         check(&[position(0, Some(7)), position(2, Some(41)), position(3, None)], "t [0] or t [3]");

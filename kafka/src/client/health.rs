@@ -9,7 +9,7 @@ use std::time::Duration;
 use einmal::worker::HealthCell;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use self::partitions::{READING, PartitionHealth, StalledPartition};
+use self::partitions::{PartitionHealth, READING, StalledPartition};
 use self::topics::{TOPICS, TopicHealth};
 use crate::client::membership::GROUP;
 use crate::names;
@@ -94,7 +94,8 @@ impl ClientHealth {
         if is_refusal(code, reason) {
             // This issue stays until a request succeeds, because a wrong password does not fix itself and the client
             // repeats the error only occasionally.
-            let message = format!("authentication or the TLS handshake with the broker failed ({code}): {reason}");
+            let message =
+                format!("authentication or the TLS handshake with the broker failed ({code}): {reason}");
             tracing::error!(%code, reason, "authentication or the TLS handshake with the broker failed");
             self.has_connection_issue = true;
             return self.health.trouble(SECURITY, message);
@@ -110,7 +111,9 @@ impl ClientHealth {
         }
         if code != Code::AllBrokersDown {
             let advice = advice(code);
-            return self.partitions.reported(format!("the Kafka client reports {code}: {reason}{advice}"), now);
+            return self
+                .partitions
+                .reported(format!("the Kafka client reports {code}: {reason}{advice}"), now);
         }
         // The client reports this only once, so the issue stays until a request succeeds.
         self.has_connection_issue = true;
@@ -132,7 +135,10 @@ impl ClientHealth {
 
     /// Returns the text of the last error callback, if it had this code.
     pub(crate) fn take_reason(&mut self, code: Code) -> Option<String> {
-        self.last_reported.take().filter(|(last_reported, _)| *last_reported == code).map(|(_, error_text)| error_text)
+        self.last_reported
+            .take()
+            .filter(|(last_reported, _)| *last_reported == code)
+            .map(|(_, error_text)| error_text)
     }
 
     /// Returns the missing topics that are due to be checked again.
@@ -157,7 +163,13 @@ impl ClientHealth {
 
     /// Records from the client's statistics whether it is a group member and which partitions are stalled. `all` is
     /// false if a paused partition has made no progress.
-    pub(crate) fn observe_statistics(&mut self, is_member: bool, stalled: Vec<StalledPartition>, all: bool, now: Duration) {
+    pub(crate) fn observe_statistics(
+        &mut self,
+        is_member: bool,
+        stalled: Vec<StalledPartition>,
+        all: bool,
+        now: Duration,
+    ) {
         if !all || !stalled.is_empty() {
             // The client reports no errors for a partition that it does not fetch, so their absence proves nothing.
             self.unreadable.values_mut().for_each(|reported_at| *reported_at = now);

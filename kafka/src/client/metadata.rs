@@ -50,7 +50,9 @@ pub(crate) fn run(
         let mut found_topics = Vec::new();
         for topic in missing {
             // Shutdown waits for this thread, so stop at the first request that gets no response.
-            let Some(metadata) = is_reachable.then(|| fetch((!is_pattern(&topic)).then_some(&topic))).flatten() else {
+            let Some(metadata) =
+                is_reachable.then(|| fetch((!is_pattern(&topic)).then_some(&topic))).flatten()
+            else {
                 is_reachable = false;
                 break;
             };

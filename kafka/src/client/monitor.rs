@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use rdkafka::Statistics;
 
+use crate::client::health::partitions::{fetch_problem, format_list, partition_statistics};
+use crate::client::health::{COMMITS, TRANSACTION, report};
 use crate::client::metadata::MetadataRequest;
 use crate::client::probe::{Request, Response};
-use crate::client::state::{RestartReason, ConsumerState, now};
-use crate::client::health::partitions::{fetch_problem, partition_statistics, format_list};
-use crate::client::health::{COMMITS, TRANSACTION, report};
+use crate::client::state::{ConsumerState, RestartReason, now};
 use crate::names;
 use crate::offsets::partition::{Partition, StartCheck};
 
@@ -42,7 +42,8 @@ impl ConsumerState {
         if failing.is_empty() {
             return self.health.clear(COMMITS);
         }
-        let reason = format!("no offset could be committed for {after:?} or longer for {}", format_list(&failing));
+        let reason =
+            format!("no offset could be committed for {after:?} or longer for {}", format_list(&failing));
         report(&self.health, COMMITS, reason, failing.len() < self.ledger.iter().count());
     }
 
@@ -133,11 +134,15 @@ impl ConsumerState {
     /// would never clear. It also looks for a missing topic only after minutes, and does not report that the topic
     /// exists if it is assigned to another member.
     fn request_metadata(&mut self, now: Duration) {
-        let Some(metadata_thread) = self.metadata_thread.as_ref().filter(|_| !self.metadata_pending) else { return };
-        let (check_connection, missing) = (self.client_health.needs_connection_check(), self.client_health.topics_to_check(now));
+        let Some(metadata_thread) = self.metadata_thread.as_ref().filter(|_| !self.metadata_pending) else {
+            return;
+        };
+        let (check_connection, missing) =
+            (self.client_health.needs_connection_check(), self.client_health.topics_to_check(now));
         if check_connection || !missing.is_empty() {
             let existing_topic = self.ledger.iter().next().map(|partition| partition.tp.topic.clone());
-            self.metadata_pending = metadata_thread.send(MetadataRequest { check_connection, existing_topic, missing }).is_ok();
+            self.metadata_pending =
+                metadata_thread.send(MetadataRequest { check_connection, existing_topic, missing }).is_ok();
         }
     }
 }

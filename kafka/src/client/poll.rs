@@ -16,7 +16,7 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use crate::client::context::{GroupContext, code};
 use crate::client::corrupt_batch::{PartitionPosition, describe_candidates};
-use crate::client::state::{SETTLE_POLL_INTERVAL, RestartReason, now};
+use crate::client::state::{RestartReason, SETTLE_POLL_INTERVAL, now};
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
 use crate::names;
@@ -177,9 +177,12 @@ impl<'a> Poller<'a> {
             // This is fatal, because the client can't get past a batch with a wrong checksum. It rereads the
             // preceding batches forever, and each time the offsets go backwards.
             Some(Err(error)) if code(&error) == Code::BadMessage => {
-                let error_text = context.state().client_health.take_reason(Code::BadMessage).unwrap_or_default();
+                let error_text =
+                    context.state().client_health.take_reason(Code::BadMessage).unwrap_or_default();
                 let describe_candidates = describe_candidates(&error_text, &self.positions());
-                let message = format!("a batch of {describe_candidates} is damaged, and the consumer does not skip it: {error_text}");
+                let message = format!(
+                    "a batch of {describe_candidates} is damaged, and the consumer does not skip it: {error_text}"
+                );
                 return Err(KafkaError::new(KafkaErrorKind::Damaged, message));
             }
             Some(Err(error)) => {
@@ -220,7 +223,9 @@ impl<'a> Poller<'a> {
         state.ledger.receive(name, detach(topic, message).with_origin(origin), now());
         match state.ledger.get(name, number) {
             Some(partition) if partition.is_paused() => Polled::Event,
-            Some(partition) if partition.is_full(state.limits.max_span) || !state.ledger.has_capacity_for(partition) => {
+            Some(partition)
+                if partition.is_full(state.limits.max_span) || !state.ledger.has_capacity_for(partition) =>
+            {
                 Polled::Full
             }
             _ => Polled::Event,
@@ -324,7 +329,8 @@ impl<'a> Poller<'a> {
         loop {
             self.consumer.context().state().process_commands(Duration::ZERO);
             self.commit();
-            let uncommitted = self.consumer.context().state().ledger.iter().filter(|p| p.has_uncommitted()).count();
+            let uncommitted =
+                self.consumer.context().state().ledger.iter().filter(|p| p.has_uncommitted()).count();
             if uncommitted == 0 {
                 break;
             }
@@ -354,5 +360,7 @@ impl<'a> Poller<'a> {
 }
 
 fn succeeded(action: &str, result: Result<(), ClientError>) -> bool {
-    result.inspect_err(|error| tracing::warn!(%error, "the Kafka client could not {action} partitions")).is_ok()
+    result
+        .inspect_err(|error| tracing::warn!(%error, "the Kafka client could not {action} partitions"))
+        .is_ok()
 }

@@ -10,8 +10,8 @@ use rdkafka::{ClientConfig, ClientContext};
 use tokio::time::Instant;
 
 use crate::config::check::without_group;
-use crate::config::features::features;
 use crate::config::credentials::PASSWORD;
+use crate::config::features::features;
 use crate::error::{KafkaError, KafkaErrorKind};
 
 /// The highest value that librdkafka allows for `message.max.bytes`.
@@ -83,8 +83,9 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         if self.password.is_none() {
             let action = format!("the producer for {purpose} could not be created");
             let created = self.config.create_with_context(self.context.clone());
-            self.slot().1 =
-                Some(created.map_err(|error| KafkaError::from_client(KafkaErrorKind::Setup, &action, error))?);
+            self.slot().1 = Some(
+                created.map_err(|error| KafkaError::from_client(KafkaErrorKind::Setup, &action, error))?,
+            );
         }
         Ok(self)
     }
@@ -115,7 +116,8 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         if let Some((_, reason)) = failure.as_ref().filter(|(at, _)| *at > requested_at) {
             return Err(reason.clone());
         }
-        let producer = self.create().await.inspect_err(|reason| *failure = Some((Instant::now(), reason.clone())))?;
+        let producer =
+            self.create().await.inspect_err(|reason| *failure = Some((Instant::now(), reason.clone())))?;
         let mut slot = self.slot();
         *slot = (Generation(slot.0.0 + 1), Some(producer.clone()));
         Ok((slot.0, producer))
@@ -127,7 +129,8 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
             config.set(PASSWORD, crate::client::rotation::current(password).await?);
         }
         config.create_with_context(self.context.clone()).map_err(|error| {
-            KafkaError::from_client(KafkaErrorKind::Setup, "a producer could not be created", error).to_string()
+            KafkaError::from_client(KafkaErrorKind::Setup, "a producer could not be created", error)
+                .to_string()
         })
     }
 

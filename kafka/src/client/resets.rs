@@ -63,8 +63,9 @@ fn describe(at: i64, first: i64, end: i64, to_end: bool) -> String {
     };
     if at < first {
         let deleted = first - at;
-        let reason =
-            format!("up to {deleted} messages, from offset {at} on, were deleted before this group read them");
+        let reason = format!(
+            "up to {deleted} messages, from offset {at} on, were deleted before this group read them"
+        );
         return if to_end { skipped(first, &reason) } else { format!("{reason}: {continuation}") };
     }
     if at > end {
@@ -72,7 +73,9 @@ fn describe(at: i64, first: i64, end: i64, to_end: bool) -> String {
         return match to_end {
             true => skipped(first, &reason),
             false => {
-                format!("{reason}: {continuation}, and only stored outcomes prevent its messages from running again")
+                format!(
+                    "{reason}: {continuation}, and only stored outcomes prevent its messages from running again"
+                )
             }
         };
     }
@@ -107,7 +110,11 @@ mod tests {
         };
         check(10, false, &["up to 190 messages, from offset 10 on, were deleted", "continues at 200"]);
         check(10, true, &["up to 190 messages", "up to 300 more, from offset 200 on", "at the end, 500"]);
-        check(5_000, false, &["the log ends at 500, before offset 5000", "continues at 200", "running again"]);
+        check(
+            5_000,
+            false,
+            &["the log ends at 500, before offset 5000", "continues at 200", "running again"],
+        );
         check(5_000, true, &["before offset 5000", "up to 300 more, from offset 200 on", "at the end, 500"]);
         check(300, false, &["did not contain the group's offset 300"]);
     }

@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::topics::Expectations;
 use crate::client::health::{ISSUES, SECURITY};
+use crate::client::topics::Expectations;
 use crate::{KafkaAck, KafkaConfig, KafkaConsumer, KafkaError, KafkaErrorKind, KafkaSource};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,9 +57,11 @@ impl PasswordRotation {
             return Ok(());
         };
         loop {
-            let (config, worker_settings) = (self.config.with_password(&used), Some(self.worker_settings.clone()));
-            let (source, consumer) = KafkaConsumer::start_for_worker(&config, health.clone(), worker_settings)
-                .inspect_err(|error| health.fatal(error.to_string()))?;
+            let (config, worker_settings) =
+                (self.config.with_password(&used), Some(self.worker_settings.clone()));
+            let (source, consumer) =
+                KafkaConsumer::start_for_worker(&config, health.clone(), worker_settings)
+                    .inspect_err(|error| health.fatal(error.to_string()))?;
             let _ = sources.send(source);
             let next = stop_intake.run_until_cancelled(self.next_password(Some(&used))).await;
             consumer.stop_intake();

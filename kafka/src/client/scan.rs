@@ -79,7 +79,11 @@ impl Scan {
         let (topic, failed) = (&*self.topic, |error: ClientError| self.failed(&error.to_string()));
         let metadata = self.consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).map_err(failed)?;
         let missing = || CollectError::NoTopic(topic.to_owned());
-        let topic_metadata = metadata.topics().iter().find(|topic_metadata| topic_metadata.name() == topic).ok_or_else(missing)?;
+        let topic_metadata = metadata
+            .topics()
+            .iter()
+            .find(|topic_metadata| topic_metadata.name() == topic)
+            .ok_or_else(missing)?;
         match topic_metadata.error().map(Code::from) {
             Some(Code::UnknownTopicOrPartition) => return Err(missing()),
             Some(code) => return Err(self.failed(&code.to_string())),
@@ -87,7 +91,8 @@ impl Scan {
         }
         let (mut ends, mut list) = (BTreeMap::new(), TopicPartitionList::new());
         for partition in topic_metadata.partitions().iter().map(|partition| partition.id()) {
-            let (start, end) = self.consumer.fetch_watermarks(topic, partition, METADATA_TIMEOUT).map_err(failed)?;
+            let (start, end) =
+                self.consumer.fetch_watermarks(topic, partition, METADATA_TIMEOUT).map_err(failed)?;
             if start < end {
                 ends.insert(partition, end);
                 list.add_partition_offset(topic, partition, Offset::Beginning).map_err(failed)?;
@@ -116,7 +121,9 @@ impl Scan {
                 }
                 Some(Err(ClientError::PartitionEOF(partition))) => Some(partition),
                 // Fail here, because the client would skip a batch that it can't decompress.
-                Some(Err(error)) if !is_transient(code(&error)) => return Err(self.failed(&error.to_string())),
+                Some(Err(error)) if !is_transient(code(&error)) => {
+                    return Err(self.failed(&error.to_string()));
+                }
                 _ if now() - last_progress > IDLE_TIMEOUT => {
                     return Err(self.failed(&format!("no message arrived for {IDLE_TIMEOUT:?}")));
                 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 
 use crate::client::context::GroupContext;
-use crate::client::state::{SETTLE_POLL_INTERVAL, ConsumerState, now};
-use crate::client::{metadata, commit, probe};
+use crate::client::state::{ConsumerState, SETTLE_POLL_INTERVAL, now};
+use crate::client::{commit, metadata, probe};
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::source::Command;
@@ -50,15 +50,20 @@ impl Session {
         );
 
         let consumer = Arc::new(consumer);
-        let ((committer, jobs), (metadata_thread, metadata_requests), (prober, requests)) = (channel(), channel(), channel());
+        let ((committer, jobs), (metadata_thread, metadata_requests), (prober, requests)) =
+            (channel(), channel(), channel());
         {
             let mut state = consumer.context().state();
-            (state.committer, state.metadata_thread, state.prober) = (Some(committer), Some(metadata_thread), Some(prober));
+            (state.committer, state.metadata_thread, state.prober) =
+                (Some(committer), Some(metadata_thread), Some(prober));
         }
         let (committing, results) = (consumer.clone(), commands.clone());
         let committer = spawn("einmal-kafka-commit", move || commit::run(&committing, &jobs, &results))?;
-        let (metadata_client, responses, timeout) = (consumer.clone(), commands.clone(), metadata::response_timeout(&config.client));
-        let metadata_thread = spawn("einmal-kafka-ask", move || metadata::run(&metadata_client, &metadata_requests, timeout, &responses))?;
+        let (metadata_client, responses, timeout) =
+            (consumer.clone(), commands.clone(), metadata::response_timeout(&config.client));
+        let metadata_thread = spawn("einmal-kafka-ask", move || {
+            metadata::run(&metadata_client, &metadata_requests, timeout, &responses)
+        })?;
         let (client, group, results) = (config.for_probe(), config.group.clone(), commands.clone());
         spawn("einmal-kafka-probe", move || probe::run(&client, &group, &requests, &results))?;
         Ok(Self { consumer, threads: [committer, metadata_thread] })
@@ -93,6 +98,9 @@ impl Session {
 
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, KafkaError> {
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(|error| {
-        KafkaError::new(KafkaErrorKind::Setup, format!("a thread for the Kafka client could not be spawned: {error}"))
+        KafkaError::new(
+            KafkaErrorKind::Setup,
+            format!("a thread for the Kafka client could not be spawned: {error}"),
+        )
     })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::client::commit::CommitJob;
-use crate::client::state::{RestartReason, ConsumerState, now};
+use crate::client::state::{ConsumerState, RestartReason, now};
 use crate::offsets::partition::StartCheck;
 use crate::source::{Epoch, TopicPartition};
 
@@ -71,7 +71,8 @@ impl ConsumerState {
         result: Result<Option<String>, ()>,
     ) {
         if let Some(partition) = self.ledger.live(tp, epoch) {
-            partition.start = result.map_or(StartCheck::Unchecked { retry_at: now() + RETRY_AFTER }, StartCheck::Found);
+            partition.start =
+                result.map_or(StartCheck::Unchecked { retry_at: now() + RETRY_AFTER }, StartCheck::Found);
         }
     }
 

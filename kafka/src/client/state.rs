@@ -11,20 +11,20 @@ use einmal::worker::HealthCell;
 use einmal::{Clock, SystemClock};
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use crate::client::metadata::{self, MetadataRequest};
-use crate::client::commit::{OffsetCommit, CommitJob};
+use crate::client::commit::{CommitJob, OffsetCommit};
+use crate::client::health::ClientHealth;
 use crate::client::membership::Membership;
+use crate::client::metadata::{self, MetadataRequest};
 use crate::client::probe;
 use crate::client::resets::Reset;
 use crate::client::topic_ids::TopicIds;
 use crate::client::topics::TopicEvent;
-use crate::client::health::ClientHealth;
 use crate::config::{KafkaConfig, Limits};
 use crate::names;
 use crate::offsets::NextOffset;
 use crate::offsets::ledger::{Ledger, PartitionList};
 use crate::offsets::partition::StartCheck;
-use crate::source::{Command, Epoch, DeliveryQueue, TopicPartition};
+use crate::source::{Command, DeliveryQueue, Epoch, TopicPartition};
 
 /// The delay after a failed commit.
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -148,7 +148,9 @@ impl ConsumerState {
                     if is_reachable {
                         self.client_health.observe_success();
                     }
-                    found_topics.iter().for_each(|topic| self.client_health.observe_topic_exists(topic, now()));
+                    found_topics
+                        .iter()
+                        .for_each(|topic| self.client_health.observe_topic_exists(topic, now()));
                 }
                 Command::LookedUp { tp, epoch, result } => self.looked_up(&tp, epoch, result),
                 Command::Cluster(cluster) => self.topic_ids.cluster = Some(cluster),
@@ -195,7 +197,10 @@ impl ConsumerState {
             let left = until.saturating_sub(now());
             if left.is_zero() {
                 let in_flight = self.ledger.in_flight(partitions);
-                tracing::warn!(out = in_flight, "deliveries in flight did not finish within the drain timeout and are cancelled");
+                tracing::warn!(
+                    out = in_flight,
+                    "deliveries in flight did not finish within the drain timeout and are cancelled"
+                );
                 return;
             }
             self.process_commands(left.min(SETTLE_POLL_INTERVAL));
@@ -205,7 +210,8 @@ impl ConsumerState {
     /// Stops dispatching `partitions`, and removes their deliveries that the worker has not yet taken from the queue.
     pub(crate) fn stop_dispatch(&mut self, partitions: &PartitionList) {
         self.ledger.close(partitions);
-        let gone: HashSet<(&str, i32)> = partitions.iter().map(|(topic, number)| (&**topic, *number)).collect();
+        let gone: HashSet<(&str, i32)> =
+            partitions.iter().map(|(topic, number)| (&**topic, *number)).collect();
         self.queue.remove_if(|position| {
             position.partition().is_some_and(|number| gone.contains(&(&**position.source(), number)))
         });
@@ -268,9 +274,7 @@ impl ConsumerState {
             while self.ledger.is_committing(partitions) {
                 let left = until.saturating_sub(now());
                 if left.is_zero() {
-                    tracing::warn!(
-                        "the final commit for revoked partitions timed out"
-                    );
+                    tracing::warn!("the final commit for revoked partitions timed out");
                     return;
                 }
                 self.process_commands(left);

@@ -44,7 +44,11 @@ pub(crate) enum TopicEvent {
 
 /// Starts the thread. It checks each topic once, if there are expectations, and ends when the returned sender is
 /// dropped. Nothing waits for it.
-pub(crate) fn watch(client: ClientConfig, expected: Option<Expectations>, to_end: bool) -> Option<Sender<TopicEvent>> {
+pub(crate) fn watch(
+    client: ClientConfig,
+    expected: Option<Expectations>,
+    to_end: bool,
+) -> Option<Sender<TopicEvent>> {
     let (topics, events) = channel();
     let watch = move || run(&client, &events, expected.as_ref(), to_end);
     match std::thread::Builder::new().name("einmal-kafka-topics".to_owned()).spawn(watch) {
@@ -62,15 +66,23 @@ fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&E
         let (mut new, mut resets) = (Vec::new(), Vec::new());
         for event in std::iter::once(first).chain(events.try_iter()) {
             match event {
-                TopicEvent::Topic(topic) if expected.is_some() && known.insert(topic.clone()) => new.push(topic),
+                TopicEvent::Topic(topic) if expected.is_some() && known.insert(topic.clone()) => {
+                    new.push(topic)
+                }
                 TopicEvent::Topic(_) => {}
                 TopicEvent::Reset(reset) => resets.push(reset),
             }
         }
         if !resets.is_empty() {
             match admin(client) {
-                Ok(admin) => resets.iter().for_each(|reset| reset.log_warning(admin.inner(), to_end, REQUEST_TIMEOUT)),
-                Err(error) => tracing::warn!(error, ?resets, "offsets were reset, because the logs did not contain the group's offsets"),
+                Ok(admin) => {
+                    resets.iter().for_each(|reset| reset.log_warning(admin.inner(), to_end, REQUEST_TIMEOUT))
+                }
+                Err(error) => tracing::warn!(
+                    error,
+                    ?resets,
+                    "offsets were reset, because the logs did not contain the group's offsets"
+                ),
             }
         }
         let Some(expected) = expected.filter(|_| !new.is_empty()) else { continue };
@@ -90,9 +102,14 @@ fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&E
         }
         let sizes = sizes.into_inner();
         for topic in &new {
-            let Some(dead_letters) = expected.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(topic)) else { continue };
-            let dead_letter_max =
-                *dead_letter_limits.entry(dead_letters.clone()).or_insert_with(|| inspect_dead_letter_topic(client, &dead_letters));
+            let Some(dead_letters) =
+                expected.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(topic))
+            else {
+                continue;
+            };
+            let dead_letter_max = *dead_letter_limits
+                .entry(dead_letters.clone())
+                .or_insert_with(|| inspect_dead_letter_topic(client, &dead_letters));
             if let (Some(max), Some(dead_letter_max)) = (sizes.get(topic), dead_letter_max)
                 && dead_letter_max < max.saturating_add(HEADER_OVERHEAD)
             {
@@ -148,7 +165,8 @@ fn describe_configs(
 
 fn admin(client: &ClientConfig) -> Result<AdminClient<LogContext>, String> {
     // Drop the client's error text, because it can show the value of a setting.
-    AdminClient::from_config_and_context(client, LogContext).map_err(|_| "the admin client could not be created".to_owned())
+    AdminClient::from_config_and_context(client, LogContext)
+        .map_err(|_| "the admin client could not be created".to_owned())
 }
 
 fn warn_missing(topic: &str) {
@@ -193,7 +211,12 @@ fn check_retention(config: &ConfigResource, outcome_retention: Duration) {
     let setting = |name: &str| config.get(name).and_then(|entry| entry.value.as_deref());
     let (cleanup_policy, retention_ms) = (setting("cleanup.policy"), setting("retention.ms"));
     let retention = match retention(cleanup_policy, retention_ms) {
-        Retention::Unknown => return log_unknown_retention(std::slice::from_ref(topic), "the response contains no retention setting"),
+        Retention::Unknown => {
+            return log_unknown_retention(
+                std::slice::from_ref(topic),
+                "the response contains no retention setting",
+            );
+        }
         Retention::For(time) if time <= outcome_retention => {
             return tracing::debug!(
                 topic,
@@ -229,9 +252,8 @@ fn retention(cleanup_policy: Option<&str>, retention_ms: Option<&str>) -> Retent
     }
     match retention_ms.map(|text| text.trim().parse::<i64>()) {
         // A negative value means no limit.
-        Some(Ok(millis)) => {
-            u64::try_from(millis).map_or(Retention::Forever, |millis| Retention::For(Duration::from_millis(millis)))
-        }
+        Some(Ok(millis)) => u64::try_from(millis)
+            .map_or(Retention::Forever, |millis| Retention::For(Duration::from_millis(millis))),
         Some(Err(_)) | None => Retention::Unknown,
     }
 }

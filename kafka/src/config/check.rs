@@ -49,7 +49,8 @@ pub(super) fn topics(topics: &[String]) -> Result<(), InvalidSetting> {
     let is_pattern = |topic: &str| topic.starts_with('^') && !topic.contains('\0');
     match topics.iter().find(|topic| !is_valid_topic_name(topic) && !is_pattern(topic)) {
         Some(topic) => {
-            let problem = format!("must be names {TOPIC_NAME_RULE}, or patterns that begin with ^, not {topic:?}");
+            let problem =
+                format!("must be names {TOPIC_NAME_RULE}, or patterns that begin with ^, not {topic:?}");
             Err(InvalidSetting::new("topics", problem))
         }
         None if topics.is_empty() => Err(InvalidSetting::new("topics", "must name at least one topic")),
@@ -76,7 +77,10 @@ pub(super) fn group(client: &ClientConfig) -> Result<String, InvalidSetting> {
             Err(InvalidSetting::new("group.id", format!("must have no space around it, not {group:?}")))
         }
         Some(group) if !group.trim().is_empty() => Ok(group.to_owned()),
-        _ => Err(InvalidSetting::new("group.id", "must be set: the group's offsets record which messages are settled")),
+        _ => Err(InvalidSetting::new(
+            "group.id",
+            "must be set: the group's offsets record which messages are settled",
+        )),
     }
 }
 
@@ -94,8 +98,7 @@ pub(super) fn forced(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
         }
     }
     if client.get("enable.partition.eof").is_some_and(|value| !is_off(value)) {
-        let problem =
-            "must be false or left out: the end of a partition would be reported as a client error";
+        let problem = "must be false or left out: the end of a partition would be reported as a client error";
         return Err(InvalidSetting::new("enable.partition.eof", problem));
     }
     client.set("enable.partition.eof", "false");

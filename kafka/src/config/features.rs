@@ -15,7 +15,8 @@ pub(crate) fn features(client: &ClientConfig) -> Result<(), InvalidSetting> {
 
 /// Returns librdkafka's `builtin.features`, or no features if they can't be read.
 fn built_in() -> BTreeSet<String> {
-    let reported = ClientConfig::new().create_native_config().and_then(|native| native.get("builtin.features"));
+    let reported =
+        ClientConfig::new().create_native_config().and_then(|native| native.get("builtin.features"));
     let text = reported.unwrap_or_default();
     // The value may end with a NUL.
     text.trim_end_matches('\0').split(',').map(|part| part.trim().to_owned()).collect()
@@ -86,7 +87,10 @@ fn token(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), Invali
             "can't be used, because this build has no OIDC: turn on the feature `curl` of rdkafka",
         )),
         false if ["true", "t", "1"].contains(&unsecure) => Ok(()),
-        false => Err(InvalidSetting::new(FIELD, "must be oidc: Einmal has no callback that supplies OAUTHBEARER tokens")),
+        false => Err(InvalidSetting::new(
+            FIELD,
+            "must be oidc: Einmal has no callback that supplies OAUTHBEARER tokens",
+        )),
     }
 }
 

@@ -11,8 +11,8 @@ use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext};
 
 use crate::client::context::{LogContext, code};
-use crate::client::producer::{compaction_hint, size_setting};
 use crate::client::health::is_refusal;
+use crate::client::producer::{compaction_hint, size_setting};
 
 /// The errors that a destination's producers have reported since the last confirmed record.
 #[derive(Clone)]
@@ -44,7 +44,9 @@ impl ClientContext for ProducerErrors {
         }
         state.is_refused = is_refusal(code, reason);
         state.last = Some(match code {
-            _ if state.is_refused => format!("authentication or the TLS handshake with the broker failed: {reason}"),
+            _ if state.is_refused => {
+                format!("authentication or the TLS handshake with the broker failed: {reason}")
+            }
             Code::AllBrokersDown => {
                 "no broker responds: check bootstrap.servers and security.protocol".to_owned()
             }
@@ -73,7 +75,9 @@ impl ProducerErrors {
     }
 
     pub(super) fn fatal(&self, code: Code, reason: &str) {
-        self.set_closed_reason(format!("the producer has failed, and a new one is created ({code}): {reason}"));
+        self.set_closed_reason(format!(
+            "the producer has failed, and a new one is created ({code}): {reason}"
+        ));
     }
 
     pub(super) fn set_closed_reason(&self, reason: String) {
@@ -95,9 +99,10 @@ impl ProducerErrors {
                      respond, or too few replicas are in sync"
                 ),
             },
-            Code::Fatal | Code::PurgeQueue | Code::PurgeInflight => {
-                state.closed_reason.clone().unwrap_or_else(|| "the producer is replaced by a new one".to_owned())
-            }
+            Code::Fatal | Code::PurgeQueue | Code::PurgeInflight => state
+                .closed_reason
+                .clone()
+                .unwrap_or_else(|| "the producer is replaced by a new one".to_owned()),
             _ => format!("the topic {topic} accepts no records: {code}"),
         }
     }
@@ -126,7 +131,9 @@ pub(super) fn describe_rejection(code: Code, topic: &str, message: &Outgoing) ->
             )
         }
         None => match compaction_hint(code, message.key().is_some()) {
-            Some(hint) => format!("the topic {topic} rejects the record: {code}. {hint}. Send messages with a key"),
+            Some(hint) => {
+                format!("the topic {topic} rejects the record: {code}. {hint}. Send messages with a key")
+            }
             None => format!("the topic {topic} rejects the record: {code}"),
         },
     }

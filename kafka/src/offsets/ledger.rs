@@ -15,7 +15,7 @@ use crate::client::commit::OffsetCommit;
 use crate::names;
 use crate::offsets::NextOffset;
 use crate::offsets::partition::{Partition, StartCheck};
-use crate::source::{Epoch, KafkaAck, Ticket, TopicPartition, AckSender};
+use crate::source::{AckSender, Epoch, KafkaAck, Ticket, TopicPartition};
 
 /// A list of topic names and partition numbers.
 pub(crate) type PartitionList = [(String, i32)];
@@ -100,7 +100,8 @@ impl Ledger {
             // The log was truncated, recreated or rewound, so old offsets may now name other messages. Start a new
             // epoch, in which the deliveries of the old one can't be settled.
             tracing::warn!(position = %delivery.position(), "offsets went backwards: offset tracking restarts for this partition");
-            let checked = self.get(topic, number).is_some_and(|partition| partition.start == StartCheck::Checked);
+            let checked =
+                self.get(topic, number).is_some_and(|partition| partition.start == StartCheck::Checked);
             self.begin_pass(
                 topic,
                 number,
@@ -137,7 +138,8 @@ impl Ledger {
     }
 
     fn has_single_partition(&self) -> bool {
-        self.partitions.len() == 1 && self.partitions.values().all(|topic_partitions| topic_partitions.len() == 1)
+        self.partitions.len() == 1
+            && self.partitions.values().all(|topic_partitions| topic_partitions.len() == 1)
     }
 
     /// Returns whether the backlog can take the partition's next message. An empty backlog always can.
@@ -152,7 +154,12 @@ impl Ledger {
         waiting.messages == 0 || self.waiting.may_take(waiting.twice(), self.has_single_partition())
     }
 
-    fn change<T>(&mut self, topic: &str, partition: i32, update: impl FnOnce(&mut Partition) -> T) -> Option<T> {
+    fn change<T>(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        update: impl FnOnce(&mut Partition) -> T,
+    ) -> Option<T> {
         let found = self.partitions.get_mut(topic)?.get_mut(&partition)?;
         let before = (found.in_flight(), found.waiting());
         let done = update(found);
@@ -226,7 +233,9 @@ impl Ledger {
 
     /// Returns whether a commit is in flight for any of `partitions`.
     pub(crate) fn is_committing(&self, partitions: &PartitionList) -> bool {
-        partitions.iter().any(|(topic, number)| self.get(topic, *number).is_some_and(Partition::is_committing))
+        partitions
+            .iter()
+            .any(|(topic, number)| self.get(topic, *number).is_some_and(Partition::is_committing))
     }
 
     pub(crate) fn get(&self, topic: &str, partition: i32) -> Option<&Partition> {

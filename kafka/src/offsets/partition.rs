@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::client::commit::OffsetCommit;
 use crate::offsets::lag::{Lag, LagSample};
 use crate::offsets::{NextOffset, Received, Tracker};
-use crate::source::{Epoch, KafkaAck, DispatchRound, Ticket, TopicPartition, AckSender};
+use crate::source::{AckSender, DispatchRound, Epoch, KafkaAck, Ticket, TopicPartition};
 
 /// A delivery that was dropped unsettled is redelivered after this time.
 const REDELIVERY_DELAY: Duration = Duration::from_secs(1);
@@ -239,7 +239,13 @@ impl Partition {
         self.tracker.committing(next);
         self.commit_sent = Some(now);
         self.commit_from = now + every;
-        OffsetCommit { tp: self.tp.clone(), epoch: self.epoch, next, metadata: None, ended: self.ended.clone() }
+        OffsetCommit {
+            tp: self.tp.clone(),
+            epoch: self.epoch,
+            next,
+            metadata: None,
+            ended: self.ended.clone(),
+        }
     }
 
     /// Records the result of the commit of `next`. After a failure, the next commit waits until `retry_at`.

@@ -1,10 +1,11 @@
-//! A codec that this build of the client lacks, on the real broker.
+//! Consumes zstd batches from a real broker with a build that lacks the `zstd` feature.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::{Context, Failure, IdSource, Identify, MemoryStore};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
+use einmal_services::wait::until;
 use einmal_services::{Service, address_or_skip};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication};
@@ -15,16 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let wait = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    assert!(tokio::time::timeout(TIMEOUT, wait).await.is_ok(), "never came: {what}");
-}
-
-/// Rule 8 with a batch that can't be read: it is said, and nothing is committed past it.
+/// An unreadable batch must raise a health issue, and no commit may pass it.
 #[tokio::test]
 async fn zstd_batch_without_the_feature_is_reported_and_not_skipped() {
     let test = "zstd_batch_without_the_feature_is_reported_and_not_skipped";
@@ -45,7 +37,7 @@ async fn zstd_batch_without_the_feature_is_reported_and_not_skipped() {
         let topic = || ResourceSpecifier::Topic(&topic);
         let change = AlterConfig::new(topic()).set("compression.type", codec);
         assert!(admin.alter_configs([&change], &options).await.unwrap().iter().all(Result::is_ok));
-        // The controller has answered; the broker follows it.
+        // The controller has accepted the change, but the broker applies it a little later.
         loop {
             let config = admin.describe_configs([&topic()], &options).await.unwrap().remove(0).unwrap();
             if config.get("compression.type").unwrap().value.as_deref() == Some(codec) {
@@ -84,29 +76,32 @@ async fn zstd_batch_without_the_feature_is_reported_and_not_skipped() {
     produce(0, 10).await;
     produce(1, 10).await;
     let (ended, ()) = tokio::join!(worker.run(stop.clone()), async {
-        until("the first commits", || committed() == [10, 10]).await;
+        until("the first commits", TIMEOUT, || committed() == [10, 10]).await;
         compress("zstd").await;
         produce(0, 5).await;
-        until("the cause", || reports("the feature `zstd` of einmal-kafka") && reports(" at 10 ")).await;
+        until("the health issue", TIMEOUT, || {
+            reports("the feature `zstd` of einmal-kafka") && reports(" at 10 ")
+        })
+        .await;
         compress("uncompressed").await;
         produce(0, 10).await;
         produce(1, 10).await;
-        // The other partition goes on, and the trouble stays: the client keeps trying.
-        until("the other partition", || committed() == [10, 20]).await;
+        // The other partition makes progress. The issue stays, because the client keeps retrying the batch.
+        until("the other partition", TIMEOUT, || committed() == [10, 20]).await;
         let mut read_again = 0;
-        until("further attempts", || {
+        until("further attempts", TIMEOUT, || {
             for (key, _, _, value) in metrics.snapshot().into_vec() {
                 if let (einmal_kafka::names::UNREADABLE, DebugValue::Counter(count)) =
                     (key.key().name(), value)
                 {
-                    // A snapshot takes the count away.
+                    // Taking a snapshot resets the counter.
                     read_again += count;
                 }
             }
             read_again >= 3
         })
         .await;
-        until("the cause", || reports("the feature `zstd` of einmal-kafka")).await;
+        until("the health issue", TIMEOUT, || reports("the feature `zstd` of einmal-kafka")).await;
         stop.cancel();
     });
     ended.unwrap();

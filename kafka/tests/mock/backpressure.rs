@@ -1,4 +1,4 @@
-//! A worker that is slow, or stands still.
+//! Tests of backpressure and fairness between partitions when the worker is slow or stalled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::support::{Cluster, TIMEOUT, TOPIC, id, offset, position_of, until};
 
-/// Messages in each partition.
+/// The number of messages in each partition.
 const COUNT: i64 = 150;
 
 #[tokio::test]
@@ -29,8 +29,9 @@ async fn backpressure_neither_loses_nor_duplicates_messages() {
     );
 }
 
-/// The first message of each partition ends when all three have begun. The others' come when the worker takes no
-/// more of the first one: if that could have all of the worker, they would never have their turn.
+/// The first message of each partition finishes only when all three have started. Partitions 1 and 2 get their
+/// messages after the worker has stopped accepting those of partition 0. If that partition could use the worker's
+/// whole capacity, the test would hang.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_partition_leaves_capacity_for_the_others() {
     const BEHIND: i64 = 4_000;
@@ -66,7 +67,7 @@ async fn stalled_partition_leaves_capacity_for_the_others() {
         let shutdown = CancellationToken::new();
         let script = async {
             let (mut received, mut unchanged_polls) = (0, 0);
-            until("the worker to take no more", || {
+            until("the worker to stop accepting messages", || {
                 let now = worker.summary().received;
                 unchanged_polls = if now == received { unchanged_polls + 1 } else { 0 };
                 received = now;
@@ -76,13 +77,13 @@ async fn stalled_partition_leaves_capacity_for_the_others() {
             produce(1, 0..BEHIND);
             produce(2, 0..1);
             let all = BTreeMap::from([(0, BEHIND), (1, BEHIND), (2, 1)]);
-            until("all is committed", || cluster.committed("fair", 3) == all).await;
+            until("all offsets to be committed", || cluster.committed("fair", 3) == all).await;
             shutdown.cancel();
             received
         };
         let (summary, held) = tokio::join!(worker.run(shutdown.clone()), script);
         assert_eq!(summary.unwrap().ran_ok, 2 * BEHIND as u64 + 1, "{lanes:?}");
-        assert_eq!(held, 512, "half of what the worker takes");
+        assert_eq!(held, 512, "one partition may use half of the worker's capacity");
     }
 }
 
@@ -95,7 +96,7 @@ async fn frequent_pauses_cause_no_gap_and_no_duplicate(cluster: &Cluster) {
         assert_eq!(id(&incoming.delivery), format!("{partition}:{offset}"));
         got.entry(partition).or_default().push(offset);
         incoming.ack.settle();
-        // Long enough to be paused, again and again.
+        // This sleep is long enough for the partitions to be paused.
         if taken % 40 == 0 {
             tokio::time::sleep(Duration::from_millis(30)).await;
         }
@@ -104,7 +105,7 @@ async fn frequent_pauses_cause_no_gap_and_no_duplicate(cluster: &Cluster) {
         assert_eq!(got[&partition], (0..COUNT).collect::<Vec<_>>(), "partition {partition}");
     }
     let all = BTreeMap::from([(0, COUNT), (1, COUNT), (2, COUNT)]);
-    until("all is committed", || cluster.committed("storm", 3) == all).await;
+    until("all offsets to be committed", || cluster.committed("storm", 3) == all).await;
     member.close().await;
 }
 
@@ -123,7 +124,7 @@ async fn slow_message_blocks_only_its_own_partition(cluster: &Cluster) {
             incoming.ack.settle();
         }
     }
-    // Whatever is still to come of the slow one's partition is within its bound, and memory with it.
+    // Receive the rest of the slow message's partition, which `max_span` must limit.
     while let Ok(Some(incoming)) =
         tokio::time::timeout(Duration::from_millis(500), member.source.next()).await
     {
@@ -131,7 +132,11 @@ async fn slow_message_blocks_only_its_own_partition(cluster: &Cluster) {
         got.entry(0).and_modify(|next| *next = offset(&incoming) + 1);
         incoming.ack.settle();
     }
-    assert!(got[&0] <= i64::try_from(SPAN).unwrap(), "{} received past one that is not done", got[&0]);
+    assert!(
+        got[&0] <= i64::try_from(SPAN).unwrap(),
+        "{} messages were received from the unsettled one on",
+        got[&0]
+    );
     assert_eq!(cluster.committed("slow", 3).get(&0), None);
     slow.expect("partition 0 has a first message").ack.settle();
     while got[&0] < COUNT {
@@ -146,7 +151,7 @@ async fn slow_message_blocks_only_its_own_partition(cluster: &Cluster) {
 
 async fn partition_revoked_while_paused_resumes_when_it_is_reassigned(cluster: &Cluster) {
     let config = || cluster.config("moved").queue(1, 1 << 20).pause_after(Duration::ZERO);
-    // It never takes anything, so that it is paused all the time.
+    // Nothing is taken from this member yet, so its partitions stay paused.
     let mut first = cluster.start(config());
     let mut second = cluster.start(config());
     let held = second.next().await;
@@ -155,14 +160,14 @@ async fn partition_revoked_while_paused_resumes_when_it_is_reassigned(cluster: &
     second.close().await;
     let mut next = BTreeMap::<i32, i64>::new();
     let take_all = async {
-        // Each message costs a pause and a fetch here.
+        // With a queue of one, each message costs a pause and a fetch.
         while next.len() < 3 || next.values().any(|next| *next < 4) {
             let incoming = first.next().await;
             let (partition, offset) = position_of(&incoming);
             if incoming.assignment.closing.is_cancelled() {
                 continue;
             }
-            // Some can come again, as their commit can be refused while the group forms anew. None is left out.
+            // Messages can be redelivered, because the mock rejects commits during a rebalance. None may be skipped.
             let expected = next.entry(partition).or_default();
             assert!(
                 offset <= *expected,
@@ -173,6 +178,6 @@ async fn partition_revoked_while_paused_resumes_when_it_is_reassigned(cluster: &
         }
     };
     let taken = tokio::time::timeout(TIMEOUT, take_all).await;
-    assert!(taken.is_ok(), "nothing stays paused: {next:?}");
+    assert!(taken.is_ok(), "a partition stayed paused: {next:?}");
     first.close().await;
 }

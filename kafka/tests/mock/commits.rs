@@ -1,4 +1,4 @@
-//! What is committed is settled, and only that.
+//! Checks that settled offsets are committed, and that no commit passes an unsettled message.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use einmal::worker::Ack;
 
 use crate::support::{Cluster, id, offset, until};
 
-/// One cluster, many groups.
+/// Runs each case concurrently in its own group, on one cluster.
 #[tokio::test]
 async fn only_settled_offsets_are_committed() {
     let cluster = Cluster::new(1);
@@ -30,7 +30,7 @@ async fn nothing_is_committed_if_nothing_is_settled(cluster: &Cluster) {
     assert_eq!(cluster.committed("g10", 1).get(&0), None);
 
     let mut member = cluster.start(cluster.config("g10"));
-    assert_eq!(offset(&member.next().await), 0, "all of it is delivered again");
+    assert_eq!(offset(&member.next().await), 0, "all messages must be redelivered");
     member.close().await;
 }
 
@@ -45,7 +45,7 @@ async fn stalled_message_holds_back_the_offset(cluster: &Cluster) {
     cluster.until_committed("g11", 10).await;
     drop(stalled);
     member.close().await;
-    assert_eq!(cluster.committed("g11", 1).get(&0), Some(&10), "neither past the stalled one nor before it");
+    assert_eq!(cluster.committed("g11", 1).get(&0), Some(&10), "the commit must stop at the stalled message");
 
     let mut member = cluster.start(cluster.config("g11"));
     let again = member.take(11).await;
@@ -65,18 +65,18 @@ async fn deliveries_settled_during_a_revocation_are_committed(cluster: &Cluster)
     let span = taken[0].assignment.clone();
     let end_what_runs = async {
         span.closing.cancelled().await;
-        assert!(!span.lost.is_cancelled(), "it may end");
+        assert!(!span.lost.is_cancelled(), "deliveries in flight must be allowed to finish");
         taken.drain(..5).for_each(|incoming| incoming.ack.settle());
         drop(taken);
     };
     let (closed, ()) = tokio::join!(member.consumer.close(), end_what_runs);
     closed.unwrap();
-    assert!(span.lost.is_cancelled(), "and then it is gone");
+    assert!(span.lost.is_cancelled(), "the assignment must end with the close");
     assert_eq!(cluster.committed("g16", 1).get(&0), Some(&10));
 }
 
 async fn close_commits_the_pending_offsets(cluster: &Cluster) {
-    // No commit is due before the stop, so that all of it is left to the last one.
+    // With this interval, only the first commit and the one at shutdown happen.
     let config = cluster.config("g17").commit_every(Duration::from_secs(60));
     let mut member = cluster.start(config);
     let mut taken = member.take(21).await;
@@ -88,22 +88,22 @@ async fn close_commits_the_pending_offsets(cluster: &Cluster) {
     }
     drop(taken);
     member.close().await;
-    assert_eq!(cluster.committed("g17", 1).get(&0), Some(&15), "all that was settled before the close");
+    assert_eq!(cluster.committed("g17", 1).get(&0), Some(&15), "the close must commit all settled offsets");
 }
 
-/// A client that is dropped polls on, and throws away what it gets. None of it may be committed.
+/// A dropped client keeps polling and discards the messages that it gets. None of them may be committed.
 async fn dropped_consumer_commits_no_unsettled_offset(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("drop"));
     let first = member.next().await;
     assert_eq!(id(&first.delivery), "0:0");
     first.ack.settle();
     drop(member);
-    // The group is free for another when the dropped one has left it.
+    // The next member gets the partition once the dropped one has left the group.
     let mut member = cluster.start(cluster.config("drop"));
     let next = member.next().await;
     let committed = cluster.committed("drop", 1).get(&0).copied().unwrap_or(0);
-    assert!(committed <= 1, "committed {committed} of 1 that was settled");
-    assert_eq!(offset(&next), committed, "nothing is skipped");
+    assert!(committed <= 1, "committed {committed} although only one message was settled");
+    assert_eq!(offset(&next), committed, "a message was skipped");
     drop(next);
     member.close().await;
 }
@@ -111,7 +111,7 @@ async fn dropped_consumer_commits_no_unsettled_offset(cluster: &Cluster) {
 async fn dropped_deliveries_are_redelivered_in_order(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("back"));
     let mut taken = member.take(8).await;
-    // 0 is done, 1 comes back while 2 and 3 run on and 4 to 7 are done.
+    // Offsets 0 and 4 to 7 are settled. Offset 1 is dropped while 2 and 3 are still in flight.
     for incoming in taken.drain(4..) {
         incoming.ack.settle();
     }
@@ -122,11 +122,11 @@ async fn dropped_deliveries_are_redelivered_in_order(cluster: &Cluster) {
     assert!(!closing.is_cancelled());
     returned.delivery = returned.delivery.with_attempt_hint(Some(1));
     drop(returned);
-    until("the call for what is out", || closing.is_cancelled()).await;
-    assert!(!third.assignment.lost.is_cancelled(), "what runs may end");
+    until("the recall of the partition", || closing.is_cancelled()).await;
+    assert!(!third.assignment.lost.is_cancelled(), "deliveries in flight must be allowed to finish");
     second.ack.settle();
     drop(third);
-    // Whatever of 8 to 20 had been handed out in the old span comes back by being dropped here.
+    // Drop any deliveries of offsets 8 to 20 that were dispatched before the recall.
     let mut offered = Vec::new();
     while offered.is_empty() || offered.len() < 15 {
         let incoming = member.next().await;
@@ -144,13 +144,13 @@ async fn dropped_deliveries_are_redelivered_in_order(cluster: &Cluster) {
     member.close().await;
 }
 
-/// A loop of one's own that gives back what it can't do now: the partition's order holds.
+/// A custom consumer loop may drop a delivery that it can't process yet, and the partition's order must hold.
 #[tokio::test]
 async fn dropped_delivery_is_redelivered_before_later_messages() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
-    let mut member = cluster.start(cluster.config("given-back"));
-    // All are waiting, so that the next ones could be had at once.
+    let mut member = cluster.start(cluster.config("dropped"));
+    // All later messages are already queued, so they could be delivered immediately.
     let mut taken = member.take(6).await;
     let failed = taken.pop().unwrap();
     taken.into_iter().for_each(|incoming| incoming.ack.settle());
@@ -161,6 +161,6 @@ async fn dropped_delivery_is_redelivered_before_later_messages() {
         assert_eq!(offset(&incoming), expected);
         incoming.ack.settle();
     }
-    cluster.until_committed("given-back", 21).await;
+    cluster.until_committed("dropped", 21).await;
     member.close().await;
 }

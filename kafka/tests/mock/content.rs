@@ -1,4 +1,4 @@
-//! What is in a message, and what becomes of it as a dead letter.
+//! Checks that the key, payload and headers of a record are preserved in its delivery and its dead letter.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ const DEAD_LETTER_TOPIC: &str = "orders.dead-letter";
 
 type Text = Option<&'static [u8]>;
 
-/// Key, payload, headers.
+/// The key, payload and headers of a record to send.
 type Message = (Text, Text, &'static [(&'static str, Text)]);
 
-/// The same, as received.
+/// The key, payload and headers of a received record.
 type Received = (Option<Bytes>, Option<Bytes>, Vec<(String, Option<Bytes>)>);
 
 const MESSAGES: [Message; 4] = [
@@ -74,19 +74,21 @@ async fn key_payload_and_headers_reach_the_delivery_and_the_dead_letter_unchange
             headers.iter().map(|(name, value)| ((*name).to_owned(), own(*value))).collect::<Vec<_>>();
         assert_eq!(parts(&incoming.delivery), (own(key), own(payload), headers));
         assert_eq!(incoming.delivery.sent_at(), Some(Timestamp::from_micros(1_700_000_000_123_000)));
-        let dead_letter = DeadLetter::of_message(incoming.delivery.clone(), DeadLetterReason::Conflict, last_at);
+        let dead_letter =
+            DeadLetter::of_message(incoming.delivery.clone(), DeadLetterReason::Conflict, last_at);
         dead_letters.publish(dead_letter).await.unwrap();
     }
     let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("\u{e9}1").unwrap());
     let reason = FailReason::Rejected("not today".to_owned());
-    let dead_letter = DeadLetter::of_operation(taken[0].delivery.clone(), key, Fence::default(), reason, last_at)
-        .with_history(3, Timestamp::from_micros(5));
+    let dead_letter =
+        DeadLetter::of_operation(taken[0].delivery.clone(), key, Fence::default(), reason, last_at)
+            .with_history(3, Timestamp::from_micros(5));
     let id = dead_letter.id.clone();
     dead_letters.publish(dead_letter).await.unwrap();
     taken.into_iter().for_each(|incoming| incoming.ack.settle());
     member.close().await;
 
-    // Confirmed is there: all five can be read.
+    // All five dead letters were confirmed, so they must be readable.
     let mut reader = reader(&cluster);
     let read = reader.take(MESSAGES.len() + 1).await;
     for (dead_letter, (key, payload, _)) in read.iter().zip(MESSAGES) {
@@ -94,7 +96,7 @@ async fn key_payload_and_headers_reach_the_delivery_and_the_dead_letter_unchange
         assert_eq!(
             dead_letter.delivery.payload().map(AsRef::as_ref),
             payload,
-            "none stays none, empty stays empty"
+            "null and empty payloads must be preserved"
         );
         assert_ne!(dead_letter.delivery.sent_at(), Some(Timestamp::from_micros(1_700_000_000_123_000)));
     }
@@ -123,19 +125,24 @@ async fn key_payload_and_headers_reach_the_delivery_and_the_dead_letter_unchange
     );
     reader.close().await;
 
-    // Not confirmed is an error, within the bound and without a panic.
+    // An unconfirmed publish must return an error in time, without a panic.
     let mut client = cluster.client();
     client.set("delivery.timeout.ms", "1000");
-    let dead_letters = KafkaDeadLetters::new(&client, DeadLetterTopic::Fixed("no.such.topic".to_owned())).unwrap();
+    let dead_letters =
+        KafkaDeadLetters::new(&client, DeadLetterTopic::Fixed("no.such.topic".to_owned())).unwrap();
     cluster.mock.broker_down(-1).unwrap();
     let dead_letter = DeadLetter::of_message(read[0].delivery.clone(), DeadLetterReason::Conflict, last_at);
-    let error =
-        tokio::time::timeout(TIMEOUT, dead_letters.publish(dead_letter)).await.expect("an answer").unwrap_err();
+    let error = tokio::time::timeout(TIMEOUT, dead_letters.publish(dead_letter))
+        .await
+        .expect("the publish must not hang")
+        .unwrap_err();
     assert!(error.to_string().contains("no.such.topic"), "{error}");
 }
 
 fn reader(cluster: &Cluster) -> Member {
     let mut client = cluster.client();
     client.set("group.id", "reader").set("session.timeout.ms", "4000");
-    cluster.start(einmal_kafka::KafkaConfig::builder(client).topics([DEAD_LETTER_TOPIC]).drain(Duration::from_secs(1)))
+    cluster.start(
+        einmal_kafka::KafkaConfig::builder(client).topics([DEAD_LETTER_TOPIC]).drain(Duration::from_secs(1)),
+    )
 }

@@ -1,4 +1,4 @@
-//! Commits that fail, clients that fail, brokers that are away.
+//! Tests of failed commits, fatal client errors and an unavailable broker.
 
 use std::time::Duration;
 
@@ -24,19 +24,19 @@ async fn failed_commits_are_retried_and_reported_until_one_succeeds() {
 
     cluster.mock.request_errors(Api::OffsetCommit, &[failed; 20]);
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
-    until("the health to say so", || !member.health.read().ready).await;
-    assert!(member.health.read().live, "it passes");
+    until("the consumer to become unready", || !member.health.read().ready).await;
+    assert!(member.health.read().live, "failing commits must not be fatal");
     assert!(member.health.read().reasons[0].contains("no offset could be committed"));
     cluster.mock.clear_request_errors(Api::OffsetCommit);
     cluster.until_committed("g15", 15).await;
-    until("the health to be good again", || member.health.read().ready).await;
+    until("the consumer to become ready again", || member.health.read().ready).await;
 
     drop(taken);
     member.close().await;
     assert_eq!(cluster.committed("g15", 1).get(&0), Some(&15));
 }
 
-/// More is settled between the commit that fails and the one after it, which therefore names a later offset.
+/// More messages are settled after the failed commit, so the next commit has a higher offset.
 #[tokio::test]
 async fn failed_commit_is_not_resent_after_a_later_one() {
     let cluster = Cluster::new(1);
@@ -45,14 +45,14 @@ async fn failed_commit_is_not_resent_after_a_later_one() {
     let mut taken = member.take(21).await;
     cluster.mock.request_errors(Api::OffsetCommit, &[Resp::RD_KAFKA_RESP_ERR_OFFSET_METADATA_TOO_LARGE; 20]);
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
-    until("the health to say so", || !member.health.read().ready).await;
+    until("the consumer to become unready", || !member.health.read().ready).await;
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
     cluster.mock.clear_request_errors(Api::OffsetCommit);
-    until("the health to be good again", || member.health.read().ready).await;
+    until("the consumer to become ready again", || member.health.read().ready).await;
     drop(taken);
-    // The thread that commits ends with everything that it has to do.
+    // Closing waits for the commit thread, so any stale commit would have been sent by then.
     member.close().await;
-    assert_eq!(cluster.committed("later", 1).get(&0), Some(&10), "not 5, which failed before");
+    assert_eq!(cluster.committed("later", 1).get(&0), Some(&10), "the failed commit of offset 5 was resent");
 }
 
 #[tokio::test]
@@ -65,9 +65,9 @@ async fn settling_after_a_lost_assignment_commits_nothing() {
 
     cluster.mock.request_errors(Api::OffsetCommit, &[Resp::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION]);
     old.remove(0).ack.settle();
-    until("the loss", || old[0].assignment.lost.is_cancelled()).await;
+    until("the assignment to be lost", || old[0].assignment.lost.is_cancelled()).await;
 
-    // The same client has the partition again, in another epoch. What is left of the old one is settled now.
+    // The same client has the partition again, in a new epoch. Now settle the deliveries of the old epoch.
     let new = member.take(5).await;
     assert_eq!(new.iter().map(offset).collect::<Vec<_>>(), [0, 1, 2, 3, 4]);
     old.drain(4..).for_each(|incoming| incoming.ack.settle());
@@ -78,7 +78,7 @@ async fn settling_after_a_lost_assignment_commits_nothing() {
     assert_eq!(cluster.committed("lost", 1).get(&0), Some(&5), "5 to 20 were settled in the lost epoch only");
 }
 
-/// The client keeps the pause of a partition that it loses, and would never fetch from it again.
+/// librdkafka keeps a lost partition paused, and would never fetch from it again.
 #[tokio::test]
 async fn partition_lost_while_paused_resumes_when_it_is_reassigned() {
     let cluster = Cluster::new(1);
@@ -87,12 +87,12 @@ async fn partition_lost_while_paused_resumes_when_it_is_reassigned() {
     let mut member = cluster.start(config);
     let first = member.next().await;
     let lost = first.assignment.lost.clone();
-    // The queue is full and nobody takes anything, so that fetching is paused at the next look.
+    // The queue is full and nothing is taken from it, so the partition is paused during this sleep.
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.mock.request_errors(Api::OffsetCommit, &[Resp::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION]);
     first.ack.settle();
-    until("the loss", || lost.is_cancelled()).await;
-    // What waited for the worker is gone with it: the next is of the new assignment.
+    until("the assignment to be lost", || lost.is_cancelled()).await;
+    // The queued deliveries were dropped with the partition, so the next one belongs to the new assignment.
     let again = member.next().await;
     assert!(!again.assignment.lost.is_cancelled());
     assert_eq!(offset(&again), 0);
@@ -106,10 +106,10 @@ async fn fatal_error_ends_the_source_and_is_returned_by_close() {
     let mut member = cluster.start(cluster.config("fatal"));
     let taken = member.take(3).await;
     let lost = taken[0].assignment.lost.clone();
-    // Another member has come under this one's `group.instance.id`.
+    // Simulate another member joining with the same `group.instance.id`.
     cluster.mock.request_errors(Api::OffsetCommit, &[Resp::RD_KAFKA_RESP_ERR_FENCED_INSTANCE_ID]);
     taken.into_iter().for_each(|incoming| incoming.ack.settle());
-    let end = tokio::time::timeout(TIMEOUT, member.source.next()).await.expect("an end");
+    let end = tokio::time::timeout(TIMEOUT, member.source.next()).await.expect("the source must end");
     assert!(end.is_none());
     assert!(lost.is_cancelled() && !member.health.read().live);
     let error = member.consumer.close().await.unwrap_err();
@@ -121,16 +121,16 @@ async fn fatal_error_ends_the_source_and_is_returned_by_close() {
 async fn close_without_a_broker_ends_in_time_and_does_not_block_the_runtime() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
-    let mut member = cluster.start(cluster.config("away").close(Duration::from_secs(2)));
+    let mut member = cluster.start(cluster.config("outage").close(Duration::from_secs(2)));
     let mut taken = member.take(21).await;
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
-    cluster.until_committed("away", 5).await;
+    cluster.until_committed("outage", 5).await;
     cluster.mock.broker_down(-1).unwrap();
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
     drop(taken);
     drop(member.source);
 
-    // This test's runtime has one thread: if closing blocked it, nothing would tick.
+    // This runtime has one thread, so the interval would not tick if closing blocked it.
     let mut ticks = 0;
     let mut ticking = tokio::time::interval(Duration::from_millis(10));
     let closing = member.consumer.close();
@@ -143,13 +143,13 @@ async fn close_without_a_broker_ends_in_time_and_does_not_block_the_runtime() {
         assert!(ticks < 4_000, "closing hangs");
     };
     assert!(ticks > 50, "{ticks} ticks");
-    // It may have been left behind, and says so then.
+    // The client may have been abandoned, which is reported as `NotClosed`.
     assert!(closed.is_ok() || closed.is_err_and(|error| error.kind() == KafkaErrorKind::NotClosed));
     cluster.mock.broker_up(-1).unwrap();
-    assert!(cluster.committed("away", 1)[&0] <= 10);
+    assert!(cluster.committed("outage", 1)[&0] <= 10);
 }
 
-/// No message says that the broker is back, nor any commit.
+/// Without messages or commits, only the metadata check can notice that the broker is back.
 #[tokio::test]
 async fn idle_member_is_ready_again_when_its_broker_is_back() {
     let cluster = Cluster::new(1);
@@ -158,8 +158,8 @@ async fn idle_member_is_ready_again_when_its_broker_is_back() {
     member.take(1).await.drain(..).for_each(|incoming| incoming.ack.settle());
     cluster.until_committed("idle", 1).await;
     cluster.mock.broker_down(-1).unwrap();
-    until("the health to say so", || !member.health.read().ready).await;
+    until("the consumer to become unready", || !member.health.read().ready).await;
     cluster.mock.broker_up(-1).unwrap();
-    until("the health to be good again", || member.health.read().ready).await;
+    until("the consumer to become ready again", || member.health.read().ready).await;
     member.close().await;
 }

@@ -1,4 +1,4 @@
-//! What the client can't read, and says once.
+//! Checks that a partition error which librdkafka reports only once stays in the health until it is resolved.
 
 use std::time::Duration;
 
@@ -27,13 +27,13 @@ async fn partition_without_an_offset_stays_reported_while_others_are_read() {
     let health = HealthCell::default();
     let (source, consumer) = KafkaConsumer::start(&config, health.clone()).unwrap();
     let mut first = Member { source, consumer, health };
-    until("the health to say so", || first.health.read().is_degraded()).await;
+    until("a health issue", || first.health.read().is_degraded()).await;
     for more in [10..20, 20..30] {
         first.take(10).await.into_iter().for_each(|incoming| incoming.ack.settle());
         cluster.until_committed("strict", more.start).await;
         cluster.produce(0, more);
     }
-    assert!(first.health.read().is_degraded(), "forgotten");
+    assert!(first.health.read().is_degraded(), "progress on another partition cleared the issue");
     until("the name of the partition", || {
         let reasons = first.health.read().reasons;
         reasons.iter().any(|reason| reason.contains("orders [1]") && reason.contains("set an offset"))

@@ -1,21 +1,21 @@
-//! Against librdkafka's mock cluster: groups, commits and rebalances without a broker.
+//! Tests of consumer groups, commits and rebalances against librdkafka's mock cluster, which needs no broker.
 //!
-//! Each test counts by ids that its producer chose. Where several groups fit in one cluster they share it: the
-//! first message of a group takes the mock three seconds.
+//! The tests count messages by the IDs that their producer chose. Where possible, several groups share one cluster
+//! and run concurrently, because the mock takes three seconds to deliver a group's first message.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test may stop; clippy knows only the functions marked as tests"
+    reason = "tests report errors by panicking, and clippy does not recognize their helpers"
 )]
 
+mod backpressure;
+mod commits;
 mod content;
 mod failures;
-mod backpressure;
 mod health;
 mod rebalance;
-mod commits;
 mod support;
 mod worker;

@@ -1,4 +1,4 @@
-//! Members that come and go while work is under way.
+//! Tests members that join and leave a group while deliveries are in flight.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -12,22 +12,22 @@ use crate::support::{Cluster, id, until};
 
 const PARTITIONS: i32 = 4;
 
-/// What the handlers of all members have done, by id.
+/// The work that the handlers of all members of one group have done.
 #[derive(Default)]
 struct Progress {
     runs: BTreeMap<String, u32>,
     by: BTreeMap<&'static str, usize>,
-    /// Handlers that were under way when their partition was gone.
+    /// The number of handlers that were still running when their partition was lost.
     interrupted: u32,
-    /// Done before they are settled, so that whatever is committed must be in here.
+    /// The processed positions. They are added before the settle, so every committed offset must be in here.
     offsets: HashSet<(i32, i64)>,
 }
 
-/// One cluster, two groups, at the same time: one of each kind.
+/// Runs an eager and a cooperative group concurrently on one cluster.
 ///
-/// The mock refuses every commit while a group forms anew (a broker takes it until the members have joined
-/// again), so that the last commit of what is taken away comes to nothing here, and its work can be repeated.
-/// That it is made is shown where the whole group leaves: scenario 16 in `settling`.
+/// Unlike a real broker, the mock rejects every commit during a rebalance. So the final commit of a revoked partition
+/// fails here, and its messages can run again. `deliveries_settled_during_a_revocation_are_committed` tests that
+/// commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rebalances_under_load_commit_only_settled_offsets() {
     let cluster = Cluster::new(PARTITIONS);
@@ -54,8 +54,8 @@ async fn rebalances_under_load_commit_only_settled_offsets() {
     }
     let total = usize::try_from(i64::from(PARTITIONS) * produced).unwrap();
     wait(&cluster, &groups, || (), |done| done.runs.len() == total).await;
-    // All is done, and not all is committed: who stays gets back what the mock refused to commit at the last
-    // rebalance, does it again, and commits it.
+    // All messages are processed, but the mock rejected some commits in the last rebalance. The remaining member
+    // receives those messages again and commits them.
     let end: BTreeMap<i32, i64> = (0..PARTITIONS).map(|partition| (partition, produced)).collect();
     until("the commit of everything", || {
         groups.iter().all(|(group, _, _)| cluster.committed(group, PARTITIONS) == end)
@@ -67,9 +67,9 @@ async fn rebalances_under_load_commit_only_settled_offsets() {
         consumer.close().await.unwrap();
     }
     for (group, _, _) in groups {
-        assert_eq!(cluster.committed(group, PARTITIONS), end, "{group}: closing took something back");
+        assert_eq!(cluster.committed(group, PARTITIONS), end, "{group}: closing moved an offset backwards");
     }
-    // What was under way when partitions were taken away was waited for.
+    // Each revocation must have waited for the running handlers.
     assert_eq!((eager.lock().unwrap().interrupted, cooperative.lock().unwrap().interrupted), (0, 0));
 }
 
@@ -89,7 +89,7 @@ fn start(
     (member.consumer, tokio::spawn(work(name, member.source, done.clone())))
 }
 
-/// Handlers of 20 to 120 ms, many at once, in no order.
+/// Runs handlers of 20 to 120 ms concurrently and in no particular order.
 async fn work(name: &'static str, mut source: KafkaSource, done: Arc<Mutex<Progress>>) {
     let mut running = JoinSet::new();
     while let Some(incoming) = source.next().await {
@@ -115,15 +115,14 @@ async fn work(name: &'static str, mut source: KafkaSource, done: Arc<Mutex<Progr
     }
 }
 
-/// Produces, and holds what is committed against what is done, until all groups are `ready`.
+/// Keeps producing until all groups are `ready`, and checks meanwhile that only processed offsets are committed.
 async fn wait(
     cluster: &Cluster,
     groups: &[Group<'_>],
     mut produce: impl FnMut(),
     ready: impl Fn(&Progress) -> bool,
 ) {
-    let what = "all groups to get so far";
-    until(what, || {
+    until("all groups to make progress", || {
         produce();
         for (group, _, done) in groups {
             let committed = cluster.committed(group, PARTITIONS);

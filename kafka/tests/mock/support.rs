@@ -1,4 +1,4 @@
-//! A cluster, a producer, and what is committed.
+//! Fixtures for the mock tests: a cluster with a producer, group members, and access to committed offsets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 pub(crate) const TOPIC: &str = "orders";
 
-/// No test waits longer than this; none expects anything to be faster.
+/// The timeout of every wait. It only keeps a broken test from hanging.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) struct Cluster {
@@ -23,7 +23,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(partitions: i32) -> Self {
-        // Shown for a failed test only.
+        // The test harness shows this output only for a failed test.
         let _ = tracing_subscriber::fmt()
             .with_test_writer()
             .with_ansi(false)
@@ -31,7 +31,7 @@ impl Cluster {
             .try_init();
         let mock = MockCluster::new(1).unwrap();
         mock.create_topic(TOPIC, partitions, 1).unwrap();
-        // Fetches come in whole batches.
+        // Use small batches, because a fetch always returns whole batches.
         let producer = client(&mock.bootstrap_servers()).set("batch.num.messages", "10").create().unwrap();
         Self { mock, producer }
     }
@@ -40,7 +40,7 @@ impl Cluster {
         client(&self.mock.bootstrap_servers())
     }
 
-    /// Sends `count` messages to `partition`, whose payloads are `partition:number`, and waits for all.
+    /// Sends a message with the payload `partition:number` for each of `numbers`, and waits until all are delivered.
     pub(crate) fn produce(&self, partition: i32, numbers: std::ops::Range<i64>) {
         for number in numbers {
             let payload = format!("{partition}:{number}");
@@ -63,7 +63,7 @@ impl Cluster {
         Member { source, consumer, health }
     }
 
-    /// The committed offset of each partition below `partitions` that has one.
+    /// Returns the committed offsets of the first `partitions` partitions, omitting those that have none.
     pub(crate) fn committed(&self, group: &str, partitions: i32) -> BTreeMap<i32, i64> {
         let mut client = self.client();
         let consumer: BaseConsumer = client.set("group.id", group).create().unwrap();
@@ -101,7 +101,7 @@ pub(crate) struct Member {
 impl Member {
     pub(crate) async fn next(&mut self) -> Incoming<KafkaAck> {
         let next = tokio::time::timeout(TIMEOUT, self.source.next()).await;
-        next.expect("a message within patience").expect("the source goes on")
+        next.expect("timed out waiting for a message").expect("the source ended")
     }
 
     pub(crate) async fn take(&mut self, count: usize) -> Vec<Incoming<KafkaAck>> {
@@ -112,7 +112,7 @@ impl Member {
         taken
     }
 
-    /// Gives everything back and closes.
+    /// Drops the queued deliveries and closes the consumer.
     pub(crate) async fn close(self) {
         drop(self.source);
         self.consumer.close().await.unwrap();
@@ -127,16 +127,11 @@ pub(crate) fn position_of(incoming: &Incoming<KafkaAck>) -> (i32, i64) {
     (incoming.delivery.position().partition().unwrap(), offset(incoming))
 }
 
-/// The id that the producer chose.
+/// Returns the ID that the producer chose, which is the payload.
 pub(crate) fn id(delivery: &Delivery) -> String {
     String::from_utf8(delivery.payload().unwrap().to_vec()).unwrap()
 }
 
-pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let wait = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never came: {what}"));
+pub(crate) async fn until(description: &str, condition: impl FnMut() -> bool) {
+    einmal_services::wait::until(description, TIMEOUT, condition).await;
 }

@@ -1,4 +1,4 @@
-//! Consumer, worker and store together.
+//! Tests `KafkaWorker` as a whole: consumer, worker and store together.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::support::{Cluster, TIMEOUT, TOPIC, until};
 
-const DEAD_LETTER_TOPIC: &str = "given-up";
+const DEAD_LETTER_TOPIC: &str = "dead-letters";
 
-/// Sends `id` as both header and payload, to a partition of its own choice.
+/// Sends a record to `partition` that has `id` as its `message-id` header and as its payload.
 fn send(cluster: &Cluster, partition: i32, id: &str) {
     let headers = OwnedHeaders::new().insert(Header { key: "message-id", value: Some(id) });
     let record = BaseRecord::<(), str>::to(TOPIC).partition(partition).payload(id).headers(headers);
@@ -28,7 +28,7 @@ fn send(cluster: &Cluster, partition: i32, id: &str) {
 async fn worker_commits_nothing_during_a_store_outage_and_then_runs_each_id_once() {
     let cluster = Cluster::new(2);
     cluster.mock.create_topic(DEAD_LETTER_TOPIC, 1, 1).unwrap();
-    // Each id twice, the second time in the other partition; one that is refused; one without an id.
+    // Send each ID to both partitions, then one message that the handler rejects and one without an ID.
     for number in 0..20 {
         send(&cluster, number % 2, &format!("m{number}"));
         send(&cluster, (number + 1) % 2, &format!("m{number}"));
@@ -60,13 +60,13 @@ async fn worker_commits_nothing_during_a_store_outage_and_then_runs_each_id_once
         .unwrap();
     let shutdown = CancellationToken::new();
     let script = async {
-        // The store is down: nothing runs, nothing is settled, nothing is committed.
-        until("the worker to notice", || !worker.health().read().ready).await;
+        // While the store is down, nothing may run or be committed.
+        until("the worker to notice the outage", || !worker.health().read().ready).await;
         assert!(runs.lock().unwrap().is_empty());
         assert_eq!(cluster.committed("app", 2), BTreeMap::new());
         faults.clear();
         let all = BTreeMap::from([(0, 21), (1, 21)]);
-        until("all is committed", || cluster.committed("app", 2) == all).await;
+        until("all offsets to be committed", || cluster.committed("app", 2) == all).await;
         shutdown.cancel();
     };
     let (summary, ()) = tokio::join!(worker.run(shutdown.clone()), script);
@@ -74,16 +74,18 @@ async fn worker_commits_nothing_during_a_store_outage_and_then_runs_each_id_once
 
     let runs = runs.lock().unwrap().clone();
     assert_eq!(runs.len(), 21);
-    assert!(runs.values().all(|count| *count == 1), "each id once: {runs:?}");
+    assert!(runs.values().all(|count| *count == 1), "each ID must run once: {runs:?}");
     assert_eq!((summary.received, summary.ran_ok, summary.duplicate), (42, 20, 20), "{summary:?}");
 
     let mut client = cluster.client();
-    client.set("group.id", "letters").set("session.timeout.ms", "4000");
+    client.set("group.id", "reader").set("session.timeout.ms", "4000");
     let config = KafkaConfig::builder(client).topics([DEAD_LETTER_TOPIC]).drain(Duration::from_secs(1));
     let mut reader = cluster.start(config);
     let dead_letters = reader.take(2).await;
-    let mut reasons: Vec<_> =
-        dead_letters.iter().flat_map(|dead_letter| dead_letter.delivery.header("einmal-reason").flatten()).collect();
+    let mut reasons: Vec<_> = dead_letters
+        .iter()
+        .flat_map(|dead_letter| dead_letter.delivery.header("einmal-reason").flatten())
+        .collect();
     reasons.sort();
     assert_eq!(reasons, ["bad_id", "rejected"]);
     drop(dead_letters);
@@ -100,7 +102,7 @@ fn contradictory_settings_fail_the_build() {
     let policy = Policy::builder().max_run(Duration::from_secs(595)).build().unwrap();
     let error = builder().policy(policy).build(MemoryStore::default(), handler).unwrap_err();
     assert!(matches!(&error, KafkaBuildError::Setting(setting) if setting.field() == "max_run"), "{error}");
-    // Letters that come back as messages, and what is no name.
+    // Neither the consumed topic nor an illegal name can be the dead-letter topic.
     let fixed = |name: &str| Some(DeadLetterTopic::Fixed(name.to_owned()));
     for dead_letters in
         [fixed(TOPIC), fixed(""), fixed("a topic"), Some(DeadLetterTopic::Suffix("/dead".to_owned()))]
@@ -113,7 +115,7 @@ fn contradictory_settings_fail_the_build() {
     assert!(worker.health().read().live);
 }
 
-/// It is told by what the client says of a pattern that is none.
+/// The subscription fails because the pattern is not a valid regular expression.
 #[tokio::test]
 async fn worker_that_cannot_subscribe_is_not_live() {
     let mut client = ClientConfig::new();
@@ -125,6 +127,6 @@ async fn worker_that_cannot_subscribe_is_not_live() {
     assert!(worker.health().read().live);
     let error = worker.run(CancellationToken::new()).await.unwrap_err();
     let health = worker.health().read();
-    // Beside it the client may have said that nobody answers there.
+    // The health may also contain the client's connection error.
     assert!(!health.live && !health.ready && health.reasons.contains(&error.to_string()), "{health:?}");
 }

@@ -1,4 +1,5 @@
-//! The worker follows the arguments of queues that others declared, also when these queues are replaced.
+//! Checks that the worker adapts to the arguments of queues that others declared, also when these queues are
+//! replaced.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +34,7 @@ async fn replaced_queue_with_a_low_delivery_limit_loses_no_message() {
         faults.down(during_outage);
         let running = gate.start(AmqpConfig::builder(address, &queue.name), Lanes::Partition, store);
         if during_outage {
-            // Without a consumer, the broker does not tell the worker that the queue is deleted.
+            // Without a consumer, the broker does not notify the worker that the queue is deleted.
             running.until_trouble("while the store is unavailable").await.unwrap();
         } else {
             queue.until_consumed().await.unwrap();
@@ -66,8 +67,11 @@ async fn dead_letter_queue_that_deletes_messages_degrades_health_until_it_is_rep
         let running = Gate::default().start(config, Lanes::None, MemoryStore::default());
         let issue = running.until_degraded_by(argument).await.unwrap();
         assert!(issue.contains(&dead_letters.name), "{issue}");
-        replace(&dead_letters, &[("x-max-length", AMQPValue::LongInt(3)), ("x-overflow", text("reject-publish"))])
-            .await;
+        replace(
+            &dead_letters,
+            &[("x-max-length", AMQPValue::LongInt(3)), ("x-overflow", text("reject-publish"))],
+        )
+        .await;
         running.until_no_issue().await.unwrap();
         running.stop().await.unwrap();
         queue.delete().await.unwrap();

@@ -1,4 +1,4 @@
-//! Delays of the broker's own, which RabbitMQ has from 4.3 on.
+//! Tests `Delays::by_the_broker`, which uses the delayed retries of RabbitMQ 4.3 and later.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,7 +23,7 @@ async fn frame(from: &mut OwnedReadHalf) -> std::io::Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// Passes the broker off as a later release, and notes how messages are given back to it.
+/// Proxies one connection. It makes the broker look like a newer version, and records the client's rejects and nacks.
 async fn intercept(
     client: TcpStream,
     broker: (String, u16),
@@ -49,7 +49,7 @@ async fn intercept(
     }
 }
 
-/// The queue has no delays: the message comes again at once, and too early.
+/// The queue has no delay arguments, so the message is redelivered immediately, before its retry is due.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_failed_attempt_is_requeued_with_reject() {
     let test = "only_a_failed_attempt_is_requeued_with_reject";
@@ -75,12 +75,13 @@ async fn only_a_failed_attempt_is_requeued_with_reject() {
     let config = AmqpConfig::builder(address, &queue.name).delays(Delays::by_the_broker(wait, wait));
     let fails = move |_: Context| async move { Err::<(), _>(Failure::retry_after(wait)) };
     let running = Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), fails).unwrap());
-    running.until("three returns", || Ok(seen.lock().unwrap().len() >= 3)).await.unwrap();
+    running.until("three requeues", || Ok(seen.lock().unwrap().len() >= 3)).await.unwrap();
     running.stop().await.unwrap();
     assert_eq!(seen.lock().unwrap()[..3], ["reject", "nack", "nack"]);
     queue.until_count(&queue.name, 1).await.unwrap();
     if release >= vec![4, 3] {
-        // What its delays grow with: the failure, and the end of the channel if the message was out then.
+        // The delay grows with this count. It includes the failure, and the channel's end if the message was
+        // unacknowledged then.
         let mut message = queue.take(&queue.name).await.unwrap().remove(0);
         let attempt = einmal_amqp::delivery_of("q", &mut message).attempt_hint();
         assert!(matches!(attempt, Some(2 | 3)), "{attempt:?}");

@@ -1,4 +1,5 @@
-//! The broker that other tests do things to.
+//! Checks that the dedicated broker of the fault tests keeps its messages and settings when it is killed and
+//! restarted.
 
 use einmal::MemoryStore;
 use einmal_amqp::Queues;
@@ -23,7 +24,7 @@ async fn restarts_with_its_messages(test: &str, release: Release, version: &str)
     let runs = Runs::default();
     let worker = queue.worker(queue.config()).unwrap().build(MemoryStore::default(), runs.counter());
     let running = Running::start(worker.unwrap());
-    running.until("all", || Ok(runs.ids() == ids_of(0..10).len())).await.unwrap();
+    running.until("all messages to run", || Ok(runs.ids() == ids_of(0..10).len())).await.unwrap();
     running.stop().await.unwrap();
 }
 

@@ -1,4 +1,4 @@
-//! The suite for sources, on both kinds of queue.
+//! Runs the source conformance suite against a real RabbitMQ, on quorum and classic queues.
 
 use einmal::worker::Summary;
 use einmal_amqp::{AmqpConfig, AmqpWorker, AmqpWorkerBuilder, OrderKey, Queues};
@@ -45,7 +45,13 @@ impl<const QUORUM: bool> Broker for RabbitMq<QUORUM> {
     }
 
     async fn dead_letters(&self) -> Vec<Vec<u8>> {
-        self.0.take(&self.0.dead_letters()).await.unwrap().into_iter().map(|dead_letter| dead_letter.data).collect()
+        self.0
+            .take(&self.0.dead_letters())
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|dead_letter| dead_letter.data)
+            .collect()
     }
 
     fn builder(&self) -> AmqpWorkerBuilder {

@@ -1,4 +1,5 @@
-//! A quorum queue drops a message that is returned too often, whether or not the message ever ran.
+//! Checks that no message is lost to the delivery limit of a quorum queue, which counts every return whether or not
+//! the message ran.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -8,17 +9,18 @@ use einmal::worker::{Lanes, Limits, WorkerConfig};
 use einmal::{Context, DedupStore, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
 use einmal_services::rabbitmq::Release;
+use einmal_services::wait::until_async;
 use einmal_testkit::FaultyStore;
 use einmal_tests::amqp::{Queue, declare, header, properties};
 use einmal_tests::amqp_broker::OwnBroker;
 use einmal_tests::proxy::Proxy;
-use einmal_tests::running::{LOOK, PATIENCE, Running};
+use einmal_tests::running::{PATIENCE, Running};
 use lapin::types::{AMQPValue, FieldTable};
 use tokio_util::sync::CancellationToken;
 
 use crate::existing_queues::{existing_queue, proxy_to, text};
 
-/// A handler that records the IDs in the order in which they start, and finishes only once it is opened.
+/// A handler that records the IDs in the order in which they start, and finishes only once `open` is cancelled.
 #[derive(Clone, Default)]
 pub(crate) struct Gate {
     pub(crate) open: CancellationToken,
@@ -59,15 +61,6 @@ pub(crate) async fn send(queue: &Queue, numbers: std::ops::Range<usize>) -> Vec<
         queue.send(b"x".to_vec(), properties(id)).await.unwrap();
     }
     ids
-}
-
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !condition().await {
-            tokio::time::sleep(LOOK).await;
-        }
-    };
-    assert!(tokio::time::timeout(PATIENCE, wait).await.is_ok(), "never came: {what}");
 }
 
 /// Cuts the connection, and waits until the worker has received `messages` again.
@@ -113,7 +106,8 @@ async fn restarts_during_a_store_outage_do_not_count_towards_the_delivery_limit(
     }
 }
 
-/// Otherwise the messages of a worker that restarts pass through all other workers, and each of them spends a delivery.
+/// With a consumer, the messages of a restarting worker would pass through all other workers, and each would count
+/// towards the delivery limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_worker_has_no_consumer_while_the_store_is_down() {
     let test = "running_worker_has_no_consumer_while_the_store_is_down";
@@ -136,14 +130,17 @@ async fn running_worker_has_no_consumer_while_the_store_is_down() {
         faults.down(true);
         running.until_trouble("while the store is unavailable").await.unwrap();
         // The broker counts a cancelled consumer until its messages are settled.
-        until("the consumer's end", async || prefetched > 0 || queue.consumers().await.unwrap() == 0).await;
+        until_async("the consumer to be removed", PATIENCE, async || {
+            prefetched > 0 || queue.consumers().await.unwrap() == 0
+        })
+        .await;
         send(&queue, prefetched..6).await;
         queue.until_count(&queue.name, 6 - prefetched).await.unwrap();
         faults.down(false);
         gate.open.cancel();
         running.until("all to run", || Ok(running.worker().summary().ran_ok == 6)).await.unwrap();
         running.until_no_issue().await.unwrap();
-        assert_eq!(running.stop().await.unwrap().received, 6, "no message was returned");
+        assert_eq!(running.stop().await.unwrap().received, 6, "a message was redelivered");
         queue.delete().await.unwrap();
     };
     tokio::join!(case(Lanes::None, 3), case(Lanes::None, 0), case(Lanes::Partition, 0));
@@ -186,7 +183,10 @@ async fn full_queue_that_refuses_the_republished_message_loses_none() {
         .await
         .unwrap();
     let operator = Operator::new(store);
-    until("no backup", async || operator.letters(&Filter::default(), 99).await.unwrap().is_empty()).await;
+    until_async("the backups to be removed", PATIENCE, async || {
+        operator.letters(&Filter::default(), 99).await.unwrap().is_empty()
+    })
+    .await;
     running.until_no_issue().await.unwrap();
     running.stop().await.unwrap();
     queue.delete().await.unwrap();
@@ -286,8 +286,8 @@ async fn dropped_by_the_broker_can_be_redriven(
     let running = gate.start(config, lanes, store.clone());
     use_up_deliveries(&proxy, &running).await;
     proxy.down();
-    until("the consumer's end", async || queue.consumers().await.unwrap() == 0).await;
-    assert_eq!(queue.count(name).await.unwrap(), 0, "the broker has dropped all of them");
+    until_async("the consumer to be removed", PATIENCE, async || queue.consumers().await.unwrap() == 0).await;
+    assert_eq!(queue.count(name).await.unwrap(), 0, "the broker must have dropped all messages");
     running.until_trouble("not consuming").await.unwrap();
     proxy.resume();
     gate.open.cancel();

@@ -1,4 +1,4 @@
-//! Messages of which three in ten repeat an id, from the queue to their acknowledgement.
+//! Tests normal consumption from the queue to the ack. Three in ten of the numbered messages are duplicates.
 
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, Failure, MemoryStore};
@@ -26,7 +26,7 @@ async fn each_id_runs_once_and_is_acknowledged_with_any_prefetch() {
     }
 }
 
-/// More than there is memory for at once, if it were all taken in.
+/// Consumes 100 MiB in total, with a small prefetch that limits the memory in use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_of_one_mebibyte_are_consumed_intact() {
     const MESSAGES: usize = 100;
@@ -58,10 +58,10 @@ async fn messages_of_one_mebibyte_are_consumed_intact() {
     }
 }
 
-/// Two workers, of which the queue has one at a time: the other one goes on where it stops.
+/// Of two workers, only the active one receives messages. When it stops, the other must continue in order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_active_consumer_keeps_the_order_across_workers() {
-    // The last one is no repeat: when it has run, none is left.
+    // The last message is not a duplicate, so no message is left once it has run.
     const MESSAGES: usize = 2_001;
     assert_eq!(ids_of(0..MESSAGES).len(), ids_of(0..MESSAGES - 1).len() + 1);
     let test = "single_active_consumer_keeps_the_order_across_workers";
@@ -70,7 +70,7 @@ async fn single_active_consumer_keeps_the_order_across_workers() {
         let Some(queue) = Queue::for_test(test, kind).await.unwrap() else { return };
         queue.publish(0..MESSAGES).await.unwrap();
         let order: std::sync::Arc<std::sync::Mutex<Vec<String>>> = Default::default();
-        // One store for both, as long as none is shared by processes.
+        // Both workers share one store.
         let store = std::sync::Arc::new(MemoryStore::default());
         let start = || {
             let order = order.clone();
@@ -87,14 +87,14 @@ async fn single_active_consumer_keeps_the_order_across_workers() {
             let order = order.clone();
             move || Ok(order.lock().unwrap().len() >= max)
         };
-        first.until("a part", ran(300)).await.unwrap();
-        // Either one has the queue.
+        first.until("the first messages to run", ran(300)).await.unwrap();
+        // Either worker can be the active consumer.
         let (busy, idle) =
             if first.worker().summary().received > 0 { (first, second) } else { (second, first) };
         assert_eq!(idle.worker().summary().received, 0);
         busy.stop().await.unwrap();
         let all = ids_of(0..MESSAGES).len();
-        idle.until("the rest", || Ok(all == order.lock().unwrap().len())).await.unwrap();
+        idle.until("the remaining messages to run", || Ok(all == order.lock().unwrap().len())).await.unwrap();
         idle.stop().await.unwrap();
         queue.until_empty().await.unwrap();
         let mut expected: Vec<String> = Vec::new();

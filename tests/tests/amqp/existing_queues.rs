@@ -1,4 +1,4 @@
-//! Queues that others made: with a limit of deliveries, without queues to wait in, and those that are none.
+//! Tests queues that the worker did not declare: with a delivery limit, without delay queues, or of the type stream.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -6,10 +6,11 @@ use std::time::Duration;
 use einmal::worker::{Lanes, Limits, WorkerConfig};
 use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
+use einmal_services::wait::until_async;
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::amqp::{Queue, declare, header, properties};
 use einmal_tests::proxy::Proxy;
-use einmal_tests::running::{LOOK, PATIENCE, Running, Runs};
+use einmal_tests::running::{PATIENCE, Running, Runs};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::uri::AMQPUri;
 use tokio::sync::watch;
@@ -20,7 +21,7 @@ pub(crate) fn text(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.into())
 }
 
-/// A queue with these arguments, which no worker has made.
+/// Declares a queue with these arguments, independently of any worker.
 pub(crate) async fn existing_queue(test: &str, arguments: Arguments<'_>) -> Option<Queue> {
     let address = address_or_skip(Service::RabbitMq, test)?;
     let name = format!("{}-{:08x}", test.get(..40).unwrap_or(test), rand::random::<u32>());
@@ -32,7 +33,7 @@ pub(crate) async fn existing_queue(test: &str, arguments: Arguments<'_>) -> Opti
     Some(Queue::watch(address, name, Queues::quorum()).await.unwrap())
 }
 
-/// A way to its broker that can be cut, and the address of that.
+/// Starts a proxy to the queue's broker, and returns it with the address that goes through it.
 pub(crate) async fn proxy_to(queue: &Queue) -> (Proxy, String) {
     let uri: AMQPUri = queue.address.parse().unwrap();
     let proxy = Proxy::start(format!("{}:{}", uri.authority.host, uri.authority.port)).await.unwrap();
@@ -40,30 +41,31 @@ pub(crate) async fn proxy_to(queue: &Queue) -> (Proxy, String) {
     (proxy, address)
 }
 
-/// Cuts the connection again and again, each time that all are out, and until the broker has them back.
+/// Cuts the connection `times` times. Each time it waits until the messages are requeued, and then until they are
+/// redelivered.
 async fn cut(queue: &Queue, proxy: &Proxy, running: &Running<AmqpWorker>, messages: usize, times: i64) {
     let received = || running.worker().summary().received;
     for _ in 0..times {
         proxy.down();
         until_at_least(queue, messages).await;
-        running.until("the loss", || Ok(!running.worker().health().read().ready)).await.unwrap();
+        running
+            .until("the worker to notice the lost connection", || Ok(!running.worker().health().read().ready))
+            .await
+            .unwrap();
         let before = received();
         proxy.resume();
-        running.until("all again", || Ok(received() >= before + messages as u64)).await.unwrap();
+        running.until("the redeliveries", || Ok(received() >= before + messages as u64)).await.unwrap();
     }
 }
 
-/// One that was published anew is there twice when its acknowledgement is lost.
+/// Waits for at least `messages` messages. There can be more, because a republished message exists twice if its ack
+/// is lost.
 async fn until_at_least(queue: &Queue, messages: usize) {
-    let reached = async {
-        while (queue.count(&queue.name).await.unwrap() as usize) < messages {
-            tokio::time::sleep(LOOK).await;
-        }
-    };
-    assert!(tokio::time::timeout(PATIENCE, reached).await.is_ok(), "messages are missing");
+    let is_reached = async || queue.count(&queue.name).await.unwrap() as usize >= messages;
+    until_async("the messages to be in the queue", PATIENCE, is_reached).await;
 }
 
-/// The broker counts each lost connection against all that was handed out, and deletes what was lost too often.
+/// The broker counts each lost connection against all prefetched messages, and drops those that exceed `limit`.
 async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
     const MESSAGES: usize = 20;
     let arguments = [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(limit))];
@@ -86,17 +88,20 @@ async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
             }
         }
     };
-    // One runs, and all the others have not begun.
+    // With one handler slot, one message runs and all others wait.
     let limits = Limits { handlers: 1, ..Limits::default() };
     let config = AmqpConfig::builder(&address, &queue.name).build().unwrap();
     let worker =
         AmqpWorker::builder(config).worker(WorkerConfig { lanes, limits, ..WorkerConfig::default() });
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
-    running.until("the first", || Ok(running.worker().summary().received > 0)).await.unwrap();
+    running.until("the first delivery", || Ok(running.worker().summary().received > 0)).await.unwrap();
     cut(&queue, &proxy, &running, MESSAGES, limit + 3).await;
     open.send_replace(true);
     running.until("all to run", || Ok(runs.ids() == MESSAGES)).await.unwrap();
-    running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+    running
+        .until("all deliveries to finish", || Ok(running.worker().summary().in_flight == 0))
+        .await
+        .unwrap();
     running.until_no_issue().await.unwrap();
     running.stop().await.unwrap();
     let once = runs.once().unwrap();
@@ -118,7 +123,7 @@ async fn lost_connections_keep_the_order_and_do_not_exhaust_the_delivery_limit()
     outlives_lost_connections(test, 6, Lanes::Partition).await;
 }
 
-/// They wait for a queue that nobody has made, and their deliveries are used up meanwhile.
+/// The messages wait for a missing dead-letter queue, while lost connections count towards their delivery limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_messages_survive_the_delivery_limit_until_the_dead_letter_queue_exists() {
     const MESSAGES: usize = 10;
@@ -149,13 +154,16 @@ async fn rejected_messages_survive_the_delivery_limit_until_the_dead_letter_queu
         let more = queue.take(&queue.dead_letters()).await.unwrap();
         dead_letters.extend(more.iter().map(|dead_letter| header(dead_letter, "einmal-id")));
     }
-    running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+    running
+        .until("all deliveries to finish", || Ok(running.worker().summary().in_flight == 0))
+        .await
+        .unwrap();
     running.stop().await.unwrap();
     assert_eq!(runs.once().unwrap().len(), MESSAGES);
     queue.delete().await.unwrap();
 }
 
-/// A stream gives nothing back, and each consumer begins where it ends.
+/// A stream does not requeue messages, and each new consumer starts at its end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_is_refused_with_its_name() {
     let test = "stream_is_refused_with_its_name";
@@ -168,7 +176,7 @@ async fn stream_is_refused_with_its_name() {
     queue.delete().await.unwrap();
 }
 
-/// More than the broker hands out at once, each waiting for longer than this test is patient.
+/// More messages than the prefetch wait for a retry, each for longer than this test's timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_that_wait_for_a_retry_block_no_others() {
     const BAD: usize = 300;
@@ -198,11 +206,11 @@ async fn messages_that_wait_for_a_retry_block_no_others() {
         let config = AmqpConfig::builder(&queue.address, &queue.name).build().unwrap();
         let worker = AmqpWorker::builder(config).build(MemoryStore::default(), handler).unwrap();
         let running = Running::start(worker);
-        running.until("the good ones", || Ok(good.ids() == GOOD)).await.unwrap();
-        running.until("the others", || Ok(runs.ids() == BAD)).await.unwrap();
+        running.until("the good messages to run", || Ok(good.ids() == GOOD)).await.unwrap();
+        running.until("the failing messages to run", || Ok(runs.ids() == BAD)).await.unwrap();
         running.stop().await.unwrap();
         assert_eq!((good.once().unwrap().len(), runs.once().unwrap().len()), (GOOD, BAD));
-        // None of them is lost.
+        // None of the waiting messages may be lost.
         until_at_least(&queue, BAD).await;
         queue.delete().await.unwrap();
     }
@@ -222,10 +230,10 @@ async fn auxiliary_queues_are_declared_for_an_existing_queue() {
     let refused = start(Queues::quorum()).end().await.unwrap_err().to_string();
     assert!(refused.contains("only_beside"), "{refused}");
     let running = start(Queues::classic().only_beside());
-    running.until("its return", || Ok(running.worker().summary().not_yet > 0)).await.unwrap();
+    running.until("the requeue", || Ok(running.worker().summary().not_yet > 0)).await.unwrap();
     let delay = format!("{}.delay-60000", queue.name);
     queue.until_count(&delay, 1).await.unwrap();
-    // A classic one would lose its messages while the queue is full.
+    // The delay queue must be a quorum queue, because a classic one would lose messages while the main queue is full.
     let mut as_classic = FieldTable::default();
     as_classic.insert("x-message-ttl".into(), AMQPValue::LongLongInt(60_000));
     as_classic.insert("x-dead-letter-exchange".into(), text(""));
@@ -237,7 +245,8 @@ async fn auxiliary_queues_are_declared_for_an_existing_queue() {
     queue.delete().await.unwrap();
 }
 
-/// Copies would push others out of the one queue, and come first again in the other.
+/// With `x-max-length`, a republished copy would push another message out. With priorities, the copy is delivered
+/// first again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_that_fill_the_prefetch_are_reported_and_displace_no_message() {
     let test = "retries_that_fill_the_prefetch_are_reported_and_displace_no_message";

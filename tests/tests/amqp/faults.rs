@@ -1,4 +1,5 @@
-//! A broker that stands still, is stopped, is killed, takes messages or queues away, and a network that breaks.
+//! Tests a worker while RabbitMQ freezes, stops, is killed, requeues messages or deletes its queue, and while the
+//! network fails.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,48 +18,38 @@ use einmal_tests::running::{Running, Runs, until};
 use rustix::process::Signal;
 use tokio::sync::watch;
 
-/// A broker of the test's own, with these settings; `None` when the test is skipped.
+use crate::support::slow_until;
+
+/// Starts a dedicated broker with these settings. Returns `None` if the test is skipped.
 async fn broker(test: &str, release: Release, settings: &str) -> Option<OwnBroker> {
     OwnBroker::for_test(test, release, settings).await.unwrap()
 }
 
-/// A queue on it, whose worker comes through the proxy, with heartbeats of one second.
+/// Declares a queue whose worker connects through the broker's proxy, with a heartbeat of one second.
 async fn queue_on(broker: &OwnBroker, test: &str, kind: Queues) -> Queue {
     let mut queue = Queue::on(broker.direct(), test, kind).await.unwrap();
     queue.address = format!("{}?heartbeat=1", broker.address());
     queue
 }
 
-/// One broker, one fault after the other, and one worker through all of them.
+/// One worker runs through all faults, which are applied to one broker in turn.
 async fn fails_under_load(test: &str, release: Release, kind: Queues) {
     const MESSAGES: usize = 10_000;
     let Some(mut broker) = broker(test, release, "").await else { return };
     let mut queue = queue_on(&broker, test, kind).await;
     queue.publish(0..MESSAGES).await.unwrap();
     let (runs, calm) = (Runs::default(), Arc::new(AtomicBool::new(false)));
-    let handler = {
-        let (runs, calm) = (runs.clone(), calm.clone());
-        move |context: Context| {
-            let (runs, calm) = (runs.clone(), calm.clone());
-            async move {
-                // Long enough for all the faults to come under load; afterwards there is no need.
-                if !calm.load(Ordering::SeqCst) {
-                    tokio::time::sleep(Duration::from_millis(400)).await;
-                }
-                runs.note(context.key().id().as_str());
-                Ok::<(), Failure>(())
-            }
-        }
-    };
+    let handler = slow_until(&calm, Duration::from_millis(400), &runs);
     let config = queue.config().connect_timeout(Duration::from_secs(2));
     let running =
         Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), handler).unwrap());
     let health = running.worker().health();
     let mut floor = 0;
     for fault in ["cut", "stop", "stall", "swallow acks", "half-close", "term", "kill"] {
-        // At work, after the fault before.
+        // Wait until the worker has recovered from the previous fault.
         running.until("work", || Ok(runs.ids() > floor + 50 && health.read().ready)).await.unwrap();
-        let until_unavailable = || running.until("a word that the broker is away", || Ok(!health.read().ready));
+        let until_unavailable =
+            || running.until("the worker to notice the outage", || Ok(!health.read().ready));
         match fault {
             "cut" => broker.proxy.cut(),
             "stop" => {
@@ -71,7 +62,7 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
                 until_unavailable().await.unwrap();
                 broker.proxy.resume();
             }
-            // Scenario 19: what is acknowledged vanishes, and then the connection.
+            // First the acks are lost, and then the connection.
             "swallow acks" => {
                 broker.proxy.set(Direction::ToBroker, Flow::Swallow);
                 let ran = runs.ids();
@@ -90,14 +81,17 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
                 broker.run().await.unwrap();
             }
         }
-        println!("{fault}: {} ids ran", runs.ids());
+        println!("{fault}: {} IDs ran", runs.ids());
         floor = runs.ids();
     }
     calm.store(true, Ordering::SeqCst);
     queue.reconnect(&broker.direct()).await.unwrap();
     let all = ids_of(0..MESSAGES).len();
     running.until("all runs", || Ok(runs.ids() == all)).await.unwrap();
-    running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+    running
+        .until("all deliveries to finish", || Ok(running.worker().summary().in_flight == 0))
+        .await
+        .unwrap();
     queue.until_empty().await.unwrap();
     let summary = running.stop().await.unwrap();
     println!("{summary:?}");
@@ -119,7 +113,7 @@ async fn classic_queue_runs_each_id_once_when_the_broker_fails_under_load() {
     fails_under_load(test, Release::System, Queues::classic()).await;
 }
 
-/// A handler that runs until it is let go, and says when it has begun.
+/// Returns a handler that records its start in `runs`, and a sender that lets it finish.
 fn held(runs: &Runs) -> (impl einmal::Handler + use<>, watch::Sender<bool>) {
     let (open, opened) = watch::channel(false);
     let runs = runs.clone();
@@ -134,7 +128,7 @@ fn held(runs: &Runs) -> (impl einmal::Handler + use<>, watch::Sender<bool>) {
     (handler, open)
 }
 
-/// The copy that comes on the new connection waits for the handler that runs since before it.
+/// The redelivery on the new connection must wait for the handler that is still running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_lost_during_a_handler_causes_no_second_run() {
     let test = "connection_lost_during_a_handler_causes_no_second_run";
@@ -151,9 +145,12 @@ async fn connection_lost_during_a_handler_causes_no_second_run() {
         );
         running.until("all to run", || Ok(runs.ids() == 3)).await.unwrap();
         broker.proxy.cut();
-        running.until("the copies", || Ok(running.worker().summary().received == 6)).await.unwrap();
+        running.until("the redeliveries", || Ok(running.worker().summary().received == 6)).await.unwrap();
         open.send_replace(true);
-        running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+        running
+            .until("all deliveries to finish", || Ok(running.worker().summary().in_flight == 0))
+            .await
+            .unwrap();
         let summary = running.stop().await.unwrap();
         assert_eq!(runs.once().unwrap(), ["a", "b", "c"]);
         assert_eq!((summary.ran_ok, summary.duplicate), (3, 3), "{summary:?}");
@@ -161,12 +158,12 @@ async fn connection_lost_during_a_handler_causes_no_second_run() {
     }
 }
 
-/// The broker takes a message back, with its channel, while its handler runs.
+/// The broker closes the channel and requeues the message while its handler runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handler_longer_than_the_consumer_timeout_runs_once() {
     let test = "handler_longer_than_the_consumer_timeout_runs_once";
     let Some(broker) = broker(test, Release::System, "consumer_timeout = 2000").await else { return };
-    // It looks once a minute otherwise, and there is no setting.
+    // By default the broker checks the timeout once a minute, and the configuration file has no setting for that.
     let often = "application:set_env(rabbit, channel_tick_interval, 500).";
     broker.control(&["eval", often]).await.unwrap();
     for kind in KINDS {
@@ -174,22 +171,26 @@ async fn handler_longer_than_the_consumer_timeout_runs_once() {
         queue.send(b"x".to_vec(), properties("long")).await.unwrap();
         let runs = Runs::default();
         let (handler, open) = held(&runs);
-        // It would be refused if it were told of the broker's time.
+        // The build would reject this policy if the worker were configured with the broker's consumer timeout.
         let policy = Policy::builder().max_run(Duration::from_secs(600)).build().unwrap();
         let worker = queue.worker(queue.config()).unwrap().policy(policy);
         let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
-        running.until("three copies", || Ok(running.worker().summary().received >= 3)).await.unwrap();
+        running.until("three deliveries", || Ok(running.worker().summary().received >= 3)).await.unwrap();
         open.send_replace(true);
-        running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+        running
+            .until("all deliveries to finish", || Ok(running.worker().summary().in_flight == 0))
+            .await
+            .unwrap();
         running.until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
-        running.until("the last answer", || Ok(running.worker().summary().duplicate > 0)).await.unwrap();
+        running.until("a duplicate", || Ok(running.worker().summary().duplicate > 0)).await.unwrap();
         running.stop().await.unwrap();
         assert_eq!(runs.once().unwrap(), ["long"]);
         queue.until_empty().await.unwrap();
     }
 }
 
-/// It takes no messages then: dead letters wait, and are not lost; all else goes on.
+/// The broker blocks publishers during the alarm. Dead letters must wait without being lost, and all other work must
+/// continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_alarm_blocks_dead_letters_but_not_acks() {
     const MESSAGES: usize = 500;
@@ -222,7 +223,7 @@ async fn memory_alarm_blocks_dead_letters_but_not_acks() {
         let running = Running::start(
             queue.worker(queue.config()).unwrap().build(MemoryStore::default(), handler).unwrap(),
         );
-        // From now on there is a connection that letters are written to, whether the broker reads them or not.
+        // The first dead letter opens the publishing connection, which the alarm then blocks.
         queue.until_filled(&queue.dead_letters()).await.unwrap();
         broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]).await.unwrap();
         is_short.send(true).unwrap();
@@ -230,26 +231,30 @@ async fn memory_alarm_blocks_dead_letters_but_not_acks() {
             let summary = running.worker().summary();
             Ok(summary.received == MESSAGES as u64 + 3 && summary.in_flight == 2)
         };
-        running.until("all but the letters", all_but_the_dead_letters).await.unwrap();
+        running.until("all but the dead letters to finish", all_but_the_dead_letters).await.unwrap();
         let health = running.worker().health();
         running.until("the alarm", || Ok(health.has_issue("publishing"))).await.unwrap();
-        assert!(!health.troubles().contains(&"publishing".to_owned()), "acknowledgements go on");
+        assert!(!health.troubles().contains(&"publishing".to_owned()), "the alarm must not fail readiness");
         broker.control(&["set_vm_memory_high_watermark", "0.9"]).await.unwrap();
-        running.until("all", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+        running
+            .until("all deliveries to finish", || Ok(running.worker().summary().in_flight == 0))
+            .await
+            .unwrap();
         running.until_no_issue().await.unwrap();
         let summary = running.stop().await.unwrap();
-        // A letter that the broker did not take in time is published by a second delivery, without another run.
+        // A dead letter whose confirm timed out is published again on redelivery, without another run.
         assert_eq!(summary.ran_failed + summary.dead_lettered_without_run, 3, "{summary:?}");
         assert_eq!(runs.once().unwrap().len(), ids_of(0..MESSAGES).len() + 3);
         queue.until_empty().await.unwrap();
-        // The broker may take it the first time too, long after nobody waits for its confirmation any more.
+        // The broker may also accept the first publish after its timeout, so duplicates are possible.
         let dead_letters = queue.take(&queue.dead_letters()).await.unwrap();
-        let of: BTreeSet<_> = dead_letters.iter().map(|dead_letter| header(dead_letter, "einmal-letter-id")).collect();
-        assert!(dead_letters.len() >= 3 && of.len() == 3 && !of.contains(&None), "{of:?}");
+        let ids: BTreeSet<_> =
+            dead_letters.iter().map(|dead_letter| header(dead_letter, "einmal-letter-id")).collect();
+        assert!(dead_letters.len() >= 3 && ids.len() == 3 && !ids.contains(&None), "{ids:?}");
     }
 }
 
-/// Deleted, made anew by who consumes it, and used again.
+/// The worker declares the queue, so it must recreate the queue after a deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_queue_is_declared_again_and_consumed() {
     let test = "deleted_queue_is_declared_again_and_consumed";
@@ -270,7 +275,7 @@ async fn deleted_queue_is_declared_again_and_consumed() {
     }
 }
 
-/// It says so for as long as it is, and goes on by itself.
+/// The worker does not declare this queue, so it must wait for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_queue_is_reported_until_it_is_created() {
     let test = "missing_queue_is_reported_until_it_is_created";

@@ -1,17 +1,17 @@
-//! Workers on a real RabbitMQ, killed, told to stop, and taken down by a message.
+//! Kills, stops and crashes worker processes that have RabbitMQ messages in flight.
 //!
-//! A trial blocks its thread for minutes. The connection of the test needs another one, or it misses its heartbeats.
-
-use std::collections::HashMap;
+//! A trial blocks its thread for minutes. The tests use a second runtime thread, so that their own connection does
+//! not miss its heartbeats.
 
 use einmal_amqp::Queues;
 use einmal_tests::amqp::{KINDS, Queue, header};
 use einmal_tests::crash_loop::{CrashLoop, POISON};
-use einmal_tests::log_broker::id_of;
 use einmal_tests::poison::Death;
 use einmal_tests::trial::Trial;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+
+use crate::support::{assert_each_id_ran_once, stop_gracefully};
 
 async fn start(test: &str, kind: Queues, messages: usize, lanes: &'static str) -> Option<(Queue, Trial)> {
     let queue = Queue::for_test(test, kind).await.unwrap()?;
@@ -21,12 +21,11 @@ async fn start(test: &str, kind: Queues, messages: usize, lanes: &'static str) -
     Some((queue, trial))
 }
 
-/// Lets a worker go on until all is settled, and then ends its input, which stops it in order.
+/// Runs a worker until all messages are settled, and then shuts it down gracefully.
 async fn run_to_completion(trial: &Trial, queue: &Queue) {
     let mut child = trial.spawn(None).unwrap();
     trial.until_settled(&mut child).unwrap();
-    drop(child.stdin.take());
-    assert!(child.wait().unwrap().success());
+    stop_gracefully(child);
     queue.until_empty().await.unwrap();
 }
 
@@ -46,11 +45,11 @@ async fn random_kills_neither_lose_nor_repeat_an_effect() {
         let left = queue.count(&queue.name).await.unwrap();
         run_to_completion(&trial, &queue).await;
         trial.all_done_once(interrupted).unwrap();
-        println!("{done} kills cut off {interrupted} handlers; {left} messages were left after the last");
+        println!("{done} kills interrupted {interrupted} handlers; {left} messages were left after the last");
     }
 }
 
-/// A worker that is stopped in order acknowledges what it has processed: nothing of it is delivered again.
+/// A graceful shutdown must acknowledge all processed messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     const MESSAGES: usize = 10_000;
@@ -58,24 +57,20 @@ async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     for kind in KINDS {
         let Some((queue, trial)) = start(test, kind(), MESSAGES, "none").await else { return };
         for _ in 0..5 {
-            let mut child = trial.spawn_to_work(100).unwrap();
-            drop(child.stdin.take());
-            assert!(child.wait().unwrap().success());
-            assert_eq!(trial.after(child.id()).unwrap(), 0, "what runs may end");
+            let child = trial.spawn_to_work(100).unwrap();
+            let pid = child.id();
+            stop_gracefully(child);
+            assert_eq!(trial.after(pid).unwrap(), 0, "the shutdown interrupted a handler");
             let settled = trial.place.read_settled().unwrap().len();
             queue.until_count(&queue.name, MESSAGES - settled).await.unwrap();
         }
         run_to_completion(&trial, &queue).await;
         trial.all_done_once(0).unwrap();
-        let mut runs: HashMap<String, usize> = HashMap::new();
-        for start in trial.place.read_starts().unwrap() {
-            *runs.entry(start.id).or_default() += 1;
-        }
-        assert!((0..MESSAGES).all(|number| runs.get(&id_of(number)) == Some(&1)), "each id ran once");
+        assert_each_id_ran_once(&trial, MESSAGES);
     }
 }
 
-/// A message that takes its process with it, each time.
+/// The message crashes the worker on every attempt, until it is dead-lettered as a crash loop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_that_aborts_the_process_is_dead_lettered() {
     const MESSAGES: usize = 600;

@@ -1,4 +1,4 @@
-//! Several hosts, and a login that is wrong, or changes.
+//! Tests failover between several hosts, refused logins, and password rotation.
 
 use einmal::{MemoryStore, Password};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
@@ -11,7 +11,7 @@ async fn proxy(url: &Url) -> Proxy {
     Proxy::start(format!("{}:{}", url.host, url.port.unwrap_or(5672))).await.unwrap()
 }
 
-/// With the login beside an address that has a wrong one.
+/// Returns a configuration whose address has wrong credentials, which the builder's settings must override.
 fn config_for(hosts: impl std::fmt::Display, queue: &Queue) -> AmqpConfigBuilder {
     let url = Url::parse(&queue.address).unwrap();
     AmqpConfig::builder(format!("amqp://no:no@{hosts}/"), &queue.name)
@@ -31,14 +31,18 @@ async fn several_hosts_are_tried_in_turn() {
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     let url = Url::parse(&queue.address).unwrap();
     let (one, two, closed_port) = (proxy(&url).await, proxy(&url).await, free_port().unwrap());
-    let hosts = format!("127.0.0.1:{closed_port},{},{},127.0.0.1:{closed_port}", one.address(), two.address());
+    let hosts =
+        format!("127.0.0.1:{closed_port},{},{},127.0.0.1:{closed_port}", one.address(), two.address());
     let running = start(config_for(hosts, &queue));
     queue.publish(0..1).await.unwrap();
     running.until_answered(1).await.unwrap();
     one.cut();
     drop(one);
     queue.publish(10..11).await.unwrap();
-    running.until("work by the next host", || Ok(running.worker().summary().ran_ok == 2)).await.unwrap();
+    running
+        .until("a delivery through the next host", || Ok(running.worker().summary().ran_ok == 2))
+        .await
+        .unwrap();
     running.stop().await.unwrap();
 }
 
@@ -53,7 +57,10 @@ async fn fail_on_refusal_stops_only_the_first_login_and_a_new_password_is_used()
         [(config.clone().password("hush"), "ACCESS_REFUSED"), (config.clone().vhost("none"), "vhost none")]
     {
         let message = start(wrong).end().await.unwrap_err().to_string();
-        assert!(message.contains(expected) && message.contains("check user") && !message.contains("hush"), "{said}");
+        assert!(
+            message.contains(expected) && message.contains("check user") && !message.contains("hush"),
+            "{said}"
+        );
     }
 
     let (file, right) =
@@ -61,7 +68,7 @@ async fn fail_on_refusal_stops_only_the_first_login_and_a_new_password_is_used()
     std::fs::write(&file, &right).unwrap();
     let running = start(config.password(Password::file(file.path())));
     queue.until_consumed().await.unwrap();
-    // As between the broker's change and the file's.
+    // Simulate a password that has changed on the broker but not yet in the file.
     std::fs::write(&file, "outdated").unwrap();
     proxy.cut();
     running.until_trouble("ACCESS_REFUSED").await.unwrap();

@@ -1,31 +1,31 @@
-//! RabbitMQ, the real one: the scenarios of a broker's users, by name.
+//! Integration tests of the RabbitMQ adapter against a real broker, including broker and network faults.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report errors by panicking"
 )]
 
 mod arguments;
 mod broker_delays;
+mod broker_restart;
 mod conformance;
-mod delivery_limits;
-mod faults;
-mod starvation;
-mod kill;
 mod dead_letters;
+mod delivery_limits;
+mod end_to_end;
+mod existing_queues;
+mod faults;
+mod kill;
 mod logging;
 mod login;
-mod broker_restart;
 mod multiple_workers;
 mod relay;
-#[path = "../kafka/relayed.rs"]
-mod test_relay;
 mod replies;
 mod retries;
 mod slow;
+mod starvation;
 mod store_outage;
-mod existing_queues;
+#[path = "../broker_support/mod.rs"]
+mod support;
 mod unreadable;
-mod end_to_end;

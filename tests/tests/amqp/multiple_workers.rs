@@ -1,8 +1,8 @@
-//! Two and three worker processes at one queue, each with a store of its own, of which one after the other is killed.
+//! Runs two or three worker processes on one queue, each with its own store, and kills them in turn.
 //!
-//! It shows that nothing is lost, that no store has an effect twice, and that what is acknowledged does not come again.
-//! It can't show more: what a worker had done when it was killed, and not acknowledged, comes to another one, whose
-//! store does not know of it. A repeat of an id that comes to another worker runs there, too.
+//! The test checks that no message is lost, that no store has an effect twice, and that acknowledged messages are not
+//! redelivered. It can't check that each effect happens once overall, because the stores are separate. A duplicate,
+//! or a message that a killed worker had processed but not acknowledged, runs again in another worker.
 
 use std::collections::{HashMap, HashSet};
 use std::process::Child;
@@ -16,17 +16,19 @@ use einmal_tests::witness::{Tail, lines};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// At least.
+use crate::support::stop_gracefully;
+
+/// The minimum number of messages to send.
 const MESSAGES: usize = 10_000;
-/// So many wait in the queue until the last kill, or the others would leave nothing over for one that has just begun.
+/// The queue is kept at this many messages until the last kill, so that a restarted worker also gets some.
 const MORE: usize = 1_000;
 const KILLS: usize = 10;
 
-/// Who settled each message, in no order.
+/// Returns the IDs of the processes that settled each message, in no particular order.
 fn settled(trials: &[Trial]) -> HashMap<usize, Vec<u32>> {
     let mut settled: HashMap<usize, Vec<u32>> = HashMap::new();
     for line in trials.iter().flat_map(|trial| lines(&trial.place.settled()).unwrap()) {
-        // The last one of a killed worker can be half a line.
+        // The last line of a killed worker can be incomplete.
         if let Some((Ok(number), Ok(pid))) = line.split_once(' ').map(|(a, b)| (a.parse(), b.parse())) {
             settled.entry(number).or_default().push(pid);
         }
@@ -39,7 +41,7 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
     let trial = |_| {
         let program = env!("CARGO_BIN_EXE_kill-worker");
         let trial = Trial::new(program, queue.source(), 0, "none", "inbox").unwrap();
-        // So that there is work in flight.
+        // Slow down the handlers, so that each kill finds work in flight.
         std::fs::write(trial.place.pause(), "100").unwrap();
         trial
     };
@@ -59,7 +61,7 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
                 queue.publish(sent..sent + MORE).await.unwrap();
                 sent += MORE;
             }
-            assert!(child.try_wait().unwrap().is_none(), "it ended by itself");
+            assert!(child.try_wait().unwrap().is_none(), "the worker exited unexpectedly");
             count += tail.more().unwrap().iter().filter(|line| line.ends_with(&pid)).count();
         }
         std::thread::sleep(Duration::from_millis(random.random_range(0..300)));
@@ -74,29 +76,26 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
     let (done, all) = (settled(&trials).len(), sent.max(MESSAGES));
     queue.publish(sent..all).await.unwrap();
     wait_for_all(&mut children[0], "settled", all, || Ok(settled(&trials).len())).unwrap();
-    for mut child in children {
-        drop(child.stdin.take());
-        assert!(child.wait().unwrap().success());
-    }
+    children.into_iter().for_each(stop_gracefully);
     queue.until_empty().await.unwrap();
 
     let mut found = HashSet::new();
     for trial in &trials {
         let rows = trial.rows().unwrap();
         trial.settled_have(&rows).unwrap();
-        assert!(rows.values().all(|count| *count == 1), "doubled in one store");
+        assert!(rows.values().all(|count| *count == 1), "an effect was applied twice in one store");
         found.extend(rows.into_keys());
     }
-    assert_eq!(found, (0..all).map(id_of).collect(), "lost or made up");
+    assert_eq!(found, (0..all).map(id_of).collect(), "effects are missing or unexpected");
     let settled = settled(&trials);
     let twice = settled.iter().filter(|(_, by)| by.len() > 1);
     for (number, by) in twice.clone() {
         let living = by.iter().filter(|pid| !killed.contains(pid)).count();
-        assert!(living <= 1, "{number} was acknowledged and came again: settled by {by:?}");
+        assert!(living <= 1, "{number} was acknowledged and redelivered: settled by {by:?}");
     }
     println!(
-        "{workers} workers: {KILLS} kills cut off {interrupted} handlers; {} messages were settled after the last; {} were \
-         settled again, as their acknowledgement died with their worker",
+        "{workers} workers: {KILLS} kills interrupted {interrupted} handlers; {} messages were settled after the last; {} were \
+         settled again, because their worker was killed before the ack",
         all - done,
         twice.count()
     );

@@ -1,4 +1,4 @@
-//! An exchange or a queue as the destination of a relay.
+//! Tests `AmqpDestination` with a relay that publishes to an exchange or a queue.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,9 +13,11 @@ use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions, QueueBindOpt
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, ExchangeKind};
 
-use crate::test_relay::{TestRelay, TRACE, assert_in_order, message, numbered, unlimited_attempts, single_attempt};
+use crate::support::relay::{
+    TRACE, TestRelay, assert_in_order, message, numbered, single_attempt, unlimited_attempts,
+};
 
-/// An exchange with the name of a queue.
+/// An exchange that has the same name as its queue.
 struct Exchange<'a> {
     queue: &'a Queue,
     channel: Channel,
@@ -27,7 +29,7 @@ impl<'a> Exchange<'a> {
         Self { queue, channel: connection.create_channel().await.unwrap() }
     }
 
-    /// Makes it, and binds the queue by `key`.
+    /// Declares the exchange, and binds the queue to it with `key`.
     async fn bind(&self, key: &str) {
         let (name, none) = (|| self.queue.name.as_str().into(), FieldTable::default);
         let options = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
@@ -49,7 +51,7 @@ impl<'a> Exchange<'a> {
     }
 }
 
-/// Ids and payloads.
+/// Empties the queue, and returns the ID and payload of each message.
 async fn take(queue: &Queue) -> Vec<(String, Vec<u8>)> {
     let all = queue.take(&queue.name).await.unwrap().into_iter();
     all.map(|message| (message.properties.message_id().as_ref().unwrap().to_string(), message.data)).collect()
@@ -105,7 +107,7 @@ async fn exchange_deleted_under_load_loses_no_message() {
     test_relay.until_sent(200, 0).await;
     exchange.delete().await;
     test_relay.send(numbered(2000..2200, 200)).await;
-    assert!(test_relay.until_down("no exchange").await.contains("make the exchange"));
+    assert!(test_relay.until_down("no exchange").await.contains("create the exchange"));
     exchange.bind("paid").await;
     test_relay.until_sent(2200, 0).await;
     test_relay.until_healthy().await;
@@ -121,18 +123,22 @@ async fn unroutable_message_does_not_count_as_delivered() {
     exchange.bind("other").await;
     let test_relay = exchange.relay("fixed");
     test_relay.send(numbered(0..10, 10)).await;
-    test_relay.until_down("no queue takes \"fixed\"").await;
+    test_relay.until_down("no queue is bound with \"fixed\"").await;
     assert_eq!(test_relay.sent(), 0);
     exchange.bind("fixed").await;
     test_relay.until_sent(10, 0).await;
     test_relay.until_healthy().await;
 
-    // Mixed, for the client can give a return to the wrong confirmation.
+    // Mix routable and unroutable messages, because lapin can attribute a return to the wrong confirm.
     let mixed = numbered(10..400, 10).enumerate();
     let ids = test_relay.send(mixed.map(|(n, one)| if n % 2 == 0 { one.address("own") } else { one })).await;
     test_relay.until_sent(205, 0).await;
     assert_eq!(
-        test_relay.until_error(Which::Waiting, &ids[0], "no queue takes \"own\"").await.history.failures,
+        test_relay
+            .until_error(Which::Waiting, &ids[0], "no queue is bound with \"own\"")
+            .await
+            .history
+            .failures,
         0
     );
     assert!(test_relay.is_delivering() && test_relay.sent() == 205);
@@ -150,8 +156,9 @@ async fn full_queue_pauses_its_destination() {
     arguments.insert("x-max-length".into(), AMQPValue::LongInt(2));
     arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
     declare(&queue.address, &name, arguments).await.unwrap();
-    let test_relay =
-        TestRelay::start(AmqpDestination::queue(&queue.address, &name).policy(single_attempt()).build().unwrap());
+    let test_relay = TestRelay::start(
+        AmqpDestination::queue(&queue.address, &name).policy(single_attempt()).build().unwrap(),
+    );
     test_relay.send(numbered(0..3, 1)).await;
     test_relay.until_down("it is full").await;
     queue.take(&name).await.unwrap();
@@ -165,9 +172,9 @@ async fn invalid_message_fails_without_affecting_other_messages() {
     let builder = AmqpDestination::queue(&queue.address, &queue.name);
     let test_relay = TestRelay::start(builder.policy(single_attempt()).build().unwrap());
     let wrong = [
-        (message().header("CC", "hush"), "one of its headers"),
+        (message().header("CC", "hush"), "one of the message's headers"),
         (message().header("wide", vec![b'x'; 200_000]), "larger than a frame"),
-        (message().address("x".repeat(256)), "no routing key"),
+        (message().address("x".repeat(256)), "not a valid routing key"),
     ];
     let ids = test_relay.send(wrong.iter().map(|(one, _)| one.clone()).chain(numbered(0..200, 50))).await;
     test_relay.until_sent(200, 3).await;
@@ -177,7 +184,7 @@ async fn invalid_message_fails_without_affecting_other_messages() {
     assert_in_order(take(&queue).await, 200, 50);
 }
 
-/// One test, for a broker of its own takes long to start.
+/// The cases share one test, because a dedicated broker takes long to start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relay_survives_a_size_limit_an_outage_and_a_memory_alarm() {
     let test = "relay_survives_a_size_limit_an_outage_and_a_memory_alarm";
@@ -205,7 +212,7 @@ async fn relay_survives_a_size_limit_an_outage_and_a_memory_alarm() {
 
     broker.control(&["set_vm_memory_high_watermark", "0"]).await.unwrap();
     test_relay.send(numbered(550..700, 50)).await;
-    test_relay.until_down("takes no messages: low on memory").await;
+    test_relay.until_down("blocked publishing: low on memory").await;
     broker.control(&["set_vm_memory_high_watermark", "0.6"]).await.unwrap();
     test_relay.until_sent(700, 0).await;
     test_relay.until_healthy().await;

@@ -1,4 +1,4 @@
-//! Requests, and the replies that their repeats get too.
+//! Tests request and reply: the handler's result is published to `reply_to`, also for duplicate requests.
 
 use einmal::{Context, Failure, MemoryStore, Reply};
 use einmal_amqp::Queues;
@@ -12,7 +12,7 @@ async fn duplicate_request_gets_the_same_reply() {
     let test = "duplicate_request_gets_the_same_reply";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
-        let Some(reply_queue) = Queue::for_test("answers", kind()).await.unwrap() else { return };
+        let Some(reply_queue) = Queue::for_test("replies", kind()).await.unwrap() else { return };
         let request = |number: usize, repeat: usize| {
             properties(&format!("request-{number}"))
                 .with_reply_to(reply_queue.name.as_str().into())
@@ -23,7 +23,7 @@ async fn duplicate_request_gets_the_same_reply() {
                 queue.send(b"?".to_vec(), request(number, repeat)).await.unwrap();
             }
         }
-        // Nobody waits for this one any more, and this one never asked.
+        // The first of these requests has a reply queue that does not exist, and the second has none.
         queue.send(b"?".to_vec(), properties("gone").with_reply_to("nobody-here".into())).await.unwrap();
         queue.send(b"?".to_vec(), properties("silent")).await.unwrap();
 
@@ -33,7 +33,7 @@ async fn duplicate_request_gets_the_same_reply() {
             move |context: Context| {
                 let id = context.key().id().as_str();
                 runs.note(id);
-                // New each time: a repeat must get the first.
+                // Each run returns a different result, so equal replies prove that the first was replayed.
                 std::future::ready(Ok::<_, Failure>(Reply::bytes(format!("{id} {}", rand::random::<u64>()))))
             }
         };
@@ -49,22 +49,26 @@ async fn duplicate_request_gets_the_same_reply() {
         replies.sort_by_key(|reply| reply.properties.correlation_id().as_ref().unwrap().to_string());
         assert_eq!(replies.len(), 2 * REQUESTS);
         for pair in replies.chunks(2) {
-            let correlation_id = |index: usize| pair[index].properties.correlation_id().as_ref().unwrap().to_string();
+            let correlation_id =
+                |index: usize| pair[index].properties.correlation_id().as_ref().unwrap().to_string();
             let number = correlation_id(0).split('.').next().unwrap().to_owned();
-            assert_eq!([correlation_id(0), correlation_id(1)], [format!("{number}.0"), format!("{number}.1")]);
+            assert_eq!(
+                [correlation_id(0), correlation_id(1)],
+                [format!("{number}.0"), format!("{number}.1")]
+            );
             assert_eq!(pair[0].data, pair[1].data);
             assert!(pair[0].data.starts_with(format!("request-{number} ").as_bytes()));
         }
     }
 }
 
-/// Its client does not take its replies. Another one's requests go on, and the health says nothing wrong for long.
+/// One client does not consume its replies. The other client must still get its own, and the health issue must clear.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_reply_queue_blocks_no_other_client() {
     const REQUESTS: usize = 300;
     let test = "full_reply_queue_blocks_no_other_client";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
-    let Some(reply_queue) = Queue::for_test("answers", Queues::quorum()).await.unwrap() else { return };
+    let Some(reply_queue) = Queue::for_test("replies", Queues::quorum()).await.unwrap() else { return };
     let full = format!("{}-full", queue.name);
     let mut arguments = FieldTable::default();
     arguments.insert("x-max-length".into(), AMQPValue::LongLongInt(5));
@@ -77,7 +81,7 @@ async fn full_reply_queue_blocks_no_other_client() {
         }
     }
     let handler = |_: Context| std::future::ready(Ok::<_, Failure>(Reply::bytes("!")));
-    // Fewer than those that wait for the full one.
+    // The prefetch is smaller than the number of requests with a full reply queue.
     let config = queue.config().replies(true).prefetch(64);
     let running =
         Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), handler).unwrap());

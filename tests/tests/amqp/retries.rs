@@ -1,4 +1,4 @@
-//! Messages that the broker keeps for a while, instead of the worker.
+//! Tests delayed retries, for which a message waits in a delay queue instead of in the worker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use lapin::types::{AMQPValue, FieldTable};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A long back-off is spent with the broker, and costs no attempt.
+/// The backoff is longer than the policy's `max_wait`, so the worker requeues the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_backoff_is_spent_in_a_delay_queue_and_counts_no_attempt() {
     let test = "long_backoff_is_spent_in_a_delay_queue_and_counts_no_attempt";
@@ -34,11 +34,7 @@ async fn long_backoff_is_spent_in_a_delay_queue_and_counts_no_attempt() {
                 assert_eq!(context.payload(), b"once");
                 runs.note(context.key().id().as_str());
                 let nth = runs.of("later");
-                assert_eq!(
-                    usize::try_from(context.attempt()).unwrap(),
-                    nth,
-                    "an attempt was spent on waiting"
-                );
+                assert_eq!(usize::try_from(context.attempt()).unwrap(), nth, "waiting counted as an attempt");
                 std::future::ready(if nth == 1 {
                     Err(Failure::retry_after(SECOND * 4))
                 } else {
@@ -48,36 +44,36 @@ async fn long_backoff_is_spent_in_a_delay_queue_and_counts_no_attempt() {
         };
         let policy = Policy::builder().max_wait(SECOND).build().unwrap();
         let config = queue.config().delays(Delays::new([SECOND]));
-        // The back-off ends when the test says so, however slow the broker is.
+        // With a manual clock, the backoff ends when the test advances it, however slow the broker is.
         let clock = ManualClock::new();
         let store = MemoryStore::new(MemoryConfig::default(), clock.shared());
         let running =
             Running::start(queue.worker(config).unwrap().policy(policy).build(store, handler).unwrap());
-        running.until("two returns", || Ok(running.worker().summary().not_yet >= 2)).await.unwrap();
+        running.until("two requeues", || Ok(running.worker().summary().not_yet >= 2)).await.unwrap();
         assert_eq!(runs.of("later"), 1);
         clock.advance(SECOND * 4);
         running.until("the second run", || Ok(runs.of("later") == 2)).await.unwrap();
         let summary = running.stop().await.unwrap();
         assert_eq!((summary.ran_ok, summary.duplicate, summary.unsettled), (1, 0, 0), "{summary:?}");
-        // At once after it failed, and then each time that it came too early.
+        // The message was requeued right after it failed, and then each time it arrived too early.
         assert!(summary.not_yet >= 2, "{summary:?}");
         assert_eq!(summary.received, summary.not_yet + 1, "{summary:?}");
         queue.until_empty().await.unwrap();
     }
 }
 
-/// Handled by somebody else, for longer than a copy waits here.
+/// Another process holds the claim for longer than a duplicate may wait in the worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_of_a_message_in_progress_elsewhere_is_delayed() {
     let test = "duplicate_of_a_message_in_progress_elsewhere_is_delayed";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
-        // The other one's lease does not end.
+        // With a manual clock, the other process's lease never expires.
         let store = Arc::new(MemoryStore::new(MemoryConfig::default(), ManualClock::new().shared()));
         let runs = Runs::default();
         let policy = Policy::builder().max_wait(Duration::from_millis(200)).build().unwrap();
         let key = DedupKey::new(Scope::new(&queue.name).unwrap(), MessageId::new("theirs").unwrap());
-        // Another process, as the store sees it.
+        // Claim the key directly in the store, as another process would.
         let delivery = einmal::Delivery::new(einmal::Position::in_queue("q"), Some("x".into()));
         let request = ClaimRequest {
             key,
@@ -95,10 +91,13 @@ async fn duplicate_of_a_message_in_progress_elsewhere_is_delayed() {
         let config = queue.config().delays(Delays::new([SECOND]));
         let worker = queue.worker(config).unwrap().policy(policy).build(Arc::clone(&store), runs.counter());
         let running = Running::start(worker.unwrap());
-        running.until("two returns", || Ok(running.worker().summary().in_progress >= 2)).await.unwrap();
+        running.until("two requeues", || Ok(running.worker().summary().in_progress >= 2)).await.unwrap();
         let done = store.settle(&claim, Verb::Complete { result: None }).await.unwrap();
         assert!(matches!(done, SettleAnswer::Applied(_)));
-        running.until("the answer", || Ok(running.worker().summary().duplicate == 1)).await.unwrap();
+        running
+            .until("the duplicate to be settled", || Ok(running.worker().summary().duplicate == 1))
+            .await
+            .unwrap();
         let summary = running.stop().await.unwrap();
         assert_eq!((runs.ids(), summary.unsettled), (0, 0), "{summary:?}");
         assert_eq!(summary.received, summary.in_progress + 1, "{summary:?}");
@@ -106,7 +105,7 @@ async fn duplicate_of_a_message_in_progress_elsewhere_is_delayed() {
     }
 }
 
-/// Nobody has made the queue for that delay.
+/// The worker is configured with a delay whose queue was never declared.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_waits_in_the_worker_if_its_delay_queue_is_missing() {
     let test = "message_waits_in_the_worker_if_its_delay_queue_is_missing";
@@ -136,7 +135,7 @@ async fn message_waits_in_the_worker_if_its_delay_queue_is_missing() {
     queue.until_empty().await.unwrap();
 }
 
-/// It would get each message back at once, and deliver it again, without end.
+/// An older broker would redeliver each requeued message immediately, in an endless loop.
 #[tokio::test]
 async fn broker_delays_are_refused_before_rabbitmq_4_3() {
     let test = "broker_delays_are_refused_before_rabbitmq_4_3";
@@ -145,7 +144,7 @@ async fn broker_delays_are_refused_before_rabbitmq_4_3() {
         AmqpConfig::builder(&queue.address, &queue.name).delays(Delays::by_the_broker(SECOND, SECOND * 60));
     let worker = queue.worker(config).unwrap().build(MemoryStore::default(), Runs::default().counter());
     let running = Running::start(worker.unwrap());
-    // From 4.3 on it has them, and then the worker goes on.
+    // Version 4.3 and later support delayed retries, so the worker must run normally there.
     let version = queue.version().await.unwrap();
     let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
     if numbers >= vec![4, 3] {
@@ -154,11 +153,12 @@ async fn broker_delays_are_refused_before_rabbitmq_4_3() {
         return;
     }
     let error = running.end().await.unwrap_err().to_string();
-    assert!(error.contains(&version) && error.contains("only from 4.3 on"), "{error}");
+    assert!(error.contains(&version) && error.contains("needs 4.3 or later"), "{error}");
 }
 
-/// It was a dead letter of this very queue before, as one that had expired and was moved back. By the header that says so
-/// the broker takes a message that comes back from its delay for one that goes in circles, and loses it.
+/// The message once expired in this queue and was moved back, so it has an `x-death` header. If that header were
+/// republished, the broker would mistake the return from the delay queue for a dead-letter cycle, and drop the
+/// message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_with_an_old_x_death_header_returns_from_its_delay_queue() {
     let test = "message_with_an_old_x_death_header_returns_from_its_delay_queue";

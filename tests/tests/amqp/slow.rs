@@ -1,4 +1,4 @@
-//! A broker that is slow to answer, and handlers that are too slow for their broker.
+//! Tests a quorum queue whose leader responds slowly, and handlers that exceed the broker's consumer timeout.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio_util::sync::CancellationToken;
 
-/// Then the broker says of the queue that it has no consumers.
+/// While the leader is suspended, the broker reports that the queue has no consumers.
 async fn slow_leader_causes_no_reconnect(broker: &OwnBroker) {
     let mut queue = Queue::on(broker.direct(), "slow-leader", Queues::quorum()).await.unwrap();
     queue.address = broker.address();
@@ -23,19 +23,20 @@ async fn slow_leader_causes_no_reconnect(broker: &OwnBroker) {
     let running = Running::start(worker.unwrap());
     queue.until_consumed().await.unwrap();
     let connections = broker.proxy.accepted();
-    let leader =
-        async |function: &str| broker.control(&["eval", &format!("sys:{function}('%2F_{}').", queue.name)]).await;
+    let leader = async |function: &str| {
+        broker.control(&["eval", &format!("sys:{function}('%2F_{}').", queue.name)]).await
+    };
     leader("suspend").await.unwrap();
     for _ in 0..2 {
         let before = broker.proxy.forwarded(Direction::ToClient);
         running
-            .until("an answer", || Ok(broker.proxy.forwarded(Direction::ToClient) > before))
+            .until("a response from the broker", || Ok(broker.proxy.forwarded(Direction::ToClient) > before))
             .await
             .unwrap();
     }
     leader("resume").await.unwrap();
     queue.publish(0..1).await.unwrap();
-    running.until("its run", || Ok(runs.ids() == 1)).await.unwrap();
+    running.until("the message to run", || Ok(runs.ids() == 1)).await.unwrap();
     assert_eq!(broker.proxy.accepted(), connections);
     running.stop().await.unwrap();
 }
@@ -46,13 +47,16 @@ async fn slow_leader_and_consumer_timeout_cause_no_reconnect_loop() {
     let broker =
         OwnBroker::for_test(test, Release::Four, "consumer_timeout = 3000\nheartbeat = 0").await.unwrap();
     let Some(broker) = broker else { return };
-    // It looks once a minute otherwise, and there is no setting.
+    // By default the broker checks the timeout once a minute, and the configuration file has no setting for that.
     broker.control(&["eval", "application:set_env(rabbit, channel_tick_interval, 200)."]).await.unwrap();
     slow_leader_causes_no_reconnect(&broker).await;
-    tokio::join!(consumer_timeout_reduces_the_prefetch(&broker), long_backoff_is_republished_before_the_consumer_timeout(&broker));
+    tokio::join!(
+        consumer_timeout_reduces_the_prefetch(&broker),
+        long_backoff_is_republished_before_the_consumer_timeout(&broker)
+    );
 }
 
-/// The time runs for all that are handed out, while one runs.
+/// The consumer timeout runs for all prefetched messages, although they are processed one at a time.
 async fn consumer_timeout_reduces_the_prefetch(broker: &OwnBroker) {
     const MESSAGES: usize = 100;
     let queue = Queue::on(broker.direct(), "in-order", Queues::quorum()).await.unwrap();
@@ -67,10 +71,14 @@ async fn consumer_timeout_reduces_the_prefetch(broker: &OwnBroker) {
     let worker = queue.worker(queue.config().prefetch(100)).unwrap().worker(in_order);
     let running = Running::start(worker.build(MemoryStore::default(), slow).unwrap());
     running.until_degraded_by("consumer_timeout").await.unwrap();
-    running.until("all", || Ok(running.worker().summary().ran_ok == MESSAGES as u64)).await.unwrap();
+    running
+        .until("all messages to run", || Ok(running.worker().summary().ran_ok == MESSAGES as u64))
+        .await
+        .unwrap();
     running.until_no_issue().await.unwrap();
     let summary = running.stop().await.unwrap();
-    // Each came twice at the first time-out. With the same prefetch it goes on so, to about 500.
+    // The first timeout redelivers most messages once. With an unchanged prefetch there would be about 500
+    // deliveries.
     assert!(summary.received < 3 * MESSAGES as u64, "{summary:?}");
 }
 
@@ -85,7 +93,10 @@ async fn long_backoff_is_republished_before_the_consumer_timeout(broker: &OwnBro
     let running = Running::start(AmqpWorker::builder(config).build(MemoryStore::default(), fails).unwrap());
     running.until("ten deliveries", || Ok(running.worker().summary().received > 10)).await.unwrap();
     let summary = running.stop().await.unwrap();
-    assert!(summary.not_yet > summary.unsettled, "given back, and not taken back: {summary:?}");
+    assert!(
+        summary.not_yet > summary.unsettled,
+        "the worker must republish before the broker's timeout expires: {summary:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,7 +109,7 @@ async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
         queue.publish(0..MESSAGES).await.unwrap();
         let (go, folder) = (CancellationToken::new(), tempfile::tempdir().unwrap());
         let goes = go.clone();
-        // One after the other, so that each is acknowledged by itself.
+        // Pace the handlers, so that each message gets its own ack.
         let handler = move |_: Context| {
             let paced =
                 goes.clone().cancelled_owned().then(|()| tokio::time::sleep(Duration::from_millis(10)));
@@ -108,11 +119,11 @@ async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
         let worker = queue.worker(AmqpConfig::builder(&queue.address, &queue.name)).unwrap().worker(ordered);
         let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
         running
-            .until("all of them", || Ok(running.worker().summary().received == MESSAGES as u64))
+            .until("all deliveries", || Ok(running.worker().summary().received == MESSAGES as u64))
             .await
             .unwrap();
 
-        // It stands still until a second after the worker was told to stop.
+        // Suspend the queue's leader until one second after the shutdown has begun.
         let (leader, stopped) = (format!("'%2F_{}'", queue.name), folder.path().join("stopped"));
         let stall = format!(
             "sys:suspend({leader}), spawn(fun Wait() -> case filelib:is_file({stopped:?}) of \
@@ -120,10 +131,13 @@ async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
         );
         broker.control(&["eval", &stall]).await.unwrap();
         go.cancel();
-        running.until("their settles", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+        running
+            .until("all deliveries to be settled", || Ok(running.worker().summary().in_flight == 0))
+            .await
+            .unwrap();
         std::fs::write(stopped, "").unwrap();
         running.stop().await.unwrap();
-        // Its confirmation comes behind all that the queue was told before.
+        // The confirm of this publish comes after the queue has applied all earlier acks.
         queue.publish(0..1).await.unwrap();
         queue.until_count(&queue.name, 1).await.unwrap();
     }

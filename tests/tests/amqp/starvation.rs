@@ -1,4 +1,4 @@
-//! A consumer that has work and gets none.
+//! Checks that a consumer reports a health issue when its queue has messages but it receives none.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::existing_queues::existing_queue;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_behind_a_stuck_active_consumer_is_degraded_until_it_receives_messages() {
     let test = "consumer_behind_a_stuck_active_consumer_is_degraded_until_it_receives_messages";
-    let Some(queue) = existing_queue(test, &[("x-single-active-consumer", AMQPValue::Boolean(true))]).await else {
+    let Some(queue) = existing_queue(test, &[("x-single-active-consumer", AMQPValue::Boolean(true))]).await
+    else {
         return;
     };
     let stuck = Connection::connect(&queue.address, ConnectionProperties::default()).await.unwrap();

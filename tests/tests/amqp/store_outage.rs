@@ -1,12 +1,14 @@
-//! A store that is away for a while.
+//! Checks that a RabbitMQ worker acknowledges nothing and stops receiving while its store is unavailable.
 
 use std::time::Duration;
 
-use einmal::{Context, Failure, MemoryStore};
+use einmal::MemoryStore;
 use einmal_testkit::FaultyStore;
 use einmal_tests::amqp::{KINDS, Queue};
 use einmal_tests::running::{Running, Runs};
 use einmal_tests::trial::Trial;
+
+use crate::support::sleeping;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_acks_nothing_and_applies_backpressure_while_the_store_is_down() {
@@ -18,46 +20,38 @@ async fn worker_acks_nothing_and_applies_backpressure_while_the_store_is_down() 
         queue.publish(0..MESSAGES).await.unwrap();
         let (runs, store) = (Runs::default(), FaultyStore::new(MemoryStore::default()));
         let faults = store.faults();
-        let handler = {
-            let runs = runs.clone();
-            move |context: Context| {
-                runs.note(context.key().id().as_str());
-                // So slow that much is left when the store goes down.
-                async {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                    Ok::<(), Failure>(())
-                }
-            }
-        };
+        // The handler is slow, so that many messages are left when the store goes down.
+        let handler = sleeping(Duration::from_millis(10), &runs);
         let config = queue.config().prefetch(u16::try_from(PREFETCH).unwrap());
         let running = Running::start(queue.worker(config).unwrap().build(store, handler).unwrap());
         let finished = || {
             let summary = running.worker().summary();
             summary.received - summary.in_flight
         };
-        running.until("some answers", || Ok(finished() > 400)).await.unwrap();
+        running.until("some deliveries to finish", || Ok(finished() > 400)).await.unwrap();
 
         faults.down(true);
         let health = running.worker().health();
-        running.until("a word that the store is down", || Ok(!health.read().ready)).await.unwrap();
+        running.until("the worker to notice the outage", || Ok(!health.read().ready)).await.unwrap();
         let failed = faults.total();
-        running.until("some more tries", || Ok(faults.total() > failed + 20)).await.unwrap();
+        running.until("some failed store calls", || Ok(faults.total() > failed + 20)).await.unwrap();
         let settled = finished();
-        // All that is neither answered nor with the worker. The last acknowledgements are on their way yet.
+        // The queue keeps the messages that are neither finished nor prefetched. The last acks may still be in
+        // flight.
         let waiting = MESSAGES - usize::try_from(settled).unwrap() - PREFETCH;
         queue.until_count(&queue.name, waiting).await.unwrap();
         let received = running.worker().summary().received;
-        running.until("many more tries", || Ok(faults.total() > failed + 200)).await.unwrap();
-        // One was waited for before the store went down.
-        assert!(running.worker().summary().received <= received + 1, "intake pauses");
-        assert_eq!(finished(), settled, "nothing is settled");
+        running.until("further store calls", || Ok(faults.total() > failed + 200)).await.unwrap();
+        // The worker may have been waiting for one more delivery when the store went down.
+        assert!(running.worker().summary().received <= received + 1, "the worker must apply backpressure");
+        assert_eq!(finished(), settled, "a message was settled during the outage");
         queue.until_count(&queue.name, waiting).await.unwrap();
         assert!(waiting > 0, "the store went down too late");
 
         faults.down(false);
         running.until_answered(MESSAGES).await.unwrap();
         running.until("good health", || Ok(health.read().ready)).await.unwrap();
-        assert_eq!(runs.once().unwrap().len(), Trial::distinct(MESSAGES), "each once, none lost");
+        assert_eq!(runs.once().unwrap().len(), Trial::distinct(MESSAGES), "each ID must run once");
         let summary = running.stop().await.unwrap();
         let done = summary.ran_ok + summary.duplicate;
         assert_eq!((done, summary.unsettled), (MESSAGES as u64, 0), "{summary:?}");

@@ -1,4 +1,4 @@
-//! Messages that the client can't read: texts in their properties that are no text.
+//! Tests messages that lapin can't parse, mostly because their properties contain strings that are not UTF-8.
 
 use std::time::Duration;
 
@@ -18,10 +18,11 @@ const DELIVERY_MODE: u8 = 3;
 const MESSAGE_ID: u8 = 8;
 const TYPE: u8 = 10;
 
-/// What stands before a message's headers, these, and what stands behind them.
+/// A message's encoded properties in three parts: the bytes before the headers, each header, and the bytes after
+/// them.
 type Parts = (Vec<u8>, Vec<Vec<u8>>, Vec<u8>);
 
-/// Messages that differ in the place of what is no text.
+/// Returns messages that each have invalid UTF-8 in a different property.
 fn unreadable() -> [Parts; 4] {
     let build = |headers: Vec<Vec<u8>>, id: &[u8], kind: &[u8]| {
         let after = [vec![2], short(id), short(kind)];
@@ -41,20 +42,20 @@ fn contains(all: &[u8], part: &[u8]) -> bool {
     all.windows(part.len()).any(|some| some == part)
 }
 
-/// Copies of what ran may be left: of what a lost channel had, some are settled seconds after the rest, and a worker
-/// that is stopped before gives them back.
+/// Asserts that only parsable messages are left in the queue. Redeliveries of processed messages may remain, because
+/// some are settled seconds after the others, and a shutdown before that requeues them.
 async fn all_readable(raw: &mut Raw, queue: &Queue) {
     for _ in 0..queue.count(&queue.name).await.unwrap() {
         let (_, content) = raw.take(&queue.name).unwrap();
-        assert!(content.starts_with(b"payload of"), "one that can't be read is left");
+        assert!(content.starts_with(b"payload of"), "an unparsable message is left in the queue");
     }
 }
 
-/// The value of its header.
+/// Returns the value of the `einmal-letter-id` header from raw properties.
 fn dead_letter_id(dead_letter: &[u8]) -> &[u8] {
     let name = short(b"einmal-letter-id");
     let index = dead_letter.windows(name.len()).position(|some| some == name).unwrap() + name.len();
-    // Behind its type and its length.
+    // The value follows its type byte and its four-byte length.
     &dead_letter[index + 5..][..usize::from(dead_letter[index + 4])]
 }
 
@@ -75,11 +76,14 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
         let runs = Runs::default();
         let worker = queue.worker(queue.config()).unwrap().build(MemoryStore::default(), runs.counter());
         let running = Running::start(worker.unwrap());
-        running.until("the readable ones", || Ok(runs.ids() == ids_of(0..50).len())).await.unwrap();
+        running
+            .until("the parsable messages to run", || Ok(runs.ids() == ids_of(0..50).len()))
+            .await
+            .unwrap();
         queue.until_empty().await.unwrap();
-        // It goes on.
+        // The worker must continue consuming afterwards.
         queue.publish(50..60).await.unwrap();
-        running.until("the next", || Ok(runs.ids() == ids_of(0..60).len())).await.unwrap();
+        running.until("the later messages to run", || Ok(runs.ids() == ids_of(0..60).len())).await.unwrap();
         running.stop().await.unwrap();
         assert_eq!(runs.once().unwrap(), ids_of(0..60));
         all_readable(&mut raw, &queue).await;
@@ -87,8 +91,11 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
         for (number, (before, headers, after)) in unreadable().into_iter().enumerate() {
             let (dead_letter, content) = raw.take(&queue.dead_letters()).unwrap();
             assert_eq!(content, body(number));
-            assert!(dead_letter.starts_with(&before) && dead_letter.ends_with(&after), "{number}: {dead_letter:?}");
-            // The broker sorts them.
+            assert!(
+                dead_letter.starts_with(&before) && dead_letter.ends_with(&after),
+                "{number}: {dead_letter:?}"
+            );
+            // The broker sorts the headers, so look for each one separately.
             let ours = [
                 ("einmal-reason", "unreadable"),
                 ("einmal-queue", &queue.name),
@@ -99,7 +106,11 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
                 assert!(contains(&dead_letter, header), "{number}: {header:?} in {dead_letter:?}");
             }
         }
-        assert_eq!(queue.count(&queue.dead_letters()).await.unwrap(), 0, "a letter too many");
+        assert_eq!(
+            queue.count(&queue.dead_letters()).await.unwrap(),
+            0,
+            "there is an unexpected dead letter"
+        );
     }
 }
 
@@ -118,27 +129,27 @@ async fn unparsable_message_stays_until_the_dead_letter_queue_exists() {
     };
     let without = worker(None);
     let message = without.until_trouble("can't read").await.unwrap();
-    assert!(message.contains("no queue for dead letters"), "{said}");
+    assert!(message.contains("no dead-letter queue is configured"), "{said}");
     without.stop().await.unwrap();
 
     let dead_letters = format!("{}.elsewhere", queue.name);
     let running = worker(Some(DeadLetterQueue::Fixed(dead_letters.clone())));
     let message = running.until_trouble("can't read").await.unwrap();
     assert!(message.contains("no queue for"), "{message}");
-    // Nor when it is tried again, some times in this while.
-    let ready = running.until("the worker", || Ok(running.worker().health().read().ready));
+    // The worker must stay unready through the retries in this second.
+    let ready = running.until("the worker to become ready", || Ok(running.worker().health().read().ready));
     assert!(
         timeout(Duration::from_secs(1), ready).await.is_err(),
-        "a letter was taken for kept that has no queue"
+        "an unroutable dead letter was treated as published"
     );
     declare(&queue.address, &dead_letters, FieldTable::default()).await.unwrap();
     queue.until_filled(&dead_letters).await.unwrap();
-    running.until("the worker", || Ok(running.worker().health().read().ready)).await.unwrap();
+    running.until("the worker to become ready", || Ok(running.worker().health().read().ready)).await.unwrap();
     let (first, content) = raw.take(&dead_letters).unwrap();
     assert!(first.ends_with(&[&[2], &short(NOT_UTF8)[..]].concat()), "not persistent: {first:?}");
     assert_eq!(content, b"content");
 
-    // The same again, which the broker has not delivered as often: a letter has one id, however often it is published.
+    // The same message with a lower delivery count must get the same dead letter ID.
     raw.publish("", queue.name.as_bytes(), &message, b"content").unwrap();
     queue.until_filled(&dead_letters).await.unwrap();
     running.stop().await.unwrap();
@@ -148,7 +159,7 @@ async fn unparsable_message_stays_until_the_dead_letter_queue_exists() {
     assert_eq!(queue.count(&queue.name).await.unwrap(), 0);
 }
 
-/// Another kind of message that a client can't read: not what it holds, but how much.
+/// lapin also can't parse a message whose headers exceed its `frame_max`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue() {
     let test = "oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue";
@@ -156,7 +167,8 @@ async fn oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue() {
     let mut raw = Raw::open(&queue.address).unwrap();
     raw.bind(&queue.name, "amq.fanout").unwrap();
     raw.publish("amq.fanout", NOT_UTF8, &properties(&[]), b"no text").unwrap();
-    // All that a broker takes in a frame, so that a letter has no room for more; and more than this client takes.
+    // `full` fills the broker's largest frame, which leaves no space for Einmal's headers. `large` exceeds only the
+    // client's `frame_max`.
     let full = |length| {
         let headers = (HEADERS, long(&header(NOT_UTF8, &vec![b'a'; length])));
         properties(&[headers, (DELIVERY_MODE, vec![2])])
@@ -171,11 +183,14 @@ async fn oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue() {
     let config = AmqpConfig::builder(format!("{}?frame_max=8192", queue.address), &queue.name);
     let worker = queue.worker(config).unwrap().build(MemoryStore::default(), runs.counter());
     let running = Running::start(worker.unwrap());
-    running.until("the readable ones", || Ok(runs.ids() == ids_of(0..10).len())).await.unwrap();
+    running.until("the parsable messages to run", || Ok(runs.ids() == ids_of(0..10).len())).await.unwrap();
     queue.until_empty().await.unwrap();
     running.stop().await.unwrap();
     let (dead_letter, content) = raw.take(&queue.dead_letters()).unwrap();
-    assert!(contains(&dead_letter, &header(b"einmal-routing-key", NOT_UTF8)) && content == b"no text", "{dead_letter:?}");
+    assert!(
+        contains(&dead_letter, &header(b"einmal-routing-key", NOT_UTF8)) && content == b"no text",
+        "{dead_letter:?}"
+    );
     let (dead_letter, content) = raw.take(&queue.dead_letters()).unwrap();
     assert!(dead_letter.ends_with(&full(max)[6..]) && content == b"full");
     assert_eq!(raw.take(&queue.dead_letters()).unwrap().1, b"large");

@@ -1,4 +1,4 @@
-//! A relay on a store in memory, for the tests of both brokers' destinations.
+//! A relay on an in-memory store, for the tests of the Kafka and RabbitMQ destinations.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 const OUT: &str = "out";
 pub(crate) const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-/// One charge makes a dead letter, so that none goes unseen.
+/// Returns a policy under which one counted attempt produces a dead letter, so that the tests notice each one.
 pub(crate) fn single_attempt() -> DeliveryPolicy {
     let backoff =
         Backoff { initial: Duration::from_millis(50), factor: 2.0, max: Duration::from_millis(400) };
@@ -37,12 +37,12 @@ pub(crate) fn message() -> Message {
     Message::to(OUT)
 }
 
-/// Each in the order of one of so many keys, with `key number` as its payload.
+/// Returns messages that are spread over `keys` ordering keys, each with the payload `<key> <number>`.
 pub(crate) fn numbered(numbers: std::ops::Range<usize>, keys: usize) -> impl Iterator<Item = Message> {
     numbers.map(move |n| message().in_order_of((n % keys).to_string()).payload(format!("{} {n}", n % keys)))
 }
 
-/// That, without repeats of an id, these are all of [`numbered`], each key's in order.
+/// Asserts that `read`, ignoring duplicate IDs, holds exactly `numbered(0..all, keys)`, in order within each key.
 pub(crate) fn assert_in_order(read: impl IntoIterator<Item = (String, Vec<u8>)>, all: usize, keys: usize) {
     let (mut ids, mut by_key) = (HashSet::new(), BTreeMap::<usize, Vec<usize>>::new());
     for (_, payload) in read.into_iter().filter(|(id, _)| ids.insert(id.clone())) {
@@ -69,7 +69,7 @@ impl TestRelay {
         Self { store, relay, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// With one outcome. Gives their ids.
+    /// Sends the messages with a single outcome, and returns their IDs.
     pub(crate) async fn send(&self, messages: impl IntoIterator<Item = Message>) -> Vec<String> {
         let scope = Scope::new("test").unwrap();
         let settings = Settings::new(scope.clone()).outbox(Outbox::new([OUT]));
@@ -89,11 +89,12 @@ impl TestRelay {
         self.relay.summary()[0].sent
     }
 
-    /// Waits until so many are confirmed, and no more than `dead` were given up.
+    /// Waits until at least `count` messages are confirmed and exactly `dead` are dead-lettered. Fails if more are
+    /// dead-lettered.
     pub(crate) async fn until_sent(&self, count: u64, dead: u64) {
         let done = || {
             let summary = &self.relay.summary()[0];
-            anyhow::ensure!(summary.buried <= dead, "a message was charged");
+            anyhow::ensure!(summary.buried <= dead, "too many messages were dead-lettered");
             Ok(summary.sent >= count && summary.buried == dead)
         };
         if let Err(error) = until("confirmations", done).await {
@@ -102,12 +103,13 @@ impl TestRelay {
         }
     }
 
-    /// Waits until the health says `expected`, and gives its whole sentence.
+    /// Waits for a health issue that contains `expected`, and returns its full text.
     pub(crate) async fn until_down(&self, expected: &str) -> String {
-        let message = || self.relay.health().read().reasons.into_iter().find(|reason| reason.contains(expected));
+        let find_issue =
+            || self.relay.health().read().reasons.into_iter().find(|reason| reason.contains(expected));
         let mut found = None;
         let waited = until(expected, || {
-            found = message();
+            found = find_issue();
             Ok(found.is_some())
         });
         waited.await.unwrap_or_else(|error| panic!("{error}: {:?}", self.relay.health().read()));
@@ -118,7 +120,7 @@ impl TestRelay {
         until("good health", || Ok(self.relay.health().read().reasons.is_empty())).await.unwrap();
     }
 
-    /// Whether it is ready and has not paused its destination. Single messages may still be postponed.
+    /// Returns whether the relay is ready and has not paused its destination. Single messages may still be postponed.
     pub(crate) fn is_delivering(&self) -> bool {
         let health = self.relay.health().read();
         health.ready && !health.reasons.iter().any(|reason| reason.starts_with("the destination "))
@@ -129,15 +131,15 @@ impl TestRelay {
         self.store.queue().unwrap().list(&queue, which, None, 1000).await.unwrap().entries
     }
 
-    /// Waits until the store says `expected` of the message with this id.
+    /// Waits until the last error of the message with this ID contains `expected`.
     pub(crate) async fn until_error(&self, which: Which, id: &str, expected: &str) -> Listed {
-        let is_it = |listed: &Listed| {
+        let has_error = |listed: &Listed| {
             listed.id.to_string() == id
                 && listed.history.last_error.as_ref().is_some_and(|error| error.contains(expected))
         };
         let found = async {
             loop {
-                if let Some(listed) = self.list(which).await.into_iter().find(is_it) {
+                if let Some(listed) = self.list(which).await.into_iter().find(has_error) {
                     return listed;
                 }
                 tokio::time::sleep(LOOK).await;
@@ -145,7 +147,7 @@ impl TestRelay {
         };
         match tokio::time::timeout(PATIENCE, found).await {
             Ok(listed) => listed,
-            Err(_) => panic!("no word of {expected:?}: {:?}", self.list(which).await),
+            Err(_) => panic!("no error contains {expected:?}: {:?}", self.list(which).await),
         }
     }
 }

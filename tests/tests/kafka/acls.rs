@@ -1,4 +1,4 @@
-//! What a user may not read, said until it may.
+//! Checks that a missing group or topic ACL is reported until it is granted, even while other topics are consumed.
 
 use einmal::Identify;
 use einmal_kafka::{KafkaConfig, KafkaWorker};
@@ -18,7 +18,7 @@ async fn missing_acl_is_reported_until_it_is_granted() {
         return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
     };
     let create = async |name| Topic::create(broker.proxy.address().to_string(), name, 1, &[]).await.unwrap();
-    let (open, denied) = (create("open").await, create("shut").await);
+    let (open, denied) = (create("open").await, create("denied").await);
     open.produce(0..10).unwrap();
     denied.produce(10..20).unwrap();
     let (address, group, topic) =
@@ -32,19 +32,20 @@ async fn missing_acl_is_reported_until_it_is_granted() {
     let config = KafkaConfig::builder(client).topics(topics).build().unwrap();
     let identify = Identify::default().shared_across_origins();
     let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
-    println!("{}", worker.until_trouble("right to read the group").await.unwrap());
+    println!("{}", worker.until_trouble("READ ACL on the group").await.unwrap());
     assert_eq!(runs.ids(), 0);
     group.open(address).unwrap();
 
-    println!("{}", worker.until_degraded("right to read the topic").await.unwrap());
+    println!("{}", worker.until_degraded("READ ACL on the topic").await.unwrap());
     worker.until_committed(&open, &[10]).await.unwrap();
     open.produce(20..30).unwrap();
     worker.until_committed(&open, &[20]).await.unwrap();
-    // By now its partition is known, too.
-    let message = worker.until_degraded(&format!("nothing is read of {} [0]", denied.name)).await.unwrap();
-    assert!(message.contains("right to read the topic"), "{said}");
+    // By now the issue also names the partition.
+    let message =
+        worker.until_degraded(&format!("no messages are read from {} [0]", denied.name)).await.unwrap();
+    assert!(message.contains("READ ACL on the topic"), "{said}");
     topic.open(address).unwrap();
     worker.until_healthy().await.unwrap();
-    worker.until("the rest", || Ok(runs.once()? == ids_of(0..30))).await.unwrap();
+    worker.until("the remaining messages", || Ok(runs.once()? == ids_of(0..30))).await.unwrap();
     worker.stop().await.unwrap();
 }

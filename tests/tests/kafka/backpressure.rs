@@ -1,4 +1,4 @@
-//! Handlers that take longer than the group's patience.
+//! Checks that a consumer stays in its group when its worker is blocked for longer than `max.poll.interval.ms`.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use einmal::worker::{Ack, HealthCell, Source};
 use einmal_kafka::KafkaConsumer;
 use einmal_tests::kafka::{PATIENCE, Topic, until};
 
-/// The consumer is polled on, whatever the handler does.
+/// The poll thread keeps polling while a handler runs.
 #[tokio::test]
 async fn handler_longer_than_the_poll_interval_keeps_its_partition() {
     let test = "handler_longer_than_the_poll_interval_keeps_its_partition";
@@ -17,16 +17,16 @@ async fn handler_longer_than_the_poll_interval_keeps_its_partition() {
     let config = topic.config(client).build().unwrap();
     let (mut source, consumer) = KafkaConsumer::start(&config, HealthCell::default()).unwrap();
     let first = tokio::time::timeout(PATIENCE, source.next()).await.unwrap().unwrap();
-    // The handler. How long it takes is the point.
+    // This stands for a handler that runs for longer than `max.poll.interval.ms`.
     tokio::time::sleep(Duration::from_millis(9_000)).await;
-    assert!(!first.assignment.closing.is_cancelled(), "the partition was given away");
+    assert!(!first.assignment.closing.is_cancelled(), "the partition was revoked");
     first.ack.settle();
     until("the commit", || Ok(topic.committed()? == [1])).await.unwrap();
     drop(source);
     consumer.close().await.unwrap();
 }
 
-/// So it is while nobody takes anything and its queue is full, with more waiting on the broker.
+/// The poll thread also keeps polling while its queue is full and more messages wait on the broker.
 #[tokio::test]
 async fn backpressure_longer_than_the_poll_interval_keeps_the_partition() {
     let test = "backpressure_longer_than_the_poll_interval_keeps_the_partition";
@@ -37,12 +37,12 @@ async fn backpressure_longer_than_the_poll_interval_keeps_the_partition() {
     let config = topic.config(client).queue(2, 1 << 20).build().unwrap();
     let (mut source, consumer) = KafkaConsumer::start(&config, HealthCell::default()).unwrap();
     let mut taken = vec![tokio::time::timeout(PATIENCE, source.next()).await.unwrap().unwrap()];
-    // Nothing is taken. How long is the point.
+    // Take nothing for longer than `max.poll.interval.ms`.
     tokio::time::sleep(Duration::from_millis(9_000)).await;
-    assert!(!taken[0].assignment.closing.is_cancelled(), "the partition was given away");
+    assert!(!taken[0].assignment.closing.is_cancelled(), "the partition was revoked");
     for number in 1..20 {
         let next = tokio::time::timeout(PATIENCE, source.next()).await.unwrap().unwrap();
-        assert_eq!(next.delivery.position().offset(), Some(number), "on where it was");
+        assert_eq!(next.delivery.position().offset(), Some(number), "consumption must continue in order");
         taken.push(next);
     }
     taken.into_iter().for_each(|incoming| incoming.ack.settle());

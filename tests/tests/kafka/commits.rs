@@ -1,6 +1,6 @@
-//! What is stored, what is committed, and in which order.
+//! Checks on a real broker that offsets are committed only after outcomes are stored, through store outages, kills,
+//! failed commits and rebalances.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,6 +17,8 @@ use einmal_tests::log_broker::id_of;
 use einmal_tests::trial::{Trial, wait_while};
 use tokio::sync::RwLock;
 
+use crate::support::{run_counts, sleeping, stop_gracefully};
+
 fn config(lanes: Lanes) -> WorkerConfig {
     WorkerConfig { lanes, ..WorkerConfig::default() }
 }
@@ -29,17 +31,8 @@ async fn worker_commits_nothing_and_applies_backpressure_while_the_store_is_down
     topic.produce(0..MESSAGES).unwrap();
     let (runs, store) = (Runs::default(), FaultyStore::new(MemoryStore::default()));
     let faults = store.faults();
-    let handler = {
-        let runs = runs.clone();
-        move |context: Context| {
-            runs.note(context.key().id().as_str());
-            // So slow that much is left when the store goes down.
-            async {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-                Ok::<(), Failure>(())
-            }
-        }
-    };
+    // The handler is slow, so that many messages are left when the store goes down.
+    let handler = sleeping(Duration::from_millis(1), &runs);
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
         .worker(config(Lanes::Partition))
         .dead_letters(None)
@@ -51,10 +44,10 @@ async fn worker_commits_nothing_and_applies_backpressure_while_the_store_is_down
 
     faults.down(true);
     let health = running.worker().health();
-    running.until("a word that the store is down", || Ok(!health.read().ready)).await.unwrap();
-    // What was stored before is still being committed.
+    running.until("the worker to notice the outage", || Ok(!health.read().ready)).await.unwrap();
+    // Offsets of outcomes that were stored before the outage are still being committed.
     let (mut settled, mut failed) = (committed().unwrap(), faults.total());
-    let last = running.until("no more commits", || {
+    let last = running.until("the commits to stop", || {
         if std::mem::replace(&mut settled, committed()?) != settled {
             failed = faults.total();
         }
@@ -62,20 +55,20 @@ async fn worker_commits_nothing_and_applies_backpressure_while_the_store_is_down
     });
     last.await.unwrap();
     let (received, failed) = (running.worker().summary().received, faults.total());
-    running.until("many more tries", || Ok(faults.total() > failed + 40)).await.unwrap();
-    assert_eq!(running.worker().summary().received, received, "intake pauses");
-    assert_eq!(committed().unwrap(), settled, "nothing is settled");
+    running.until("further store calls", || Ok(faults.total() > failed + 40)).await.unwrap();
+    assert_eq!(running.worker().summary().received, received, "the worker must apply backpressure");
+    assert_eq!(committed().unwrap(), settled, "an offset was committed during the outage");
     assert!(settled < MESSAGES, "the store went down too late");
 
     faults.down(false);
     running.until_committed(&topic, &[MESSAGES / 4; 4]).await.unwrap();
     running.until("good health", || Ok(health.read().ready)).await.unwrap();
-    assert_eq!(runs.once().unwrap().len(), Trial::distinct(MESSAGES), "each once, none lost");
+    assert_eq!(runs.once().unwrap().len(), Trial::distinct(MESSAGES), "each ID must run once");
     let summary = running.stop().await.unwrap();
     assert_eq!((summary.ran_ok + summary.duplicate, summary.unsettled), (MESSAGES as u64, 0), "{summary:?}");
 }
 
-/// Offset 10 stalls, what comes after it is done, and the process is killed.
+/// The message at offset 10 stalls, all later ones finish, and then the process is killed.
 #[tokio::test]
 async fn after_a_kill_only_the_stalled_message_runs_again() {
     const MESSAGES: usize = 21;
@@ -88,23 +81,19 @@ async fn after_a_kill_only_the_stalled_message_runs_again() {
         std::fs::write(trial.place.stalled(), id_of(10)).unwrap();
         let mut child = trial.spawn(None).unwrap();
         let _stdin = child.stdin.take();
-        wait_while(&mut child, "all but the stalled one", || {
+        wait_while(&mut child, "all but the stalled message to be settled", || {
             Ok(trial.place.read_settled()?.len() == MESSAGES - 1 && topic.committed()? == [10])
         })
         .unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(topic.committed().unwrap(), [10], "up to the stalled one, and no further");
+        assert_eq!(topic.committed().unwrap(), [10], "the commit must stop at the stalled message");
 
         std::fs::remove_file(trial.place.stalled()).unwrap();
         let mut second = trial.spawn(None).unwrap();
         topic.until_committed(&mut second, MESSAGES).unwrap();
-        drop(second.stdin.take());
-        assert!(second.wait().unwrap().success());
-        let mut runs: HashMap<String, usize> = HashMap::new();
-        for start in trial.place.read_starts().unwrap() {
-            *runs.entry(start.id).or_default() += 1;
-        }
+        stop_gracefully(second);
+        let runs = run_counts(&trial);
         for number in 0..MESSAGES {
             let id = id_of(number);
             assert_eq!(runs[&id], if number == 10 { 2 } else { 1 }, "{id}, {lanes}");
@@ -113,8 +102,8 @@ async fn after_a_kill_only_the_stalled_message_runs_again() {
     }
 }
 
-/// Commits are not answered for long, later ones are, and then the group forms anew. (The client itself may send
-/// those again when it is back; what a commit that is refused does is shown on the mock.)
+/// Commits get no response for a long time, later commits succeed, and then the group rebalances. librdkafka may
+/// resend the old commits when it reconnects. The mock tests cover commits that the broker rejects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timed_out_commit_never_overwrites_a_later_one() {
     let test = "timed_out_commit_never_overwrites_a_later_one";
@@ -129,7 +118,7 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
     let join = || {
         let mut client = topic.member();
         client.set("socket.timeout.ms", "1500");
-        let config = topic.config(client).commit_trouble_after(Duration::from_secs(1)).build().unwrap();
+        let config = topic.config(client).commit_failure_timeout(Duration::from_secs(1)).build().unwrap();
         let gate = Arc::clone(&gate);
         let handler = move |_: Context| {
             let gate = Arc::clone(&gate);
@@ -148,7 +137,7 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
     };
     let mut committed = || {
         let now = topic.committed()?.iter().sum::<usize>();
-        assert!(floor <= now, "back from {floor} to {now}");
+        assert!(floor <= now, "the offsets went back from {floor} to {now}");
         floor = now;
         anyhow::Ok(now)
     };
@@ -156,7 +145,7 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
     let all = produce(100).unwrap();
     first.until("the first commit", || Ok(committed()? == all)).await.unwrap();
 
-    // The commits of these go into a line on which nothing arrives.
+    // The commits for these messages go to a stalled connection.
     let closed = gate.write().await;
     produce(100).unwrap();
     first.until("work in flight", || Ok(first.worker().summary().in_flight > 0)).await.unwrap();
@@ -164,14 +153,14 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
     drop(closed);
     let health = first.worker().health();
     let failing = || Ok(health.read().reasons.iter().any(|reason| reason.contains("could be committed")));
-    first.until("a word of failing commits", failing).await.unwrap();
+    first.until("the health issue for failing commits", failing).await.unwrap();
     broker.proxy.cut();
     broker.proxy.resume();
     let all = produce(100).unwrap();
     first.until("a later commit", || Ok(committed()? == all)).await.unwrap();
 
     let second = join();
-    let shares = second.until("its share of the work", || {
+    let shares = second.until("the second member to get work", || {
         produce(2)?;
         committed()?;
         Ok(second.worker().summary().received > 0)
@@ -183,7 +172,7 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
     committed().unwrap();
 }
 
-/// Two members with a store each: whatever the second ran of what the first had processed would run twice.
+/// Each member has its own store, so a processed message that is redelivered to the other member would run twice.
 async fn hand_over_partitions(test: &str, strategy: &str) {
     const PARTITIONS: usize = 4;
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
@@ -204,7 +193,7 @@ async fn hand_over_partitions(test: &str, strategy: &str) {
         let mut client = topic.member();
         client.set("partition.assignment.strategy", strategy);
         let worker = KafkaWorker::builder(topic.config(client).build().unwrap())
-            // The ids of messages with copies would run in both stores.
+            // Identify by position, because a duplicated header ID would run once in each store.
             .identify(Identify::new([IdSource::Position]))
             .worker(config(Lanes::Partition))
             .dead_letters(None)
@@ -222,8 +211,8 @@ async fn hand_over_partitions(test: &str, strategy: &str) {
     first.until("work", || Ok(ended.load(Ordering::SeqCst) > 20)).await.unwrap();
     for _ in 0..3 {
         let second = join();
-        let shares = second.until("its share of the work", || {
-            // There is always something under way when a partition is taken away.
+        let shares = second.until("the second member to get work", || {
+            // Keep producing, so that handlers are running when a partition is revoked.
             produce(4)?;
             Ok(second.worker().summary().ran_ok > 10)
         });
@@ -235,7 +224,7 @@ async fn hand_over_partitions(test: &str, strategy: &str) {
     first.until("the commit of everything", done).await.unwrap();
     first.stop().await.unwrap();
     assert_eq!(runs.once().unwrap().len(), all, "{strategy}");
-    assert_eq!(cut.load(Ordering::SeqCst), 0, "handlers were cut off");
+    assert_eq!(cut.load(Ordering::SeqCst), 0, "handlers were interrupted");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

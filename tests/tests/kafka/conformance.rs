@@ -1,4 +1,4 @@
-//! The suite for sources.
+//! Runs the source conformance suite against a real Kafka broker.
 
 use einmal::worker::Summary;
 use einmal_kafka::{KafkaConfig, KafkaWorker, KafkaWorkerBuilder};

@@ -1,4 +1,4 @@
-//! A message that takes its process with it, each time, on the real broker.
+//! Checks that a Kafka message which crashes the worker on every attempt is dead-lettered as a crash loop.
 
 use einmal_tests::crash_loop::{CrashLoop, POISON};
 use einmal_tests::kafka::Topic;
@@ -7,6 +7,7 @@ use einmal_tests::trial::Trial;
 use rdkafka::Message;
 
 use crate::dead_letters::header;
+use crate::support::stop_gracefully;
 
 async fn crash_loop(test: &str, death: Death, lanes: &'static str) {
     const MESSAGES: usize = 600;
@@ -19,8 +20,7 @@ async fn crash_loop(test: &str, death: Death, lanes: &'static str) {
     crash_loop.die().unwrap();
     let mut last = trial.spawn(None).unwrap();
     topic.until_committed(&mut last, MESSAGES).unwrap();
-    drop(last.stdin.take());
-    assert!(last.wait().unwrap().success());
+    stop_gracefully(last);
     crash_loop.check().await.unwrap();
     let arrived = topic.read(&dead_letters).unwrap();
     assert_eq!(arrived.len(), 1);

@@ -1,14 +1,11 @@
-//! Dead letters: published on the real broker, never lost, and sent again.
-
-use std::collections::{HashMap, HashSet};
-use std::os::unix::process::ExitStatusExt;
+//! Tests dead letters on a real Kafka broker: their contents, their size limits, crashes while publishing, and
+//! resending.
 
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, DedupKey, DedupStore, Failure, MemoryStore, MessageId, Scope, SledConfig, SledStore};
 use einmal_kafka::KafkaWorker;
 use einmal_tests::kafka::{PATIENCE, Special, Topic, options};
 use einmal_tests::kafka_worker::{Running, Runs};
-use einmal_tests::log_broker::{id_of, is_rejected};
 use einmal_tests::points::Point;
 use einmal_tests::trial::Trial;
 use rdkafka::Message;
@@ -16,15 +13,20 @@ use rdkafka::admin::{AlterConfig, ResourceSpecifier};
 use rdkafka::message::{Headers, OwnedMessage};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 
+use crate::support::{
+    check_dead_letters_after_kills, kill_at, parses_json, rejects_first_run, stop_gracefully,
+};
+
 const HOUR: std::time::Duration = std::time::Duration::from_secs(3_600);
 
-/// The text of a header; `None` when it is not there.
+/// Returns the text of a header, or `None` if it is missing.
 pub(crate) fn header(message: &OwnedMessage, name: &str) -> Option<String> {
     let value = message.headers()?.iter().find(|header| header.key == name)?.value?;
     Some(String::from_utf8(value.to_vec()).unwrap())
 }
 
-/// Killed again and again around the publishing of a letter. The one lane lets nothing else run meanwhile.
+/// The worker is killed before and after it publishes a dead letter. With a single lane, no other handler runs
+/// meanwhile.
 #[tokio::test]
 async fn worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run() {
     const MESSAGES: usize = 2_000;
@@ -36,42 +38,15 @@ async fn worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run(
         let source = format!("{}/{}", topic.brokers, topic.name);
         let program = env!("CARGO_BIN_EXE_kill-worker");
         let trial = Trial::new(program, source, MESSAGES, "partition", "strict").unwrap();
-        for nth in [1, 4, 6] {
-            let mut child = trial.spawn(Some((point, nth))).unwrap();
-            let _stdin = child.stdin.take();
-            let status = child.wait().unwrap();
-            assert_eq!(status.signal(), Some(9), "{point:?}: {status}");
-        }
+        kill_at(&trial, point, [1, 4, 6]);
         let mut last = trial.spawn(None).unwrap();
         topic.until_committed(&mut last, MESSAGES).unwrap();
-        drop(last.stdin.take());
-        assert!(last.wait().unwrap().success());
-
-        let expected: HashSet<_> = (0..MESSAGES).map(id_of).filter(|id| is_rejected(id)).collect();
-        let mut of: HashMap<String, HashSet<String>> = HashMap::new();
-        let arrived = topic.read(&dead_letters).unwrap();
-        for dead_letter in &arrived {
-            assert_eq!(header(dead_letter, "einmal-reason").unwrap(), "rejected");
-            let id = header(dead_letter, "einmal-id").unwrap();
-            of.entry(id).or_default().insert(header(dead_letter, "einmal-letter-id").unwrap());
-        }
-        assert_eq!(of.keys().cloned().collect::<HashSet<_>>(), expected, "exactly those, {point:?}");
-        assert!(of.values().all(|ids| ids.len() == 1), "each under one id: {of:?}");
-        // A death before the publish doubles nothing; each of those after it doubles its letter.
-        let doubled = if point == Point::AfterPublish { 3 } else { 0 };
-        assert_eq!(arrived.len(), expected.len() + doubled, "{point:?}");
-        let mut runs: HashMap<String, usize> = HashMap::new();
-        for start in trial.place.read_starts().unwrap() {
-            *runs.entry(start.id).or_default() += 1;
-        }
-        assert!(expected.iter().all(|id| runs[id] == 1), "{point:?}: a handler ran again");
-        let rows = trial.rows().unwrap();
-        assert!(rows.values().all(|count| *count == 1));
-        assert_eq!(rows.len(), Trial::distinct(MESSAGES) - expected.len());
+        stop_gracefully(last);
+        check_dead_letters_after_kills(&trial, point, MESSAGES, &topic.read(&dead_letters).unwrap(), header);
     }
 }
 
-/// No JSON, among messages that are.
+/// Two messages are not JSON, and the messages before and after them are.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unparsable_payload_is_dead_lettered_unchanged() {
     let test = "unparsable_payload_is_dead_lettered_unchanged";
@@ -93,13 +68,7 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
         let config = SledConfig::new(directory.path().join("store")).unwrap();
         let store = SledStore::open(config).await.unwrap();
         let runs = Runs::default();
-        let handler = {
-            let runs = runs.clone();
-            move |context: Context| {
-                runs.note(context.key().id().as_str());
-                std::future::ready(context.json::<serde_json::Value>().map(drop))
-            }
-        };
+        let handler = parses_json(&runs);
         let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
             .worker(WorkerConfig { lanes, ..WorkerConfig::default() })
             .build(store.clone(), handler);
@@ -114,7 +83,11 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
         assert_eq!(arrived.len(), 2);
         let (first, second) = (&arrived[0], &arrived[1]);
         assert_eq!((first.payload(), first.key()), (Some(&garbage[..]), Some(&b"k\0y"[..])));
-        assert_eq!((second.payload(), second.key()), (None, None), "null stays null");
+        assert_eq!(
+            (second.payload(), second.key()),
+            (None, None),
+            "a null key and payload must be preserved"
+        );
         let given: Vec<_> =
             first.headers().unwrap().iter().map(|header| (header.key, header.value)).collect();
         let own =
@@ -142,7 +115,7 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
     }
 }
 
-/// Sent again as it lies in the topic of the dead letters, and then forced.
+/// The dead letter is resent unchanged, once before and once after its key is forced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
     let test = "resent_dead_letter_runs_only_after_its_key_is_forced";
@@ -152,25 +125,18 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let runs = Runs::default();
-    let handler = {
-        let runs = runs.clone();
-        move |context: Context| {
-            // The bug is found after the first run.
-            runs.note(context.key().id().as_str());
-            let nth = runs.of(context.key().id().as_str());
-            std::future::ready(if nth == 1 { Err(Failure::reject("a bug")) } else { Ok::<(), Failure>(()) })
-        }
-    };
+    let handler = rejects_first_run(&runs);
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
     let running = Running::start(worker.build(store.clone(), handler).unwrap());
     running.until_committed(&topic, &[1]).await.unwrap();
     let dead_letter = topic.read(&dead_letters).unwrap().pop().unwrap();
     let replay = |count: usize| {
-        let headers = dead_letter.headers().unwrap().iter().map(|header| (header.key, header.value)).collect();
+        let headers =
+            dead_letter.headers().unwrap().iter().map(|header| (header.key, header.value)).collect();
         let again = Special { payload: dead_letter.payload(), headers, ..Special::default() };
         topic.send(&vec![again; count]).unwrap();
     };
-    // Not forced, it is a repeat of what has failed.
+    // Until its key is forced, the message is a duplicate of the failed one.
     replay(2);
     running.until_committed(&topic, &[3]).await.unwrap();
     let summary = running.worker().summary();
@@ -184,18 +150,18 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
     let summary = running.stop().await.unwrap();
     assert_eq!((runs.of("order"), summary.ran_ok, summary.duplicate), (2, 1, 3), "{summary:?}");
     let after = store.get(&key).await.unwrap().unwrap();
-    assert!(after.generation > before.generation, "a new operation");
-    assert_eq!(topic.read(&dead_letters).unwrap().len(), 1, "no other letter");
+    assert!(after.generation > before.generation, "forcing the key must start a new generation");
+    assert_eq!(topic.read(&dead_letters).unwrap().len(), 1, "there must be no further dead letter");
     store.close().await.unwrap();
 }
 
-/// It came in a batch that was compressed; and its letter has headers more.
+/// The message fit into its topic only because its batch was compressed, and its dead letter has more headers.
 #[tokio::test]
 async fn dead_letter_of_a_large_compressed_message_is_compressed_to_fit() {
     let test = "dead_letter_of_a_large_compressed_message_is_compressed_to_fit";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
-    // More than either topic takes, and less when it is compressed.
+    // The payload exceeds the limit of both topics unless it is compressed.
     let payload = b"no id, and three times what the topic takes. ".repeat(70_000);
     let mut client = topic.client();
     client.set("compression.type", "gzip").set("message.max.bytes", "10000000");
@@ -210,16 +176,17 @@ async fn dead_letter_of_a_large_compressed_message_is_compressed_to_fit() {
     running.stop().await.unwrap();
     let arrived = topic.read(&dead_letters).unwrap();
     assert_eq!(arrived.len(), 1);
-    assert!(arrived[0].payload() == Some(&payload[..]), "byte for byte");
+    assert!(arrived[0].payload() == Some(&payload[..]), "the payload was changed");
 }
 
-/// Nothing makes it smaller. It is not cut, the health says what to do, and that helps at once.
+/// The payload is incompressible. It must not be truncated, and following the health issue's advice must be enough.
 #[tokio::test]
 async fn oversized_dead_letter_is_reported_until_its_topic_accepts_it() {
     let test = "oversized_dead_letter_is_reported_until_its_topic_accepts_it";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
-    // A batch of 1,048,588 bytes is taken: 88 are left for what is around the payload, and for no header.
+    // The topic accepts batches of 1,048,588 bytes. That leaves 88 bytes for the record's overhead, and none for
+    // headers.
     let mut payload = vec![0; 1_048_500];
     rand::fill(&mut payload[..]);
     topic.send(&[Special { payload: Some(&payload), ..Special::default() }]).unwrap();
@@ -228,13 +195,13 @@ async fn oversized_dead_letter_is_reported_until_its_topic_accepts_it() {
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
     let mut alter = AlterConfig::new(ResourceSpecifier::Topic(&dead_letters));
-    // The second because the test's broker begins a new segment after each mebibyte.
+    // `segment.bytes` is a limit too, because the test broker uses segments of one mebibyte.
     for setting in ["max.message.bytes", "segment.bytes"] {
         let advice = format!("for the topic {dead_letters}: raise that topic's {setting}, to ");
         let message = running.until_degraded(&advice).await.unwrap();
         println!("{message}");
-        assert_eq!(topic.committed().unwrap(), [0], "owed");
-        // What it asks for is enough.
+        assert_eq!(topic.committed().unwrap(), [0], "the offset must wait for the pending dead letter");
+        // Set exactly the advised size.
         let advised_size = message.split(&advice).nth(1).unwrap().split(' ').next().unwrap();
         alter.entries.insert(setting, advised_size.to_owned().leak());
         let altered = topic.admin().unwrap().alter_configs([&alter], &options()).await.unwrap();
@@ -244,5 +211,5 @@ async fn oversized_dead_letter_is_reported_until_its_topic_accepts_it() {
     running.until("good health", || Ok(running.worker().health().read().reasons.is_empty())).await.unwrap();
     running.stop().await.unwrap();
     let arrived = topic.read(&dead_letters).unwrap();
-    assert!(arrived.len() == 1 && arrived[0].payload() == Some(&payload[..]), "byte for byte");
+    assert!(arrived.len() == 1 && arrived[0].payload() == Some(&payload[..]), "the payload was changed");
 }

@@ -1,4 +1,4 @@
-//! How partitions share a worker.
+//! Checks that the partitions of a topic share a worker fairly.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use einmal_kafka::KafkaWorker;
 use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_worker::Running;
 
-/// The client gives out what it has fetched in the order in which it came: thousands of one partition in a row.
+/// librdkafka returns messages in fetch order, often thousands of one partition in a row.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backlog_is_processed_at_a_similar_rate_in_all_partitions() {
     const PARTITIONS: usize = 6;
@@ -24,7 +24,7 @@ async fn backlog_is_processed_at_a_similar_rate_in_all_partitions() {
             let partition = context.delivery().position().partition().unwrap();
             ran.lock().unwrap()[usize::try_from(partition).unwrap()] += 1;
             async {
-                // So slow that what is fetched ahead lasts for long.
+                // The handler is slow, so that the prefetched messages last for a long time.
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 Ok::<(), Failure>(())
             }
@@ -37,7 +37,7 @@ async fn backlog_is_processed_at_a_similar_rate_in_all_partitions() {
         .build(MemoryStore::default(), handler);
     let running = Running::start(worker.unwrap());
     let all = || *ran.lock().unwrap();
-    // Fewer than one partition has, and so many that it does not matter which was fetched first.
+    // This is fewer than one partition has, but enough that it does not matter which partition was fetched first.
     running.until("9,000 runs", || Ok(all().iter().sum::<usize>() >= 9_000)).await.unwrap();
     let ran = all();
     running.stop().await.unwrap();

@@ -1,11 +1,12 @@
-//! A broker that stands still, is stopped, is killed, and a network that breaks, under load.
+//! Tests a worker under load while its Kafka broker freezes, stops or is killed, the network fails, or a batch is
+//! corrupt.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use einmal::MemoryStore;
 use einmal::worker::{Lanes, WorkerConfig};
-use einmal::{Context, Failure, MemoryStore};
 use einmal_kafka::KafkaWorker;
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::Topic;
@@ -15,10 +16,12 @@ use einmal_tests::log_broker::id_of;
 use einmal_tests::proxy::{Direction, Flow};
 use rustix::process::Signal;
 
+use crate::support::slow_until;
+
 const MESSAGES: usize = 10_000;
 const PARTITIONS: usize = 4;
 
-/// One broker, one fault after the other, and one worker through all of them.
+/// One worker runs through all faults, which are applied to one broker in turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_id_runs_once_when_the_broker_fails_under_load() {
     let test = "each_id_runs_once_when_the_broker_fails_under_load";
@@ -33,25 +36,12 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
 
     let runs = Runs::default();
     let calm = Arc::new(AtomicBool::new(false));
-    let handler = {
-        let (runs, calm) = (runs.clone(), calm.clone());
-        move |context: Context| {
-            let (runs, calm) = (runs.clone(), calm.clone());
-            async move {
-                // Long enough for all the faults to come under load; afterwards there is no need.
-                if !calm.load(Ordering::SeqCst) {
-                    tokio::time::sleep(Duration::from_millis(40)).await;
-                }
-                runs.note(context.key().id().as_str());
-                Ok::<(), Failure>(())
-            }
-        }
-    };
+    let handler = slow_until(&calm, Duration::from_millis(40), &runs);
     let mut client = topic.member();
-    // A broker that stands still is given up soon.
+    // Detect an unresponsive broker quickly.
     client.set("socket.timeout.ms", "3000").set("reconnect.backoff.max.ms", "1000");
     let worker = KafkaWorker::builder(
-        topic.config(client).commit_trouble_after(Duration::from_secs(2)).build().unwrap(),
+        topic.config(client).commit_failure_timeout(Duration::from_secs(2)).build().unwrap(),
     )
     .worker(WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() })
     .dead_letters(None)
@@ -61,10 +51,11 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
     let done = || topic.committed().map(|all| all.iter().sum::<usize>()).unwrap_or_default();
     let mut floor = 0;
     for fault in ["stop", "cut", "stall", "swallow", "term", "kill"] {
-        // At work, after the fault before.
+        // Wait until the worker has recovered from the previous fault.
         running.until("work", || Ok(runs.ids() > floor + 50 && done() > 0)).await.unwrap();
         let health = running.worker().health();
-        let until_unavailable = || running.until("a word that the broker is away", || Ok(!health.read().ready));
+        let until_unavailable =
+            || running.until("the worker to notice the outage", || Ok(!health.read().ready));
         match fault {
             "stop" => {
                 broker.signal(Signal::STOP).unwrap();
@@ -90,7 +81,7 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
                 broker.run().await.unwrap();
             }
         }
-        println!("{fault}: {} ids ran, {} messages are committed", runs.ids(), done());
+        println!("{fault}: {} IDs ran, {} messages are committed", runs.ids(), done());
         floor = runs.ids();
     }
     calm.store(true, Ordering::SeqCst);
@@ -101,7 +92,7 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
     }
 }
 
-/// By itself the client hands out what is damaged; with `check.crcs` it says so, and goes on behind it.
+/// By default librdkafka delivers corrupt data. With `check.crcs` it reports an error, which must stop the worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_batch_stops_the_worker_and_is_not_skipped() {
     let test = "corrupt_batch_stops_the_worker_and_is_not_skipped";
@@ -112,7 +103,7 @@ async fn corrupt_batch_stops_the_worker_and_is_not_skipped() {
         return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
     };
     let topic = Topic::create(broker.proxy.address().to_string(), test, 2, &[]).await.unwrap();
-    // Of each batch five messages are in partition 0, which has the even ones.
+    // Partition 0 gets the even numbers, so each of its batches has five messages.
     (0..3).for_each(|batch| topic.produce(batch * 10..batch * 10 + 10).unwrap());
     broker.signal(Signal::TERM).unwrap();
     broker.wait().unwrap();

@@ -1,4 +1,4 @@
-//! Workers that are outside their consumer group.
+//! Tests the health and recovery of a worker that can't complete joining its consumer group.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Messages that look alike and are not: those of two topics, and those of a topic that was made anew.
+//! Checks that similar messages from two topics, or from a recreated topic, are not mistaken for duplicates.
 
 use einmal::{IdSource, Identify, MemoryStore};
 use einmal_kafka::KafkaWorker;
@@ -16,7 +16,7 @@ async fn equal_positions_in_a_recreated_topic_are_conflicts_and_not_duplicates()
         let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
             .identify(Identify::new([IdSource::Position]));
         let running = Running::start(worker.build(store.clone(), Runs::default().counter()).unwrap());
-        running.until("ten", || Ok(running.worker().summary().received == 10)).await.unwrap();
+        running.until("ten messages", || Ok(running.worker().summary().received == 10)).await.unwrap();
         running.until_committed(&topic, &[10]).await.unwrap();
         let summary = running.stop().await.unwrap();
         (summary.ran_ok, summary.duplicate, summary.conflict)
@@ -36,11 +36,11 @@ async fn per_topic_ids_run_once_in_each_topic() {
     for topic in [&orders, &customers, &orders] {
         topic.produce(0..10).unwrap();
     }
-    // The first is named twice, which does no harm.
+    // This names the first topic twice, which must be harmless.
     let config = orders.config(orders.member()).topics([&orders.name, &customers.name]).build().unwrap();
     let worker = KafkaWorker::builder(config).identify(Identify::default().per_topic());
     let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
     let summary = || running.worker().summary();
-    running.until("all", || Ok(summary().ran_ok + summary().duplicate == 30)).await.unwrap();
+    running.until("all messages", || Ok(summary().ran_ok + summary().duplicate == 30)).await.unwrap();
     assert_eq!(running.stop().await.unwrap().ran_ok, 2 * ids_of(0..10).len() as u64);
 }

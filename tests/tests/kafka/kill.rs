@@ -1,11 +1,9 @@
-//! A worker on the real broker is killed with SIGKILL at random with work in flight, and stopped in order. The
-//! ledger and the committed offsets are checked from outside after each death.
+//! Kills and stops worker processes that have Kafka messages in flight. After each exit, the test checks the recorded
+//! effects and the committed offsets from outside.
 
-use std::collections::HashMap;
 use std::os::unix::process::ExitStatusExt;
 
 use einmal_tests::kafka::Topic;
-use einmal_tests::log_broker::id_of;
 use einmal_tests::points::Point;
 use einmal_tests::running::PATIENCE;
 use einmal_tests::trial::{Trial, wait};
@@ -13,6 +11,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{assert_each_id_ran_once, stop_gracefully};
 
 const SIGKILL: i32 = 9;
 const PARTITIONS: usize = 4;
@@ -25,7 +25,7 @@ async fn start(test: &str, messages: usize, lanes: &'static str) -> Option<(Topi
     Some((topic, Trial::new(program, source, messages, lanes, "inbox").unwrap()))
 }
 
-/// Whatever is committed has been settled, and no offset goes back.
+/// Checks that all committed messages were settled, and that no offset has gone backwards since `before`.
 fn check(trial: &Trial, topic: &Topic, before: &mut Vec<usize>) {
     let settled = trial.place.read_settled().unwrap();
     let committed = topic.committed().unwrap();
@@ -41,12 +41,11 @@ fn check(trial: &Trial, topic: &Topic, before: &mut Vec<usize>) {
     *before = committed;
 }
 
-/// Lets a worker go on until all is committed, and then ends its input, which stops it in order.
+/// Runs a worker until all messages are committed, and then shuts it down gracefully.
 fn run_to_completion(trial: &Trial, topic: &Topic, messages: usize) {
     let mut child = trial.spawn(None).unwrap();
     topic.until_committed(&mut child, messages).unwrap();
-    drop(child.stdin.take());
-    assert!(child.wait().unwrap().success());
+    stop_gracefully(child);
 }
 
 async fn killed(test: &str, lanes: &'static str, kills: usize) {
@@ -64,7 +63,9 @@ async fn killed(test: &str, lanes: &'static str, kills: usize) {
     run_to_completion(&trial, &topic, MESSAGES);
     check(&trial, &topic, &mut before);
     trial.all_done_once(interrupted).unwrap();
-    println!("{done} kills cut off {interrupted} handlers; {left} messages were uncommitted after the last");
+    println!(
+        "{done} kills interrupted {interrupted} handlers; {left} messages were uncommitted after the last"
+    );
 }
 
 #[tokio::test]
@@ -77,15 +78,17 @@ async fn random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect() {
     killed("random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect", "partition", 5).await;
 }
 
-/// Killed where nothing has been committed yet of what is settled.
+/// The worker is killed right after a settle, before that offset is committed, and then inside a handler.
 #[tokio::test]
 async fn worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect() {
     const MESSAGES: usize = 10_000;
     let test = "worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect";
     let Some((topic, trial)) = start(test, MESSAGES, "partition").await else { return };
     let (mut interrupted, mut before) = (0, vec![0; PARTITIONS]);
-    for nth in [1, 700, 1_500] {
-        let mut child = trial.spawn(Some((Point::AfterSettle, nth))).unwrap();
+    let after_settle = [1, 700, 1_500].map(|nth| (Point::AfterSettle, nth));
+    for kill in after_settle.into_iter().chain([(Point::InHandler, 700)]) {
+        let mut child = trial.spawn(Some(kill)).unwrap();
+        // `wait` would close standard input, which shuts the worker down.
         let _stdin = child.stdin.take();
         assert_eq!(child.wait().unwrap().signal(), Some(SIGKILL));
         interrupted += trial.after(child.id()).unwrap();
@@ -95,7 +98,7 @@ async fn worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect() {
     trial.all_done_once(interrupted).unwrap();
 }
 
-/// A worker that is stopped in order commits what it has processed: nothing of it runs again.
+/// A graceful shutdown must commit all processed messages.
 #[tokio::test]
 async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     const MESSAGES: usize = 10_000;
@@ -103,24 +106,25 @@ async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     let Some((topic, trial)) = start(test, MESSAGES, "partition").await else { return };
     let mut before = vec![0; PARTITIONS];
     for _ in 0..5 {
-        let mut child = trial.spawn_to_work(100).unwrap();
-        drop(child.stdin.take());
-        assert!(child.wait().unwrap().success());
-        assert_eq!(trial.after(child.id()).unwrap(), 0, "what runs may end");
+        let child = trial.spawn_to_work(100).unwrap();
+        let pid = child.id();
+        stop_gracefully(child);
+        assert_eq!(trial.after(pid).unwrap(), 0, "the shutdown interrupted a handler");
         check(&trial, &topic, &mut before);
         let settled = trial.place.read_settled().unwrap().len();
-        assert_eq!(before.iter().sum::<usize>(), settled, "in order, so that all of it can be committed");
+        assert_eq!(
+            before.iter().sum::<usize>(),
+            settled,
+            "in ordered lanes, all settled messages must be committed"
+        );
     }
     run_to_completion(&trial, &topic, MESSAGES);
     trial.all_done_once(0).unwrap();
-    let mut runs: HashMap<String, usize> = HashMap::new();
-    for start in trial.place.read_starts().unwrap() {
-        *runs.entry(start.id).or_default() += 1;
-    }
-    assert!((0..MESSAGES).all(|number| runs.get(&id_of(number)) == Some(&1)), "each id ran once");
+    assert_each_id_ran_once(&trial, MESSAGES);
 }
 
-/// It is given up by its group in the middle of its work. That may end when it goes on, and is known when it comes again.
+/// The group evicts the frozen worker while handlers are running. They finish when it resumes, and their redeliveries
+/// are recognized as duplicates.
 #[tokio::test]
 async fn worker_frozen_beyond_its_session_timeout_runs_nothing_again() {
     const MESSAGES: usize = 5_000;
@@ -131,15 +135,14 @@ async fn worker_frozen_beyond_its_session_timeout_runs_nothing_again() {
     let pid = Pid::from_child(&child);
     kill_process(pid, Signal::STOP).unwrap();
     let observer: BaseConsumer = topic.client().create().unwrap();
-    let given_up = || {
+    let is_evicted = || {
         let groups = observer.fetch_group_list(Some(&topic.name), PATIENCE)?;
         Ok(groups.groups().iter().all(|group| group.members().is_empty()))
     };
-    wait("that the group gives it up", given_up).unwrap();
-    assert!(trial.place.read_settled().unwrap().len() < MESSAGES, "nothing was left to do");
+    wait("the group to evict the worker", is_evicted).unwrap();
+    assert!(trial.place.read_settled().unwrap().len() < MESSAGES, "the worker finished before it was frozen");
     kill_process(pid, Signal::CONT).unwrap();
     topic.until_committed(&mut child, MESSAGES).unwrap();
-    drop(child.stdin.take());
-    assert!(child.wait().unwrap().success());
+    stop_gracefully(child);
     trial.all_done_once(0).unwrap();
 }

@@ -1,4 +1,4 @@
-//! The consumer lag gauge, and partitions that have lag but make no progress.
+//! Tests the consumer lag gauge, and the health issues of partitions that have lag but make no progress.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Order, and what holds up what.
+//! Tests ordered lanes on a real Kafka broker: which order holds, and which messages can block others.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,11 +12,13 @@ use einmal_tests::kafka::{Special, Topic};
 use einmal_tests::kafka_worker::{Running, Runs};
 use tokio_util::sync::CancellationToken;
 
+use crate::support::sleeping;
+
 fn config(lanes: Lanes) -> WorkerConfig {
     WorkerConfig { lanes, ..WorkerConfig::default() }
 }
 
-/// Two partitions, and in each a copy of what is behind in the other.
+/// Each of two partitions starts with a duplicate of a message that comes later in the other partition.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
     const PAIRS: usize = 500;
@@ -28,16 +30,7 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
         names.iter().flat_map(|(x, y)| [one(0, y), one(1, x), one(0, x), one(1, y)]).collect();
     topic.send(&messages).unwrap();
     let runs = Runs::default();
-    let handler = {
-        let runs = runs.clone();
-        move |context: Context| {
-            runs.note(context.key().id().as_str());
-            async {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-                Ok::<(), Failure>(())
-            }
-        }
-    };
+    let handler = sleeping(Duration::from_millis(2), &runs);
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
         .worker(config(Lanes::Partition))
         .dead_letters(None)
@@ -50,7 +43,8 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
     assert_eq!((summary.ran_ok, summary.duplicate, summary.unsettled), (n, n, 0), "{summary:?}");
 }
 
-/// "pending" can't be stored until another has had its claim, while what comes after it has run.
+/// The outcome of "pending" can't be stored until another process has taken over its claim. By then, the later
+/// messages of the lane have already run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
     let test = "lane_is_replayed_in_order_when_an_outcome_is_not_stored";
@@ -69,7 +63,7 @@ async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
                 states.lock().unwrap().push(state.clone());
                 if state == "pending" {
                     go.cancelled().await;
-                    // The first time only.
+                    // Fail the store's writes only on the first run.
                     faults.settles_down(states.lock().unwrap().len() == 1);
                 }
                 Ok::<(), Failure>(())
@@ -83,7 +77,7 @@ async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
         .dead_letters(None)
         .build(store, handler);
     let running = Running::start(worker.unwrap());
-    running.until("all of them", || Ok(running.worker().summary().received == 3)).await.unwrap();
+    running.until("all three messages", || Ok(running.worker().summary().received == 3)).await.unwrap();
     go.cancel();
     running.until("all runs", || Ok(states.lock().unwrap().len() == 3)).await.unwrap();
     let request = ClaimRequest {
@@ -109,7 +103,7 @@ async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
     assert_eq!(states, ["pending", "paid", "shipped"].repeat(2), "{states:?}");
 }
 
-/// One key stands still: the others of its partition go on, and what is held is bounded.
+/// One key is stuck, while the other keys of its partition must make progress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
     const MESSAGES: usize = 20_000;
@@ -117,7 +111,7 @@ async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
     let test = "slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded";
     for lanes in [Lanes::Key, Lanes::None] {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-        // Its key is its id; every tenth message is of the slow key.
+        // The first 20 messages share the slow key. Each later message has its ID as its key.
         let slow: Vec<_> = (0..20).map(|n| format!("slow-{n}")).collect();
         let one = |id| Special { id: Some(id), key: Some(b"slow"), ..Special::default() };
         topic.send(&slow.iter().map(|id| one(id)).collect::<Vec<_>>()).unwrap();
@@ -148,10 +142,10 @@ async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
             assert!(summary.in_flight <= 1_024, "{summary:?}");
             Ok(summary.ran_ok + summary.duplicate == MESSAGES as u64)
         };
-        running.until("the end of all others", others).await.unwrap();
+        running.until("all other messages to finish", others).await.unwrap();
         assert_eq!(topic.committed().unwrap(), [0]);
         if lanes == Lanes::Key {
-            assert_eq!(runs.of("slow-1"), 0, "in order behind the first of its key");
+            assert_eq!(runs.of("slow-1"), 0, "a message overtook the first one of its key");
         }
         release.cancel();
         running.until_committed(&topic, &[MESSAGES + 20]).await.unwrap();

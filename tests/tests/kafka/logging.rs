@@ -1,12 +1,11 @@
-//! A worker's log.
-
-use std::fs::File;
+//! Checks what a Kafka worker writes to its log.
 
 use einmal_tests::kafka::Topic;
-use einmal_tests::log_broker::{id_of, is_rejected};
 use einmal_tests::trial::Trial;
 
-/// What a process writes to its log at the finest level, of messages that are handled, repeated and rejected.
+use crate::support::{check_log, trace_log};
+
+/// Runs a worker at trace level on messages that succeed, are duplicates, or are rejected.
 #[tokio::test]
 async fn log_names_messages_and_shows_no_payload() {
     const MESSAGES: usize = 400;
@@ -17,23 +16,7 @@ async fn log_names_messages_and_shows_no_payload() {
     let source = format!("{}/{}", topic.brokers, topic.name);
     let trial = Trial::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, "partition", "strict");
     let trial = trial.unwrap();
-    let log = trial.place.0.join("log");
-    // sled's own trace shows what it stores, as docs/running.md says.
-    let told = ("trace,sled=warn", File::create(&log).unwrap());
-    let mut child = trial.spawn_telling(None, Some(told)).unwrap();
-    topic.until_committed(&mut child, MESSAGES).unwrap();
-    drop(child.stdin.take());
-    assert!(child.wait().unwrap().success());
-    let log = std::fs::read_to_string(log).unwrap();
-    assert!(log.contains("DEBUG") && log.contains("einmal_kafka"), "the log is there");
-    assert!(!log.contains("payload of"), "a payload is in the log");
-    let rejected: Vec<_> = (0..MESSAGES).map(id_of).filter(|id| is_rejected(id)).collect();
-    for id in rejected {
-        for text in ["the handler rejected the message", "dead letter published"] {
-            let of = |line: &&str| line.contains(text) && line.contains(&id);
-            let line = log.lines().find(of).unwrap_or_else(|| panic!("{id}: no line \"{text}\""));
-            let tells = |what| line.contains(what);
-            assert!(["kill", "position=", "attempt"].into_iter().all(tells), "{line}");
-        }
-    }
+    let log = trace_log(&trial, |child| topic.until_committed(child, MESSAGES).unwrap());
+    assert!(log.contains("DEBUG") && log.contains("einmal_kafka"), "the adapter's log lines are missing");
+    check_log(&log, MESSAGES);
 }

@@ -1,34 +1,34 @@
-//! Kafka, the real one: the scenarios of a broker's users, by name, and what a broker and a network can do.
+//! Integration tests of the Kafka adapter against a real broker, including broker and network faults.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report errors by panicking"
 )]
 
-mod identity;
-#[cfg(feature = "secure")]
-mod zstd;
+mod acls;
+mod backpressure;
+mod commits;
 mod conformance;
 mod crash_loop;
+mod dead_letters;
 mod fairness;
 mod faults;
 mod group;
+mod identity;
 mod kill;
-mod kill_on_mock;
 mod lag;
 mod lanes;
-mod dead_letters;
 mod logging;
-mod static_membership;
 mod observe;
-mod commits;
-mod backpressure;
 mod recreated;
 #[cfg(feature = "secure")]
 mod registry;
 mod relay;
-mod test_relay;
-mod acls;
+mod static_membership;
+#[path = "../broker_support/mod.rs"]
+mod support;
 mod topics;
+#[cfg(feature = "secure")]
+mod zstd;

@@ -1,4 +1,4 @@
-//! The roll-out in stages, on the real broker: half the messages of a topic repeat.
+//! Tests a staged roll-out from `Observe` to `Enforce` mode on a real broker, with every message sent twice.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 const PARTITIONS: usize = 2;
 const IDS: usize = 500;
 
-/// Sends a message for each of these, to the partition of its number.
+/// Sends one message for each of `numbers`, which also determines its partition.
 fn produce(producer: &ThreadedProducer<DefaultProducerContext>, topic: &Topic, numbers: Range<usize>) {
     for number in numbers {
         let (id, partition) = (format!("m{number}"), i32::try_from(number % PARTITIONS).unwrap());
@@ -62,28 +62,28 @@ async fn duplicates_run_in_observe_mode_and_stop_after_the_switch_to_enforce() {
         ids.into_iter().all(|number| runs.get(format!("m{number}").as_str()) == Some(&times))
     };
 
-    // Each message twice, the second time soon after the first.
+    // Send each message twice, with the duplicate soon after the original.
     for begin in (0..IDS).step_by(50) {
         produce(&producer, &topic, begin..begin + 50);
         produce(&producer, &topic, begin..begin + 50);
     }
-    until("the commit of all", || Ok(topic.committed()? == [IDS; PARTITIONS])).await.unwrap();
+    until("the commit of all messages", || Ok(topic.committed()? == [IDS; PARTITIONS])).await.unwrap();
     let Summary { received, ran_ok, duplicate, observed, .. } = worker.summary();
     let count = u64::try_from(IDS).unwrap();
-    assert_eq!((received, ran_ok, duplicate), (2 * count, 2 * count, 0), "every copy runs");
+    assert_eq!((received, ran_ok, duplicate), (2 * count, 2 * count, 0), "every duplicate must run");
     assert!(runs_of(0..IDS, 2));
     assert_eq!((observed.would_run, observed.would_duplicate), (count, count), "{observed:?}");
 
-    // From here on the answers are obeyed: those of the records that were stored before too.
+    // From now on duplicates are suppressed, including those of outcomes that were stored in `Observe` mode.
     mode.set(Mode::Enforce);
     produce(&producer, &topic, 0..IDS + 100);
     produce(&producer, &topic, 0..IDS + 100);
     until("the commit of the rest", || Ok(topic.committed()? == [2 * IDS + 100; PARTITIONS])).await.unwrap();
-    assert!(runs_of(0..IDS, 2), "no repeat runs any more");
-    assert!(runs_of(IDS..IDS + 100, 1), "what is new runs once");
+    assert!(runs_of(0..IDS, 2), "a duplicate ran in Enforce mode");
+    assert!(runs_of(IDS..IDS + 100, 1), "each new ID must run once");
     let summary = worker.summary();
     assert_eq!((summary.ran_ok, summary.duplicate), (2 * count + 100, 2 * count + 100), "{summary:?}");
-    assert_eq!(summary.observed, observed, "nothing is observed any more");
+    assert_eq!(summary.observed, observed, "the observation counters changed in Enforce mode");
     assert_eq!(store.stats().await.unwrap().keys, count + 100);
     shutdown.cancel();
     work.await.unwrap().unwrap();

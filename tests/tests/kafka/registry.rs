@@ -1,4 +1,4 @@
-//! Payloads behind a schema's id. The registry is a stand-in that answers as Confluent's does.
+//! Tests decoding of schema registry payloads, against a stub that responds like Confluent's registry.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -85,7 +85,8 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
     let dead_letters = topic.read(&dead_letters).unwrap();
     assert_eq!(dead_letters.len(), bad.len());
     for (dead_letter, (_, expected)) in dead_letters.iter().zip(bad) {
-        let detail = dead_letter.headers().unwrap().iter().find(|header| header.key == "einmal-detail").unwrap();
+        let detail =
+            dead_letter.headers().unwrap().iter().find(|header| header.key == "einmal-detail").unwrap();
         let detail = String::from_utf8_lossy(detail.value.unwrap());
         assert!(detail.contains(expected), "{detail}");
     }

@@ -1,4 +1,4 @@
-//! A topic as the destination of a relay.
+//! Tests `KafkaDestination` with a relay that publishes to a topic.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,9 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Message};
 
-use crate::test_relay::{TestRelay, TRACE, assert_in_order, message, numbered, unlimited_attempts, single_attempt};
+use crate::support::relay::{
+    TRACE, TestRelay, assert_in_order, message, numbered, single_attempt, unlimited_attempts,
+};
 
 fn relay(client: ClientConfig, topic: &str, policy: DeliveryPolicy) -> TestRelay {
     TestRelay::start(KafkaDestination::builder(client, topic).policy(policy).build().unwrap())
@@ -30,7 +32,7 @@ fn headers(record: &OwnedMessage) -> Vec<(&str, &str)> {
     all.map(|header| (header.key, std::str::from_utf8(header.value.unwrap()).unwrap())).collect()
 }
 
-/// Ids and payloads.
+/// Returns the ID and payload of each record in the topic.
 fn read(topic: &Topic) -> Vec<(String, Vec<u8>)> {
     let records = topic.read(&topic.name).unwrap();
     records
@@ -84,7 +86,7 @@ async fn keys_are_partitioned_as_in_the_java_client_unless_a_partition_is_named(
     let test = "keys_are_partitioned_as_in_the_java_client_unless_a_partition_is_named";
     let Some(topic) = Topic::for_test(test, 7, &[]).await.unwrap() else { return };
     let test_relay = relay(topic.client(), &topic.name, single_attempt());
-    // From Kafka's own test of its murmur2.
+    // These hashes come from Kafka's own test of murmur2.
     let hashes = [("21", -973_932_308), ("foobar", -790_332_482), ("abc", 479_470_107_i32)];
     let mut expected = [0; 7];
     for (nth, (key, hash)) in hashes.into_iter().enumerate() {
@@ -133,7 +135,7 @@ async fn rejected_batch_counts_an_attempt_only_for_the_invalid_record() {
     test_relay.until_sent(50, 1).await;
     let keyless = test_relay.send(numbered(50..100, 50).chain([message()])).await.remove(50);
     test_relay.until_sent(100, 2).await;
-    test_relay.until_error(Which::Dead, &large, "30000 bytes it is too large").await;
+    test_relay.until_error(Which::Dead, &large, "30000 bytes is too large").await;
     test_relay.until_error(Which::Dead, &keyless, "without a key").await;
     test_relay.until_error(Which::Dead, &keyless, "cleanup.policy").await;
     assert_in_order(read(&topic), 100, 50);
@@ -163,7 +165,7 @@ async fn missing_acl_and_unavailable_broker_are_reported_and_count_no_attempt() 
         return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
     };
     let address = broker.proxy.address();
-    let topic = Topic::create(address.to_string(), "away", 1, &[]).await.unwrap();
+    let topic = Topic::create(address.to_string(), "outage", 1, &[]).await.unwrap();
     Resource::Topic(&topic.name).show_only(address).unwrap();
     let test_relay = relay(topic.client(), &topic.name, single_attempt());
     test_relay.send(numbered(0..3000, 30)).await;
@@ -190,15 +192,15 @@ async fn refused_login_is_reported_and_the_password_is_fetched_again() {
         count.fetch_add(1, Ordering::SeqCst);
         async { Ok::<_, std::io::Error>("hush".to_owned()) }
     });
-    // This listener takes no login at all.
+    // This listener does not support SASL, so every login fails.
     let mut client = topic.client();
     client.set("security.protocol", "SASL_PLAINTEXT").set("sasl.mechanism", "PLAIN");
     let builder = KafkaDestination::builder(client, &topic.name).user("app").password(password);
     let test_relay = TestRelay::start(builder.policy(single_attempt()).build().unwrap());
     test_relay.send(numbered(0..100, 100)).await;
-    assert!(!test_relay.until_down("do not accept each other").await.contains("hush"));
-    until("a second question", || Ok(asked.load(Ordering::SeqCst) > 1)).await.unwrap();
-    assert!(asked.load(Ordering::SeqCst) < 100, "it was asked for each message");
+    assert!(!test_relay.until_down("handshake with the broker failed").await.contains("hush"));
+    until("a second password fetch", || Ok(asked.load(Ordering::SeqCst) > 1)).await.unwrap();
+    assert!(asked.load(Ordering::SeqCst) < 100, "the password was fetched for each message");
     assert_eq!(test_relay.sent(), 0);
 }
 
@@ -212,7 +214,7 @@ async fn producer_with_a_fatal_error_is_replaced() {
     client.set("bootstrap.servers", cluster.bootstrap_servers());
     let test_relay = relay(client, "t", single_attempt());
     test_relay.send(numbered(0..10, 5)).await;
-    assert!(test_relay.until_down("a new one is made").await.contains("Cluster authorization failed"));
+    assert!(test_relay.until_down("a new one is created").await.contains("Cluster authorization failed"));
     assert!(!test_relay.is_delivering());
     cluster.clear_request_errors(RDKafkaApiKey::InitProducerId);
     test_relay.until_sent(10, 0).await;

@@ -1,12 +1,11 @@
-//! Who leaves the group at an orderly stop, and who comes back to what it had.
+//! Checks that a graceful shutdown leaves the group for a dynamic member, but not for a static one.
 
 use einmal::worker::{HealthCell, Source};
 use einmal_kafka::{KafkaConsumer, KafkaWorker};
 use einmal_tests::kafka::{PATIENCE, Topic};
 use einmal_tests::kafka_worker::Running;
 
-/// The session is longer than any wait of a test: whoever gets partitions before its end gets them because another has
-/// left.
+/// The session timeout is longer than any wait in this test. So a partition moves only if its owner leaves the group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_immediately() {
     let test = "static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_immediately";
@@ -21,7 +20,7 @@ async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_im
     topic.produce(0..4).unwrap();
     first.until_committed(&topic, &[2, 2]).await.unwrap();
     let (mut source, second) = KafkaConsumer::start(&dynamic, HealthCell::default()).unwrap();
-    // Of the partition that the first one has given up.
+    // Hold a delivery of the partition that moved from the first member to the second.
     let mut produced = 4;
     let held = loop {
         topic.produce(produced..produced + 2).unwrap();
@@ -36,18 +35,18 @@ async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_im
         let committed = topic.committed().unwrap();
         committed[1 - theirs] == count / 2
     };
-    first.until("the commit of its own", || Ok(done(produced))).await.unwrap();
+    first.until("the first member to commit its partition", || Ok(done(produced))).await.unwrap();
     first.stop().await.unwrap();
     let before = runs.ids();
     assert!(before > 0);
 
     let (again, runs) = join().unwrap();
     topic.produce(produced..produced + 20).unwrap();
-    again.until("its partition again", || Ok(done(produced + 20))).await.unwrap();
+    again.until("the restarted member to commit its partition", || Ok(done(produced + 20))).await.unwrap();
     assert_eq!(runs.again(), 0);
-    assert!(!held.assignment.closing.is_cancelled(), "the other has seen a rebalance");
+    assert!(!held.assignment.closing.is_cancelled(), "the restart caused a rebalance");
 
-    // The dynamic one leaves, and the other has all.
+    // When the dynamic member leaves, the static one gets both partitions.
     drop((held, source));
     tokio::time::timeout(PATIENCE, second.close()).await.unwrap().unwrap();
     again.until_committed(&topic, &[(produced + 20) / 2; 2]).await.unwrap();

@@ -1,4 +1,5 @@
-//! Topics whose logs are not simply one message after the other, on the real broker.
+//! Tests unusual topics on a real broker: compacted, transactional, truncated, compressed, extended, recreated,
+//! missing, or matched by a pattern.
 
 use std::time::Duration;
 
@@ -29,11 +30,11 @@ async fn commits_pass_the_gaps_of_a_compacted_topic() {
     ];
     let test = "commits_pass_the_gaps_of_a_compacted_topic";
     let Some(topic) = Topic::for_test(test, 1, &settings).await.unwrap() else { return };
-    // One batch a send, so that a segment can end between them.
+    // Each round sends its own batch, so that a segment can be rolled between rounds.
     let mut sent = 0;
-    until("holes", || {
+    until("compaction to leave gaps", || {
         let producer: ThreadedProducer<DefaultProducerContext> = topic.client().create()?;
-        // What is there once stays where it is, and what is written again leaves holes between.
+        // Compaction keeps the unique key and removes the old values of the others, which leaves gaps.
         let once = format!("once-{sent}");
         for key in ["a", "b", "c", "d", &once] {
             let payload = format!("{key}{sent}");
@@ -68,26 +69,26 @@ async fn aborted_records_are_not_delivered_and_commits_pass_transaction_markers(
         for number in numbers {
             send(&producer, &topic.name, 0, number, "").unwrap();
         }
-        // Else an abort would take them out of the producer's queue.
+        // Flush first, or an abort would remove the records from the producer's queue.
         producer.flush(PATIENCE).unwrap();
         let end =
             if commit { producer.commit_transaction(PATIENCE) } else { producer.abort_transaction(PATIENCE) };
         end.unwrap();
     };
-    // No two of these numbers have one id: their originals are aborted, or are none.
+    // These numbers all have distinct IDs, because none of them duplicates a committed message.
     transaction(0..3, true);
     transaction(100..103, false);
     transaction(200..203, true);
     let (worker, runs) = by_header(&topic);
-    // 3 and a marker, 3 aborted and a marker, 3 and a marker.
+    // The log has three groups of 3 records and a marker. The second group is aborted.
     worker.until_committed(&topic, &[11]).await.unwrap();
     transaction(300..303, false);
     transaction(400..403, true);
     worker.until_committed(&topic, &[19]).await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of((0..3).chain(200..203).chain(400..403)));
-    assert_eq!(topic.bounds(0).unwrap(), (0, 20), "the last is a marker, which nobody delivers");
+    assert_eq!(topic.bounds(0).unwrap(), (0, 20), "the last offset is a marker, which is never delivered");
     worker.stop().await.unwrap();
-    // Nothing but markers is left: a new member of the group finds no work and does not move the offset.
+    // Only a marker is left, so a new member must run nothing until the next transaction.
     let (worker, runs) = by_header(&topic);
     transaction(500..503, true);
     worker.until_committed(&topic, &[23]).await.unwrap();
@@ -105,14 +106,14 @@ async fn added_partitions_are_read_from_their_start() {
     let more = NewPartitions::new(&topic.name, 4);
     topic.admin().unwrap().create_partitions([&more], &options()).await.unwrap();
     topic.partitions = 4;
-    // They get messages before the member knows of them.
+    // The new partitions get messages before the member knows of them.
     topic.produce(100..200).unwrap();
     worker.until_committed(&topic, &[35, 25, 25, 25]).await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of((0..10).chain(100..200)));
     worker.stop().await.unwrap();
 }
 
-/// The refresh is what finds added partitions.
+/// The metadata refresh is how the client discovers added partitions.
 #[test]
 fn metadata_is_refreshed_every_30_seconds_unless_the_user_sets_an_interval() {
     let settings = |field: &str, value: &str| {
@@ -149,7 +150,7 @@ async fn committed_offset_below_the_log_start_resets_to_the_start() {
     let (worker, runs) = by_header(&topic);
     worker.until_committed(&topic, &[100]).await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(50..100));
-    // And while it reads.
+    // Delete records again while the worker is running.
     delete_before(&topic, 100).await;
     topic.produce(100..110).unwrap();
     worker.until_committed(&topic, &[110]).await.unwrap();
@@ -157,7 +158,7 @@ async fn committed_offset_below_the_log_start_resets_to_the_start() {
     worker.stop().await.unwrap();
 }
 
-/// The new topic has more messages than the old one, so that an offset of the old one lies within it.
+/// The new topic is longer than the old one, so the old offset is valid in it.
 #[tokio::test]
 async fn topic_recreated_after_its_deletion_was_noticed_is_read_from_its_start() {
     let test = "topic_recreated_after_its_deletion_was_noticed_is_read_from_its_start";
@@ -166,7 +167,7 @@ async fn topic_recreated_after_its_deletion_was_noticed_is_read_from_its_start()
     let (worker, runs) = by_header(&topic);
     worker.until_committed(&topic, &[20]).await.unwrap();
     topic.admin().unwrap().delete_topics(&[&topic.name], &options()).await.unwrap();
-    until("a word of the client", || Ok(!worker.worker().health().read().ready)).await.unwrap();
+    until("the worker to notice the deletion", || Ok(!worker.worker().health().read().ready)).await.unwrap();
     println!("{:?}", worker.worker().health().read());
     topic.make(&[]).await.unwrap();
     topic.produce(1_000..1_050).unwrap();
@@ -231,22 +232,24 @@ async fn gzip_snappy_and_lz4_messages_are_consumed() {
     worker.stop().await.unwrap();
 }
 
-/// Beside one that is, and for longer than the client speaks of it.
-#[tokio::test]
-async fn missing_topic_is_reported_until_it_is_created() {
-    let test = "missing_topic_is_reported_until_it_is_created";
+/// Subscribes to an existing and a missing topic, and creates the missing one later.
+async fn create_missing_topic_later(test: &str, default_refresh: bool) {
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let missing = Topic::create(topic.brokers.clone(), test, 1, &[]).await.unwrap();
     missing.admin().unwrap().delete_topics(&[&missing.name], &options()).await.unwrap();
-    until("the end of the other topic", || Ok(missing.bounds(0).is_err())).await.unwrap();
+    until("the other topic to be deleted", || Ok(missing.bounds(0).is_err())).await.unwrap();
     topic.produce(0..10).unwrap();
-    let config = topic.config(topic.member()).topics([&missing.name]).build().unwrap();
+    let mut client = topic.member();
+    if default_refresh {
+        client.remove("topic.metadata.refresh.interval.ms");
+    }
+    let config = topic.config(client).topics([&missing.name]).build().unwrap();
     let identify = Identify::default().shared_across_origins();
     let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
     worker.until_committed(&topic, &[10]).await.unwrap();
     let message = worker.until_degraded(&missing.name).await.unwrap();
     println!("{message}");
-    // What works says nothing of what does not.
+    // Progress on the existing topic must not clear the issue.
     topic.produce(10..20).unwrap();
     worker.until_committed(&topic, &[20]).await.unwrap();
     worker.until_degraded(&missing.name).await.unwrap();
@@ -254,32 +257,19 @@ async fn missing_topic_is_reported_until_it_is_created() {
     missing.produce(1_000..1_010).unwrap();
     worker.until_healthy().await.unwrap();
     let all = ids_of((0..20).chain(1_000..1_010));
-    worker.until("the other topic", || Ok(runs.once()? == all)).await.unwrap();
+    worker.until("the other topic's messages", || Ok(runs.once()? == all)).await.unwrap();
     worker.stop().await.unwrap();
 }
 
-/// By itself the client would look again after five minutes.
+#[tokio::test]
+async fn missing_topic_is_reported_until_it_is_created() {
+    create_missing_topic_later("missing_topic_is_reported_until_it_is_created", false).await;
+}
+
+/// Without the short refresh interval of the other tests, the consumer's own metadata check finds the topic.
 #[tokio::test]
 async fn missing_topic_is_found_with_the_default_metadata_refresh() {
-    let test = "missing_topic_is_found_with_the_default_metadata_refresh";
-    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let missing = Topic::create(topic.brokers.clone(), test, 1, &[]).await.unwrap();
-    missing.admin().unwrap().delete_topics(&[&missing.name], &options()).await.unwrap();
-    until("the end of the other topic", || Ok(missing.bounds(0).is_err())).await.unwrap();
-    topic.produce(0..10).unwrap();
-    let mut client = topic.member();
-    client.remove("topic.metadata.refresh.interval.ms");
-    let config = topic.config(client).topics([&missing.name]).build().unwrap();
-    let identify = Identify::default().shared_across_origins();
-    let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
-    worker.until_degraded(&missing.name).await.unwrap();
-    worker.until_committed(&topic, &[10]).await.unwrap();
-    missing.make(&[]).await.unwrap();
-    missing.produce(1_000..1_010).unwrap();
-    worker.until_healthy().await.unwrap();
-    let all = ids_of((0..10).chain(1_000..1_010));
-    worker.until("the other topic", || Ok(runs.once()? == all)).await.unwrap();
-    worker.stop().await.unwrap();
+    create_missing_topic_later("missing_topic_is_found_with_the_default_metadata_refresh", true).await;
 }
 
 #[tokio::test]
@@ -297,7 +287,7 @@ async fn pattern_without_a_match_is_reported_until_a_topic_matches() {
     worker.stop().await.unwrap();
 }
 
-/// The letters' own topic has a name that the pattern likes.
+/// The name of the dead-letter topic matches the pattern too.
 #[tokio::test]
 async fn pattern_subscription_excludes_the_dead_letter_topic() {
     let test = "pattern_subscription_excludes_the_dead_letter_topic";
@@ -314,7 +304,7 @@ async fn pattern_subscription_excludes_the_dead_letter_topic() {
     assert_eq!(worker.stop().await.unwrap().received, 3);
 }
 
-/// They can't be left out here: another topic of letters is consumed by its name.
+/// The dead-letter topics can't be hidden from the pattern here, because another one is subscribed by name.
 #[tokio::test]
 async fn dead_letters_matched_by_a_pattern_are_not_dead_lettered_again() {
     let test = "dead_letters_matched_by_a_pattern_are_not_dead_lettered_again";

@@ -1,9 +1,9 @@
-//! zstd on the real broker. `kafka/tests/features.rs` has what happens without that feature.
+//! Consumes zstd batches from a real broker. `kafka/tests/features.rs` tests a build without the `zstd` feature.
 
 use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_worker::{Running, ids_of};
 
-/// Has the broker compress what comes from now on.
+/// Makes the broker compress new records of `topic` with `codec`.
 async fn compress(topic: &Topic, codec: &str) {
     use einmal_tests::kafka::options;
     use rdkafka::admin::{AlterConfig, ResourceSpecifier};

@@ -50,7 +50,12 @@ impl PartitionHealth {
     }
 
     /// Records from the statistics whether the client is a group member and which partitions are stalled.
-    pub(super) fn observe_statistics(&mut self, is_member: bool, stalled: Vec<StalledPartition>, now: Duration) {
+    pub(super) fn observe_statistics(
+        &mut self,
+        is_member: bool,
+        stalled: Vec<StalledPartition>,
+        now: Duration,
+    ) {
         let since =
             |partition: &Arc<TopicPartition>| self.stalled.get(partition).map_or(now, |(since, _)| *since);
         self.stalled = stalled.into_iter().map(|(tp, cause)| (tp.clone(), (since(&tp), cause))).collect();
@@ -68,7 +73,9 @@ impl PartitionHealth {
         let message = match (&self.reported, stalled().next()) {
             (None, None) => return self.health.clear(READING),
             (None, Some((first, (_, cause)))) => {
-                format!("no messages could be read from {names} for {STALL_TIMEOUT:?} or longer ({first}: {cause})")
+                format!(
+                    "no messages could be read from {names} for {STALL_TIMEOUT:?} or longer ({first}: {cause})"
+                )
             }
             (Some(reported), None) => reported.clone(),
             (Some(reported), Some(_)) => format!("{reported}; no messages are read from {names}"),
@@ -90,7 +97,10 @@ pub(crate) fn format_list(partitions: &[impl ToString]) -> String {
     }
 }
 
-pub(crate) fn partition_statistics<'a>(statistics: &'a Statistics, tp: &TopicPartition) -> Option<&'a Partition> {
+pub(crate) fn partition_statistics<'a>(
+    statistics: &'a Statistics,
+    tp: &TopicPartition,
+) -> Option<&'a Partition> {
     statistics.topics.get(&*tp.topic)?.partitions.get(&tp.partition)
 }
 
@@ -100,7 +110,8 @@ pub(crate) fn fetch_problem(
     tp: &TopicPartition,
     timeout: Duration,
 ) -> Option<&'static str> {
-    let Some(partition) = partition_statistics(statistics, tp).filter(|partition| partition.broker >= 0) else {
+    let Some(partition) = partition_statistics(statistics, tp).filter(|partition| partition.broker >= 0)
+    else {
         return Some("it has no leader");
     };
     let is_up = |broker: &&Broker| {

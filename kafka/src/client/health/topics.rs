@@ -54,7 +54,13 @@ struct MissingTopic {
 
 impl TopicHealth {
     pub(super) const fn new(health: HealthCell, subscription: Vec<String>) -> Self {
-        Self { health, subscription, missing: BTreeMap::new(), next_check: Duration::ZERO, last_checked: String::new() }
+        Self {
+            health,
+            subscription,
+            missing: BTreeMap::new(),
+            next_check: Duration::ZERO,
+            last_checked: String::new(),
+        }
     }
 
     /// Records a client error if it is about an unavailable topic, and returns whether it was.
@@ -145,7 +151,10 @@ mod tests {
 
     fn new() -> (HealthCell, TopicHealth) {
         let health = HealthCell::default();
-        (health.clone(), TopicHealth::new(health, ["typo", "late", "a", "b", "c", "d"].map(String::from).into()))
+        (
+            health.clone(),
+            TopicHealth::new(health, ["typo", "late", "a", "b", "c", "d"].map(String::from).into()),
+        )
     }
 
     fn miss(topics: &mut TopicHealth, topic: &str, now: Duration) {
