@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use crate::client::probe;
 use crate::offsets::NextOffset;
 
-/// Identifies a partition.
+/// Identifies a partition. As in Kafka's own clients, variables of this type are named `tp`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct TopicPartition {
     pub(crate) topic: Arc<str>,

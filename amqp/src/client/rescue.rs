@@ -185,8 +185,8 @@ impl Rescue {
                 queue = &*self.queue,
                 count,
                 "messages that were backed up near the delivery limit were not redelivered to this worker, and the \
-                 queue is empty. Unless another consumer received them, the broker has dropped them: redrive the dead \
-                 letters with the reason `{REASON}`"
+                 queue is empty. Unless another consumer received them, the broker has dropped them: redrive the \
+                 dead letters with the reason `{REASON}`"
             );
         }
     }

@@ -12,8 +12,8 @@ use crate::message::properties::Properties;
 use crate::message::stored::encode;
 use crate::message::{AmqpMessage, EXCHANGE, ORDER_HEADER, ROUTING_KEY, delivery};
 
-/// Returns the dead letter, and the scope of the queue that it came from. `order_key` is the default for a dead
-/// letter that names no ordering header.
+/// Returns the dead letter, and the scope of the queue that it came from. `order_key` is the default for a
+/// dead letter that names no ordering header.
 pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -> (Delivery, Option<Scope>) {
     let split = Properties::split(&raw.properties).map(|properties| properties.stable());
     let properties = split.clone().map(Properties::readable).unwrap_or_default();

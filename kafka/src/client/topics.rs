@@ -1,8 +1,8 @@
 //! The thread that compares topic settings with the worker's expectations. It also logs offset resets.
 //!
 //! It warns of three risks. A message that is redelivered after its outcome has expired runs again. A dead letter
-//! whose topic is missing, or has too low a size limit, leaves its message unsettled. A compacted topic deletes dead
-//! letters. These are only warnings, and a broker that does not return the settings blocks nothing.
+//! whose topic is missing, or has too low a size limit, leaves its message unsettled. A compacted topic deletes
+//! dead letters. These are only warnings, and a broker that does not return the settings blocks nothing.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -22,43 +22,47 @@ async fn only_settled_offsets_are_committed() {
 }
 
 async fn nothing_is_committed_if_nothing_is_settled(cluster: &Cluster) {
-    let mut member = cluster.start(cluster.config("g10"));
+    let mut member = cluster.start(cluster.config("unsettled"));
     let taken = member.take(21).await;
     assert_eq!(taken.iter().map(offset).collect::<Vec<_>>(), (0..21).collect::<Vec<_>>());
     drop(taken);
     member.close().await;
-    assert_eq!(cluster.committed("g10", 1).get(&0), None);
+    assert_eq!(cluster.committed("unsettled", 1).get(&0), None);
 
-    let mut member = cluster.start(cluster.config("g10"));
+    let mut member = cluster.start(cluster.config("unsettled"));
     assert_eq!(offset(&member.next().await), 0, "all messages must be redelivered");
     member.close().await;
 }
 
 async fn stalled_message_holds_back_the_offset(cluster: &Cluster) {
-    let mut member = cluster.start(cluster.config("g11"));
+    let mut member = cluster.start(cluster.config("stalled"));
     let mut taken = member.take(21).await;
     let stalled = taken.remove(10);
     taken.reverse();
     for incoming in taken {
         incoming.ack.settle();
     }
-    cluster.until_committed("g11", 10).await;
+    cluster.until_committed("stalled", 10).await;
     drop(stalled);
     member.close().await;
-    assert_eq!(cluster.committed("g11", 1).get(&0), Some(&10), "the commit must stop at the stalled message");
+    assert_eq!(
+        cluster.committed("stalled", 1).get(&0),
+        Some(&10),
+        "the commit must stop at the stalled message"
+    );
 
-    let mut member = cluster.start(cluster.config("g11"));
+    let mut member = cluster.start(cluster.config("stalled"));
     let again = member.take(11).await;
     assert_eq!(again.iter().map(offset).collect::<Vec<_>>(), (10..21).collect::<Vec<_>>());
     for incoming in again {
         incoming.ack.settle();
     }
     member.close().await;
-    assert_eq!(cluster.committed("g11", 1).get(&0), Some(&21));
+    assert_eq!(cluster.committed("stalled", 1).get(&0), Some(&21));
 }
 
 async fn deliveries_settled_during_a_revocation_are_committed(cluster: &Cluster) {
-    let mut member = cluster.start(cluster.config("g16"));
+    let mut member = cluster.start(cluster.config("revoked"));
     let mut taken = member.take(21).await;
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
     drop(member.source);
@@ -72,23 +76,27 @@ async fn deliveries_settled_during_a_revocation_are_committed(cluster: &Cluster)
     let (closed, ()) = tokio::join!(member.consumer.close(), end_what_runs);
     closed.unwrap();
     assert!(span.lost.is_cancelled(), "the assignment must end with the close");
-    assert_eq!(cluster.committed("g16", 1).get(&0), Some(&10));
+    assert_eq!(cluster.committed("revoked", 1).get(&0), Some(&10));
 }
 
 async fn close_commits_the_pending_offsets(cluster: &Cluster) {
     // With this interval, only the first commit and the one at shutdown happen.
-    let config = cluster.config("g17").commit_every(Duration::from_secs(60));
+    let config = cluster.config("closed").commit_every(Duration::from_secs(60));
     let mut member = cluster.start(config);
     let mut taken = member.take(21).await;
     taken.remove(0).ack.settle();
-    cluster.until_committed("g17", 1).await;
+    cluster.until_committed("closed", 1).await;
     member.consumer.stop_intake();
     for incoming in taken.drain(..14) {
         incoming.ack.settle();
     }
     drop(taken);
     member.close().await;
-    assert_eq!(cluster.committed("g17", 1).get(&0), Some(&15), "the close must commit all settled offsets");
+    assert_eq!(
+        cluster.committed("closed", 1).get(&0),
+        Some(&15),
+        "the close must commit all settled offsets"
+    );
 }
 
 /// A dropped client keeps polling and discards the messages that it gets. None of them may be committed.

@@ -12,15 +12,15 @@ use crate::support::{Cluster, TIMEOUT, offset, until};
 async fn failed_commits_are_retried_and_reported_until_one_succeeds() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
-    let mut member = cluster.start(cluster.config("g15").commit_trouble_after(Duration::from_secs(1)));
+    let mut member = cluster.start(cluster.config("retried").commit_failure_timeout(Duration::from_secs(1)));
     let mut taken = member.take(21).await;
 
     let failed = Resp::RD_KAFKA_RESP_ERR_OFFSET_METADATA_TOO_LARGE;
     cluster.mock.request_errors(Api::OffsetCommit, &[failed]);
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
-    cluster.until_committed("g15", 5).await;
+    cluster.until_committed("retried", 5).await;
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
-    cluster.until_committed("g15", 10).await;
+    cluster.until_committed("retried", 10).await;
 
     cluster.mock.request_errors(Api::OffsetCommit, &[failed; 20]);
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
@@ -28,12 +28,12 @@ async fn failed_commits_are_retried_and_reported_until_one_succeeds() {
     assert!(member.health.read().live, "failing commits must not be fatal");
     assert!(member.health.read().reasons[0].contains("no offset could be committed"));
     cluster.mock.clear_request_errors(Api::OffsetCommit);
-    cluster.until_committed("g15", 15).await;
+    cluster.until_committed("retried", 15).await;
     until("the consumer to become ready again", || member.health.read().ready).await;
 
     drop(taken);
     member.close().await;
-    assert_eq!(cluster.committed("g15", 1).get(&0), Some(&15));
+    assert_eq!(cluster.committed("retried", 1).get(&0), Some(&15));
 }
 
 /// More messages are settled after the failed commit, so the next commit has a higher offset.
@@ -41,7 +41,7 @@ async fn failed_commits_are_retried_and_reported_until_one_succeeds() {
 async fn failed_commit_is_not_resent_after_a_later_one() {
     let cluster = Cluster::new(1);
     cluster.produce(0, 0..21);
-    let mut member = cluster.start(cluster.config("later").commit_trouble_after(Duration::from_secs(1)));
+    let mut member = cluster.start(cluster.config("later").commit_failure_timeout(Duration::from_secs(1)));
     let mut taken = member.take(21).await;
     cluster.mock.request_errors(Api::OffsetCommit, &[Resp::RD_KAFKA_RESP_ERR_OFFSET_METADATA_TOO_LARGE; 20]);
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());

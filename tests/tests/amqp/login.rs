@@ -59,7 +59,7 @@ async fn fail_on_refusal_stops_only_the_first_login_and_a_new_password_is_used()
         let message = start(wrong).end().await.unwrap_err().to_string();
         assert!(
             message.contains(expected) && message.contains("check user") && !message.contains("hush"),
-            "{said}"
+            "{message}"
         );
     }
 

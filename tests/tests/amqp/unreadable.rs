@@ -128,14 +128,14 @@ async fn unparsable_message_stays_until_the_dead_letter_queue_exists() {
         Running::start(builder.build(MemoryStore::default(), Runs::default().counter()).unwrap())
     };
     let without = worker(None);
-    let message = without.until_trouble("can't read").await.unwrap();
-    assert!(message.contains("no dead-letter queue is configured"), "{said}");
+    let issue = without.until_trouble("can't read").await.unwrap();
+    assert!(issue.contains("no dead-letter queue is configured"), "{issue}");
     without.stop().await.unwrap();
 
     let dead_letters = format!("{}.elsewhere", queue.name);
     let running = worker(Some(DeadLetterQueue::Fixed(dead_letters.clone())));
-    let message = running.until_trouble("can't read").await.unwrap();
-    assert!(message.contains("no queue for"), "{message}");
+    let issue = running.until_trouble("can't read").await.unwrap();
+    assert!(issue.contains("no queue for"), "{issue}");
     // The worker must stay unready through the retries in this second.
     let ready = running.until("the worker to become ready", || Ok(running.worker().health().read().ready));
     assert!(

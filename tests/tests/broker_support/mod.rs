@@ -100,8 +100,8 @@ pub(crate) fn assert_each_id_ran_once(trial: &Trial, messages: usize) {
     assert!((0..messages).all(|number| runs.get(&id_of(number)) == Some(&1)), "each ID must run once");
 }
 
-/// Checks the dead letters that `arrived` after the three kills of [`kill_at`]. Each rejected message must have a dead
-/// letter with a stable ID, and neither its handler nor any effect may be repeated. `header` reads a header as text.
+/// Checks the dead letters that `arrived` after the three kills of [`kill_at`]. Each rejected message must have a
+/// dead letter with a stable ID, and neither its handler nor any effect may be repeated. `header` reads a header as text.
 pub(crate) fn check_dead_letters_after_kills<M>(
     trial: &Trial,
     point: Point,

@@ -43,7 +43,7 @@ async fn missing_acl_is_reported_until_it_is_granted() {
     // By now the issue also names the partition.
     let message =
         worker.until_degraded(&format!("no messages are read from {} [0]", denied.name)).await.unwrap();
-    assert!(message.contains("READ ACL on the topic"), "{said}");
+    assert!(message.contains("READ ACL on the topic"), "{message}");
     topic.open(address).unwrap();
     worker.until_healthy().await.unwrap();
     worker.until("the remaining messages", || Ok(runs.once()? == ids_of(0..30))).await.unwrap();

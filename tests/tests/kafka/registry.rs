@@ -53,7 +53,7 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
         (b"\0\0\0\0\x03\0\xff", "does not fit its schema 3"),
         (b"\0\0\0\0\x03\0\x10\x05", "no message id was found"),
         (b"\0\0\0\0\x09{}", "does not know its schema 9"),
-        (b"{}", "no prefix"),
+        (b"{}", "no schema registry prefix"),
     ];
     let producer: FutureProducer = topic.client().create().unwrap();
     for payload in good.into_iter().chain(bad.map(|(payload, _)| payload)).chain(good).map(Some).chain([None])

@@ -186,8 +186,8 @@ async fn missing_acl_and_unavailable_broker_are_reported_and_count_no_attempt() 
 async fn refused_login_is_reported_and_the_password_is_fetched_again() {
     let test = "refused_login_is_reported_and_the_password_is_fetched_again";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&asked);
+    let fetches = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&fetches);
     let password = einmal::Password::from_fn(move || {
         count.fetch_add(1, Ordering::SeqCst);
         async { Ok::<_, std::io::Error>("hush".to_owned()) }
@@ -199,8 +199,8 @@ async fn refused_login_is_reported_and_the_password_is_fetched_again() {
     let test_relay = TestRelay::start(builder.policy(single_attempt()).build().unwrap());
     test_relay.send(numbered(0..100, 100)).await;
     assert!(!test_relay.until_down("handshake with the broker failed").await.contains("hush"));
-    until("a second password fetch", || Ok(asked.load(Ordering::SeqCst) > 1)).await.unwrap();
-    assert!(asked.load(Ordering::SeqCst) < 100, "the password was fetched for each message");
+    until("a second password fetch", || Ok(fetches.load(Ordering::SeqCst) > 1)).await.unwrap();
+    assert!(fetches.load(Ordering::SeqCst) < 100, "the password was fetched for each message");
     assert_eq!(test_relay.sent(), 0);
 }
 
@@ -238,7 +238,7 @@ fn invalid_destination_setting_is_named_in_the_error() {
         ("sasl.passwort", "hush"),
     ] {
         let message = with(field, value, "t").build().unwrap_err().to_string();
-        assert!(message.contains(field) && !message.contains("hush"), "{said}");
+        assert!(message.contains(field) && !message.contains("hush"), "{message}");
     }
     assert!(with("acks", "all", "a b").build().unwrap_err().to_string().starts_with("topic must"));
     let too_short = DeliveryPolicy { time_limit: Duration::from_secs(1), ..single_attempt() };
