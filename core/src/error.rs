@@ -46,14 +46,14 @@ pub struct StoreError {
     at: Option<String>,
     source: Option<Arc<dyn Error + Send + Sync>>,
     /// Its message, or another error, says what to do.
-    is_cause: bool,
+    omits_advice: bool,
 }
 
 impl StoreError {
     /// An error that says, in one sentence, what happened.
     #[must_use]
     pub fn new(kind: StoreErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), at: None, source: None, is_cause: false }
+        Self { kind, message: message.into(), at: None, source: None, omits_advice: false }
     }
 
     /// With the key that it happened to.
@@ -74,7 +74,7 @@ impl StoreError {
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.source = Some(match source.into().downcast::<Self>() {
-            Ok(cause) => Arc::new(Self { is_cause: true, ..*cause }),
+            Ok(cause) => Arc::new(Self { omits_advice: true, ..*cause }),
             Err(source) => source.into(),
         });
         self
@@ -82,7 +82,7 @@ impl StoreError {
 
     /// Its message says what to do.
     pub(crate) const fn without_advice(mut self) -> Self {
-        self.is_cause = true;
+        self.omits_advice = true;
         self
     }
 
@@ -123,7 +123,7 @@ impl fmt::Display for StoreError {
         if let Some(at) = &self.at {
             write!(f, " (at {at})")?;
         }
-        if self.is_cause {
+        if self.omits_advice {
             return Ok(());
         }
         f.write_str(match self.kind {
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_to_do_is_said_once() {
+    fn advice_appears_only_on_the_outermost_error() {
         let disk = StoreError::new(StoreErrorKind::Unavailable, "the disk failed")
             .with_source(std::io::Error::other("no space left"));
         let store = StoreError::new(StoreErrorKind::Poisoned, "nothing is durable").with_source(disk);

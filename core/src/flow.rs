@@ -4,35 +4,36 @@
 //! |---|---|
 //! | 1. claim a batch; one message is a batch of one | `claim`, if there is `room` to send |
 //! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
-//! | 2. with one: run the handler | `attempt`; `batch` for many at once; `recover` around it; `late` for what is too old |
+//! | 2. with one: run the handler | `attempt`; `batch` for many at once; `recover` around it; `late_messages` for what is too old |
 //! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
 //! | 4. store it, with whatever else is done | `writer`; `background` once the delivery or caller is gone |
 //!
 //! `path` takes a message from its claim to the writer. Beneath the steps lie `lease` (a held claim), `isolation` (who
-//! runs alone), `observe` (the modes that obey no answer), `client` (calls of the store) and `activity` (progress, for
+//! runs alone), `modes` (the modes that obey no answer), `client` (calls of the store) and `activity` (progress, for
 //! stall detection).
 //!
 //! Here "settle" is what a broker is told. What the store is told is a "write".
 
-pub(crate) mod activity;
-mod answer;
 mod attempt;
 pub(crate) mod background;
 pub(crate) mod batch;
 pub(crate) mod claim;
-mod client;
 mod completion;
 mod dead_letters;
 pub(crate) mod disposition;
 mod failure;
+mod handle;
 mod isolation;
-mod late;
+mod late_messages;
 mod lease;
-mod observe;
-mod path;
+mod message;
+mod modes;
+mod observed;
 mod recover;
-mod room;
+mod renewal;
 mod span;
+mod store_client;
+mod unclaimed;
 pub(crate) mod writer;
 
 use std::sync::Arc;
@@ -42,20 +43,25 @@ use crate::handler::Recover;
 use crate::message::identify::Identifier;
 use crate::metric::Metric;
 use crate::mode::ModeSwitch;
-use crate::outbox::Open;
+use crate::outbox::OutboxMonitor;
 use crate::policy::Policy;
+use crate::store::local::origins::Tracker;
+use crate::store::queue::QueueName;
 
-pub(crate) use answer::repeat;
-pub(crate) use attempt::NotDone;
-pub(crate) use client::Client;
-pub(crate) use completion::Completion;
-pub(crate) use dead_letters::{Originals, Publisher};
+pub(crate) use attempt::AttemptError;
+pub(crate) use completion::{CommitResult, Completion};
+pub(crate) use dead_letters::{Originals, Publisher, Routes};
+pub(crate) use handle::{Caller, Handled, after_conflict, handle, identify};
 pub(crate) use isolation::RunPermit;
-pub(crate) use lease::{Lease, Leases};
-pub use observe::Observed;
-pub(crate) use observe::{Observer, SHORT_TIMEOUT, Seen, without_key};
-pub(crate) use path::{Caller, Handled, after_conflict, handle, identify};
+pub(crate) use lease::{Lease, Write, placeholder_claim};
+pub(crate) use message::Message;
+pub(crate) use modes::{SHORT_TIMEOUT, count_missing_key, without_key};
+pub use observed::Observed;
+pub(crate) use observed::Observer;
+pub(crate) use renewal::Leases;
 pub(crate) use span::Spans;
+pub(crate) use store_client::StoreClient;
+pub(crate) use unclaimed::settle_duplicate;
 
 /// What the steps work with. [`Settings`](crate::Settings) make it.
 #[derive(Debug)]
@@ -65,14 +71,15 @@ pub(crate) struct Flow {
     pub(crate) mode: ModeSwitch,
     pub(crate) retry_rejected: bool,
     pub(crate) identifier: Identifier,
-    /// All its deliveries come from the store.
-    pub(crate) of_jobs: bool,
+    /// The store's queue that holds this flow's dead letters, and its jobs or redriven messages.
+    pub(crate) queue: QueueName,
+    pub(crate) origins: Tracker,
     pub(crate) recover: Option<Recover>,
-    pub(crate) client: Client,
+    pub(crate) client: StoreClient,
     pub(crate) leases: Arc<Leases>,
     pub(crate) observer: Observer,
     pub(crate) dead_letters: Publisher,
-    pub(crate) outbox: Option<Arc<Open>>,
+    pub(crate) outbox: Option<Arc<OutboxMonitor>>,
     pub(crate) spans: Spans,
     pub(crate) runs: Metric,
     pub(crate) handler_seconds: Metric,
@@ -81,7 +88,7 @@ pub(crate) struct Flow {
 impl Flow {
     /// Whether anything depends on what became of a run that was cut off.
     fn recovers(&self) -> bool {
-        self.leases.keeps_open_effects
+        self.leases.tracks_interruptions
     }
 }
 

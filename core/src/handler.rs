@@ -3,7 +3,7 @@
 mod batch;
 mod context;
 mod effect;
-mod max_run;
+mod timer;
 mod recover;
 mod run;
 
@@ -21,12 +21,12 @@ use crate::unwind::caught;
 
 pub use batch::{Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx};
 pub use context::Context;
-pub(crate) use context::Held;
+pub(crate) use context::HeldClaim;
 pub(crate) use effect::Commit;
 pub use effect::Effect;
-pub(crate) use max_run::MaxRun;
+pub(crate) use timer::AttemptTimer;
 pub(crate) use recover::Recover;
-pub use recover::{OnLate, OnUnknown, Recovered};
+pub use recover::Recovered;
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
 
@@ -145,12 +145,12 @@ pub(crate) enum FailureKind {
 }
 
 impl Failure {
-    const fn of(kind: FailureKind) -> Self {
+    const fn from_kind(kind: FailureKind) -> Self {
         Self { kind, source: None }
     }
 
     /// An error of the handler's own calls to the store, in its transaction, that the message can't help.
-    pub(crate) fn of_store(&self) -> Option<&StoreError> {
+    pub(crate) fn store_error(&self) -> Option<&StoreError> {
         let error = self.source.as_ref()?.downcast_ref::<StoreError>();
         error.filter(|error| error.is_retryable() || error.is_fatal())
     }
@@ -171,26 +171,26 @@ impl Failure {
     /// Charged.
     #[must_use]
     pub const fn retry_after(delay: Duration) -> Self {
-        Self::of(FailureKind::Retry(Some(delay)))
+        Self::from_kind(FailureKind::Retry(Some(delay)))
     }
 
     /// Never to be tried again: the message becomes a dead letter with this reason (cut at 512 bytes).
     #[must_use]
     pub fn reject(reason: impl Into<String>) -> Self {
-        Self::of(FailureKind::Reject(reason.into()))
+        Self::from_kind(FailureKind::Reject(reason.into()))
     }
 
     /// To be put aside for a person to look at: a dead letter with the reason `parked`.
     #[must_use]
     pub fn park(reason: impl Into<String>) -> Self {
-        Self::of(FailureKind::Park(reason.into()))
+        Self::from_kind(FailureKind::Park(reason.into()))
     }
 
     /// Not to be handled here: the message is settled and the key released, so that a later delivery of it
     /// is handled anew.
     #[must_use]
     pub const fn ignore() -> Self {
-        Self::of(FailureKind::Ignore)
+        Self::from_kind(FailureKind::Ignore)
     }
 
     /// For an adapter: this process can't run it, and has done nothing. It waits for `delay`, uncharged. The caller sees to it
@@ -198,7 +198,7 @@ impl Failure {
     #[doc(hidden)]
     #[must_use]
     pub const fn postponed(delay: Duration) -> Self {
-        Self::of(FailureKind::Postpone(delay))
+        Self::from_kind(FailureKind::Postpone(delay))
     }
 
     /// The job was [asked to end](Context::cancel_requested), and leaves nothing behind. It is not tried again, and is no

@@ -10,13 +10,12 @@ use tokio_util::sync::CancellationToken;
 use crate::error::InvalidSetting;
 use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::{Disposition, Unsettled};
-use crate::flow::writer::Until;
-use crate::flow::{self, Flow, Handled, Observed, RunPermit};
+use crate::flow::writer::WaitLimit;
+use crate::flow::{self, Flow, Handled, Message, Observed, RunPermit};
 use crate::handler::{BatchHandler, BatchTxHandler, Batched, BatchedInTx, Handler, InTx, Run, TxHandler};
-use crate::message::Message;
 use crate::message::delivery::Delivery;
 use crate::settings::Settings;
-use crate::stop::Stop;
+use crate::cancellation::Stop;
 use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
 
@@ -49,7 +48,7 @@ impl<S: DedupStore> Idempotent<S> {
     /// # Errors
     /// When a setting does not fit the store.
     pub fn without_handler(store: S, settings: Settings) -> Result<Self, InvalidSetting> {
-        Self::of(Arc::new(store), (), settings)
+        Self::from_parts(Arc::new(store), (), settings)
     }
 }
 
@@ -59,7 +58,7 @@ impl<S: DedupStore, H: Handler> Idempotent<S, H> {
     /// # Errors
     /// When a setting does not fit the store.
     pub fn new(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        Self::of(Arc::new(store), handler, settings)
+        Self::from_parts(Arc::new(store), handler, settings)
     }
 }
 
@@ -70,7 +69,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Idempotent<S, InTx<S, H>> {
     /// When a setting does not fit the store.
     pub fn in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let store = Arc::new(store);
-        let this = Self::of(Arc::clone(&store), InTx { store, handler }, settings)?;
+        let this = Self::from_parts(Arc::clone(&store), InTx { store, handler }, settings)?;
         if this.flow.policy.shared_tx() > 1 {
             check_commits_many(this.store(), "shared_tx")?;
         }
@@ -85,7 +84,7 @@ impl<S: DedupStore, H: BatchHandler> Idempotent<S, Batched<H>> {
     /// # Errors
     /// When a setting does not fit the store.
     pub fn batch(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        Self::of(Arc::new(store), Batched(handler), settings)
+        Self::from_parts(Arc::new(store), Batched(handler), settings)
     }
 }
 
@@ -97,7 +96,7 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Idempotent<S, BatchedInTx<S, H
     pub fn batch_in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         check_commits_many(&store, "batch")?;
         let store = Arc::new(store);
-        Self::of(Arc::clone(&store), BatchedInTx(InTx { store, handler }), settings)
+        Self::from_parts(Arc::clone(&store), BatchedInTx(InTx { store, handler }), settings)
     }
 }
 
@@ -108,7 +107,7 @@ fn check_commits_many(store: &impl TransactionalStore, field: &'static str) -> R
 }
 
 impl<S: DedupStore, H> Idempotent<S, H> {
-    pub(crate) fn of(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
+    pub(crate) fn from_parts(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let flow = Arc::new(settings.flow(Arc::<S>::clone(&store))?);
         Ok(Self { flow, store, handler: Arc::new(handler) })
     }
@@ -144,13 +143,13 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
         if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
             return Disposition::Unsettled(unsettled);
         }
-        let Some(permit) = cancel.run_until_cancelled(RunPermit::among_others()).await else {
+        let Some(permit) = cancel.run_until_cancelled(RunPermit::shared()).await else {
             return Disposition::Unsettled(Unsettled::Cancelled);
         };
         let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
         match flow::handle(flow, &*self.handler, &message, claimed, stop, &mut ()).await {
             Handled::Done(completion) => {
-                let written = completion.write(flow, Until::Stopped(stop)).await;
+                let written = completion.write(flow, WaitLimit::Stopped(stop)).await;
                 written.map_or_else(Disposition::Unsettled, Disposition::Settle)
             }
             Handled::Decided(disposition) => disposition,

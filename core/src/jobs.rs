@@ -25,50 +25,34 @@
 //! # }
 //! ```
 
-// A `job` is stored here. The `source` of a `worker` takes it, and gives the flow a `ticket` with it. What is given up
-// becomes one of the `letters`, in the form of a `letter`.
 mod builder;
+mod dead_letters;
 mod job;
-mod letter;
-mod letters;
-mod source;
 mod status;
-mod ticket;
 mod worker;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use crate::claim::Fence;
-use crate::clock::{Clock, timeout};
-use crate::error::{StoreError, StoreErrorKind, no_answer};
+use crate::error::{StoreError, StoreErrorKind};
 use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::message::origin::Origin;
-use crate::names;
-use crate::origins::{Arrival, Tracker};
-use crate::outbox::{Bound, Message, Open};
+use crate::outbox::{FillLevel, Message, OutboxMonitor};
 use crate::store::local::User;
-use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName, QueueStore};
+use crate::store::local::origins::{Arrival, Tracker};
+use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName};
+use crate::store::timed::TimedStore;
 
 pub use builder::JobsBuilder;
+pub use dead_letters::DeadJob;
 pub use job::{Job, MAX_JOB};
-pub(crate) use job::{Stored, entry_id};
-pub(crate) use letter::{About, Kept, history};
-pub use letters::DeadJob;
-pub(crate) use source::{AT_ONCE, Feed, JobAck};
 pub use status::Status;
-pub(crate) use ticket::Ticket;
 pub use worker::{JobLetters, JobWorker, JobWorkerBuilder};
 
-/// The longest that the store is waited for.
-const CALL_MOST: Duration = Duration::from_secs(10);
 /// The most bytes in one write.
 const MAX_WRITE: usize = 2 * MAX_JOB;
-/// From this part of its bound on, a queue is said to fill up; and below which it has recovered.
-const ALARM: (f64, f64) = (0.5, 0.4);
 
 /// Why a job was not stored, or nothing is known of it.
 #[derive(Debug, thiserror::Error)]
@@ -109,13 +93,13 @@ pub struct Jobs {
 }
 
 struct Shared {
-    store: Arc<User>,
+    store: TimedStore,
+    /// The same store, with this process's key table and maintenance task.
+    local: Arc<User>,
     queue: QueueName,
-    clock: Arc<dyn Clock>,
-    bound: Bound,
-    /// Knows whether there is room, and wakes the worker.
-    room: Arc<Open>,
-    is_alarmed: AtomicBool,
+    /// Checks the queue's capacity, and wakes the worker when a job is stored.
+    monitor: Arc<OutboxMonitor>,
+    fill_level: FillLevel,
     /// With the position that names this queue as an origin.
     origins: Option<(Tracker, Position)>,
 }
@@ -153,7 +137,7 @@ impl Jobs {
             Enqueued::Known(open @ Status::Open { .. }) => {
                 Enqueued::Known(self.status(&id).await?.unwrap_or(open))
             }
-            answer => answer,
+            response => response,
         })
     }
 
@@ -174,9 +158,9 @@ impl Jobs {
             }
         };
         let requests = jobs.into_iter().map(request).collect::<Result<Vec<_>, _>>()?;
-        let enqueued = |answer| match answer {
+        let enqueued = |response| match response {
             AcceptAnswer::Accepted(_) => Enqueued::New,
-            AcceptAnswer::Known(record) => match (record.is_accepted(), Status::of(record.phase)) {
+            AcceptAnswer::Known(record) => match (record.is_accepted(), Status::from_phase(record.phase)) {
                 (false, Status::Open { .. }) => Enqueued::InProgress,
                 (_, status) => Enqueued::Known(status),
             },
@@ -194,9 +178,9 @@ impl Jobs {
     /// # Errors
     /// When its id can't be used.
     pub fn message(&self, job: Job) -> Result<Message, JobError> {
-        let (key, delay) = (self.key(&job.id)?, job.delay(&*self.shared.clock)?);
+        let (key, delay) = (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?);
         self.observe_origin(&job);
-        Ok(Message::of(self.name().to_owned(), job.content(&key), delay))
+        Ok(Message::from_content(self.name().to_owned(), job.content(&key), delay))
     }
 
     /// `job` as an entry, to be [attached](crate::TransactionalStore::attach) to a transaction. Its id is compared as that
@@ -226,7 +210,7 @@ impl Jobs {
 
     fn request(&self, job: Job) -> Result<AcceptRequest, JobError> {
         let (key, delay, fingerprint) =
-            (self.key(&job.id)?, job.delay(&*self.shared.clock)?, job.fingerprint());
+            (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?, job.fingerprint());
         self.observe_origin(&job);
         let entry = job::entry(&self.shared.queue, &key, &job.content(&key), delay)?;
         Ok(AcceptRequest { key, fingerprint, failed_in: None, entry })
@@ -234,33 +218,25 @@ impl Jobs {
 }
 
 impl Shared {
-    fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
-        self.store.queue().ok_or_else(crate::store::no_queue)
-    }
-
-    async fn call<T>(&self, call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
-        timeout(&*self.clock, CALL_MOST, call).await.unwrap_or_else(|| Err(no_answer(CALL_MOST)))
-    }
-
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
-        self.store.keep_tidy();
-        let room = self.room.check_room().await;
-        self.saw(self.room.waiting(&self.queue));
-        match room {
+        self.local.start_maintenance();
+        let monitor = self.monitor.check_capacity().await;
+        self.fill_level.update(&self.queue, self.monitor.waiting(&self.queue));
+        match monitor {
             Err(full) if full.kind() == StoreErrorKind::Full => {
-                return self.call(self.known(&requests, full)).await;
+                return self.store.call(self.known(&requests, full)).await;
             }
             other => other?,
         }
         let entries: Vec<_> = requests.iter().map(|request| request.entry.clone()).collect();
-        let answers = self.call(self.queue()?.accept(requests)).await?;
-        if answers.len() != entries.len() {
+        let responses = self.store.call(self.store.queue_store()?.accept(requests)).await?;
+        if responses.len() != entries.len() {
             return Err(crate::store::missing_answer());
         }
         let stored =
-            entries.iter().zip(&answers).filter(|(_, answer)| matches!(answer, AcceptAnswer::Accepted(_)));
-        stored.for_each(|(entry, _)| self.room.stored(std::slice::from_ref(entry)));
-        Ok(answers)
+            entries.iter().zip(&responses).filter(|(_, response)| matches!(response, AcceptAnswer::Accepted(_)));
+        stored.for_each(|(entry, _)| self.monitor.stored(std::slice::from_ref(entry)));
+        Ok(responses)
     }
 
     /// The answers of requests that would store nothing; `full` if one of them would.
@@ -269,34 +245,15 @@ impl Shared {
         requests: &[AcceptRequest],
         full: StoreError,
     ) -> Result<Vec<AcceptAnswer>, StoreError> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for request in requests {
             let Some(record) = self.store.get(&request.key).await? else { return Err(full) };
             // The store has judged by its own time that it has not expired.
             match queue::accept(Some(&record), request, record.first_at, Fence::default()).1 {
                 AcceptAnswer::Accepted(_) => return Err(full),
-                answer => answers.push(answer),
+                response => responses.push(response),
             }
         }
-        Ok(answers)
-    }
-
-    /// Says in time that the queue fills up. Not in the health: a server that is taken out of service accepts nothing.
-    #[allow(clippy::cast_precision_loss, reason = "it is a ratio")]
-    fn saw(&self, (waiting, bytes): (u64, u64)) {
-        let filled =
-            (waiting as f64 / self.bound.messages as f64).max(bytes as f64 / self.bound.bytes as f64);
-        metrics::gauge!(names::QUEUE_FILLED, "destination" => self.queue.label()).set(filled);
-        if filled < ALARM.1 {
-            self.is_alarmed.store(false, Ordering::Relaxed);
-        } else if filled >= ALARM.0 && !self.is_alarmed.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                queue = self.queue.as_str(),
-                waiting,
-                bytes,
-                bound = ?self.bound,
-                "the queue is half full, and will refuse work when it is full: run more handlers, or raise its bound"
-            );
-        }
+        Ok(responses)
     }
 }

@@ -75,43 +75,45 @@
 //! | `sled` | yes | the embedded store on sled |
 //! | `fjall` | no | the embedded store on fjall |
 
-// A message goes through these in their order. ARCHITECTURE.md has the map.
-mod message;
+// The modules by layer, lowest first. A module may only use its own layer and those before it; see ARCHITECTURE.md.
 
-pub mod claim;
-pub mod store;
-
-mod flow;
-pub mod worker;
-
-// What its handler sends goes through these.
-pub mod outbox;
-pub mod relay;
-
-// Work that is stored first comes by this.
-pub mod jobs;
-
-// What was given up comes back by this.
-pub mod operator;
-
-// What users write and set.
-pub mod connect;
-mod dead_letter;
-mod handler;
-mod idempotent;
-mod mode;
-mod policy;
-mod settings;
-
-// What all of them use.
+// Base
+mod activity;
+mod cancellation;
 mod clock;
 mod error;
+mod health;
 mod metric;
 pub mod names;
-mod origins;
+
+// Model
+pub mod claim;
+pub mod connect;
+mod dead_letter;
+mod message;
+mod mode;
 mod outcome;
-mod stop;
+mod policy;
 mod unwind;
+
+// Storage
+pub mod store;
+
+// Processing
+mod flow;
+mod handler;
+mod idempotent;
+pub mod outbox;
+mod queue_format;
+mod settings;
+
+// Operations
+pub mod operator;
+
+// Runtime
+pub mod jobs;
+pub mod relay;
+pub mod worker;
 
 /// For adapters: how Einmal reads a payload as JSON.
 #[doc(hidden)]
@@ -128,7 +130,7 @@ pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
 pub use handler::{
     Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
-    OnLate, OnUnknown, Recovered, Reply, Run, TxHandler,
+    Recovered, Reply, Run, TxHandler,
 };
 pub use idempotent::{Answer, Idempotent, RunError};
 pub use message::delivery::{Delivery, Header, KeptOriginal, Position};
@@ -140,7 +142,7 @@ pub use message::identify::{
 pub use message::origin::Origin;
 pub use mode::{Mode, ModeSwitch};
 pub use outcome::{FailReason, Failed, MAX_REASON_LEN, Outcome, StoredResult};
-pub use policy::{Backoff, Policy, PolicyBuilder};
+pub use policy::{Backoff, OnLate, OnUnknown, Policy, PolicyBuilder};
 pub use settings::Settings;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub use store::embedded::{Durability, Exported, Imported, Incomplete, Reset, Verified};

@@ -45,6 +45,19 @@ impl Mode {
     }
 }
 
+/// The two questions that code outside `flow::modes` may ask about a mode.
+impl Mode {
+    /// Returns whether the store's responses decide what runs and what is settled.
+    pub(crate) const fn is_enforced(self) -> bool {
+        matches!(self, Self::Enforce)
+    }
+
+    /// Returns whether the store is called at all.
+    pub(crate) const fn uses_store(self) -> bool {
+        !matches!(self, Self::Off)
+    }
+}
+
 impl fmt::Display for Mode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())

@@ -21,17 +21,17 @@
 //! [can't be seen](is_unseen).
 
 // `overview`, `workers`, `keys` and `letters` look. A `selection` of letters goes to `redrive` or `archive`. `collect` brings
-// letters from a broker, and `audit` says who did what. What has to be remembered for all that is in `tables` and `marks`.
+// letters from a broker, and `audit` says who did what. What has to be remembered for all that is in `tables` and `markers`.
 mod archive;
 mod audit;
 mod collect;
 mod keys;
-mod letters;
-mod marks;
+mod dead_letters;
+mod markers;
 mod overview;
 pub(crate) mod redrive;
 mod selection;
-pub(crate) mod tables;
+
 mod text;
 pub(crate) mod workers;
 
@@ -39,26 +39,24 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::{Clock, SystemClock, Timestamp, timeout};
-use crate::error::{InvalidSetting, StoreError, no_answer};
+use crate::clock::{Clock, SystemClock, Timestamp};
+use crate::error::{InvalidSetting, StoreError};
 use crate::store::DedupStore;
 use crate::store::queue::QueueStore;
+use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
 pub use audit::{Actor, AuditEntry};
-pub(crate) use collect::FOREIGN;
 pub use collect::{Collected, Reading};
 pub use keys::{Decided, Decision, Key, KeyHistory, KeyPage};
-pub use letters::{Group, Letter, LetterKind};
+pub use dead_letters::{Group, Letter, LetterKind};
 pub use overview::{Overview, Queue};
 pub use redrive::{Preview, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started};
 pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use text::is_unseen;
 pub use workers::Report;
 
-/// The longest that the store is waited for.
-const CALL_MOST: Duration = Duration::from_secs(30);
 /// So many calls for single keys and letters are under way at once.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 
 /// Why an operator's call did nothing, or not all.
 #[derive(Debug, thiserror::Error)]
@@ -79,8 +77,7 @@ type Result<T, E = OperatorError> = std::result::Result<T, E>;
 /// Each call fails when the store does, or takes more than 30 seconds for one of its steps.
 #[derive(Clone)]
 pub struct Operator {
-    store: Arc<dyn DedupStore>,
-    clock: Arc<dyn Clock>,
+    pub(crate) store: TimedStore,
 }
 
 impl fmt::Debug for Operator {
@@ -92,23 +89,24 @@ impl fmt::Debug for Operator {
 impl Operator {
     /// Of `store`. An embedded store is opened once: give a clone of it.
     pub fn new(store: impl DedupStore) -> Self {
-        Self::of(Arc::new(store), Arc::new(SystemClock))
+        Self::from_parts(Arc::new(store), Arc::new(SystemClock))
     }
 
-    pub(crate) fn of(store: Arc<dyn DedupStore>, clock: Arc<dyn Clock>) -> Self {
-        Self { store, clock }
+    pub(crate) fn from_parts(store: Arc<dyn DedupStore>, clock: Arc<dyn Clock>) -> Self {
+        Self { store: TimedStore::new(store, clock, ADMIN_TIMEOUT) }
     }
 
     /// With another source of time.
     #[must_use]
-    pub fn with_clock(self, clock: Arc<dyn Clock>) -> Self {
-        Self { clock, ..self }
+    pub fn with_clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.store.clock = clock;
+        self
     }
 
     /// This machine's time: what the times of letters, redrives and the audit log are compared with.
     #[must_use]
     pub fn now(&self) -> Timestamp {
-        self.clock.wall()
+        self.store.clock.wall()
     }
 
     /// Whether the store has a queue. Without one it keeps no letters, reports or audit log.
@@ -117,15 +115,15 @@ impl Operator {
         self.store.queue().is_some()
     }
 
-    pub(crate) fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
-        self.store.queue().ok_or_else(crate::store::no_queue)
+    fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
+        self.store.queue_store()
     }
 
-    pub(crate) async fn call<T>(
+    async fn call<T>(
         &self,
         call: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        timeout(&*self.clock, CALL_MOST, call).await.unwrap_or_else(|| Err(no_answer(CALL_MOST)))
+        self.store.call(call).await
     }
 
     fn ago(&self, age: Duration) -> Timestamp {
@@ -140,5 +138,5 @@ where
     F: Future<Output = Result<T, StoreError>>,
 {
     use futures_util::{StreamExt, TryStreamExt};
-    futures_util::stream::iter(calls).buffered(AT_ONCE).try_collect().await
+    futures_util::stream::iter(calls).buffered(CONCURRENCY).try_collect().await
 }

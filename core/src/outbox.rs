@@ -15,16 +15,18 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod fill_level;
 mod message;
-mod open;
+mod monitor;
 mod sender;
 
 use std::fmt;
 use std::sync::Arc;
 
+pub(crate) use fill_level::FillLevel;
 pub(crate) use message::Content;
 pub use message::Message;
-pub(crate) use open::Open;
+pub(crate) use monitor::OutboxMonitor;
 pub(crate) use sender::MAX_DELAY;
 pub use sender::{SendError, Sender};
 

@@ -6,7 +6,6 @@ use rand::RngExt;
 
 use crate::claim::Rules;
 use crate::error::{InvalidSetting, within};
-use crate::handler::{OnLate, OnUnknown};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -45,6 +44,29 @@ impl Backoff {
     pub fn delay(&self, failures: u32) -> Duration {
         self.ceiling(failures).mul_f64(rand::rng().random::<f64>())
     }
+}
+
+/// What to do when a run was interrupted and it is unknown whether its effect has happened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnUnknown {
+    /// Run the handler again. This is the default.
+    #[default]
+    RunAgain,
+    /// Dead-letter the message with the reason `parked`. The detail is "interrupted: outcome unknown", or that of a [late](OnLate::DeadLetter) message.
+    Park,
+}
+
+/// What to do with a late message, which was sent more than one retention period before its first claim. Such a
+/// message may have been handled already, and its outcome may have expired.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnLate {
+    /// Run the handler. This is the default.
+    #[default]
+    Run,
+    /// Dead-letter the message with the reason `parked` and the detail "late: older than the retention".
+    DeadLetter,
+    /// Call [`recover`](crate::Settings::recover) before each attempt. That function must be set.
+    Recover,
 }
 
 /// Times and limits of an idempotent handler.
@@ -251,19 +273,19 @@ impl PolicyBuilder {
         self
     }
 
-    /// A [batch handler](crate::BatchHandler) gets up to `most` messages (1 to 10,000), or those that came within `wait` of
+    /// A [batch handler](crate::BatchHandler) gets up to `max` messages (1 to 10,000), or those that came within `wait` of
     /// the first (up to 1 min). By default 100 and 10 ms.
-    pub const fn batch(mut self, most: usize, wait: Duration) -> Self {
-        self.0.batch = (most, wait);
+    pub const fn batch(mut self, max: usize, wait: Duration) -> Self {
+        self.0.batch = (max, wait);
         self
     }
 
-    /// Up to `most` messages that are ready at the same moment share a transaction. 1 to 32; the default, 1, shares none.
+    /// Up to `max` messages that are ready at the same moment share a transaction. 1 to 32; the default, 1, shares none.
     ///
     /// It is for a [`TxHandler`](crate::TxHandler) that returns within milliseconds. What it does outside the transaction
     /// can repeat for all of them. Its locks, and what it sets for the transaction, reach the next message.
-    pub const fn shared_tx(mut self, most: usize) -> Self {
-        self.0.shared_tx = most;
+    pub const fn shared_tx(mut self, max: usize) -> Self {
+        self.0.shared_tx = max;
         self
     }
 
@@ -344,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scenario_2_a_lease_of_zero_or_beyond_the_maximum_is_an_error() {
+    fn lease_outside_its_limits_is_rejected() {
         let lease = |lease| Policy::builder().lease(lease).build().map(|policy| policy.rules().lease);
         let error = lease(Duration::ZERO).unwrap_err();
         assert_eq!(error.to_string(), "lease must lie between 1s and 43200s, not 0ns");
@@ -354,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bound_names_its_field() {
+    fn invalid_setting_error_names_the_field() {
         let field = |builder: PolicyBuilder| builder.build().unwrap_err().field();
         assert_eq!(field(Policy::builder().retention(Duration::ZERO)), "retention");
         assert_eq!(field(Policy::builder().max_failures(0)), "max_failures");
@@ -369,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_grow_to_their_ceiling_and_are_spread() {
+    fn backoff_grows_to_its_ceiling_with_jitter() {
         let backoff = Backoff::default();
         assert_eq!(backoff.ceiling(1), SECOND);
         assert_eq!(backoff.ceiling(4), 8 * SECOND);

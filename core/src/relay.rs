@@ -57,7 +57,7 @@ use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::User;
 use crate::store::queue::{Holding, QueueName, QueueStore};
-use crate::worker::{HealthCell, HealthGauges};
+use crate::health::{HealthCell, HealthGauges};
 pub use destination::{Blame, DeliveryPolicy, Destination, Outgoing, Undelivered};
 use summary::Counters;
 pub use summary::Summary;
@@ -196,7 +196,7 @@ impl RelayContext {
                 Arc::clone(&self.clock),
                 ModeSwitch::default(),
             );
-            user.keep_tidy();
+            user.start_maintenance();
             user
         })
     }

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
-use crate::flow::activity::Activity;
-use crate::flow::{Client, Flow, Leases, Observer, Originals, Publisher, Spans};
-use crate::handler::{Context, Failure, OnLate, OnUnknown, Recover, Recovered};
+use crate::activity::Activity;
+use crate::flow::{Flow, Leases, Observer, Originals, Publisher, Routes, Spans, StoreClient};
+use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
 use crate::message::id::Scope;
 use crate::message::identify::{Identifier, Identify, Tombstones};
 use crate::metric::Metric;
-use crate::mode::{Mode, ModeSwitch};
+use crate::mode::ModeSwitch;
 use crate::names;
-use crate::operator::tables::of_consumer;
-use crate::origins::Tracker;
-use crate::outbox::{Open, Outbox};
-use crate::policy::Policy;
+use crate::store::system_tables::consumer_queue;
+use crate::store::local::origins::Tracker;
+use crate::outbox::{OutboxMonitor, Outbox};
+use crate::policy::{OnLate, OnUnknown, Policy};
 use crate::store::DedupStore;
 use crate::store::local::User;
 use crate::store::queue::QueueName;
@@ -37,10 +37,10 @@ pub struct Settings {
     outbox: Option<Outbox>,
     recover: Option<Recover>,
     retry_rejected: bool,
-    keeps_letters: bool,
+    stores_dead_letters: bool,
     originals: Originals,
     /// The queue of its jobs.
-    of_jobs: Option<QueueName>,
+    job_queue: Option<QueueName>,
     spans: Spans,
     mode: ModeSwitch,
 }
@@ -59,9 +59,9 @@ impl Default for Settings {
             outbox: None,
             recover: None,
             retry_rejected: false,
-            keeps_letters: false,
+            stores_dead_letters: false,
             originals: Originals::default(),
-            of_jobs: None,
+            job_queue: None,
             spans: Spans::default(),
             mode: ModeSwitch::default(),
         }
@@ -114,7 +114,7 @@ impl Settings {
     /// Keeps each dead letter in the store too, with its payload, where [operators](crate::operator) find it. Without
     /// another [destination](Self::dead_letters), only there. The store must have a queue.
     pub const fn keep_letters(mut self) -> Self {
-        self.keeps_letters = true;
+        self.stores_dead_letters = true;
         self
     }
 
@@ -125,7 +125,7 @@ impl Settings {
         keep: fn(Delivery) -> Delivery,
         restore: fn(Delivery) -> Delivery,
     ) -> Self {
-        self.originals = Originals { keep, restore };
+        self.originals = Originals { to_stored: keep, restore };
         self
     }
 
@@ -152,9 +152,9 @@ impl Settings {
     }
 
     /// For the worker of the jobs in `queue`. If they send more of them, it must not stop because that is full.
-    pub(crate) fn of_jobs(mut self, queue: &QueueName) -> Self {
+    pub(crate) fn for_jobs(mut self, queue: &QueueName) -> Self {
         self.outbox = self.outbox.map(|outbox| outbox.without_bound_of(queue.as_str()));
-        self.of_jobs = Some(queue.clone());
+        self.job_queue = Some(queue.clone());
         self
     }
 
@@ -182,7 +182,7 @@ impl Settings {
     /// `span.metadata()` tells which one it is. A span that no subscriber wants is not shown. A hook that panics
     /// is logged, and the message goes on.
     pub fn on_span(mut self, hook: impl Fn(&tracing::Span, &Delivery) + Send + Sync + 'static) -> Self {
-        self.spans = Spans::shown_to(hook);
+        self.spans = Spans::with_hook(hook);
         self
     }
 
@@ -214,20 +214,23 @@ impl Settings {
             return Err(InvalidSetting::new("scope", "must be set: it says who must not repeat the work"));
         };
         let mode = self.mode.get();
-        if mode != Mode::Enforce {
+        if !mode.is_enforced() {
             tracing::warn!(%scope, %mode, "in this mode repeats are run");
         }
-        if self.keeps_letters {
+        if self.stores_dead_letters {
             crate::store::queue_of(&*store, "keep_letters")?;
         }
-        let (of_jobs, queue) = (self.of_jobs.is_some(), self.of_jobs.unwrap_or_else(|| of_consumer(&scope)));
+        let (queue, routes) = match self.job_queue {
+            Some(queue) => (queue, Routes::for_jobs(self.dead_letters, self.stores_dead_letters)),
+            None => (consumer_queue(&scope), Routes::for_consumer(self.dead_letters, self.stores_dead_letters)),
+        };
         let scope_label: Arc<str> = scope.to_string().into();
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
-        let open = |outbox| Open::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
+        let open = |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
         let outbox = self.outbox.map(open).transpose()?;
         let store = User::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
-        let client = Client { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };
+        let client = StoreClient { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };
         let Self { identify, fingerprint, tombstones, .. } = self;
         let (retention, is_shared) = (self.policy.rules().retention, identify.is_shared_across_origins());
         let origins = Tracker::new(
@@ -244,22 +247,14 @@ impl Settings {
             policy: self.policy,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
-            identifier: Identifier {
-                scope,
-                identify,
-                fingerprint,
-                tombstones,
-                queue,
-                origins,
-                clock,
-                warn_from,
-            },
-            of_jobs,
+            identifier: Identifier { scope, identify, fingerprint, tombstones, clock, warn_from },
+            queue,
+            origins,
             recover: self.recover,
             leases: Leases::new(client.clone(), recovers),
             client,
             observer: Observer::new(&scope_label),
-            dead_letters: Publisher::new(self.dead_letters, self.keeps_letters, self.originals),
+            dead_letters: Publisher::new(routes, self.originals),
             outbox,
             spans: self.spans,
             runs: Metric::new(names::RUNS, &scope_label),

@@ -17,10 +17,13 @@ pub(crate) mod local;
 pub mod memory;
 mod pagination;
 pub mod queue;
+pub(crate) mod queued_entry;
 mod record_query;
 #[cfg(feature = "sled")]
 pub mod sled;
+pub(crate) mod system_tables;
 mod time;
+pub(crate) mod timed;
 pub mod transactional;
 
 use std::fmt;

@@ -9,16 +9,16 @@ mod backups;
 mod budget;
 mod builder;
 mod erased;
-mod health;
+pub(crate) mod queue_source;
 mod housekeeping;
 mod intake;
-mod item;
+mod in_flight;
 mod lane;
-mod lanes;
+mod ordering;
 mod member;
-mod operators;
+mod operator_agent;
 mod pipeline;
-mod queues;
+mod task_queues;
 pub mod quota;
 mod source;
 mod summary;
@@ -32,11 +32,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
-use self::erased::AnySource;
+use self::erased::{AnySource, Arrived}; use tokio::sync::mpsc::{Receiver, Sender};
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
 use crate::flow::Flow;
@@ -44,19 +44,19 @@ use crate::flow::disposition::Unsettled;
 use crate::handler::Run;
 use crate::idempotent::Idempotent;
 use crate::mode::Mode;
-use crate::stop::Signal;
+use crate::health::HealthGauges;
+use crate::cancellation::Signal;
 use crate::store::DedupStore;
 use crate::store::local::User;
 use budget::Budget;
-use operators::Operators;
+use operator_agent::OperatorAgent;
 use summary::Counters;
 use tasks::Tasks;
 
 pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
-pub(crate) use health::HealthGauges;
-pub use health::{Health, HealthCell};
-pub use lanes::Lanes;
+pub use crate::health::{Health, HealthCell};
+pub use ordering::Lanes;
 pub use member::Member;
 pub use source::{Ack, Assignment, Incoming, Source};
 pub use summary::Summary;
@@ -139,6 +139,8 @@ struct Shared {
     budget: Arc<Budget>,
     slots: Arc<Semaphore>,
     /// How many slots there are.
+    /// The handler's batch size and linger time; `None` if it takes one message at a time.
+    batch: Option<(usize, Duration)>,
     handlers: usize,
     counters: Counters,
     health: HealthCell,
@@ -153,7 +155,7 @@ struct Shared {
 impl Shared {
     /// How many messages run as one in `mode`, and how long they are waited for; `None` when each runs by itself.
     fn batch(&self, mode: Mode) -> Option<(usize, Duration)> {
-        self.handler.batch(&self.flow.policy).filter(|_| mode == Mode::Enforce)
+        self.batch.filter(|_| mode.is_enforced())
     }
 
     fn fail(&self, unsettled: Unsettled) {
@@ -184,6 +186,7 @@ impl Worker {
         let (flow, health) = (Arc::clone(&idempotent.flow), HealthCell::default());
         health.include(flow.client.store.health());
         let shared = Shared {
+            batch: idempotent.handler.batch(&flow.policy),
             handler: Arc::<H>::clone(&idempotent.handler),
             budget: Arc::new(Budget::new(limits, health.clone())),
             slots: Arc::new(Semaphore::new(limits.handlers)),
@@ -243,37 +246,50 @@ impl Worker {
         mut source: S,
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
-        self.run_boxed(&mut source, shutdown).await
+        let (sender, redriven) = queue_source::channel();
+        self.run_boxed(&mut source, Some((sender, redriven)), shutdown).await
     }
+
+/// Like [`run`](Self::run), for a source that reads the worker's own queue. Redriven messages arrive through that
+/// source too.
+pub(crate) async fn run_queue(
+    &self,
+    mut source: Receiver<Arrived>,
+    shutdown: CancellationToken,
+) -> Result<Summary, WorkerError> {
+    self.run_boxed(&mut source, None, shutdown).await
+}
 
     /// An `async fn` is compiled where it is awaited.
     fn run_boxed<'a>(
         &'a self,
         source: &'a mut dyn AnySource,
+        redrives: Option<(Sender<Arrived>, Receiver<Arrived>)>,
         shutdown: CancellationToken,
     ) -> BoxFuture<'a, Result<Summary, WorkerError>> {
-        Box::pin(self.work(source, shutdown))
+        Box::pin(self.work(source, redrives, shutdown))
     }
 
     async fn work(
         &self,
         source: &mut dyn AnySource,
+        redrives: Option<(Sender<Arrived>, Receiver<Arrived>)>,
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
         let (shared, tasks) = (&self.shared, Tasks::new());
-        let (operators, (give_back, redriven)) =
-            (Operators::new(shared), mpsc::channel(crate::jobs::AT_ONCE));
+        let (sender, redriven) = redrives.unzip();
+        let agent = OperatorAgent::new(shared, sender);
         tokio::select! {
             biased;
             () = shutdown.cancelled() => shared.closing.raise(),
             () = tasks.panicked() => shared.closing.raise(),
             () = shared.closing.raised() => {}
-            () = housekeeping::keep_house(shared) => {}
-            () = operators.serve(give_back) => {}
-            () = intake::take_in(shared, source, redriven, self.config.lanes, tasks.spawner()) => {}
+            () = housekeeping::run_housekeeping(shared) => {}
+            () = agent.serve() => {}
+            () = intake::run_intake(shared, source, redriven, self.config.lanes, tasks.spawner()) => {}
         }
-        let (panicked, ()) = tokio::join!(self.drain(&tasks, &shutdown), Box::pin(operators.leave()));
-        if timeout(&*shared.flow.clock, GIVE_BACK, tasks.shutdown()).await.is_none() {
+        let (panicked, ()) = tokio::join!(self.drain(&tasks, &shutdown), Box::pin(agent.leave()));
+        if timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
         }
         if let outcomes @ 1.. = shared.flow.client.store.writes().backlog_len() {
@@ -296,7 +312,7 @@ impl Worker {
                 () = shutdown.cancelled() => shared.closing.raise(),
                 () = shared.closing.raised() => {}
                 // The source has ended, and its deliveries are still being processed.
-                () = housekeeping::keep_house(shared) => {}
+                () = housekeeping::run_housekeeping(shared) => {}
             }
             shared.flow.clock.sleep(self.config.drain).await;
         };
@@ -316,7 +332,7 @@ impl Worker {
         };
         tracing::warn!(running = over, "the time to drain is over; what still runs is cancelled");
         shared.cancelled.raise();
-        timeout(&*shared.flow.clock, GIVE_BACK, tasks.join()).await.flatten()
+        timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.join()).await.flatten()
     }
 
     fn end(&self, panicked: Option<JoinError>) -> Result<Summary, WorkerError> {
@@ -332,4 +348,4 @@ impl Worker {
 }
 
 /// How long cancelled handlers may take to give their claims back.
-const GIVE_BACK: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);

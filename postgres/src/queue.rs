@@ -330,7 +330,7 @@ impl QueueStore for PostgresStore {
         };
         let mut all = rows.iter().map(counts).collect::<Option<Vec<_>>>().ok_or_else(unexpected_response)?;
         all.sort_unstable_by(|one, other| one.queue.cmp(&other.queue));
-        Ok(Counts::without_origins(all))
+        Ok(Counts::without_internal(all))
     }
 
     async fn list(

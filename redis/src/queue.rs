@@ -278,7 +278,7 @@ impl QueueStore for RedisStore {
     }
 
     async fn look(&self) -> StoreResult<Vec<Counts>> {
-        self.run_script(&STATS, Vec::new(), false, ReplyReader::all_counts).await.map(Counts::without_origins)
+        self.run_script(&STATS, Vec::new(), false, ReplyReader::all_counts).await.map(Counts::without_internal)
     }
 
     async fn list(

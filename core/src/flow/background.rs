@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use super::disposition::Unsettled;
-use super::writer::{Entry, Until, Writer};
-use super::{Completion, Flow, Lease, Order};
+use super::writer::{Entry, WaitLimit, Writer};
+use super::{Completion, Flow, Lease, Order, Write};
 use crate::claim::Verb;
 use crate::store::local::writes::InBacklog;
 use crate::store::queue::Attached;
@@ -33,22 +33,22 @@ impl Entry for Counted {
         }
     }
 
-    fn verb(&self) -> Verb {
+    fn write(&self) -> Write {
         match &self.finished {
-            Finished::Completion(completion) => completion.verb(),
-            Finished::Failure(_, verb) => verb.clone(),
+            Finished::Completion(completion) => completion.verb().into(),
+            Finished::Failure(_, verb) => verb.clone().into(),
         }
     }
 
     fn attached(&self) -> Option<Attached> {
         match &self.finished {
             Finished::Completion(completion) => completion.attached(),
-            Finished::Failure(lease, verb) => lease.attached(verb, None),
+            Finished::Failure(lease, _) => lease.attached(&self.write(), None),
         }
     }
 
-    fn until(&self) -> Until<'_> {
-        Until::Stored
+    fn until(&self) -> WaitLimit<'_> {
+        WaitLimit::Stored
     }
 }
 
@@ -90,7 +90,7 @@ async fn write_all(flow: Arc<Flow>, order: Order, outcomes: Vec<Counted>) {
                 }
             })
             .await;
-        Lease::give_back_all(to_release).await;
+        Lease::release_all(to_release).await;
     }
 }
 

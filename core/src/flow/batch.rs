@@ -11,98 +11,99 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
-use super::attempt::{CutOff, failed, is_stopped, stopped, unless_stopped};
+use super::attempt::{AbortGuard, failed, is_stopped, stopped, unless_stopped};
 use super::claim::{Claimed, Unclaimed};
 use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
-use super::{Completion, Flow, Lease, NotDone, Order, RunPermit, late, recover};
+use super::{AttemptError, CommitResult, Completion, Flow, Lease, Order, RunPermit, late_messages, recover};
 use crate::error::StoreErrorKind;
-use crate::handler::{Batch, Commit, Context, Effects, Failure, MaxRun, OnLate, Reply, Run};
+use crate::handler::{AttemptTimer, Batch, Commit, Context, Effects, Failure, Reply, Run};
+use crate::policy::OnLate;
 use crate::message::delivery::Delivery;
-use crate::stop::Stop;
+use crate::cancellation::Stop;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// The part of a claim in batches.
 #[derive(Debug, Default)]
-pub(super) enum Part {
+pub(super) enum BatchRole {
     #[default]
     Open,
     /// A batch ends with it.
     Last,
     /// It joins none.
     Single,
-    Ran(Box<Result<(Reply, Context), NotDone>>),
+    Ran(Box<Result<(Reply, Context), AttemptError>>),
 }
 
 /// A message that was claimed with others.
-pub(crate) struct Member<'a> {
+pub(crate) struct BatchMember<'a> {
     pub(crate) claimed: &'a mut Claimed,
     pub(crate) delivery: &'a Delivery,
     pub(crate) stop: Stop<'a>,
 }
 
-impl Member<'_> {
-    fn set(&mut self, part: Part) {
+impl BatchMember<'_> {
+    fn set(&mut self, batch_role: BatchRole) {
         if let Ok(lease) = self.claimed {
-            lease.part = part;
+            lease.batch_role = batch_role;
         }
     }
 }
 
 /// Whether [`run`] has anything to do where this comes first.
 pub(crate) const fn is_open(claimed: &Claimed) -> bool {
-    matches!(claimed, Ok(Lease { part: Part::Open | Part::Last, .. }))
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::Open | BatchRole::Last, .. }))
 }
 
 /// Takes out the work that a batch has done for `claimed`, if that has yet to be stored.
 pub(crate) fn take_done(claimed: &mut Claimed) -> Option<Completion> {
-    let Ok(Lease { part: Part::Ran(ran), .. }) = claimed else { return None };
+    let Ok(Lease { batch_role: BatchRole::Ran(ran), .. }) = claimed else { return None };
     let (reply, context) = ran.as_ref().as_ref().ok()?.clone();
     let mut lease = std::mem::replace(claimed, Err(Unclaimed::Behind)).ok()?;
-    lease.part = Part::Open;
+    lease.batch_role = BatchRole::Open;
     Some(Completion::new(lease, reply.into(), Some(context)))
 }
 
 /// Runs the first of `members` with as many of the others as may be, until it is no longer [open](is_open).
-pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<Member<'_>>, order: Order) {
+pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<BatchMember<'_>>, order: Order) {
     // Who waits for its turn must hold no permit: one that runs alone would wait for it, and all others behind that one.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
     if flow.policy.on_late() != OnLate::Run {
-        single_out_late(flow, &mut members);
+        exclude_late_messages(flow, &mut members);
     }
     if members.iter().any(|member| member.claimed.as_ref().is_ok_and(|lease| recover::is_needed(flow, lease)))
     {
         Box::pin(prepare(flow, &mut members)).await;
     }
     while members.first().is_some_and(|first| is_open(first.claimed)) {
-        let mut batch = gather(flow, &mut members, order);
+        let mut batch = form_batch(flow, &mut members, order);
         if batch.len() < 2 {
-            return members.iter_mut().take(1).for_each(|first| first.set(Part::Single));
+            return members.iter_mut().take(1).for_each(|first| first.set(BatchRole::Single));
         }
         let is_half =
-            batch.last().is_some_and(|last| matches!(last.claimed, Ok(Lease { part: Part::Last, .. })));
+            batch.last().is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         let began = flow.clock.monotonic();
-        let whole = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
-            Ended::Ran(ran) => keep(flow, &mut batch, ran).await,
+        let batch_result = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
+            Ended::Ran(ran) => record_results(flow, &mut batch, ran).await,
             Ended::Failed(cause) => Err(cause),
-            Ended::CutOff(cause) => {
+            Ended::Interrupted(cause) => {
                 let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
-                leases.for_each(|lease| lease.is_effect_open = true);
+                leases.for_each(|lease| lease.set_effect_possible(true));
                 cause.map_or(Ok(()), Err)
             }
         };
-        if let Err(cause) = whole {
+        if let Err(cause) = batch_result {
             let (scope, messages) = (&flow.identifier.scope, batch.len());
             let position = batch.first().map(|first| tracing::field::display(first.delivery.position()));
             tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and runs again in halves");
             // Each further half could take as long, and all of them longer than the broker waits.
             let hangs = is_half && flow.clock.monotonic() >= began + flow.policy.max_run();
-            for (at, member) in (1..).zip(batch) {
-                member.set(if hangs || at == messages / 2 || at == messages {
-                    Part::Last
+            for (index, member) in (1..).zip(batch) {
+                member.set(if hangs || index == messages / 2 || index == messages {
+                    BatchRole::Last
                 } else {
-                    Part::Open
+                    BatchRole::Open
                 });
             }
         }
@@ -110,47 +111,47 @@ pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<Me
 }
 
 /// What is late goes alone, and meets the policy on its path.
-fn single_out_late(flow: &Flow, members: &mut [Member<'_>]) {
+fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
     for member in members.iter_mut().filter(|member| is_open(member.claimed)) {
-        if member.claimed.as_ref().is_ok_and(|lease| late::verdict(flow, lease, member.delivery).is_some()) {
-            member.set(Part::Single);
+        if member.claimed.as_ref().is_ok_and(|lease| late_messages::policy_for(flow, lease, member.delivery).is_some()) {
+            member.set(BatchRole::Single);
         }
     }
 }
 
 /// What [`recover`] does before one run. Whoever does not pass that goes alone, and meets it there.
-async fn prepare(flow: &Flow, members: &mut [Member<'_>]) {
+async fn prepare(flow: &Flow, members: &mut [BatchMember<'_>]) {
     let mut open: Vec<_> = members.iter_mut().filter(|member| is_open(member.claimed)).collect();
-    open.retain(|member| member.claimed.as_ref().is_ok_and(Lease::is_ordinary));
+    open.retain(|member| member.claimed.as_ref().is_ok_and(Lease::runs_concurrently));
     let leases: Vec<_> = open.iter().filter_map(|member| member.claimed.as_ref().ok()).collect();
     let cancelled = join_all(leases.iter().map(|lease| recover::is_cancelled(flow, lease))).await;
     let are_synced = recover::sync_starts(flow, &leases).await.is_ok();
     for (member, cancelled) in open.into_iter().zip(cancelled) {
         if !are_synced || !matches!(cancelled, Ok(false)) {
-            member.set(Part::Single);
+            member.set(BatchRole::Single);
         }
     }
 }
 
 /// The batch that begins with the first of `members`. What has failed before joins none: it could break each anew.
-fn gather<'m, 'a>(flow: &Flow, members: &'m mut [Member<'a>], order: Order) -> Vec<&'m mut Member<'a>> {
+fn form_batch<'m, 'a>(flow: &Flow, members: &'m mut [BatchMember<'a>], order: Order) -> Vec<&'m mut BatchMember<'a>> {
     let mut batch = Vec::new();
     for member in members {
         match &*member.claimed {
             Ok(lease)
                 if is_open(member.claimed)
-                    && lease.is_ordinary()
+                    && lease.runs_concurrently()
                     && lease.claim().counters.failures == 0
-                    && !(flow.recovers() && recover::was_cut_off(lease))
+                    && !(flow.recovers() && recover::was_interrupted(lease))
                     && is_stopped(lease, member.stop).is_none() =>
             {
-                let is_last = matches!(lease.part, Part::Last);
+                let is_last = matches!(lease.batch_role, BatchRole::Last);
                 batch.push(member);
                 if is_last {
                     break;
                 }
             }
-            Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Copy(_)) => {}
+            Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Duplicate(_)) => {}
             _ if order == Order::Strict || batch.is_empty() => break,
             _ => {}
         }
@@ -169,13 +170,13 @@ enum Ended {
     /// As a whole, for this cause.
     Failed(String),
     /// Without a cause, one of them was stopped.
-    CutOff(Option<String>),
+    Interrupted(Option<String>),
 }
 
 async fn run_handler(
     flow: &Flow,
     handler: &dyn Run,
-    batch: &mut [&mut Member<'_>],
+    batch: &mut [&mut BatchMember<'_>],
     order: Order,
     permit: Option<RunPermit>,
 ) -> Ended {
@@ -183,47 +184,47 @@ async fn run_handler(
     let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
+        late_messages::check_before_run(flow, lease, member.delivery);
         lease.start();
-        late::at_turn(flow, lease, member.delivery);
         contexts.push(lease.context(flow, member.delivery));
         spans.push(flow.spans.attempt(lease.claim(), member.delivery));
         span.follows_from(spans.last().and_then(Span::id));
         stops.push(stopped(lease, member.stop));
     }
-    let Some(first) = contexts.first().map(Context::claim) else { return Ended::CutOff(None) };
-    let (cut_off, clock, max_run) = (CutOff(&contexts), &*flow.clock, flow.policy.max_run());
+    let Some(first) = contexts.first().map(Context::claim) else { return Ended::Interrupted(None) };
+    let (abort_guard, clock, max_run) = (AbortGuard(&contexts), &*flow.clock, flow.policy.max_run());
     let run = async {
         let _permit = match permit {
             Some(permit) => permit,
-            None => RunPermit::among_others().await,
+            None => RunPermit::shared().await,
         };
         let (began, in_order) = (clock.monotonic(), order == Order::Strict);
-        let max_run = &MaxRun::new(clock, max_run, began).reporting_to(&flow.client.activity);
+        let max_run = &AttemptTimer::new(clock, max_run, began).reporting_to(&flow.client.activity);
         let _running = flow.client.activity.progressing();
         let batch = Batch { first, contexts: &contexts, spans: &spans, in_order, clock, max_run };
-        let ended = max_run.of(Caught::new(handler.run_batch(batch)).instrument(span)).await;
+        let ended = max_run.run(Caught::new(handler.run_batch(batch)).instrument(span)).await;
         flow.handler_seconds.record(clock.monotonic().saturating_sub(began));
-        let ran = if let Some(Ok(Ok(effects))) = &ended { effects.answers.len() } else { contexts.len() };
+        let ran = if let Some(Ok(Ok(effects))) = &ended { effects.results.len() } else { contexts.len() };
         flow.runs.add(ran as u64);
         ended
     };
     let ended = tokio::select! {
         biased;
         ended = run => ended,
-        _ = stops.next() => return Ended::CutOff(None),
+        _ = stops.next() => return Ended::Interrupted(None),
     };
     match ended {
         Some(Ok(Ok(effects))) => {
-            std::mem::forget(cut_off);
+            std::mem::forget(abort_guard);
             Ended::Ran(Ran { effects, contexts, spans })
         }
         Some(Ok(Err(failure))) => Ended::Failed(cause(failure)),
         Some(Err(panic)) => {
             let cause = format!("the handler panicked: {}", panic_text(&*panic));
             drop_caught(panic);
-            Ended::CutOff(Some(cause))
+            Ended::Interrupted(Some(cause))
         }
-        None => Ended::CutOff(Some(format!("the handler ran for longer than max_run, {max_run:?}"))),
+        None => Ended::Interrupted(Some(format!("the handler ran for longer than max_run, {max_run:?}"))),
     }
 }
 
@@ -234,31 +235,31 @@ fn cause(failure: Failure) -> String {
 }
 
 /// Leaves each answer with its claim, and commits the transaction if there is one.
-async fn keep(flow: &Arc<Flow>, batch: &mut [&mut Member<'_>], ran: Ran) -> Result<(), String> {
-    let Ran { effects: Effects { answers, tx, is_rolled_back }, contexts, spans } = ran;
-    for (((member, answer), context), span) in batch.iter_mut().zip(answers).zip(contexts).zip(spans) {
+async fn record_results(flow: &Arc<Flow>, batch: &mut [&mut BatchMember<'_>], ran: Ran) -> Result<(), String> {
+    let Ran { effects: Effects { results, tx, is_rolled_back }, contexts, spans } = ran;
+    for (((member, result), context), span) in batch.iter_mut().zip(results).zip(contexts).zip(spans) {
         let Ok(lease) = member.claimed else { continue };
-        if is_rolled_back || answer.is_err() {
-            context.cut_off();
+        if is_rolled_back || result.is_err() {
+            context.abort();
         }
-        lease.part = match answer {
+        lease.batch_role = match result {
             Ok(_) if is_rolled_back => continue,
             // It may have failed of another's statement, after which a server refuses all.
             Err(failure) if is_rolled_back => {
                 drop_caught(failure);
-                Part::Single
+                BatchRole::Single
             }
             Ok(reply) => {
-                lease.is_effect_open = true;
-                Part::Ran(Box::new(Ok((reply, context))))
+                lease.set_effect_possible(true);
+                BatchRole::Ran(Box::new(Ok((reply, context))))
             }
             Err(failure) => {
-                let not_done = span.in_scope(|| failed(flow, lease.claim(), failure));
+                let attempt_error = span.in_scope(|| failed(flow, lease.claim(), failure));
                 // In a shared transaction, the failure counts only if the other messages' writes are committed.
                 if tx.is_none() {
-                    lease.keep_rejection(flow, &not_done);
+                    lease.retain_rejection(flow, &attempt_error);
                 }
-                Part::Ran(Box::new(Err(unless_stopped(not_done, lease, member.stop))))
+                BatchRole::Ran(Box::new(Err(unless_stopped(attempt_error, lease, member.stop))))
             }
         };
     }
@@ -268,7 +269,7 @@ async fn keep(flow: &Arc<Flow>, batch: &mut [&mut Member<'_>], ran: Ran) -> Resu
     }
 }
 
-async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], mut tx: Box<dyn Commit>) -> Result<(), String> {
+async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], mut tx: Box<dyn Commit>) -> Result<(), String> {
     let mut done: Vec<_> =
         batch.iter_mut().filter_map(|member| Some((take_done(member.claimed)?, member))).collect();
     let requests =
@@ -281,15 +282,15 @@ async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], mut tx: Box<dyn Comm
     };
     let is_refused = matches!(&committed, Err(Unsettled::OutcomeUnknown(Some(error))) if error.kind() == StoreErrorKind::Misuse);
     for (mut completion, member) in done {
-        completion.lease.is_effect_open = committed.is_err() && !is_refused;
+        completion.lease.set_effect_possible(committed.is_err() && !is_refused);
         *member.claimed = match committed {
-            Ok(true) => Err(Unclaimed::Committed(completion.finish(flow))),
+            Ok(CommitResult::Committed) => Err(Unclaimed::Committed(completion.finish(flow))),
             _ => Ok(completion.lease),
         };
     }
     let error = match committed {
-        Ok(true) => return Ok(()),
-        Ok(false) => return Err("a claim, or something that it had read, has changed".to_owned()),
+        Ok(CommitResult::Committed) => return Ok(()),
+        Ok(CommitResult::Conflict) => return Err("a claim, or data that the transaction had read, has changed".to_owned()),
         Err(Unsettled::OutcomeUnknown(error)) => error,
         Err(_) => None,
     };
@@ -297,7 +298,7 @@ async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], mut tx: Box<dyn Comm
         return Err(refusal.to_string());
     }
     // Those that failed too: they may have failed of what the others wrote.
-    let unknown = || NotDone::Stopped(Unsettled::OutcomeUnknown(error.clone()));
-    batch.iter_mut().for_each(|member| member.set(Part::Ran(Box::new(Err(unknown())))));
+    let unknown = || AttemptError::Stopped(Unsettled::OutcomeUnknown(error.clone()));
+    batch.iter_mut().for_each(|member| member.set(BatchRole::Ran(Box::new(Err(unknown())))));
     Ok(())
 }

@@ -4,11 +4,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::disposition::{Later, Settled};
-use super::{Flow, Lease, Order, RunPermit, observe, room};
-use crate::claim::{ClaimAnswer, ClaimRequest, Rules, Stage, Token};
+use super::{Flow, Lease, Message, Order, RunPermit, modes};
+use crate::claim::{ClaimAnswer, ClaimRequest, Phase, Rules, Stage, Token};
 use crate::error::StoreError;
-use crate::jobs::Ticket;
-use crate::message::Message;
+use crate::store::queued_entry::QueuedEntry;
 use crate::message::delivery::Position;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identity;
@@ -26,7 +25,7 @@ pub(crate) enum Unclaimed {
     Failed(Failed),
     Conflict,
     /// It repeats an earlier message of its ordered batch. If that completes, its outcome is put here.
-    Copy(Arc<OnceLock<Outcome>>),
+    Duplicate(Arc<OnceLock<Outcome>>),
     /// It has run in a [batch](super::batch), whose transaction is committed.
     Committed(Settled),
     Wait(Later, Duration),
@@ -61,8 +60,8 @@ impl<'a> Subject<'a> {
         if let Self::Message(message) = self { Some(message) } else { None }
     }
 
-    fn job(self, flow: &Flow) -> Option<&'a Arc<Ticket>> {
-        flow.identifier.job(&self.message()?.delivery)
+    fn queued(self) -> Option<&'a Arc<QueuedEntry>> {
+        self.message()?.queued()
     }
 
     pub(super) fn position(self) -> Option<Position> {
@@ -81,12 +80,12 @@ pub(crate) async fn many(
     permit: Option<(RunPermit, usize)>,
 ) -> Vec<Claimed> {
     // What a redrive has given back runs only under `Enforce`. It waits, if the mode was switched on its way.
-    let waits = |subject: &Subject<'_>| mode != Mode::Enforce && subject.job(flow).is_some();
+    let waits = |subject: &Subject<'_>| !mode.is_enforced() && subject.queued().is_some();
     let others: Option<Vec<_>> = subjects
         .iter()
         .any(waits)
         .then(|| subjects.iter().filter(|subject| !waits(subject)).copied().collect());
-    let claims = ask(flow, mode, others.as_deref().unwrap_or(subjects), order, permit).await;
+    let claims = request_claims(flow, mode, others.as_deref().unwrap_or(subjects), order, permit).await;
     if others.is_none() {
         return claims;
     }
@@ -96,7 +95,7 @@ pub(crate) async fn many(
     subjects.iter().map(claimed).map(|claimed| claimed.unwrap_or_else(later)).collect()
 }
 
-async fn ask(
+async fn request_claims(
     flow: &Flow,
     mode: Mode,
     subjects: &[Subject<'_>],
@@ -105,27 +104,20 @@ async fn ask(
 ) -> Vec<Claimed> {
     let keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
     let subjects = keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
-    if let Some(outbox) = &flow.outbox
-        && let Some(error) = Box::pin(room::no_room(flow, outbox, subjects, mode == Mode::Enforce)).await
-    {
-        return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
-    }
-    if mode == Mode::Enforce
-        && let Err(error) = flow.client.store.writes().check_capacity()
-    {
+    if let Err(error) = check_capacity(flow, mode, subjects).await {
         return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
     }
     let permit_of =
-        |at: usize| permit.as_ref().filter(|(_, starting)| at < *starting).map(|(permit, _)| permit);
+        |index: usize| permit.as_ref().filter(|(_, starting)| index < *starting).map(|(permit, _)| permit);
 
     let (rules, sent_at) = (flow.policy.rules(), flow.clock.monotonic());
     let mut requests = Vec::with_capacity(subjects.len());
-    for (at, subject) in subjects.iter().enumerate() {
+    for (index, subject) in subjects.iter().enumerate() {
         let Some(Identity { key, fingerprint, .. }) = subject.identity().cloned() else { continue };
         // What is only observed has never started: no crash there is charged to anybody.
-        let started = mode == Mode::Enforce && permit_of(at).is_some();
+        let started = mode.is_enforced() && permit_of(index).is_some();
         let rules =
-            if subject.job(flow).is_some() { Rules { retention: UNTIL_OUTCOME, ..rules } } else { rules };
+            if subject.queued().is_some() { Rules { retention: UNTIL_OUTCOME, ..rules } } else { rules };
         requests.push(ClaimRequest {
             key,
             token: Token::random(),
@@ -135,38 +127,59 @@ async fn ask(
             group: order.group(),
         });
     }
-    let answers = match observe::time_to_ask(flow, mode) {
+    let responses = match modes::store_timeout(flow, mode) {
         Some(limit) => flow.client.claim(requests, limit).await,
         None => Vec::new(),
     };
 
-    let mut answers = answers.into_iter();
-    let claimed = |(at, subject): (usize, &Subject<'_>)| {
-        let answer = subject.key().and_then(|_| answers.next()).ok_or(Unclaimed::NotAsked);
-        let claimed = answer.and_then(|answer| read(flow, mode, *subject, answer, sent_at));
-        let mut lease = observe::claimed(flow, mode, *subject, claimed)?;
-        if lease.claim().stage == Stage::Run && !lease.runs_alone() {
-            lease.permit = permit_of(at).cloned();
-            lease.must_announce &= lease.permit.is_none();
+    let mut responses = responses.into_iter();
+    let claimed = |(index, subject): (usize, &Subject<'_>)| {
+        let response = subject.key().and_then(|_| responses.next()).ok_or(Unclaimed::NotAsked);
+        let claimed = response.and_then(|response| from_response(flow, mode, *subject, response, sent_at));
+        let mut lease = modes::claimed(flow, mode, *subject, claimed)?;
+        if let Some(permit) = permit_of(index)
+            && lease.claim().stage == Stage::Run
+            && !lease.runs_in_isolation()
+        {
+            lease.grant_permit(permit.clone());
         }
         Ok(lease)
     };
     let mut claims: Vec<_> = subjects.iter().enumerate().map(claimed).collect();
     if order == Order::Strict {
-        link_copies(subjects, &mut claims);
+        link_duplicates(subjects, &mut claims);
     }
     claims
 }
 
+/// Applies backpressure: nothing is claimed while the outbox, or the backlog of unstored outcomes, is full.
+async fn check_capacity(flow: &Flow, mode: Mode, subjects: &[Subject<'_>]) -> Result<(), StoreError> {
+    if let Some(outbox) = &flow.outbox
+        && let Err(error) = Box::pin(outbox.check_capacity()).await
+        // A single duplicate still gets its stored outcome, because a caller may be waiting for it.
+        && !(mode.is_enforced() && Box::pin(is_single_duplicate(flow, subjects)).await)
+    {
+        return Err(error);
+    }
+    if mode.is_enforced() { flow.client.store.writes().check_capacity() } else { Ok(()) }
+}
+
+async fn is_single_duplicate(flow: &Flow, subjects: &[Subject<'_>]) -> bool {
+    let [only] = subjects else { return false };
+    let Some(key) = only.key() else { return false };
+    let record = flow.client.get(key).await.ok().flatten();
+    record.is_some_and(|record| matches!(record.phase, Phase::Completed(_) | Phase::Failed(_)))
+}
+
 /// What is in progress by a claim of the same batch need not ask the store again.
-fn link_copies(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
-    for (at, subject) in subjects.iter().enumerate() {
-        if let Some((earlier, [copy @ Err(Unclaimed::Wait(Later::InProgress, _)), ..])) =
-            claims.split_at_mut_checked(at)
+fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
+    for (index, subject) in subjects.iter().enumerate() {
+        if let Some((earlier, [duplicate @ Err(Unclaimed::Wait(Later::InProgress, _)), ..])) =
+            claims.split_at_mut_checked(index)
             && let Some(original) =
                 earlier.iter_mut().flatten().rfind(|lease| Some(&lease.claim().key) == subject.key())
         {
-            *copy = Err(Unclaimed::Copy(Arc::clone(original.for_copies.get_or_insert_default())));
+            *duplicate = Err(Unclaimed::Duplicate(Arc::clone(original.shared_outcome.get_or_insert_default())));
         }
     }
 }
@@ -179,14 +192,14 @@ pub(crate) async fn one(flow: &Flow, mode: Mode, subject: Subject<'_>, permit: O
         .unwrap_or(Err(Unclaimed::Behind))
 }
 
-fn read(
+fn from_response(
     flow: &Flow,
     mode: Mode,
     subject: Subject<'_>,
-    answer: Result<ClaimAnswer, StoreError>,
+    response: Result<ClaimAnswer, StoreError>,
     sent_at: Duration,
 ) -> Claimed {
-    Err(match answer {
+    Err(match response {
         Ok(ClaimAnswer::Acquired(claim)) => {
             if claim.interrupted {
                 metrics::counter!(names::TAKEN_OVER, "scope" => flow.client.scope_label.clone()).increment(1);
@@ -195,7 +208,7 @@ fn read(
                 &flow.leases,
                 claim,
                 subject.position(),
-                subject.job(flow).cloned(),
+                subject.queued().cloned(),
                 mode,
                 sent_at,
             ));

@@ -9,8 +9,8 @@ use scopeguard::ScopeGuard;
 
 use super::background::{self, Finished};
 use super::disposition::{Settled, Unsettled};
-use super::writer::{self, One, Until};
-use super::{Flow, Lease, Order, RunPermit, observe};
+use super::writer::{self, SingleWrite, WaitLimit};
+use super::{Flow, Lease, Order, RunPermit, modes};
 use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Verb};
 use crate::error::StoreError;
 use crate::handler::{Commit, Context, Effect};
@@ -18,6 +18,20 @@ use crate::mode::Mode;
 use crate::names;
 use crate::store::queue::{Attached, Entry};
 use crate::store::transactional::TxAnswer;
+
+/// The result of a commit that did not fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CommitResult {
+    Committed,
+    /// Nothing was written, because the claim or data that the transaction had read has changed. The work must run again.
+    Conflict,
+}
+
+impl From<bool> for CommitResult {
+    fn from(is_committed: bool) -> Self {
+        if is_committed { Self::Committed } else { Self::Conflict }
+    }
+}
 
 /// Work that is done, and not durable yet.
 pub(crate) struct Completion {
@@ -31,7 +45,7 @@ pub(crate) struct Completion {
 
 impl Completion {
     pub(crate) fn new(mut lease: Lease, effect: Effect, mut context: Option<Context>) -> Self {
-        lease.is_effect_open = true;
+        lease.set_effect_possible(true);
         let (result, max) = (effect.reply.0, lease.claim().rules.max_result);
         if let Some(len) = result.as_ref().map(Bytes::len).filter(|len| *len > max && lease.is_claimed()) {
             let (key, position, attempt) = lease.log_fields();
@@ -47,13 +61,13 @@ impl Completion {
     }
 
     /// Where the mode does not wait for an outcome, what was sent without a transaction is stored by itself.
-    pub(crate) async fn send_alone(&mut self, flow: &Flow) -> Result<(), Unsettled> {
+    pub(crate) async fn send_without_outcome(&mut self, flow: &Flow) -> Result<(), Unsettled> {
         let Some(sent) = self.sent.take_if(|_| self.tx.is_none() && !self.lease.is_enforced()) else {
             return Ok(());
         };
         let push =
             async { flow.client.store.queue().ok_or_else(crate::store::no_queue)?.push(sent.to_vec()).await };
-        Box::pin(flow.client.call(push, flow.client.longest_call())).await.map_err(Unsettled::Store)?;
+        Box::pin(flow.client.call(push, flow.client.call_timeout())).await.map_err(Unsettled::Store)?;
         stored(flow, &sent);
         Ok(())
     }
@@ -69,12 +83,12 @@ impl Completion {
 
     /// What is written with its outcome.
     pub(crate) fn attached(&self) -> Option<Attached> {
-        self.lease.attached(&Verb::Complete { result: None }, self.sent.as_ref())
+        self.lease.attached(&Verb::Complete { result: None }.into(), self.sent.as_ref())
     }
 
     /// Whether one without a transaction has to be written. Not so where the mode leaves the store out.
     pub(crate) fn needs_write(&self, flow: &Flow) -> bool {
-        observe::needs_write(flow, &self.lease)
+        modes::needs_write(flow, &self.lease)
     }
 
     /// What the writer sends.
@@ -83,17 +97,17 @@ impl Completion {
     }
 
     /// Stores it as a batch of one. If the caller stops waiting or is dropped first, it is stored in the background.
-    pub(crate) async fn write(self, flow: &Arc<Flow>, until: Until<'_>) -> Result<Settled, Unsettled> {
+    pub(crate) async fn write(self, flow: &Arc<Flow>, until: WaitLimit<'_>) -> Result<Settled, Unsettled> {
         let this =
             scopeguard::guard(self, |this| background::store(flow, Order::Any, [Finished::Completion(this)]));
-        let one = One { lease: &this.lease, verb: this.verb(), sent: this.sent.as_ref(), until };
-        match writer::write(flow, one).await {
+        let single = SingleWrite { lease: &this.lease, write: this.verb().into(), sent: this.sent.as_ref(), until };
+        match writer::write(flow, single).await {
             Ok(_) => Ok(ScopeGuard::into_inner(this).finish(flow)),
             Err(undecided) if undecided.is_undecided() => Err(undecided),
             Err(refused) => {
                 let lease = ScopeGuard::into_inner(this).lease;
                 if refused.leaves_claim() {
-                    lease.give_back().await;
+                    lease.release().await;
                 }
                 Err(refused)
             }
@@ -103,32 +117,34 @@ impl Completion {
     /// Commits the handler's transaction, with the outcome if there is a claim. `false` when the handler must run again.
     ///
     /// The same commit can say that the `next` handler of its lane starts, which spares that a commit of its own.
-    pub(crate) async fn commit(&mut self, flow: &Flow, next: Option<&mut Lease>) -> Result<bool, Unsettled> {
-        let Some(mut tx) = self.tx.take() else { return self.send_alone(flow).await.map(|()| true) };
+    pub(crate) async fn commit(&mut self, flow: &Flow, next: Option<&mut Lease>) -> Result<CommitResult, Unsettled> {
+        let Some(mut tx) = self.tx.take() else {
+            return self.send_without_outcome(flow).await.map(|()| CommitResult::Committed);
+        };
         attach(flow, &mut *tx, self.attached().into_iter().collect()).await?;
         let (lease, client) = (&self.lease, &flow.client);
         let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
         // Longer than other calls may take: it can hold much.
         let limit = client.lease;
-        if !lease.is_enforced() && lease.left().is_none() {
-            return client.call(tx.commit_alone(), limit).await.map_err(unknown);
+        if !lease.is_enforced() && lease.remaining().is_none() {
+            return client.call(tx.commit_alone(), limit).await.map(CommitResult::from).map_err(unknown);
         }
-        if let Some(next) = next.filter(|next| next.must_announce && next.is_ordinary())
-            && let Some(permit) = RunPermit::try_among_others()
+        if let Some(next) = next.filter(|next| next.must_announce() && next.runs_concurrently())
+            && let Some(permit) = RunPermit::try_shared()
         {
             let requests = vec![lease.request(self.verb(), None), next.request(Verb::Started, None)];
-            let is_committed = commit_many(flow, tx, lease, requests).await?;
-            next.permit = is_committed.then_some(permit);
-            return Ok(is_committed);
+            let result = commit_many(flow, tx, lease, requests).await?;
+            next.permit = (result == CommitResult::Committed).then_some(permit);
+            return Ok(result);
         }
         let last = lease.request(self.verb(), None);
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = client.call(tx.commit(&last.claim, self.result.clone()), limit) => answer,
+            response = client.call(tx.commit(&last.claim, self.result.clone()), limit) => response,
             () = lease.held.lost.raised() => return Err(Unsettled::OutcomeUnknown(None)),
         };
-        match answer {
-            Ok(TxAnswer::Settled(SettleAnswer::Applied(_))) => Ok(true),
+        match response {
+            Ok(TxAnswer::Settled(SettleAnswer::Applied(_))) => Ok(CommitResult::Committed),
             Ok(TxAnswer::Settled(SettleAnswer::Refused(refusal))) => {
                 let refused = client.refused(refusal);
                 if lease.is_enforced() {
@@ -137,20 +153,20 @@ impl Completion {
                 // The claim is another's by now. Nothing was written: once more, without it.
                 self.lease =
                     Lease::unclaimed(flow, claim.key.clone(), lease.held.position.clone(), lease.mode);
-                Ok(false)
+                Ok(CommitResult::Conflict)
             }
             Ok(TxAnswer::Conflict) => Ok(conflict(flow)),
-            Err(error) => committed_after_all(flow, claim, error).await,
+            Err(error) => check_committed(flow, claim, error).await,
         }
     }
 
     /// It is durable: lets go of its key, and starts what was to follow.
     pub(crate) fn finish(self, flow: &Flow) -> Settled {
-        let mode = self.lease.mode;
+        let (mode, result) = (self.lease.mode, self.result);
         self.sent.iter().for_each(|sent| stored(flow, sent));
-        self.lease.tell_copies(self.result.as_ref());
+        self.lease.share_outcome(result.as_ref());
         drop(self.lease);
-        settled(mode, self.result, self.context)
+        settled(mode, result, self.context)
     }
 
     /// The same ahead of its write, where it is only observed.
@@ -185,15 +201,16 @@ pub(super) async fn commit_many(
     tx: Box<dyn Commit>,
     first: &Lease,
     requests: Vec<SettleRequest>,
-) -> Result<bool, Unsettled> {
-    let answer = tokio::select! {
+) -> Result<CommitResult, Unsettled> {
+    let response = tokio::select! {
         biased;
-        answer = flow.client.call(tx.commit_many(requests), flow.client.lease) => answer,
+        response = flow.client.call(tx.commit_many(requests), flow.client.lease) => response,
         () = first.held.lost.raised() => return Err(Unsettled::OutcomeUnknown(None)),
     };
-    match answer {
-        Ok(is_committed) => Ok(is_committed || conflict(flow)),
-        Err(error) => committed_after_all(flow, first.claim(), error).await,
+    match response {
+        Ok(true) => Ok(CommitResult::Committed),
+        Ok(false) => Ok(conflict(flow)),
+        Err(error) => check_committed(flow, first.claim(), error).await,
     }
 }
 
@@ -202,20 +219,20 @@ fn stored(flow: &Flow, entries: &[Entry]) {
 }
 
 /// Counts a transaction that is not committed.
-fn conflict(flow: &Flow) -> bool {
+fn conflict(flow: &Flow) -> CommitResult {
     metrics::counter!(names::TX_CONFLICTS, "scope" => flow.client.scope_label.clone()).increment(1);
-    false
+    CommitResult::Conflict
 }
 
 /// After an `error` only the record can tell.
-async fn committed_after_all(flow: &Flow, claim: &Claim, error: StoreError) -> Result<bool, Unsettled> {
+async fn check_committed(flow: &Flow, claim: &Claim, error: StoreError) -> Result<CommitResult, Unsettled> {
     match flow.client.get(&claim.key).await.map(|record| record?.ended) {
-        Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => Ok(true),
+        Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => Ok(CommitResult::Committed),
         _ => Err(Unsettled::OutcomeUnknown(Some(error))),
     }
 }
 
 fn settled(mode: Mode, result: Option<Bytes>, context: Option<Context>) -> Settled {
     context.iter().for_each(Context::completed);
-    if mode == Mode::Off { Settled::Passed { result } } else { Settled::Ran { result } }
+    if mode.uses_store() { Settled::Ran { result } } else { Settled::Passed { result } }
 }

@@ -1,57 +1,95 @@
-//! Dead letters are published first, and recorded then.
+//! Publishes dead letters. A dead letter is confirmed by its destination first, and only then recorded in the key's record.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tracing::Instrument;
 
-use super::activity::Wait;
 use super::disposition::{Disposition, Settled, Unsettled};
 use super::writer::write_one;
-use super::{Flow, Lease};
+use super::{Flow, Lease, Message};
+use crate::activity::Wait;
 use crate::claim::{Claim, Fence, Verb};
 use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
 use crate::error::ErrorChain;
-use crate::jobs::{Kept, history};
-use crate::message::Message;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::names;
 use crate::outcome::FailReason;
+use crate::queue_format::{StoredDeadLetter, history};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
-/// So many last errors are kept. Then all are forgotten: most are of letters that other processes have published.
-const MOST_ERRORS: usize = 4096;
+/// At this size the error cache is cleared. Most entries by then belong to dead letters that other processes have published.
+const MAX_CACHED_ERRORS: usize = 4096;
 
-/// See [`Settings::originals`](crate::Settings::originals).
+/// Converts a broker's original message to and from its stored form. See [`Settings::originals`](crate::Settings::originals).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Originals {
-    pub(crate) keep: fn(Delivery) -> Delivery,
+    pub(crate) to_stored: fn(Delivery) -> Delivery,
     pub(crate) restore: fn(Delivery) -> Delivery,
 }
 
 impl Default for Originals {
     fn default() -> Self {
-        Self { keep: std::convert::identity, restore: std::convert::identity }
+        Self { to_stored: std::convert::identity, restore: std::convert::identity }
+    }
+}
+
+/// Where a dead letter goes.
+#[derive(Clone, Debug)]
+pub(crate) enum Route {
+    /// Publishing fails, so the message stays unsettled.
+    Nowhere,
+    Store,
+    Destination(Arc<dyn DeadLetters>),
+    /// The destination comes first: it is unavailable more often, and each retry would store the dead letter again.
+    DestinationThenStore(Arc<dyn DeadLetters>),
+}
+
+/// The routes of one flow, resolved when it is built.
+#[derive(Debug)]
+pub(crate) struct Routes {
+    /// For messages from a broker or a caller.
+    external: Route,
+    /// For messages from the store's queue.
+    queued: Route,
+}
+
+impl Routes {
+    /// A consumer's queued messages are redrives. If they fail again they return to the store, and go nowhere else.
+    pub(crate) fn for_consumer(destination: Option<Arc<dyn DeadLetters>>, also_store: bool) -> Self {
+        let external = match (destination, also_store) {
+            (Some(destination), true) => Route::DestinationThenStore(destination),
+            (Some(destination), false) => Route::Destination(destination),
+            (None, true) => Route::Store,
+            (None, false) => Route::Nowhere,
+        };
+        Self { external, queued: Route::Store }
+    }
+
+    /// A job worker's default destination is already the store, so it never writes to both.
+    pub(crate) fn for_jobs(destination: Option<Arc<dyn DeadLetters>>, also_store: bool) -> Self {
+        let fallback = if also_store { Route::Store } else { Route::Nowhere };
+        let route = destination.map_or(fallback, Route::Destination);
+        Self { external: route.clone(), queued: route }
+    }
+
+    const fn select(&self, is_queued: bool) -> &Route {
+        if is_queued { &self.queued } else { &self.external }
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct Publisher {
-    destination: Option<Arc<dyn DeadLetters>>,
-    keeps_letters: bool,
+    routes: Routes,
     pub(crate) originals: Originals,
-    /// What the handlers failed of whose letters are not confirmed yet. No record has a place for it.
+    /// The last handler error of each operation whose dead letter is pending. A key's record has no field for it.
     last_errors: Mutex<HashMap<(DedupKey, Fence), String>>,
 }
 
 impl Publisher {
-    pub(crate) fn new(
-        destination: Option<Arc<dyn DeadLetters>>,
-        keeps_letters: bool,
-        originals: Originals,
-    ) -> Self {
-        Self { destination, keeps_letters, originals, last_errors: Mutex::default() }
+    pub(crate) fn new(routes: Routes, originals: Originals) -> Self {
+        Self { routes, originals, last_errors: Mutex::default() }
     }
 
     fn last_errors(&self) -> MutexGuard<'_, HashMap<(DedupKey, Fence), String>> {
@@ -60,27 +98,16 @@ impl Publisher {
 
     pub(super) fn note_error(&self, claim: &Claim, error: Option<String>) {
         let mut errors = self.last_errors();
-        if errors.len() >= MOST_ERRORS {
+        if errors.len() >= MAX_CACHED_ERRORS {
             errors.clear();
         }
         let error = error.map(|error| ErrorChain::from_display(&error).shortened());
         errors.extend(error.map(|error| ((claim.key.clone(), claim.generation), error)));
     }
-
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        let Some(destination) = &self.destination else {
-            return Err(DeadLetterError::no_destination(letter.reason));
-        };
-        Caught::new(destination.publish(letter)).await.unwrap_or_else(|panic| {
-            let error = DeadLetterError::new(format!("its destination panicked: {}", panic_text(&*panic)));
-            drop_caught(panic);
-            Err(error)
-        })
-    }
 }
 
-/// Publishes the letter that the store says is owed, and records it. Whatever goes wrong, it stays owed.
-pub(super) async fn of_operation(
+/// Publishes the pending dead letter of a failed operation, and records that. After any error it is still pending.
+pub(super) async fn publish_failed_operation(
     flow: &Arc<Flow>,
     lease: &mut Lease,
     delivery: &Delivery,
@@ -88,23 +115,19 @@ pub(super) async fn of_operation(
     ran: bool,
 ) -> Result<Settled, Unsettled> {
     let Claim { key, generation, counters, first_at, .. } = lease.claim();
-    let mut letter = DeadLetter::of_operation(
-        delivery.clone(),
-        key.clone(),
-        *generation,
-        reason.clone(),
-        flow.clock.wall(),
-    );
+    let mut dead_letter =
+        DeadLetter::of_operation(delivery.clone(), key.clone(), *generation, reason.clone(), flow.clock.wall());
     let operation = (key.clone(), *generation);
-    letter.last_error = flow.dead_letters.last_errors().get(&operation).cloned();
-    // An attempt that ended in these words is in no counter: it was not charged.
+    dead_letter.last_error = flow.dead_letters.last_errors().get(&operation).cloned();
+    // The claim's counters include neither the current run nor a run that rejected or parked the message.
     let uncounted = ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_));
     let attempts = counters.attempts().saturating_add(u32::from(uncounted));
-    // Nobody has to look at a job that was not wanted any more.
-    if lease.held.job.is_none() || reason != FailReason::cancelled() {
+    // A cancelled job needs no operator's attention.
+    if !lease.is_queued() || reason != FailReason::cancelled() {
+        let route = flow.dead_letters.routes.select(lease.is_queued());
         tokio::select! {
             biased;
-            sent = send(flow, letter.with_history(attempts, *first_at)) => sent?,
+            sent = publish(flow, route, dead_letter.with_history(attempts, *first_at)) => sent?,
             () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
         }
     }
@@ -115,44 +138,36 @@ pub(super) async fn of_operation(
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })
 }
 
-/// Publishes the letter of a message that has no operation of its own, and writes nothing. The key that it names, if any,
-/// is another message's, or can't be read: it is for people who look into it.
-pub(super) async fn of_message(flow: &Flow, message: &Message, reason: DeadLetterReason) -> Disposition {
-    let letter = DeadLetter::of_message(message.delivery.clone(), reason.clone(), flow.clock.wall());
-    match send(flow, letter.naming(message.key().cloned())).await {
+/// Publishes a dead letter for a message that could not be claimed, without writing a record. If the message has a key, that key
+/// belongs to another message or its record is unreadable, so the dead letter carries it only for diagnosis.
+pub(super) async fn publish_unclaimed(flow: &Flow, message: &Message, reason: DeadLetterReason) -> Disposition {
+    let dead_letter = DeadLetter::of_message(message.delivery.clone(), reason.clone(), flow.clock.wall());
+    let route = flow.dead_letters.routes.select(message.queued().is_some());
+    match publish(flow, route, dead_letter.naming(message.key().cloned())).await {
         Ok(()) => Disposition::Settle(Settled::DeadLettered { reason, ran: false }),
         Err(unsettled) => Disposition::Unsettled(unsettled),
     }
 }
 
-/// What was given back from the store goes there again, and nowhere else. Of two places the broker comes first: it is away
-/// more often, and each new try would store the letter once more.
-async fn publish(flow: &Flow, mut letter: DeadLetter) -> Result<(), DeadLetterError> {
-    let Flow { dead_letters: publisher, identifier, client, .. } = flow;
-    let is_redriven = !flow.of_jobs && identifier.job(&letter.delivery).is_some();
-    if !is_redriven && (!publisher.keeps_letters || flow.of_jobs && publisher.destination.is_some()) {
-        return publisher.publish(letter).await;
-    }
-    if !is_redriven && publisher.destination.is_some() {
-        publisher.publish(letter.clone()).await?;
-    }
-    letter.delivery = (publisher.originals.keep)(letter.delivery);
-    let entry = Kept::of(&letter, &identifier.scope).entry(&identifier.queue);
-    let entry = entry.ok_or_else(|| DeadLetterError::new("it can't be encoded for the store"))?;
-    let (reason, history) =
-        (letter.reason.code().to_owned(), history(letter.attempts, letter.words().as_deref()));
-    let bury =
-        async { client.store.queue().ok_or_else(crate::store::no_queue)?.bury(entry, reason, history).await };
-    let buried = client.call(bury, client.longest_call()).await;
-    buried.map_err(|error| DeadLetterError::new(error.to_string()).with_source(error))
-}
-
-async fn send(flow: &Flow, letter: DeadLetter) -> Result<(), Unsettled> {
-    let span = flow.spans.dead_letter(&flow.identifier.scope, letter.key.as_ref(), &letter);
-    let (key, position) = (letter.key.as_ref().map(ToString::to_string), letter.delivery.position().clone());
-    let (reason, attempts, scope) = (letter.reason.code(), letter.attempts, flow.client.scope_label.clone());
+/// Sends `dead_letter` along `route`, with its span, log line and metric.
+async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<(), Unsettled> {
+    let span = flow.spans.dead_letter(&flow.identifier.scope, dead_letter.key.as_ref(), &dead_letter);
+    let key = dead_letter.key.as_ref().map(ToString::to_string);
+    let (position, scope) = (dead_letter.delivery.position().clone(), flow.client.scope_label.clone());
+    let (reason, attempts) = (dead_letter.reason.code(), dead_letter.attempts);
     let _waiting = flow.client.activity.waiting(Wait::DeadLetter);
-    let sent = publish(flow, letter).instrument(span.clone()).await;
+    let send = async {
+        match route {
+            Route::Nowhere => Err(DeadLetterError::no_destination(dead_letter.reason)),
+            Route::Store => send_to_store(flow, dead_letter).await,
+            Route::Destination(destination) => send_to(&**destination, dead_letter).await,
+            Route::DestinationThenStore(destination) => {
+                send_to(&**destination, dead_letter.clone()).await?;
+                send_to_store(flow, dead_letter).await
+            }
+        }
+    };
+    let sent = send.instrument(span.clone()).await;
     let _in_span = span.enter();
     if let Err(error) = sent {
         tracing::error!(key, %position, attempts, reason, %error, "dead letter not confirmed");
@@ -162,4 +177,25 @@ async fn send(flow: &Flow, letter: DeadLetter) -> Result<(), Unsettled> {
     tracing::warn!(key, %position, attempts, reason, "dead letter published");
     metrics::counter!(names::DEAD_LETTERED, "scope" => scope, "reason" => reason).increment(1);
     Ok(())
+}
+
+async fn send_to(destination: &dyn DeadLetters, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+    Caught::new(destination.publish(dead_letter)).await.unwrap_or_else(|panic| {
+        let error = DeadLetterError::new(format!("its destination panicked: {}", panic_text(&*panic)));
+        drop_caught(panic);
+        Err(error)
+    })
+}
+
+async fn send_to_store(flow: &Flow, mut dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+    dead_letter.delivery = (flow.dead_letters.originals.to_stored)(dead_letter.delivery);
+    let entry = StoredDeadLetter::new(&dead_letter, &flow.identifier.scope).entry(&flow.queue);
+    let entry = entry.ok_or_else(|| DeadLetterError::new("it can't be encoded for the store"))?;
+    let reason = dead_letter.reason.code().to_owned();
+    let history = history(dead_letter.attempts, dead_letter.words().as_deref());
+    let client = &flow.client;
+    let write =
+        async { client.store.queue().ok_or_else(crate::store::no_queue)?.bury(entry, reason, history).await };
+    let written = client.call(write, client.call_timeout()).await;
+    written.map_err(|error| DeadLetterError::new(error.to_string()).with_source(error))
 }

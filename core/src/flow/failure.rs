@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::attempt::retry;
 use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::writer::write_one;
-use super::{Flow, Lease, NotDone, dead_letters, observe};
+use super::{AttemptError, Flow, Lease, Write, dead_letters, modes};
 use crate::claim::{Standing, Verb};
 use crate::error::StoreErrorKind;
 use crate::message::delivery::Delivery;
@@ -15,21 +15,20 @@ pub(super) async fn store(
     flow: &Arc<Flow>,
     mut lease: Lease,
     delivery: &Delivery,
-    not_done: NotDone,
+    attempt_error: AttemptError,
 ) -> Disposition {
     // A dead letter is an effect too.
     lease.start();
-    lease.is_ignored = matches!(not_done, NotDone::Ignored);
     let disposition = match lease.is_enforced() {
-        false => observe::not_done(flow, &lease, not_done),
-        true => match write(flow, &mut lease, delivery, not_done).await {
+        false => modes::attempt_error(flow, &lease, attempt_error),
+        true => match write(flow, &mut lease, delivery, attempt_error).await {
             Ok(disposition) => return disposition,
             Err(refused) if !refused.leaves_claim() => return Disposition::Unsettled(refused),
             Err(unsettled) => Disposition::Unsettled(unsettled),
         },
     };
     // A lapse would be charged to the message.
-    lease.give_back().await;
+    lease.release().await;
     disposition
 }
 
@@ -37,21 +36,21 @@ async fn write(
     flow: &Arc<Flow>,
     lease: &mut Lease,
     delivery: &Delivery,
-    not_done: NotDone,
+    attempt_error: AttemptError,
 ) -> Result<Disposition, Unsettled> {
-    let mut write = async |verb| write_one(flow, lease, verb).await;
+    let mut write = async |write: Write| write_one(flow, lease, write).await;
     let later = |retry_after| Ok(Disposition::Later { why: Later::Failed, retry_after });
-    let (reason, ran) = match not_done {
-        NotDone::Stopped(unsettled) => return Err(unsettled),
-        NotDone::Ignored => {
-            write(Verb::Release { delay: Duration::ZERO }).await?;
+    let (reason, ran) = match attempt_error {
+        AttemptError::Stopped(unsettled) => return Err(unsettled),
+        AttemptError::Ignored => {
+            write(Write::ignored()).await?;
             return Ok(Disposition::Settle(Settled::Ignored));
         }
-        NotDone::Postponed(delay) => {
-            write(Verb::Release { delay }).await?;
+        AttemptError::Postponed(delay) => {
+            write(Verb::Release { delay }.into()).await?;
             return Ok(Disposition::Later { why: Later::NotYet, retry_after: delay });
         }
-        NotDone::Failed { failing, error, .. } => match write(Verb::Fail(failing)).await? {
+        AttemptError::Failed { failing, error, .. } => match write(Verb::Fail(failing).into()).await? {
             Standing::Owed(reason) => {
                 flow.dead_letters.note_error(lease.claim(), error);
                 (reason, true)
@@ -59,19 +58,19 @@ async fn write(
             Standing::Released { retry_after, .. } => return later(retry_after),
             _ => return later(Duration::ZERO),
         },
-        NotDone::GivenUp(reason) => (reason, false),
+        AttemptError::DeadLetterPending(reason) => (reason, false),
     };
-    dead_letters::of_operation(flow, lease, delivery, reason, ran).await.map(Disposition::Settle)
+    dead_letters::publish_failed_operation(flow, lease, delivery, reason, ran).await.map(Disposition::Settle)
 }
 
 /// What a handler wrote can be refused at the commit, as by a deferred constraint. Then it has failed, and left nothing.
-pub(super) fn of_commit(flow: &Flow, lease: &Lease, unsettled: Unsettled) -> NotDone {
+pub(super) fn from_commit_error(flow: &Flow, lease: &Lease, unsettled: Unsettled) -> AttemptError {
     match unsettled {
         Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => {
             let (key, position, attempt) = lease.log_fields();
             tracing::warn!(%key, position, attempt, %error, "the handler's transaction was refused");
             retry(flow, lease.claim(), None, Some(error.to_string()))
         }
-        other => NotDone::Stopped(other),
+        other => AttemptError::Stopped(other),
     }
 }

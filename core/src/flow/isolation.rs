@@ -13,21 +13,21 @@ static RUNNING: RwLock<()> = RwLock::const_new(());
 /// waits for the first.
 #[derive(Clone, Debug)]
 pub(crate) enum RunPermit {
-    AmongOthers { _guard: Arc<RwLockReadGuard<'static, ()>> },
-    Alone { _guard: Arc<RwLockWriteGuard<'static, ()>> },
+    Shared { _guard: Arc<RwLockReadGuard<'static, ()>> },
+    Exclusive { _guard: Arc<RwLockWriteGuard<'static, ()>> },
 }
 
 impl RunPermit {
-    pub(crate) async fn among_others() -> Self {
-        Self::AmongOthers { _guard: Arc::new(RUNNING.read().await) }
+    pub(crate) async fn shared() -> Self {
+        Self::Shared { _guard: Arc::new(RUNNING.read().await) }
     }
 
     /// `None` where it would have to wait.
-    pub(crate) fn try_among_others() -> Option<Self> {
-        Some(Self::AmongOthers { _guard: Arc::new(RUNNING.try_read().ok()?) })
+    pub(crate) fn try_shared() -> Option<Self> {
+        Some(Self::Shared { _guard: Arc::new(RUNNING.try_read().ok()?) })
     }
 
-    pub(super) async fn alone() -> Self {
-        Self::Alone { _guard: Arc::new(RUNNING.write().await) }
+    pub(super) async fn exclusive() -> Self {
+        Self::Exclusive { _guard: Arc::new(RUNNING.write().await) }
     }
 }

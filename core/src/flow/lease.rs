@@ -1,119 +1,124 @@
-//! A held claim is a guard. It is renewed while it lives. Dropped before its handler has started, it is given back in the
-//! background; dropped after that, it lapses. If it carries a final failure that is not stored yet, that is
-//! stored in the background instead.
+//! [`Lease`], the guard for a claim that this process holds. The claim is renewed for as long as the guard lives.
+//!
+//! What happens when the guard is dropped depends on how far the work has come:
+//!
+//! | state | on drop |
+//! |---|---|
+//! | a rejection or a dead letter's confirmation is not stored yet | It is stored in the background. |
+//! | the handler has not started | The claim is released in the background. |
+//! | the handler has started | The claim expires, which tells the next attempt about the interruption. |
 
-mod give_back;
-mod renew;
-
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::background::{self, Finished};
-use super::batch::Part;
+use super::batch::BatchRole;
 use super::isolation::RunPermit;
-use super::{Flow, NotDone, Order};
-use crate::claim::{Claim, Counters, Failing, Fence, SettleRequest, Stage, Token, Verb};
-use crate::handler::{Context, Held};
-use crate::jobs::Ticket;
+use super::{AttemptError, Flow, Leases, Order};
+use crate::cancellation::Signal;
+use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Verb};
+use crate::clock::Clock;
+use crate::error::StoreErrorKind;
+use crate::handler::{Context, HeldClaim};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::outcome::{Outcome, StoredResult};
-use crate::stop::Signal;
 use crate::store::queue::{Attached, Entry};
+use crate::store::queued_entry::QueuedEntry;
 
-pub(crate) use renew::Leases;
+/// The timeout of a release, and the pause before it is retried.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How far the work under a lease has come. It only moves down this list, except between the last two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    /// The store must be told before the handler starts, so that a crash is attributed to this message.
+    Unannounced,
+    /// The handler may start without another call to the store.
+    Ready,
+    /// Work has started, and no effect is in doubt: the last run reported a failure, or its transaction was rolled back.
+    Started,
+    /// A handler has run and has not reported a failure, so its effect may have happened.
+    EffectPossible,
+}
+
+/// A transition to write, and whether it ends the operation. The queue entry of a delivery is removed with the final write.
+#[derive(Clone, Debug)]
+pub(crate) struct Write {
+    pub(super) verb: Verb,
+    is_final: bool,
+}
+
+impl Write {
+    /// Returns the release of a message that its handler ignored. Unlike other releases, it is final.
+    pub(super) const fn ignored() -> Self {
+        Self { verb: Verb::Release { delay: Duration::ZERO }, is_final: true }
+    }
+}
+
+impl From<Verb> for Write {
+    fn from(verb: Verb) -> Self {
+        Self { is_final: matches!(verb, Verb::Complete { .. } | Verb::DeadLettered), verb }
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Lease {
-    pub(crate) held: Arc<Held>,
-    /// An attempt ends in the mode in which it began. `Off` also for what is observed and has no key.
-    pub(crate) mode: Mode,
-    /// Where it is renewed. `None` for a run that no store knows of.
+    pub(crate) held: Arc<HeldClaim>,
+    /// An attempt ends in the mode in which it began. An observed message without a key has `Off`.
+    pub(super) mode: Mode,
+    /// The renewal table and this lease's index in it. `None` for a run without a claim.
     renewed: Option<(Arc<Leases>, usize)>,
+    progress: Progress,
     pub(super) permit: Option<RunPermit>,
-    /// The store has yet to be told that the handler starts.
-    pub(super) must_announce: bool,
-    pub(super) part: Part,
-    /// Where copies of its message in the same batch find its outcome, once that is durable.
-    pub(super) for_copies: Option<Arc<OnceLock<Outcome>>>,
-    /// A handler has run under it, and has not said that it failed.
-    pub(super) is_effect_open: bool,
-    /// Its release is the end of its job.
-    pub(super) is_ignored: bool,
-    /// Its message was found late before, by a run under this same claim.
-    pub(super) is_seen_late: bool,
+    pub(super) batch_role: BatchRole,
+    /// Where duplicates in the same batch find the outcome once it is durable.
+    pub(super) shared_outcome: Option<Arc<OnceLock<Outcome>>>,
     /// The handler's rejection, or the confirmation of the dead letter, until the store has accepted or refused it.
     pub(super) unstored: Option<Box<(Arc<Flow>, Verb)>>,
-    gives_back: bool,
 }
 
 impl Lease {
-    /// Of a claim that was asked for at `sent_at`.
+    /// Starts renewing a claim whose request was sent at `sent_at`.
     pub(super) fn new(
         leases: &Arc<Leases>,
         claim: Claim,
         position: Option<Position>,
-        job: Option<Arc<Ticket>>,
+        queued: Option<Arc<QueuedEntry>>,
         mode: Mode,
         sent_at: Duration,
     ) -> Self {
-        let held = Arc::new(Held { claim, position, lost: Signal::default(), job });
+        let held = Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued });
         let renewed = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
-        Self {
-            held,
-            mode,
-            renewed,
-            permit: None,
-            part: Part::Open,
-            for_copies: None,
-            must_announce: mode == Mode::Enforce,
-            is_effect_open: false,
-            is_ignored: false,
-            is_seen_late: false,
-            unstored: None,
-            gives_back: true,
-        }
+        let progress = if mode.is_enforced() { Progress::Unannounced } else { Progress::Ready };
+        Self::from_parts(held, mode, renewed, progress)
     }
 
-    /// For a run without a claim: attempt 1, fence 0.
+    /// Returns a placeholder for a run without a claim, with attempt 1 and fencing token 0.
     pub(crate) fn unclaimed(flow: &Flow, key: DedupKey, position: Option<Position>, mode: Mode) -> Self {
-        let claim = Claim {
-            key,
-            token: Token::random(),
-            fence: Fence::default(),
-            generation: Fence::default(),
-            stage: Stage::Run,
-            counters: Counters::default(),
-            interrupted: false,
-            alone: false,
-            first_at: flow.clock.wall(),
-            rules: flow.policy.rules(),
-        };
-        let held = Arc::new(Held { claim, position, lost: Signal::default(), job: None });
-        Self {
-            held,
-            mode,
-            renewed: None,
-            permit: None,
-            part: Part::Open,
-            for_copies: None,
-            must_announce: false,
-            is_effect_open: false,
-            is_ignored: false,
-            is_seen_late: false,
-            unstored: None,
-            gives_back: false,
-        }
+        let claim = placeholder_claim(flow, key, Fence::default());
+        let held = Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued: None });
+        Self::from_parts(held, mode, None, Progress::Started)
+    }
+
+    const fn from_parts(
+        held: Arc<HeldClaim>,
+        mode: Mode,
+        renewed: Option<(Arc<Leases>, usize)>,
+        progress: Progress,
+    ) -> Self {
+        let (permit, shared_outcome, unstored) = (None, None, None);
+        Self { held, mode, renewed, progress, permit, batch_role: BatchRole::Open, shared_outcome, unstored }
     }
 
     pub(crate) fn claim(&self) -> &Claim {
         &self.held.claim
     }
 
-    /// For a run of its handler.
+    /// Creates the context for one run of the handler.
     pub(super) fn context(&self, flow: &Flow, delivery: &Delivery) -> Context {
         Context::new(delivery.clone(), Arc::clone(&self.held), flow.outbox.clone(), self.mode)
     }
@@ -122,39 +127,68 @@ impl Lease {
         self.renewed.is_some()
     }
 
-    pub(crate) fn is_enforced(&self) -> bool {
-        self.mode == Mode::Enforce
+    pub(crate) const fn is_enforced(&self) -> bool {
+        self.mode.is_enforced()
     }
 
-    pub(super) fn runs_alone(&self) -> bool {
+    /// Returns whether the message came from the store's queue.
+    pub(super) fn is_queued(&self) -> bool {
+        self.held.queued.is_some()
+    }
+
+    pub(super) fn runs_in_isolation(&self) -> bool {
         self.claim().alone && self.is_enforced()
     }
 
-    /// Whether its handler is to run, and can do so beside others.
-    pub(super) fn is_ordinary(&self) -> bool {
+    /// Returns whether the handler is due to run, and may do so next to other handlers.
+    pub(super) fn runs_concurrently(&self) -> bool {
         self.is_enforced() && self.claim().stage == Stage::Run && !self.claim().alone
     }
 
-    /// Its completion is durable. The time that the copies get is this process's, not the store's.
-    pub(super) fn tell_copies(&self, result: Option<&Bytes>) {
-        if let (Some(copies), Some((leases, _))) = (&self.for_copies, &self.renewed) {
-            let result = StoredResult::within(result.cloned(), self.claim().rules.max_result);
-            let _ = copies.set(Outcome {
-                result,
-                at: leases.client.clock.wall(),
-                attempt: self.claim().attempt(),
-            });
+    pub(super) fn must_announce(&self) -> bool {
+        self.progress == Progress::Unannounced
+    }
+
+    /// Hands over the permit with which the claim was requested. That request has already announced the start.
+    pub(super) fn grant_permit(&mut self, permit: RunPermit) {
+        self.permit = Some(permit);
+        if self.must_announce() {
+            self.progress = Progress::Ready;
         }
     }
 
-    /// From here on there may be an effect.
-    pub(crate) const fn start(&mut self) {
-        (self.must_announce, self.gives_back) = (false, false);
+    pub(super) const fn has_started(&self) -> bool {
+        matches!(self.progress, Progress::Started | Progress::EffectPossible)
     }
 
-    /// If the handler has rejected or parked the message, that decision is stored whatever happens to this lease.
-    pub(super) fn keep_rejection(&mut self, flow: &Arc<Flow>, not_done: &NotDone) {
-        if let NotDone::Failed { failing: Failing::ForGood(reason), error, .. } = not_done
+    /// Marks the work as started. From here on, dropping the lease no longer releases the claim.
+    pub(crate) const fn start(&mut self) {
+        if !self.has_started() {
+            self.progress = Progress::Started;
+        }
+    }
+
+    pub(super) fn is_effect_possible(&self) -> bool {
+        self.progress == Progress::EffectPossible
+    }
+
+    /// Records whether the run that has just started or ended may have had an effect.
+    pub(super) const fn set_effect_possible(&mut self, is_possible: bool) {
+        self.progress = if is_possible { Progress::EffectPossible } else { Progress::Started };
+    }
+
+    /// Passes a durable completion to the duplicates in the same batch. They get this process's time, not the store's.
+    pub(super) fn share_outcome(&self, result: Option<&Bytes>) {
+        if let (Some(shared), Some((leases, _))) = (&self.shared_outcome, &self.renewed) {
+            let result = StoredResult::within(result.cloned(), self.claim().rules.max_result);
+            let (at, attempt) = (leases.client.clock.wall(), self.claim().attempt());
+            let _ = shared.set(Outcome { result, at, attempt });
+        }
+    }
+
+    /// If the handler has rejected or parked the message, makes sure that this is stored whatever happens to the lease.
+    pub(super) fn retain_rejection(&mut self, flow: &Arc<Flow>, attempt_error: &AttemptError) {
+        if let AttemptError::Failed { failing: Failing::ForGood(reason), error, .. } = attempt_error
             && self.is_enforced()
         {
             flow.dead_letters.note_error(self.claim(), error.clone());
@@ -162,51 +196,81 @@ impl Lease {
         }
     }
 
-    /// Moves the claim into a new lease that outlives this one.
-    fn successor(&mut self) -> Self {
-        Self {
-            held: Arc::clone(&self.held),
-            renewed: self.renewed.take(),
-            permit: None,
-            part: Part::Open,
-            for_copies: None,
-            unstored: None,
-            gives_back: false,
-            ..*self
+    /// Returns for how long the lease can still be relied on, or `None` if it was lost or not renewed in time.
+    pub(super) fn remaining(&self) -> Option<Duration> {
+        let (leases, index) = self.renewed.as_ref()?;
+        leases.remaining(*index)
+    }
+
+    pub(super) fn request(&self, write: impl Into<Write>, group: Option<u32>) -> SettleRequest {
+        let (write, mut claim) = (write.into(), self.claim().clone());
+        if let Some(entry) = self.entry_removed_by(&write) {
+            claim.rules.retention = entry.retention;
         }
+        SettleRequest { claim, verb: write.verb, group }
     }
 
-    /// How long it can still be relied on; `None` when it was lost, or not renewed in time.
-    pub(super) fn left(&self) -> Option<Duration> {
-        let (leases, place) = self.renewed.as_ref()?;
-        leases.left(*place)
-    }
-
-    pub(super) fn request(&self, verb: Verb, group: Option<u32>) -> SettleRequest {
-        let mut claim = self.claim().clone();
-        if let Some(job) = self.job_ended_by(&verb) {
-            claim.rules.retention = job.retention;
-        }
-        SettleRequest { claim, verb, group }
-    }
-
-    /// What is written together with `verb`: what was `sent`, and the entry of a job that ends by it.
-    pub(super) fn attached(&self, verb: &Verb, sent: Option<&Arc<[Entry]>>) -> Option<Attached> {
-        let done = self.job_ended_by(verb).map(Ticket::entry);
+    /// Returns the queue changes that are atomic with `write`: the outbox messages in `sent`, and the removal of the entry that
+    /// the message came from.
+    pub(super) fn attached(&self, write: &Write, sent: Option<&Arc<[Entry]>>) -> Option<Attached> {
+        let done = self.entry_removed_by(write).map(|entry| (entry.queue.clone(), entry.place));
         (sent.is_some() || done.is_some())
             .then(|| Attached { entries: sent.cloned().unwrap_or_default(), done })
     }
 
-    fn job_ended_by(&self, verb: &Verb) -> Option<&Ticket> {
-        self.held
-            .job
-            .as_deref()
-            .filter(|_| self.is_ignored || matches!(verb, Verb::Complete { .. } | Verb::DeadLettered))
+    fn entry_removed_by(&self, write: &Write) -> Option<&QueuedEntry> {
+        self.held.queued.as_deref().filter(|_| write.is_final)
     }
 
-    /// Key, position and attempt, for a line of the log.
+    /// Returns the key, position and attempt for a log line.
     pub(super) fn log_fields(&self) -> (&DedupKey, Option<impl tracing::Value>, u32) {
         (&self.claim().key, self.held.position.as_ref().map(tracing::field::display), self.claim().attempt())
+    }
+
+    /// Releases the claim without counting an attempt, so that the key is not blocked until the lease expires.
+    pub(crate) async fn release(self) {
+        // Rare paths are boxed to keep the future of every message small.
+        Box::pin(Self::release_all(vec![self])).await;
+    }
+
+    /// Releases several claims in one call. It waits for the first try only; retries happen in the background.
+    pub(crate) async fn release_all(mut all: Vec<Self>) {
+        // Otherwise dropping them would release them a second time.
+        all.iter_mut().for_each(Self::start);
+        all.retain(Self::may_be_released);
+        let Some((leases, _)) = all.first().and_then(|first| first.renewed.as_ref()) else { return };
+        let release = |lease: &Self| lease.request(Verb::Release { delay: Duration::ZERO }, None);
+        let (client, mut failed) = (&leases.client, Vec::new());
+        let responses = client.write(all.iter().map(release).collect(), RELEASE_TIMEOUT).await;
+        for (lease, response) in all.iter().zip(responses) {
+            let (key, position, attempt) = lease.log_fields();
+            match response {
+                Ok(SettleAnswer::Applied(_)) => {}
+                Ok(SettleAnswer::Refused(refusal)) => drop(client.refused(refusal)),
+                // One log line per claim would drown out the line that explains why the worker stops.
+                Err(problem) if problem.kind() == StoreErrorKind::Poisoned => {}
+                Err(problem) => {
+                    tracing::warn!(%key, position, attempt, %problem, "a claim could not be released");
+                    failed.extend(problem.is_retryable().then(|| release(lease)));
+                }
+            }
+        }
+        if !failed.is_empty() {
+            let clock = Arc::clone(&client.clock);
+            tokio::spawn(retry_releases(Arc::downgrade(leases), clock, client.lease, failed));
+        }
+    }
+
+    fn may_be_released(&self) -> bool {
+        let must_expire =
+            |leases: &Leases| leases.tracks_interruptions && self.is_effect_possible() && self.is_enforced();
+        self.unstored.is_none() && self.renewed.as_ref().is_some_and(|(leases, _)| !must_expire(leases))
+    }
+
+    /// Moves the claim into a new lease that outlives this one.
+    fn successor(&mut self) -> Self {
+        self.start();
+        Self::from_parts(Arc::clone(&self.held), self.mode, self.renewed.take(), self.progress)
     }
 }
 
@@ -215,13 +279,45 @@ impl Drop for Lease {
         if let Some(unstored) = self.unstored.take() {
             let (flow, verb) = *unstored;
             background::store(&flow, Order::Any, [Finished::Failure(self.successor(), verb)]);
-        } else if self.gives_back
+        } else if !self.has_started()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(self.successor().give_back());
-        } else if let Some((leases, place)) = self.renewed.take() {
-            leases.remove(place);
-            leases.client.store.let_go(&self.claim().key);
+            runtime.spawn(self.successor().release());
+        } else if let Some((leases, index)) = self.renewed.take() {
+            leases.remove(index);
+            leases.client.store.unlock(&self.claim().key);
         }
+    }
+}
+
+/// Returns a claim that no store has granted.
+pub(crate) fn placeholder_claim(flow: &Flow, key: DedupKey, fence: Fence) -> Claim {
+    Claim {
+        key,
+        token: Token::random(),
+        fence,
+        generation: fence,
+        stage: Stage::Run,
+        counters: Counters::default(),
+        interrupted: false,
+        alone: false,
+        first_at: flow.clock.wall(),
+        rules: flow.policy.rules(),
+    }
+}
+
+/// Retries until the claims have expired anyway. The weak reference lets a store close when nothing else uses it.
+async fn retry_releases(
+    leases: Weak<Leases>,
+    clock: Arc<dyn Clock>,
+    lease: Duration,
+    mut pending: Vec<SettleRequest>,
+) {
+    let expiry = clock.monotonic() + lease;
+    while !pending.is_empty() && clock.monotonic() + RELEASE_TIMEOUT < expiry {
+        clock.sleep(RELEASE_TIMEOUT).await;
+        let Some(leases) = leases.upgrade() else { return };
+        let mut responses = leases.client.write(pending.clone(), RELEASE_TIMEOUT).await.into_iter();
+        pending.retain(|_| matches!(responses.next(), Some(Err(error)) if error.is_retryable()));
     }
 }

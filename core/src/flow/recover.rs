@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use super::attempt::{Attempt, CutOff, failed, retry, run, stopped};
+use super::attempt::{Attempt, AbortGuard, failed, retry, run, stopped};
 use super::disposition::Unsettled;
-use super::{Flow, Lease, NotDone, late};
+use super::{Flow, Lease, AttemptError, late_messages};
 use crate::claim::{Failing, SettleAnswer, Verb};
 use crate::clock::timeout;
-use crate::handler::{Context, OnLate, OnUnknown, Recovered, Reply, Run};
+use crate::handler::{Context, Recovered, Reply, Run};
+use crate::policy::{OnLate, OnUnknown};
 use crate::message::delivery::Delivery;
 use crate::outcome::FailReason;
-use crate::stop::Stop;
+use crate::cancellation::Stop;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// Jobs can run for hours. For as long, one that runs alone would stop every queue of its process, and so would one that
@@ -25,12 +26,12 @@ const JOB_HOLDS_PERMIT: Duration = Duration::from_secs(1);
 
 /// Whether [`attempt`] has anything to add to the run of `lease`.
 pub(super) fn is_needed(flow: &Flow, lease: &Lease) -> bool {
-    lease.is_enforced() && (flow.recovers() || lease.held.job.is_some())
+    lease.is_enforced() && (flow.recovers() || lease.is_queued())
 }
 
 /// Whether a run before this one may have had its effect.
-pub(super) fn was_cut_off(lease: &Lease) -> bool {
-    lease.claim().interrupted || lease.is_effect_open
+pub(super) fn was_interrupted(lease: &Lease) -> bool {
+    lease.claim().interrupted || lease.is_effect_possible()
 }
 
 pub(super) async fn attempt(
@@ -40,7 +41,8 @@ pub(super) async fn attempt(
     delivery: &Delivery,
     stop: Stop<'_>,
 ) -> Attempt {
-    let mut permit = lease.permit.take_if(|_| lease.held.job.is_some());
+    let is_queued = lease.is_queued();
+    let mut permit = lease.permit.take_if(|_| is_queued);
     let lets_go = async {
         if permit.is_some() {
             flow.clock.sleep(JOB_HOLDS_PERMIT).await;
@@ -50,14 +52,14 @@ pub(super) async fn attempt(
     };
     let attempt = tokio::select! {
         biased;
-        attempt = unless_done(flow, handler, lease, delivery, stop) => attempt,
+        attempt = run_with_recovery(flow, handler, lease, delivery, stop) => attempt,
         never = lets_go => never,
     };
     lease.permit = lease.permit.take().or(permit);
     attempt
 }
 
-async fn unless_done(
+async fn run_with_recovery(
     flow: &Flow,
     handler: &dyn Run,
     lease: &mut Lease,
@@ -65,26 +67,26 @@ async fn unless_done(
     stop: Stop<'_>,
 ) -> Attempt {
     let parks = flow.policy.on_unknown() == OnUnknown::Park;
-    let asks = was_cut_off(lease) || late::verdict(flow, lease, delivery) == Some(OnLate::Recover);
-    let before = if asks { ask(flow, lease, delivery, stop).await? } else { Recovered::NotDone };
+    let needs_recovery = was_interrupted(lease) || late_messages::policy_for(flow, lease, delivery) == Some(OnLate::Recover);
+    let before = if needs_recovery { call(flow, lease, delivery, stop).await? } else { Recovered::NotDone };
     let is_unknown = match before {
         Recovered::Done((reply, context)) => return Ok((reply.into(), context)),
-        Recovered::Unknown if parks => return Err(given_up(doubt(lease))),
+        Recovered::Unknown if parks => return Err(permanent_failure(unknown_outcome_reason(lease))),
         Recovered::Unknown => true,
         Recovered::NotDone => false,
     };
-    if is_cancelled(flow, lease).await.map_err(NotDone::Stopped)? {
+    if is_cancelled(flow, lease).await.map_err(AttemptError::Stopped)? {
         // "Cancelled" says that nothing has happened.
-        return Err(given_up(if is_unknown { FailReason::interrupted() } else { FailReason::cancelled() }));
+        return Err(permanent_failure(if is_unknown { FailReason::interrupted() } else { FailReason::cancelled() }));
     }
-    sync_starts(flow, &[lease]).await.map_err(NotDone::Stopped)?;
-    lease.is_effect_open = false;
+    sync_starts(flow, &[lease]).await.map_err(AttemptError::Stopped)?;
+    lease.set_effect_possible(false);
     match run(flow, handler, lease, delivery, stop).await {
         // It has panicked or run for too long. That is charged as a failure, of which the next attempt would not be told.
-        Err(failure @ NotDone::Failed { .. }) if lease.is_effect_open && flow.recovers() => {
-            match ask(flow, lease, delivery, stop).await? {
+        Err(failure @ AttemptError::Failed { .. }) if lease.is_effect_possible() && flow.recovers() => {
+            match call(flow, lease, delivery, stop).await? {
                 Recovered::Done((reply, context)) => Ok((reply.into(), context)),
-                Recovered::Unknown if parks => Err(given_up(FailReason::interrupted())),
+                Recovered::Unknown if parks => Err(permanent_failure(FailReason::interrupted())),
                 Recovered::Unknown | Recovered::NotDone => Err(failure),
             }
         }
@@ -93,37 +95,37 @@ async fn unless_done(
 }
 
 /// Why `recover` was asked, as the reason of a dead letter.
-fn doubt(lease: &Lease) -> FailReason {
-    if was_cut_off(lease) { FailReason::interrupted() } else { FailReason::late() }
+fn unknown_outcome_reason(lease: &Lease) -> FailReason {
+    if was_interrupted(lease) { FailReason::interrupted() } else { FailReason::late() }
 }
 
-pub(super) const fn given_up(reason: FailReason) -> NotDone {
-    NotDone::Failed { failing: Failing::ForGood(reason), asked: None, error: None }
+pub(super) const fn permanent_failure(reason: FailReason) -> AttemptError {
+    AttemptError::Failed { failing: Failing::ForGood(reason), requested_delay: None, error: None }
 }
 
 /// What the user's function says, and the context in which it may have sent something.
-async fn ask(
+async fn call(
     flow: &Flow,
     lease: &Lease,
     delivery: &Delivery,
     stop: Stop<'_>,
-) -> Result<Recovered<(Reply, Context)>, NotDone> {
+) -> Result<Recovered<(Reply, Context)>, AttemptError> {
     let Some(recover) = &flow.recover else { return Ok(Recovered::Unknown) };
     let (claim, context) = (lease.claim(), lease.context(flow, delivery));
-    let (cut_off, span) = (CutOff(std::slice::from_ref(&context)), flow.spans.attempt(claim, delivery));
-    let asked = Caught::new(recover.ask(context.clone())).instrument(span.clone());
-    let answer = tokio::select! {
+    let (abort_guard, span) = (AbortGuard(std::slice::from_ref(&context)), flow.spans.attempt(claim, delivery));
+    let requested_delay = Caught::new(recover.call(context.clone())).instrument(span.clone());
+    let response = tokio::select! {
         biased;
-        answer = timeout(&*flow.clock, flow.policy.max_run(), asked) => answer,
+        response = timeout(&*flow.clock, flow.policy.max_run(), requested_delay) => response,
         stopped = stopped(lease, stop) => return Err(stopped),
     };
     let _in_span = span.enter();
-    let not_done = match answer {
+    let attempt_error = match response {
         Some(Ok(Ok(recovered))) => {
-            let why = if was_cut_off(lease) { "a run was cut off" } else { "the message is late" };
-            tracing::info!(?recovered, "{why}, and `recover` has answered");
+            let reason = if was_interrupted(lease) { "a run was cut off" } else { "the message is late" };
+            tracing::info!(?recovered, "{reason}, and `recover` has answered");
             if matches!(recovered, Recovered::Done(_)) {
-                std::mem::forget(cut_off);
+                std::mem::forget(abort_guard);
             }
             return Ok(recovered.map(|reply| (reply, context.clone())));
         }
@@ -138,17 +140,17 @@ async fn ask(
             retry(flow, claim, None, Some(problem))
         }
     };
-    Err(match not_done {
-        NotDone::Failed { failing: Failing::Retry { .. }, error, .. }
+    Err(match attempt_error {
+        AttemptError::Failed { failing: Failing::Retry { .. }, error, .. }
             if claim.counters.failures + 1 >= claim.rules.max_failures =>
         {
-            NotDone::Failed { failing: Failing::ForGood(doubt(lease)), asked: None, error }
+            AttemptError::Failed { failing: Failing::ForGood(unknown_outcome_reason(lease)), requested_delay: None, error }
         }
         // The store has not counted this interruption, and only a lapse brings the question back.
-        NotDone::Failed { failing: Failing::Retry { .. }, .. }
-            if lease.is_effect_open && !claim.interrupted =>
+        AttemptError::Failed { failing: Failing::Retry { .. }, .. }
+            if lease.is_effect_possible() && !claim.interrupted =>
         {
-            NotDone::Stopped(Unsettled::OutcomeUnknown(None))
+            AttemptError::Stopped(Unsettled::OutcomeUnknown(None))
         }
         other => other,
     })
@@ -156,8 +158,8 @@ async fn ask(
 
 /// Whether it is a job that somebody has asked to cancel.
 pub(super) async fn is_cancelled(flow: &Flow, lease: &Lease) -> Result<bool, Unsettled> {
-    let Some(job) = &lease.held.job else { return Ok(false) };
-    flow.client.call(job.is_cancelled(), flow.client.longest_call()).await.map_err(Unsettled::Store)
+    let Some(entry) = &lease.held.queued else { return Ok(false) };
+    flow.client.call(entry.is_cancelled(), flow.client.call_timeout()).await.map_err(Unsettled::Store)
 }
 
 /// Makes it survive a power loss that these handlers start, where somebody will ask.
@@ -165,11 +167,11 @@ pub(super) async fn sync_starts(flow: &Flow, leases: &[&Lease]) -> Result<(), Un
     if !flow.recovers() {
         return Ok(());
     }
-    let (client, limit) = (&flow.client, flow.client.longest_call());
+    let (client, limit) = (&flow.client, flow.client.call_timeout());
     // A server may have answered the claim ahead of its disk. It does not so with this.
     let started = leases.iter().map(|lease| lease.request(Verb::Started, None)).collect();
-    for answer in client.write(started, limit).await {
-        if let SettleAnswer::Refused(refusal) = answer.map_err(Unsettled::Store)? {
+    for response in client.write(started, limit).await {
+        if let SettleAnswer::Refused(refusal) = response.map_err(Unsettled::Store)? {
             return Err(client.refused(refusal));
         }
     }

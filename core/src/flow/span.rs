@@ -30,7 +30,7 @@ impl fmt::Debug for Spans {
 }
 
 impl Spans {
-    pub(crate) fn shown_to(hook: impl Fn(&Span, &Delivery) + Send + Sync + 'static) -> Self {
+    pub(crate) fn with_hook(hook: impl Fn(&Span, &Delivery) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(hook)))
     }
 
@@ -62,17 +62,17 @@ impl Spans {
     }
 
     /// Of the publishing of a dead letter.
-    pub(crate) fn dead_letter(&self, scope: &Scope, key: Option<&DedupKey>, letter: &DeadLetter) -> Span {
+    pub(crate) fn dead_letter(&self, scope: &Scope, key: Option<&DedupKey>, dead_letter: &DeadLetter) -> Span {
         let span = error_span!(
             "einmal.dead_letter",
             %scope,
             id = key.map(|key| tracing::field::display(key.id())),
-            position = %letter.delivery.position(),
-            attempts = letter.attempts,
-            reason = letter.reason.code(),
-            traceparent = letter.delivery.traceparent(),
+            position = %dead_letter.delivery.position(),
+            attempts = dead_letter.attempts,
+            reason = dead_letter.reason.code(),
+            traceparent = dead_letter.delivery.traceparent(),
         );
-        self.show(span, &letter.delivery)
+        self.show(span, &dead_letter.delivery)
     }
 
     fn show(&self, span: Span, delivery: &Delivery) -> Span {

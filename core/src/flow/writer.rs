@@ -9,31 +9,30 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use super::client::Answers;
+use super::store_client::Responses;
 use super::disposition::Unsettled;
-use super::{Flow, Lease, Order, observe};
+use super::{Flow, Lease, Order, Write, modes};
 use crate::claim::{Refusal, SettleAnswer, Standing, Verb};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
-use crate::mode::Mode;
-use crate::stop::Stop;
+use crate::cancellation::Stop;
 use crate::store::local::writes::Retrying;
 use crate::store::queue::{self, Attached};
 
-const RETRY_FIRST: Duration = Duration::from_millis(20);
-const RETRY_MOST: Duration = Duration::from_secs(1);
+const RETRY_INITIAL: Duration = Duration::from_millis(20);
+const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// What waits to be written.
 pub(crate) trait Entry: Send {
     fn lease(&self) -> &Lease;
-    fn verb(&self) -> Verb;
+    fn write(&self) -> Write;
     fn attached(&self) -> Option<Attached>;
-    fn until(&self) -> Until<'_>;
+    fn until(&self) -> WaitLimit<'_>;
 }
 
 /// How long the caller waits for a store that fails. After that, a finished outcome moves to the [background](super::background).
 #[derive(Clone, Copy)]
-pub(crate) enum Until<'a> {
+pub(crate) enum WaitLimit<'a> {
     Stored,
     /// Until a stop is requested and the lease has ended too.
     Stopped(Stop<'a>),
@@ -41,7 +40,7 @@ pub(crate) enum Until<'a> {
     LeaseEnds(Option<Duration>),
 }
 
-impl Until<'_> {
+impl WaitLimit<'_> {
     pub(crate) fn lease_ends(flow: &Flow) -> Self {
         Self::LeaseEnds(flow.client.store.is_exclusive().then(|| flow.clock.monotonic() + flow.client.lease))
     }
@@ -56,23 +55,23 @@ impl Until<'_> {
             || (error.kind() == StoreErrorKind::Misuse && !matches!(self, Self::LeaseEnds(_)))
     }
 
-    fn is_over(self, flow: &Flow, lease: &Lease) -> bool {
+    fn has_passed(self, flow: &Flow, lease: &Lease) -> bool {
         match self {
             Self::Stored => false,
-            Self::Stopped(stop) => stop.is_asked() && lease.left().is_none(),
+            Self::Stopped(stop) => stop.is_requested() && lease.remaining().is_none(),
             Self::LeaseEnds(at) => {
                 lease.held.lost.is_raised() || at.is_some_and(|at| at <= flow.clock.monotonic())
             }
         }
     }
 
-    async fn over(self, flow: &Flow, lease: &Lease) {
-        while !self.is_over(flow, lease) {
+    async fn passed(self, flow: &Flow, lease: &Lease) {
+        while !self.has_passed(flow, lease) {
             let left = match self {
                 Self::Stored => std::future::pending().await,
                 Self::Stopped(stop) => {
-                    stop.asked().await;
-                    lease.left().unwrap_or_default()
+                    stop.requested().await;
+                    lease.remaining().unwrap_or_default()
                 }
                 Self::LeaseEnds(None) => return lease.held.lost.raised().await,
                 Self::LeaseEnds(Some(at)) => at.saturating_sub(flow.clock.monotonic()),
@@ -86,7 +85,7 @@ impl Until<'_> {
 }
 
 /// Its answers, and whether its time ran out.
-type Call<'a> = BoxFuture<'a, (Answers<SettleAnswer>, bool)>;
+type Call<'a> = BoxFuture<'a, (Responses<SettleAnswer>, bool)>;
 
 pub(crate) struct Writer<'a, E> {
     flow: &'a Flow,
@@ -95,7 +94,7 @@ pub(crate) struct Writer<'a, E> {
     entries: VecDeque<E>,
     call: Option<Call<'a>>,
     /// In one call. Fewer after one that took too long, which may be because it was large.
-    most: usize,
+    max_batch: usize,
     back_off: Duration,
     failing: Option<Retrying<'a>>,
 }
@@ -107,7 +106,7 @@ impl<'a, E: Entry> Writer<'a, E> {
             order,
             entries: VecDeque::new(),
             call: None,
-            most: usize::MAX,
+            max_batch: usize::MAX,
             back_off: Duration::ZERO,
             failing: None,
         }
@@ -140,48 +139,48 @@ impl<'a, E: Entry> Writer<'a, E> {
         &mut self,
         mut ended: impl FnMut(E, Result<Standing, Unsettled>),
     ) -> Option<StoreError> {
-        let Self { flow, order, entries, call, most, back_off, failing } = self;
+        let Self { flow, order, entries, call, max_batch, back_off, failing } = self;
         let (flow, is_strict) = (*flow, *order == Order::Strict);
-        let over = entries.front().map(|first| first.until().over(flow, first.lease()))?;
-        let under_way = call.get_or_insert_with(|| send(flow, entries.iter().take(*most), *order, *back_off));
-        let (answers, timed_out) = tokio::select! {
+        let passed = entries.front().map(|first| first.until().passed(flow, first.lease()))?;
+        let in_flight = call.get_or_insert_with(|| send(flow, entries.iter().take(*max_batch), *order, *back_off));
+        let (responses, timed_out) = tokio::select! {
             biased;
-            answers = under_way => answers,
-            () = over => (Vec::new(), false),
+            responses = in_flight => responses,
+            () = passed => (Vec::new(), false),
         };
         *call = None;
-        let (sent, before) = (answers.len(), entries.len());
-        *most = if timed_out { sent.div_ceil(2) } else { most.saturating_add(1 + *most / 8) };
+        let (sent, before) = (responses.len(), entries.len());
+        *max_batch = if timed_out { sent.div_ceil(2) } else { max_batch.saturating_add(1 + *max_batch / 8) };
         // A switch of the mode is the way out when the store does not come back.
-        let lets_go = answers.iter().any(Result::is_err) && flow.mode.get() != Mode::Enforce;
+        let stops_waiting = responses.iter().any(Result::is_err) && !flow.mode.get().is_enforced();
 
-        let (mut answers, mut held_up) = (answers.into_iter(), None);
+        let (mut responses, mut blocked_by) = (responses.into_iter(), None);
         let (mut one_waits, mut one_failed, mut one_undecided) = (false, false, false);
         // Each is taken from the front, and what is not decided goes to the back.
         for _ in 0..before {
             let Some(entry) = entries.pop_front() else { break };
-            let answer = answers.next().map(|answer| observe::written(flow, entry.lease(), answer));
-            let result = match answer {
-                _ if is_strict && one_undecided => Some(Err(not_known(&entry, None))),
+            let response = responses.next().map(|response| modes::written(flow, entry.lease(), response));
+            let result = match response {
+                _ if is_strict && one_undecided => Some(Err(unknown_result(&entry, None))),
                 _ if is_strict && one_failed => Some(Err(Unsettled::Refused(Refusal::Behind))),
                 _ if is_strict && one_waits => None,
                 Some(Ok(SettleAnswer::Applied(standing))) => Some(Ok(standing)),
                 Some(Ok(SettleAnswer::Refused(refusal))) => Some(Err(flow.client.refused(refusal))),
                 Some(Err(error)) if !entry.until().retries(&error) => {
-                    Some(Err(not_known(&entry, Some(error))))
+                    Some(Err(unknown_result(&entry, Some(error))))
                 }
-                _ if entry.until().is_over(flow, entry.lease()) => Some(Err(not_known(&entry, None))),
-                _ if lets_go
+                _ if entry.until().has_passed(flow, entry.lease()) => Some(Err(unknown_result(&entry, None))),
+                _ if stops_waiting
                     && entry.until().has_caller()
                     && entry.lease().is_enforced()
-                    && entry.lease().left().is_none() =>
+                    && entry.lease().remaining().is_none() =>
                 {
-                    Some(Err(not_known(&entry, None)))
+                    Some(Err(unknown_result(&entry, None)))
                 }
-                Some(Err(error)) if held_up.is_none() => {
+                Some(Err(error)) if blocked_by.is_none() => {
                     let (key, position, attempt) = entry.lease().log_fields();
-                    tracing::warn!(%key, position, attempt, %error, verb = ?entry.verb(), "the store failed; sending it again");
-                    held_up = Some(error);
+                    tracing::warn!(%key, position, attempt, %error, verb = ?entry.write().verb, "the store failed; sending it again");
+                    blocked_by = Some(error);
                     None
                 }
                 Some(Err(_)) | None => None,
@@ -199,10 +198,10 @@ impl<'a, E: Entry> Writer<'a, E> {
         }
         // One outcome that the store does not take must not slow down those that it does.
         let grown =
-            if entries.len() < before { RETRY_FIRST } else { (*back_off * 2).clamp(RETRY_FIRST, RETRY_MOST) };
-        *back_off = if held_up.is_some() { grown } else { Duration::ZERO };
-        *failing = held_up.clone().map(|error| flow.client.store.writes().retrying(error));
-        held_up
+            if entries.len() < before { RETRY_INITIAL } else { (*back_off * 2).clamp(RETRY_INITIAL, RETRY_MAX) };
+        *back_off = if blocked_by.is_some() { grown } else { Duration::ZERO };
+        *failing = blocked_by.clone().map(|error| flow.client.store.writes().retrying(error));
+        blocked_by
     }
 }
 
@@ -215,36 +214,37 @@ fn send<'a, 'e, E: Entry + 'e>(
     let group = |lease: &Lease| order.group().filter(|_| lease.is_enforced());
     let any_attached = entries.clone().any(|entry| entry.attached().is_some());
     let attached = if any_attached { entries.clone().map(E::attached).collect() } else { Vec::new() };
-    let requests = entries.map(|entry| entry.lease().request(entry.verb(), group(entry.lease()))).collect();
+    let requests = entries.map(|entry| entry.lease().request(entry.write(), group(entry.lease()))).collect();
     Box::pin(async move {
         if !back_off.is_zero() {
             flow.clock.sleep(back_off).await;
         }
-        let (began, limit) = (flow.clock.monotonic(), flow.client.longest_call());
+        let (began, limit) = (flow.clock.monotonic(), flow.client.call_timeout());
         (flow.client.write_with(requests, attached, limit).await, flow.clock.monotonic() >= began + limit)
     })
 }
 
 /// The store may have it, or not. Only a completion has an effect behind it.
-fn not_known(entry: &impl Entry, error: Option<StoreError>) -> Unsettled {
-    match entry.verb() {
+fn unknown_result(entry: &impl Entry, error: Option<StoreError>) -> Unsettled {
+    match entry.write().verb {
         Verb::Complete { .. } => Unsettled::OutcomeUnknown(error),
         _ => error.map_or(Unsettled::LeaseLost, Unsettled::Store),
     }
 }
 
 /// Writes `verb` as a batch of one, and waits until the lease ends at most.
-pub(super) async fn write_one(flow: &Flow, lease: &mut Lease, verb: Verb) -> Result<Standing, Unsettled> {
-    let written = write(flow, One { lease, verb, sent: None, until: Until::lease_ends(flow) }).await;
+pub(super) async fn write_one(flow: &Flow, lease: &mut Lease, transition: impl Into<Write>) -> Result<Standing, Unsettled> {
+    let single = SingleWrite { lease, write: transition.into(), sent: None, until: WaitLimit::lease_ends(flow) };
+    let written = write(flow, single).await;
     if !written.as_ref().is_err_and(Unsettled::is_undecided) {
         lease.unstored = None;
     }
     written
 }
 
-pub(super) async fn write(flow: &Flow, one: One<'_>) -> Result<Standing, Unsettled> {
+pub(super) async fn write(flow: &Flow, single: SingleWrite<'_>) -> Result<Standing, Unsettled> {
     let (mut writer, mut written) = (Writer::new(flow, Order::Any), None);
-    writer.push(one);
+    writer.push(single);
     loop {
         writer.step(|_, result| written = Some(result)).await;
         if let Some(result) = written {
@@ -253,27 +253,27 @@ pub(super) async fn write(flow: &Flow, one: One<'_>) -> Result<Standing, Unsettl
     }
 }
 
-pub(super) struct One<'a> {
+pub(super) struct SingleWrite<'a> {
     pub(super) lease: &'a Lease,
-    pub(super) verb: Verb,
+    pub(super) write: Write,
     pub(super) sent: Option<&'a Arc<[queue::Entry]>>,
-    pub(super) until: Until<'a>,
+    pub(super) until: WaitLimit<'a>,
 }
 
-impl Entry for One<'_> {
+impl Entry for SingleWrite<'_> {
     fn lease(&self) -> &Lease {
         self.lease
     }
 
-    fn verb(&self) -> Verb {
-        self.verb.clone()
+    fn write(&self) -> Write {
+        self.write.clone()
     }
 
     fn attached(&self) -> Option<Attached> {
-        self.lease.attached(&self.verb, self.sent)
+        self.lease.attached(&self.write, self.sent)
     }
 
-    fn until(&self) -> Until<'_> {
+    fn until(&self) -> WaitLimit<'_> {
         self.until
     }
 }

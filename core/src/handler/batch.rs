@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::run::Running;
-use super::{Batch, Context, Effect, Effects, Failure, InTx, MaxRun, Reply, Run};
+use super::{Batch, Context, Effect, Effects, Failure, InTx, AttemptTimer, Reply, Run};
 use crate::claim::Claim;
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
@@ -82,10 +82,10 @@ pub struct BatchedInTx<S, H>(pub(crate) InTx<S, H>);
 #[async_trait]
 impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.run_within(context, claim, &MaxRun::none()).await
+        self.run_within(context, claim, &AttemptTimer::none()).await
     }
 
-    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, max_run: &'a MaxRun<'a>) -> Running<'a> {
+    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, max_run: &'a AttemptTimer<'a>) -> Running<'a> {
         Box::pin(async move {
             let mut tx = max_run.begin(&*self.0.store, claim).await?;
             let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(only);
@@ -106,32 +106,32 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
             Ok(tx) => tx,
             Err(failed) => return Ok(failed),
         };
-        let answers = self.0.handler.handle(batch.contexts.to_vec(), &mut tx).await;
-        let answers =
-            checked(answers.map_err(|failure| self.0.failure(batch.first, failure))?, batch.contexts.len())?;
-        Ok(match answers.iter().all(Result::is_ok) {
-            true => self.0.effects(answers, tx),
-            false => Effects { is_rolled_back: true, ..Effects::new(answers) },
+        let results = self.0.handler.handle(batch.contexts.to_vec(), &mut tx).await;
+        let results =
+            checked(results.map_err(|failure| self.0.failure(batch.first, failure))?, batch.contexts.len())?;
+        Ok(match results.iter().all(Result::is_ok) {
+            true => self.0.effects(results, tx),
+            false => Effects { is_rolled_back: true, ..Effects::new(results) },
         })
     }
 }
 
-fn checked(answers: Answers, messages: usize) -> Result<Answers, Failure> {
-    let ends_early = answers.len() < messages && matches!(answers.last(), Some(Err(_)));
-    if answers.len() == messages || ends_early {
-        Ok(answers)
+fn checked(results: Answers, messages: usize) -> Result<Answers, Failure> {
+    let ends_early = results.len() < messages && matches!(results.last(), Some(Err(_)));
+    if results.len() == messages || ends_early {
+        Ok(results)
     } else {
-        Err(miscounted(answers.len(), messages))
+        Err(miscounted(results.len(), messages))
     }
 }
 
-fn only(answers: Answers) -> Result<Reply, Failure> {
-    let [answer] = answers.try_into().map_err(|answers: Answers| miscounted(answers.len(), 1))?;
-    answer
+fn only(results: Answers) -> Result<Reply, Failure> {
+    let [result] = results.try_into().map_err(|results: Answers| miscounted(results.len(), 1))?;
+    result
 }
 
-fn miscounted(answers: usize, messages: usize) -> Failure {
+fn miscounted(results: usize, messages: usize) -> Failure {
     Failure::retry(format!(
-        "the handler gave {answers} answers for a batch of {messages}: it must give one for each message"
+        "the handler gave {results} answers for a batch of {messages}: it must give one for each message"
     ))
 }

@@ -11,23 +11,24 @@ use tokio_util::sync::CancellationToken;
 use super::Failure;
 use crate::claim::{Claim, Fence};
 use crate::error::{InvalidSetting, StoreError};
-use crate::jobs::Ticket;
+use crate::store::queued_entry::QueuedEntry;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
-use crate::outbox::{Message, Open, SendError, Sender};
-use crate::stop::Signal;
+use crate::outbox::{Message, OutboxMonitor, SendError, Sender};
+use crate::cancellation::Signal;
 use crate::store::queue::EntryId;
 
 /// A claim as its lease and the contexts of its attempts share it.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct HeldClaim {
     pub(crate) claim: Claim,
     /// Where its message stands, if it has one.
     pub(crate) position: Option<Position>,
     /// Raised when its handler can't rely on it any more.
     pub(crate) lost: Signal,
-    pub(crate) job: Option<Arc<Ticket>>,
+    /// The entry in the store's queue that the message came from, if any.
+    pub(crate) queued: Option<Arc<QueuedEntry>>,
 }
 
 /// What a handler is given. Cheap to clone.
@@ -36,11 +37,11 @@ pub struct Context(Arc<Inner>);
 
 struct Inner {
     delivery: Delivery,
-    held: Arc<Held>,
+    held: Arc<HeldClaim>,
     /// Made for the first who asks. Most handlers never do.
     cancelled: OnceLock<CancellationToken>,
     after: Mutex<Vec<BoxFuture<'static, ()>>>,
-    outbox: Option<Arc<Open>>,
+    outbox: Option<Arc<OutboxMonitor>>,
     mode: Mode,
     /// Made for the first message. `None` where the run has ended without one.
     sender: OnceLock<Option<Sender>>,
@@ -54,7 +55,7 @@ impl fmt::Debug for Inner {
 }
 
 impl Context {
-    pub(crate) fn new(delivery: Delivery, held: Arc<Held>, outbox: Option<Arc<Open>>, mode: Mode) -> Self {
+    pub(crate) fn new(delivery: Delivery, held: Arc<HeldClaim>, outbox: Option<Arc<OutboxMonitor>>, mode: Mode) -> Self {
         let (cancelled, after, sender) = Default::default();
         Self(Arc::new(Inner { delivery, held, cancelled, after, outbox, mode, sender }))
     }
@@ -66,7 +67,7 @@ impl Context {
     }
 
     /// Its run has not ended well: what it has sent is discarded, and whoever works for it is told.
-    pub(crate) fn cut_off(&self) {
+    pub(crate) fn abort(&self) {
         drop(self.close().map(|sender| sender.close()));
         self.cancelled().cancel();
     }
@@ -106,7 +107,7 @@ impl Context {
     /// and where, and none of the content.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         let read = crate::message::payload::json(self.0.delivery.json().map(AsRef::as_ref));
-        read.map_err(|why| Failure::reject(format!("the payload can't be read: {why}")))
+        read.map_err(|error| Failure::reject(format!("the payload can't be read: {error}")))
     }
 
     /// The producer's trace context: see [`Delivery::traceparent`].
@@ -160,7 +161,7 @@ impl Context {
     /// When its destination is not [declared](crate::Settings::outbox), its name was used in this run, or the handler has ended.
     pub fn send(&self, message: Message) -> Result<EntryId, SendError> {
         let Inner { delivery, held, outbox, mode, sender, .. } = &*self.0;
-        let new = || Some(Sender::of_claim(outbox.clone(), &held.claim, *mode).continuing(delivery));
+        let new = || Some(Sender::from_claim(outbox.clone(), &held.claim, *mode).continuing(delivery));
         sender.get_or_init(new).as_ref().ok_or(SendError::Closed)?.send(message)
     }
 
@@ -177,15 +178,15 @@ impl Context {
     /// # Errors
     /// When the note is too long, or the store failed.
     pub async fn progress(&self, note: impl Into<Bytes>) -> Result<(), StoreError> {
-        let Some(job) = &self.0.held.job else { return Ok(()) };
-        job.progress(note.into()).await
+        let Some(entry) = &self.0.held.queued else { return Ok(()) };
+        entry.report_progress(note.into()).await
     }
 
     /// Ends when somebody has asked to [cancel](crate::jobs::Jobs::cancel) this job; for any other message never. The handler
     /// may go on all the same, or return [`Failure::cancelled`]. While it is waited for, it asks the store twice a second.
     pub async fn cancel_requested(&self) {
-        match &self.0.held.job {
-            Some(job) => job.cancel_requested().await,
+        match &self.0.held.queued {
+            Some(entry) => entry.cancel_requested().await,
             None => std::future::pending().await,
         }
     }

@@ -29,47 +29,23 @@ impl<T> Recovered<T> {
     }
 }
 
-/// What is done when a run was cut off, and nobody knows whether its effect has happened.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum OnUnknown {
-    /// The handler runs again. The default.
-    #[default]
-    RunAgain,
-    /// It becomes a dead letter with the reason `parked` and the words "interrupted: outcome unknown", or those of a
-    /// [late](OnLate::DeadLetter) message.
-    Park,
-}
-
-/// What is done with a late message: one that was sent more than the retention before its first claim. It may have been
-/// handled before, and its outcome forgotten.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum OnLate {
-    /// The handler runs. The default.
-    #[default]
-    Run,
-    /// It becomes a dead letter with the reason `parked` and the words "late: older than the retention".
-    DeadLetter,
-    /// [`recover`](crate::Settings::recover) is asked before each attempt. There must be one.
-    Recover,
-}
-
-type Ask = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;
+type RecoverFn = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;
 
 /// The user's function.
 #[derive(Clone)]
-pub(crate) struct Recover(Arc<Ask>);
+pub(crate) struct Recover(Arc<RecoverFn>);
 
 impl Recover {
-    pub(crate) fn new<F, Fut>(ask: F) -> Self
+    pub(crate) fn new<F, Fut>(call: F) -> Self
     where
         F: Fn(Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Recovered, Failure>> + Send + 'static,
     {
-        Self(Arc::new(move |context| Box::pin(ask(context))))
+        Self(Arc::new(move |context| Box::pin(call(context))))
     }
 
     /// None of the user's code runs before this is polled.
-    pub(crate) fn ask(&self, context: Context) -> BoxFuture<'_, Result<Recovered, Failure>> {
+    pub(crate) fn call(&self, context: Context) -> BoxFuture<'_, Result<Recovered, Failure>> {
         Box::pin(async move { (self.0)(context).await })
     }
 }

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tracing::{Instrument, Span};
 
 use super::effect::{Commit, Pending};
-use super::{Answers, Context, Effect, Failure, Handler, MaxRun, TxHandler};
+use super::{Answers, Context, Effect, Failure, Handler, AttemptTimer, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
 use crate::error::{ErrorChain, StoreError, StoreErrorKind};
@@ -30,7 +30,7 @@ pub trait Run: Send + Sync + 'static {
 
     /// The same, for a handler whose time begins with its transaction. The first release has `run` as it is.
     #[doc(hidden)]
-    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, _: &'a MaxRun<'a>) -> Running<'a> {
+    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, _: &'a AttemptTimer<'a>) -> Running<'a> {
         self.run(context, claim)
     }
 
@@ -61,22 +61,22 @@ pub struct Batch<'a> {
     pub(crate) spans: &'a [Span],
     pub(crate) in_order: bool,
     pub(crate) clock: &'a dyn Clock,
-    pub(crate) max_run: &'a MaxRun<'a>,
+    pub(crate) max_run: &'a AttemptTimer<'a>,
 }
 
 /// What the run of a batch leaves.
 #[allow(missing_debug_implementations, reason = "nobody outside can name it")]
 pub struct Effects {
     /// Of its first messages, and at least one. The others have not run.
-    pub(crate) answers: Answers,
+    pub(crate) results: Answers,
     pub(crate) tx: Option<Box<dyn Commit>>,
     /// Nothing of it stays, and no answer counts.
     pub(crate) is_rolled_back: bool,
 }
 
 impl Effects {
-    pub(super) const fn new(answers: Answers) -> Self {
-        Self { answers, tx: None, is_rolled_back: false }
+    pub(super) const fn new(results: Answers) -> Self {
+        Self { results, tx: None, is_rolled_back: false }
     }
 }
 
@@ -102,19 +102,19 @@ impl<S: TransactionalStore, H> InTx<S, H> {
             .map_err(|error| Effects::new(batch.contexts.iter().map(|_| Err(error.clone().into())).collect()))
     }
 
-    pub(super) fn effects(&self, answers: Answers, tx: S::Tx) -> Effects {
+    pub(super) fn effects(&self, results: Answers, tx: S::Tx) -> Effects {
         Effects {
             tx: Some(Box::new(Pending { store: Arc::clone(&self.store), tx })),
-            ..Effects::new(answers)
+            ..Effects::new(results)
         }
     }
 
     /// With the store's own error in the place of its client's.
     pub(super) fn failure(&self, claim: &Claim, failure: Failure) -> Failure {
-        let of_store = |error: &(dyn Error + Send + Sync + 'static)| {
+        let store_error = |error: &(dyn Error + Send + Sync + 'static)| {
             self.store.handler_error(claim, error).or_else(|| wrapped_outage(error))
         };
-        match failure.source.as_deref().and_then(of_store) {
+        match failure.source.as_deref().and_then(store_error) {
             Some(error) => failure.because(error),
             None => failure,
         }
@@ -134,10 +134,10 @@ fn wrapped_outage(error: &(dyn Error + 'static)) -> Option<StoreError> {
 #[async_trait]
 impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.run_within(context, claim, &MaxRun::none()).await
+        self.run_within(context, claim, &AttemptTimer::none()).await
     }
 
-    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, max_run: &'a MaxRun<'a>) -> Running<'a> {
+    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, max_run: &'a AttemptTimer<'a>) -> Running<'a> {
         Box::pin(async move {
             let mut tx = max_run.begin(&*self.store, claim).await?;
             let reply = self
@@ -158,24 +158,24 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
             Ok(tx) => tx,
             Err(failed) => return Ok(failed),
         };
-        let (until, mut answers) = (batch.clock.monotonic() + SHARED_FOR, Vec::new());
+        let (until, mut results) = (batch.clock.monotonic() + SHARED_FOR, Vec::new());
         for (context, span) in batch.contexts.iter().zip(batch.spans) {
-            self.store.savepoint(&mut tx, answers.len()).await?;
-            let answer = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
-            let is_last = (answer.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
-            answers.push(match answer.map_err(|failure| self.failure(context.claim(), failure)) {
+            self.store.savepoint(&mut tx, results.len()).await?;
+            let result = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
+            let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
+            results.push(match result.map_err(|failure| self.failure(context.claim(), failure)) {
                 // A deadlock, say, can come of the locks that the others hold.
-                Err(failure) if failure.of_store().is_some() => return Err(failure),
-                Err(failure) if !self.store.roll_back_to_savepoint(&mut tx, answers.len()).await => {
+                Err(failure) if failure.store_error().is_some() => return Err(failure),
+                Err(failure) if !self.store.roll_back_to_savepoint(&mut tx, results.len()).await => {
                     return Err(failure);
                 }
-                answer => answer,
+                result => result,
             });
             if is_last {
                 break;
             }
         }
-        Ok(self.effects(answers, tx))
+        Ok(self.effects(results, tx))
     }
 
     fn commits_on_server(&self) -> bool {

@@ -18,13 +18,12 @@ use crate::clock::jittered;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::claim::{self, Subject, Unclaimed};
 use crate::flow::disposition::{Later, Unsettled};
-use crate::flow::writer::Until;
-use crate::flow::{self, Completion, Seen};
+use crate::flow::writer::WaitLimit;
+use crate::flow::{self, CommitResult, Completion};
 use crate::handler::{Effect, Reply};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identity;
-use crate::mode::Mode;
 use crate::outcome::{FailReason, StoredResult};
 use crate::store::DedupStore;
 
@@ -109,11 +108,11 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         F: FnOnce() -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
-        let keep = |value: T| match serde_json::to_vec(&value) {
+        let to_effect = |value: T| match serde_json::to_vec(&value) {
             Ok(bytes) => (value, Ok(Reply::bytes(bytes).into())),
             Err(error) => (value, Err(error.classify())),
         };
-        self.run_once(key, fingerprint, |_| work(), keep, from_json).await
+        self.run_once(key, fingerprint, |_| work(), to_effect, from_json).await
     }
 
     /// The same for work that wants to know its claim, and whose result is bytes already, or was
@@ -134,7 +133,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         F: FnOnce(Claim) -> Fut,
         Fut: Future<Output = Result<Effect, E>>,
     {
-        let keep = |effect: Effect| (effect.reply.0.clone().unwrap_or_default(), Ok(effect));
+        let to_effect = |effect: Effect| (effect.reply.0.clone().unwrap_or_default(), Ok(effect));
         let read = |result: &StoredResult| {
             Ok(match result {
                 StoredResult::NotKept { .. } => Answer::ReplayedWithoutResult,
@@ -142,7 +141,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                 StoredResult::None => Answer::Replayed(Bytes::new()),
             })
         };
-        self.run_once(key, fingerprint, work, keep, read).await
+        self.run_once(key, fingerprint, work, to_effect, read).await
     }
 
     /// Whether a claim of `key` would be answered without a run: it is done, given up or in progress. Nothing is written,
@@ -172,7 +171,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// As after an error.
     pub async fn commit_alone(&self, effect: Effect) -> Result<bool, Unsettled> {
         let mut completion = Completion::new(flow::without_key(&self.flow, None), effect, None);
-        let is_committed = completion.commit(&self.flow, None).await?;
+        let is_committed = completion.commit(&self.flow, None).await? == CommitResult::Committed;
         drop(is_committed.then(|| completion.finish(&self.flow)));
         Ok(is_committed)
     }
@@ -184,39 +183,37 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     }
 
     /// Waits until it makes sense to ask again for a `key` that was in progress: until this process lets go of
-    /// it, or for a moment (up to 250 ms) where another holds it. `most` at the longest.
-    pub async fn wait_for(&self, key: &DedupKey, most: Duration) {
+    /// it, or for a moment (up to 250 ms) where another holds it. `timeout` at the longest.
+    pub async fn wait_for(&self, key: &DedupKey, timeout: Duration) {
         let clock = &self.flow.clock;
         // With jitter: who waits together must not come back together.
-        let soon = jittered(&**clock, ASK_AGAIN, 0.5..1.0);
+        let soon = jittered(&**clock, POLL_INTERVAL, 0.5..1.0);
         match self.flow.client.store.released(key) {
-            Some(let_go) => tokio::select! {
-                () = let_go.cancelled() => {}
-                () = clock.sleep(most) => {}
+            Some(unlock) => tokio::select! {
+                () = unlock.cancelled() => {}
+                () = clock.sleep(timeout) => {}
             },
-            None => clock.sleep(most.min(soon)).await,
+            None => clock.sleep(timeout.min(soon)).await,
         }
     }
 
     /// Counts work that came without a usable key and runs all the same, in the mode [`Observe`](Mode::Observe):
     /// `Enforce` would have rejected it.
     pub fn saw_no_key(&self) {
-        if self.flow.mode.get() == Mode::Observe {
-            self.flow.observer.count(Seen::Rejected);
-        }
+        flow::count_missing_key(&self.flow);
     }
 }
 
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl<S: DedupStore, H> Idempotent<S, H> {
-    /// `keep` makes of what the work returns the caller's value and what is stored.
+    /// `to_effect` makes of what the work returns the caller's value and what is stored.
     pub(super) async fn run_once<W, T, E, F, Fut>(
         &self,
         key: &DedupKey,
         fingerprint: Option<Fingerprint>,
         work: F,
-        keep: impl FnOnce(W) -> (T, Result<Effect, Category>),
+        to_effect: impl FnOnce(W) -> (T, Result<Effect, Category>),
         read: impl FnOnce(&StoredResult) -> Result<Answer<T>, RunError<E>>,
     ) -> Result<Answer<T>, RunError<E>>
     where
@@ -224,15 +221,15 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         Fut: Future<Output = Result<W, E>>,
     {
         let (flow, identity) = (&*self.flow, Identity { key: key.clone(), fingerprint, content: None });
-        let mut asked_again = false;
+        let mut has_retried = false;
         let mut lease = loop {
             return Ok(match claim::one(flow, flow.mode.get(), Subject::Work(&identity), None).await {
                 Ok(lease) => break lease,
                 // The caller's next try may reach another process, and would wait there for this claim's lease to end.
                 Err(Unclaimed::Error(error))
-                    if error.kind() == StoreErrorKind::Unavailable && !asked_again =>
+                    if error.kind() == StoreErrorKind::Unavailable && !has_retried =>
                 {
-                    asked_again = true;
+                    has_retried = true;
                     continue;
                 }
                 Err(Unclaimed::Error(error)) => return Err(RunError::Store(error)),
@@ -242,23 +239,23 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                 Err(Unclaimed::Wait(Later::NotYet, retry_after)) => Answer::NotYet { retry_after },
                 Err(Unclaimed::Wait(_, retry_after)) => Answer::InProgress { retry_after },
                 Err(
-                    Unclaimed::Behind | Unclaimed::NotAsked | Unclaimed::Copy(_) | Unclaimed::Committed(_),
+                    Unclaimed::Behind | Unclaimed::NotAsked | Unclaimed::Duplicate(_) | Unclaimed::Committed(_),
                 ) => Answer::InProgress { retry_after: Duration::ZERO },
             });
         };
         if let Stage::DeadLetter(reason) = lease.claim().stage.clone() {
             // There is no message here to publish: it stays owed to whoever has it.
-            lease.give_back().await;
+            lease.release().await;
             return Ok(Answer::GivenUp(reason));
         }
         lease.start();
-        let work = async { work(lease.claim().clone()).await.map(keep).map_err(RunError::Work) };
-        let worked = tokio::select! {
+        let work = async { work(lease.claim().clone()).await.map(to_effect).map_err(RunError::Work) };
+        let work_result = tokio::select! {
             biased;
-            worked = AssertUnwindSafe(work).catch_unwind() => worked,
+            work_result = AssertUnwindSafe(work).catch_unwind() => work_result,
             () = lease.held.lost.raised() => Ok(Err(RunError::Unsettled(Unsettled::LeaseLost))),
         };
-        let answer = match worked {
+        let result = match work_result {
             Ok(Ok((value, Ok(effect)))) => {
                 return self
                     .complete(Completion::new(lease, effect, None))
@@ -271,33 +268,33 @@ impl<S: DedupStore, H> Idempotent<S, H> {
             Ok(Err(error)) => Ok(Err(error)),
             Err(panic) => Err(panic),
         };
-        lease.give_back().await;
-        answer.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        lease.release().await;
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     async fn complete<E>(&self, mut completion: Completion) -> Result<(), RunError<E>> {
         let flow = &self.flow;
-        let is_committed = match completion.is_in_tx() {
+        let committed = match completion.is_in_tx() {
             true => Box::pin(completion.commit(flow, None)).await,
-            false => match completion.send_alone(flow).await {
+            false => match completion.send_without_outcome(flow).await {
                 Ok(()) if completion.needs_write(flow) => {
                     // Work is not done without its outbox messages.
                     let error =
                         if completion.has_sent() { RunError::NotCommitted } else { RunError::Unsettled };
-                    return completion.write(flow, Until::lease_ends(flow)).await.map(drop).map_err(error);
+                    return completion.write(flow, WaitLimit::lease_ends(flow)).await.map(drop).map_err(error);
                 }
-                sent => sent.map(|()| true),
+                sent => sent.map(|()| CommitResult::Committed),
             },
         };
-        if let Ok(true) = is_committed {
+        if let Ok(CommitResult::Committed) = committed {
             drop(completion.finish(flow));
             return Ok(());
         }
         // The release is refused if the outcome was stored after all, and the next call then finds the outcome.
-        if is_committed.as_ref().err().is_none_or(Unsettled::leaves_claim) {
-            completion.lease.give_back().await;
+        if committed.as_ref().err().is_none_or(Unsettled::leaves_claim) {
+            completion.lease.release().await;
         }
-        Err(is_committed.map_or_else(RunError::NotCommitted, |_| RunError::Outrun))
+        Err(committed.map_or_else(RunError::NotCommitted, |_| RunError::Outrun))
     }
 }
 

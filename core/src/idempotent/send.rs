@@ -35,22 +35,22 @@ impl<S: DedupStore, H> Idempotent<S, H> {
             let value = work(sender.clone()).await?;
             Ok((value, scopeguard::ScopeGuard::into_inner(sender)))
         };
-        let keep = |(value, sender): (T, Sender)| match serde_json::to_vec(&value) {
+        let to_effect = |(value, sender): (T, Sender)| match serde_json::to_vec(&value) {
             Ok(bytes) => (value, Ok(Effect::from(Reply::bytes(bytes)).sending(sender))),
             // Here nothing is replayed, and the caller gets its value: so its messages count.
-            Err(_) if self.flow.mode.get() != crate::Mode::Enforce => {
+            Err(_) if !self.flow.mode.get().is_enforced() => {
                 (value, Ok(Effect::from(()).sending(sender)))
             }
             Err(error) => (value, Err(error.classify())),
         };
-        self.run_once(key, fingerprint, work, keep, from_json).await
+        self.run_once(key, fingerprint, work, to_effect, from_json).await
     }
 
     /// For the work of [`run_claimed`](Idempotent::run_claimed), or under an [`unclaimed`](Idempotent::unclaimed) claim. Give it to
     /// [`Effect::sending`].
     #[must_use]
     pub fn sender(&self, claim: &Claim) -> Sender {
-        Sender::of_claim(self.flow.outbox.clone(), claim, self.flow.mode.get())
+        Sender::from_claim(self.flow.outbox.clone(), claim, self.flow.mode.get())
     }
 
     /// For a program that only writes, in a transaction of its own. Ids are made of `key`, which nothing claims.
@@ -70,6 +70,6 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// [`Full`](crate::StoreErrorKind::Full) at a bound of the outbox, or why the store's queue can't be used.
     pub async fn check_outbox(&self) -> Result<(), StoreError> {
         let Some(outbox) = &self.flow.outbox else { return Ok(()) };
-        outbox.check_room().await
+        outbox.check_capacity().await
     }
 }

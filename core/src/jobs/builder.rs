@@ -1,7 +1,6 @@
 //! What a queue of jobs is told, checked when it is built.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use super::{Jobs, Shared};
 use crate::clock::{Clock, SystemClock};
@@ -9,8 +8,9 @@ use crate::error::{InvalidSetting, within};
 use crate::message::delivery::Position;
 use crate::message::id::{MAX_LEN, Scope};
 use crate::mode::ModeSwitch;
-use crate::origins::Tracker;
-use crate::outbox::{Bound, Open, Outbox};
+use crate::store::local::origins::Tracker;
+use crate::outbox::{Bound, FillLevel, Outbox, OutboxMonitor};
+use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::User;
@@ -43,16 +43,6 @@ impl Jobs {
             tracks_origins: true,
             clock: Arc::new(SystemClock),
         }
-    }
-
-    /// The queue by which letters come back to the worker of `flow`.
-    pub(crate) fn of_worker(flow: &crate::flow::Flow) -> Option<Self> {
-        let (store, queue, clock) =
-            (&flow.client.store, flow.identifier.queue.clone(), Arc::clone(&flow.clock));
-        let room = Open::new(Outbox::new([queue.as_str()]), store.inner(), Arc::clone(&clock)).ok()?;
-        let (store, room, is_alarmed) = (Arc::clone(store), Arc::new(room), AtomicBool::new(false));
-        let shared = Shared { store, queue, clock, bound: Bound::default(), room, is_alarmed, origins: None };
-        Some(Self { shared: Arc::new(shared), scope: flow.identifier.scope.clone() })
     }
 }
 
@@ -110,8 +100,8 @@ impl JobsBuilder {
         let (scope, queue) = named
             .and_then(|scope| Some((scope.clone(), QueueName::new(scope.as_str()).ok()?)))
             .ok_or_else(|| {
-                let most = MAX_LEN.saturating_sub(prefix.len());
-                InvalidSetting::new("name", format!("must have 1 to {most} bytes, and no control character"))
+                let max = MAX_LEN.saturating_sub(prefix.len());
+                InvalidSetting::new("name", format!("must have 1 to {max} bytes, and no control character"))
             })?;
         let times = |factor| Bound {
             messages: bound.messages.saturating_mul(factor),
@@ -120,7 +110,7 @@ impl JobsBuilder {
         let mut outbox =
             Outbox::new([queue.as_str()]).destination(queue.as_str(), times(1 + u64::from(has_reserve)));
         outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(times(2)) };
-        let room = Arc::new(Open::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.of_jobs());
+        let monitor = Arc::new(OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.for_jobs());
         let store = User::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
         let origins = tracks_origins.then(|| {
             // The retention is a setting of the queue's worker, which may run in another process.
@@ -134,17 +124,8 @@ impl JobsBuilder {
             );
             (tracker, Position::in_queue(queue.as_str()))
         });
-        Ok(Jobs {
-            shared: Arc::new(Shared {
-                store,
-                queue,
-                clock,
-                bound,
-                room,
-                is_alarmed: AtomicBool::new(false),
-                origins,
-            }),
-            scope,
-        })
+        let (local, fill_level) = (store, FillLevel::new(bound));
+        let store = TimedStore::new(local.inner(), clock, QUEUE_TIMEOUT);
+        Ok(Jobs { shared: Arc::new(Shared { store, local, queue, monitor, fill_level, origins }), scope })
     }
 }

@@ -8,21 +8,17 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::JobError;
-use super::letter::{self, About, Kept};
-use crate::claim::Fence;
+use crate::queue_format::{JOB_ADDRESS, entry_id};
 use crate::clock::Clock;
-use crate::message::delivery::{Delivery, Position};
+use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::origin::Origin;
 use crate::outbox::{Content, MAX_DELAY};
-use crate::store::queue::{Entry, EntryId, QueueName};
+use crate::store::queue::{Entry, QueueName};
 
 /// The most bytes of one job, with its headers.
 pub const MAX_JOB: usize = 32 << 20;
-
-/// The address of a message whose `key` holds a dedup key and a fingerprint. A stored format.
-const KEYED: &str = "einmal:job";
 
 /// Work to be done later. `Debug` shows its id and its size.
 #[derive(Clone)]
@@ -118,7 +114,7 @@ impl Job {
         let keyed = postcard::to_allocvec(&(key.encode(), self.fingerprint())).ok().map(Bytes::from);
         let headers = self.headers.into_iter().map(|(name, value)| (name.into(), value)).collect();
         Content {
-            address: Some(KEYED.to_owned()),
+            address: Some(JOB_ADDRESS.to_owned()),
             key: keyed,
             headers,
             payload: self.payload,
@@ -133,11 +129,6 @@ impl fmt::Debug for Job {
     }
 }
 
-/// By this its progress is found. A key has one accepted entry at a time, so the generation is left out.
-pub(crate) fn entry_id(key: &DedupKey) -> EntryId {
-    EntryId::named(key, Fence::default(), KEYED)
-}
-
 pub(super) fn entry(
     queue: &QueueName,
     key: &DedupKey,
@@ -149,57 +140,11 @@ pub(super) fn entry(
     Ok(Entry { queue: queue.clone(), id, order: xxh3_64(id.as_bytes()), delay, body })
 }
 
-/// An entry as it is read again.
-pub(crate) struct Stored {
-    pub(crate) delivery: Delivery,
-    /// `None` for a plain message that was sent to this queue.
-    pub(super) keyed: Option<(DedupKey, Option<Fingerprint>)>,
-    /// Of what is, or was, a dead letter.
-    pub(super) about: Option<About>,
-}
-
-impl Stored {
-    /// As a letter that goes back through a claim; `None` for a plain message.
-    pub(crate) fn into_kept(self) -> Option<Kept> {
-        let about = self.about.or_else(|| {
-            let (key, _) = self.keyed?;
-            let (scope, names) = (key.scope().clone(), Some(key.id().clone()));
-            Some(About { id: None, scope, names, is_operation: true, first_at: None, last_at: None })
-        })?;
-        Some(Kept { about, delivery: self.delivery })
-    }
-
-    pub(crate) fn read(queue: &QueueName, body: &[u8]) -> Option<Self> {
-        let content = Content::decode(body)?;
-        if content.address.as_deref() == Some(letter::ADDRESS) {
-            let kept = Kept::read(content)?;
-            return Some(Self {
-                keyed: Some((kept.key()?, None)),
-                delivery: kept.delivery,
-                about: Some(kept.about),
-            });
-        }
-        let Content { address, key, headers, content_type, payload, .. } = content;
-        let keyed = match key.filter(|_| address.as_deref() == Some(KEYED)) {
-            Some(keyed) => {
-                let (key, fingerprint): (&[u8], _) = postcard::from_bytes(&keyed).ok()?;
-                Some((DedupKey::decode(key)?, fingerprint))
-            }
-            None => None,
-        };
-        let content_type = content_type.map(|value| ("content-type".into(), Bytes::from(value.into_owned())));
-        let headers =
-            headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
-        let delivery =
-            Delivery::new(Position::in_queue(queue.label()), payload).with_headers(headers.collect());
-        Some(Self { delivery, keyed, about: None })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::message::id::{MessageId, Scope};
+    use crate::queue_format::DecodedEntry;
 
     /// What one version has stored is run by the next.
     #[test]
@@ -213,7 +158,7 @@ mod tests {
             entry.body,
             &b"\x01\0\x01\t\x07\x01\0\x01s\0\x01k\0\0\x01\neinmal:job\0\x01\x01h\x01v\0\x01\x02hi"[..]
         );
-        let Stored { delivery, keyed, .. } = Stored::read(&queue, &entry.body).unwrap();
+        let DecodedEntry { delivery, keyed, .. } = DecodedEntry::read(&queue, &entry.body).unwrap();
         assert_eq!(keyed, Some((key, None)));
         assert_eq!((delivery.payload().unwrap().as_ref(), delivery.header("h").count()), (&b"hi"[..], 1));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::job::entry_id;
+use crate::queue_format::entry_id;
 use super::{JobError, Jobs};
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
@@ -14,8 +14,8 @@ use crate::outcome::{FailReason, Failed, Outcome};
 use crate::store::queue::{Noting, Progress};
 
 /// Who waits for a job that no handler here has asks so soon, and then later each time.
-const ASK_FIRST: Duration = Duration::from_millis(2);
-const ASK_MOST: Duration = Duration::from_millis(250);
+const POLL_INITIAL: Duration = Duration::from_millis(2);
+const POLL_MAX: Duration = Duration::from_millis(250);
 
 /// How a job stands.
 #[derive(Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum Status {
 }
 
 impl Status {
-    pub(super) fn of(phase: Phase) -> Self {
+    pub(super) fn from_phase(phase: Phase) -> Self {
         match phase {
             Phase::Completed(outcome) => Self::Done(outcome),
             Phase::Failed(failed) if failed.reason == FailReason::cancelled() => Self::Cancelled,
@@ -83,7 +83,7 @@ impl Jobs {
     /// # Errors
     /// When the id can't be one, or the store failed; here and below.
     pub async fn status(&self, id: &str) -> Result<Option<Status>, JobError> {
-        Ok(self.noted(&self.key(id)?, Noting::Read).await?)
+        Ok(self.status_from_note(&self.key(id)?, Noting::Read).await?)
     }
 
     /// Asks for the job to be cancelled, and says how it stands. If it has not started by then, it never does, and ends as
@@ -92,19 +92,19 @@ impl Jobs {
     /// # Errors
     /// See [`status`](Self::status).
     pub async fn cancel(&self, id: &str) -> Result<Option<Status>, JobError> {
-        Ok(self.noted(&self.key(id)?, Noting::Cancel).await?)
+        Ok(self.status_from_note(&self.key(id)?, Noting::Cancel).await?)
     }
 
-    /// Waits until the job has ended, for `most` at the longest, and says how it stands.
+    /// Waits until the job has ended, for `max` at the longest, and says how it stands.
     ///
     /// # Errors
     /// See [`status`](Self::status).
-    pub async fn wait(&self, id: &str, most: Duration) -> Result<Option<Status>, JobError> {
-        let (key, clock) = (self.key(id)?, &self.shared.clock);
-        let (until, mut pause) = (clock.monotonic().saturating_add(most), ASK_FIRST);
+    pub async fn wait(&self, id: &str, max: Duration) -> Result<Option<Status>, JobError> {
+        let (key, clock) = (self.key(id)?, &self.shared.store.clock);
+        let (until, mut pause) = (clock.monotonic().saturating_add(max), POLL_INITIAL);
         loop {
             // Before the read: it may end in between.
-            let held_here = self.shared.store.released(&key);
+            let held_here = self.shared.local.released(&key);
             let (status, left) = (self.read(&key).await?, until.saturating_sub(clock.monotonic()));
             if !status.as_ref().is_some_and(Status::is_open) {
                 return Ok(status);
@@ -113,23 +113,23 @@ impl Jobs {
                 return self.status(id).await;
             }
             match held_here {
-                Some(let_go) => drop(let_go.run_until_cancelled(clock.sleep(left)).await),
+                Some(unlock) => drop(unlock.run_until_cancelled(clock.sleep(left)).await),
                 None => clock.sleep(pause.min(left)).await,
             }
-            pause = (2 * pause).min(ASK_MOST);
+            pause = (2 * pause).min(POLL_MAX);
         }
     }
 
     async fn read(&self, key: &DedupKey) -> Result<Option<Status>, StoreError> {
-        let record = self.shared.call(self.shared.store.get(key)).await?;
+        let record = self.shared.store.call(self.shared.store.get(key)).await?;
         let is_left =
             |record: &Record| matches!(record.phase, Phase::Released { .. }) && !record.is_accepted();
-        Ok(record.filter(|record| !is_left(record)).map(|record| Status::of(record.phase)))
+        Ok(record.filter(|record| !is_left(record)).map(|record| Status::from_phase(record.phase)))
     }
 
     /// A note leaves with the outcome, so the record says the rest.
-    async fn noted(&self, key: &DedupKey, noting: Noting) -> Result<Option<Status>, StoreError> {
-        match self.shared.call(self.shared.queue()?.note(entry_id(key), noting)).await? {
+    async fn status_from_note(&self, key: &DedupKey, noting: Noting) -> Result<Option<Status>, StoreError> {
+        match self.shared.store.call(self.shared.store.queue_store()?.note(entry_id(key), noting)).await? {
             Some(progress) => Ok(Some(Status::open(progress))),
             None => self.read(key).await,
         }
@@ -143,9 +143,9 @@ mod tests {
 
     /// Who reads "failed" may pay again under a new id.
     #[test]
-    fn a_job_that_was_only_ever_cut_off_has_not_failed() {
-        let of = |reason| Status::of(Phase::Failed(Failed { reason, at: Timestamp::MIN, attempts: 7 }));
-        assert_eq!(of(FailReason::CrashLoop), Status::Interrupted);
-        assert!(matches!(of(FailReason::Attempts), Status::Failed(_)));
+    fn crash_loop_is_reported_as_interrupted_not_failed() {
+        let from_phase = |reason| Status::from_phase(Phase::Failed(Failed { reason, at: Timestamp::MIN, attempts: 7 }));
+        assert_eq!(from_phase(FailReason::CrashLoop), Status::Interrupted);
+        assert!(matches!(from_phase(FailReason::Attempts), Status::Failed(_)));
     }
 }

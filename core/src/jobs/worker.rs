@@ -2,20 +2,16 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::Jobs;
-use super::source::{AT_ONCE, Feed};
-use crate::claim::Token;
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
 use crate::message::delivery::Delivery;
 use crate::mode::Mode;
-use crate::policy::Policy;
 use crate::settings::Settings;
 use crate::worker::{
-    Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
+    Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError, queue_source,
 };
 
 /// Builds a [`JobWorker`]. Jobs keep no order and have their keys with them, so what is said of lanes, scope, ids and
@@ -40,7 +36,6 @@ pub enum JobLetters {
 pub struct JobWorker {
     worker: Worker,
     jobs: Jobs,
-    policy: Policy,
     prepare: fn(Delivery) -> Delivery,
     ended: CancellationToken,
 }
@@ -72,16 +67,16 @@ impl Adapter for Jobs {
     ) -> Result<JobWorker, InvalidSetting> {
         let settings = chosen
             .settings
-            .clock(Arc::clone(&self.shared.clock))
+            .clock(Arc::clone(&self.shared.store.clock))
             .mode(Mode::Enforce)
-            .of_jobs(&self.shared.queue);
+            .for_jobs(&self.shared.queue);
         let settings = match chosen.letters {
             Some(JobLetters::Store) => settings.dead_letters(self.clone()),
             Some(JobLetters::To(letters)) => settings.dead_letters(letters),
             None => settings,
         };
         let worker = worker(settings)?.with_lanes(Lanes::None);
-        if worker.store().is_other_than(&self.shared.store) {
+        if worker.store().is_different_store(&self.shared.local) {
             return Err(InvalidSetting::new(
                 "store",
                 "must be the one that the jobs are in: give a clone of it",
@@ -90,7 +85,6 @@ impl Adapter for Jobs {
         Ok(JobWorker {
             worker,
             jobs: self,
-            policy: chosen.policy,
             prepare: std::convert::identity,
             ended: CancellationToken::new(),
         })
@@ -138,20 +132,20 @@ impl JobWorker {
     /// # Cancel safety
     /// Nothing is lost when it is dropped. The next worker waits for its leases to end.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
-        let (holder, (sender, source)) = (Token::random(), mpsc::channel(AT_ONCE));
-        let feed = Feed::new(&self.jobs, &self.policy, self.health(), self.prepare, holder);
-        let (closing, room) = (shutdown.child_token(), &self.jobs.shared.room);
-        room.watch();
+        let (Jobs { shared, scope }, (sender, receiver)) = (&self.jobs, queue_source::channel());
+        let source = self.worker.queue_source(shared.store.clone(), scope, &shared.fill_level, self.prepare);
+        let (closing, monitor) = (shutdown.child_token(), &shared.monitor);
+        monitor.watch();
         let working = async {
             let _ended = (closing.drop_guard_ref(), self.ended.drop_guard_ref());
-            self.worker.run(source, shutdown).await
+            self.worker.run_queue(receiver, shutdown).await
         };
         let feeding = async {
-            match closing.run_until_cancelled(feed.run(&sender)).await {
+            match closing.run_until_cancelled(source.run(&sender)).await {
                 Some(Err(fatal)) => self.worker.fail(fatal),
                 _ => {
-                    room.expect_no_worker();
-                    self.jobs.release(holder).await;
+                    monitor.expect_no_worker();
+                    source.release().await;
                 }
             }
         };

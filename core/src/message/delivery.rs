@@ -8,7 +8,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::Timestamp;
-use crate::jobs::Ticket;
 use crate::message::origin::Origin;
 use crate::message::trace_context;
 
@@ -86,7 +85,6 @@ struct Parts {
     attempt_hint: Option<u32>,
     sent_at: Option<Timestamp>,
     original: Option<Arc<dyn Any + Send + Sync>>,
-    ticket: Option<Arc<Ticket>>,
 }
 
 /// For an adapter: an [original](Delivery::original) as a dead letter in the store keeps it. See
@@ -119,7 +117,6 @@ impl Delivery {
             attempt_hint,
             sent_at,
             original,
-            ticket: None,
         }))
     }
 
@@ -172,15 +169,6 @@ impl Delivery {
 
     pub(crate) fn with_position(self, position: Position) -> Self {
         self.change(|parts| parts.position = position)
-    }
-
-    pub(crate) fn with_ticket(self, ticket: Arc<Ticket>) -> Self {
-        self.change(|parts| parts.ticket = Some(ticket))
-    }
-
-    /// Of one that comes from the store's queue.
-    pub(crate) fn ticket(&self) -> Option<&Arc<Ticket>> {
-        self.0.ticket.as_ref()
     }
 
     pub(crate) fn with_payload(self, payload: Option<Bytes>) -> Self {
@@ -290,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn debug_shows_no_content() {
+    fn debug_output_omits_payload_key_and_headers() {
         let delivery = Delivery::new(Position::in_log("t", 1, 7), Some(Bytes::from_static(b"secret")))
             .with_key(Some(Bytes::from_static(b"hush")))
             .with_headers(vec![("authorization".into(), Some(Bytes::from_static(b"token")))]);

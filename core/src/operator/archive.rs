@@ -7,11 +7,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::tables::{ARCHIVE, table, unwritable};
+use crate::store::system_tables::{archive_queue, encoding_error};
 use super::{Actor, Letter, Operator, Result, Selection, all};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
-use crate::jobs::Kept;
+use crate::queue_format::StoredDeadLetter;
 use crate::outbox::Content;
 use crate::store::queue::{Entry, Listed, MAX_BYTES, QueueName, Which};
 
@@ -32,10 +32,10 @@ fn unpack(row: &Listed) -> Option<(QueueName, Timestamp, Bytes)> {
 }
 
 /// `at` is for a row that can't be read.
-pub(super) fn letter(row: &Listed, at: Timestamp) -> (Letter, Option<Kept>) {
-    let (queue, at, body) = unpack(row).unwrap_or_else(|| (table(ARCHIVE), at, Bytes::new()));
-    let (letter, kept) = Letter::read(&queue, &Listed { body, ..row.clone() }, at);
-    (Letter { is_archived: true, ..letter }, kept)
+pub(super) fn dead_letter(row: &Listed, at: Timestamp) -> (Letter, Option<StoredDeadLetter>) {
+    let (queue, at, body) = unpack(row).unwrap_or_else(|| (archive_queue(), at, Bytes::new()));
+    let (dead_letter, stored) = Letter::read(&queue, &Listed { body, ..row.clone() }, at);
+    (Letter { is_archived: true, ..dead_letter }, stored)
 }
 
 impl Operator {
@@ -49,7 +49,7 @@ impl Operator {
             .move_all(selection, |queue, row| {
                 let archived =
                     Archived { queue: queue.to_string(), at: self.ago(row.age), body: row.body.clone() };
-                Some((table(ARCHIVE), postcard::to_allocvec(&archived).ok()?.into()))
+                Some((archive_queue(), postcard::to_allocvec(&archived).ok()?.into()))
             })
             .await?)
     }
@@ -71,9 +71,9 @@ impl Operator {
         self.begin("delete", selection, true, actor).await?;
         let mut removed = 0;
         for (queue, part) in &selection.parts {
-            let numbers: Vec<_> = part.letters.iter().map(|(number, _)| *number).collect();
-            self.remove(queue, &part.copies).await?;
-            removed += self.remove(queue, &numbers).await?;
+            let numbers: Vec<_> = part.dead_letters.iter().map(|(number, _)| *number).collect();
+            self.store.remove_rows(queue, &part.duplicates).await?;
+            removed += self.store.remove_rows(queue, &numbers).await?;
         }
         Ok(removed)
     }
@@ -94,7 +94,7 @@ impl Operator {
             )
             .into());
         }
-        let (what, key) = selection.words();
+        let (what, key) = selection.description();
         if selection.is_empty() { Ok(()) } else { self.record(actor, action, what, key).await }
     }
 
@@ -105,27 +105,27 @@ impl Operator {
     ) -> Result<u64, StoreError> {
         let mut moved = 0;
         for (from, part) in &selection.parts {
-            let (mut rows, mut left) = (self.rows(from.clone(), Which::Dead), part.letters.iter().peekable());
+            let (mut rows, mut left) = (self.store.rows(from.clone(), Which::Dead), part.dead_letters.iter().peekable());
             while left.peek().is_some() {
-                let (mut numbers, mut burials, mut bytes) = (Vec::new(), Vec::new(), 0);
+                let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
                 while let Some((number, _)) = left.next_if(|_| numbers.len() < BATCH && bytes < MAX_BYTES) {
                     let Some(row) = rows.seek(*number).await? else { continue };
-                    let (queue, body) = to(from, &row).ok_or_else(unwritable)?;
+                    let (queue, body) = to(from, &row).ok_or_else(encoding_error)?;
                     let key = Content::decode(&body).and_then(|content| content.ordering_key);
                     let order = xxh3_64(key.as_deref().unwrap_or(row.id.as_bytes()));
                     bytes += body.len();
                     numbers.push(row.number);
                     let entry = Entry { queue, id: row.id, order, delay: Duration::ZERO, body };
-                    burials.push(self.call(self.queue()?.bury(
+                    writes.push(self.call(self.queue()?.bury(
                         entry,
                         row.reason.unwrap_or_default(),
                         row.history,
                     )));
                 }
-                all(burials).await?;
-                moved += self.remove(from, &numbers).await?;
+                all(writes).await?;
+                moved += self.store.remove_rows(from, &numbers).await?;
             }
-            self.remove(from, &part.copies).await?;
+            self.store.remove_rows(from, &part.duplicates).await?;
         }
         Ok(moved)
     }

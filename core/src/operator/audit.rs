@@ -1,19 +1,23 @@
 //! Who did what, when and why. An action is written down before it is done.
 
-use std::collections::VecDeque;
-
 use serde::{Deserialize, Serialize};
 
-use super::tables::{AUDIT, table};
+use crate::store::system_tables::Table;
 use super::{Operator, Result};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outcome::cut;
-use crate::store::queue::Which;
 
 /// So many entries are kept.
-const MOST: u64 = 10_000;
+const MAX_ENTRIES: u64 = 10_000;
+
+const AUDIT_LOG: Table<AuditEntry> = Table::new("audit");
+
+/// Returns "1 dead letter", "2 dead letters" and so on.
+pub(super) fn count_dead_letters(count: usize) -> String {
+    format!("{count} dead letter{}", if count == 1 { "" } else { "s" })
+}
 
 /// Who asks for a change, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,12 +65,22 @@ impl Operator {
         what: String,
         key: Option<&DedupKey>,
     ) -> Result<()> {
+        Ok(self.append_audit(actor, action, what, key).await?)
+    }
+
+    pub(super) async fn append_audit(
+        &self,
+        actor: &Actor,
+        action: &str,
+        what: String,
+        key: Option<&DedupKey>,
+    ) -> Result<(), StoreError> {
         let (Actor { who, why }, shown) = (actor, key.map(tracing::field::display));
         tracing::info!(?who, ?why, action, ?what, key = shown, "an operator acts");
         if self.has_queue() {
             let (actor, action, key) = (actor.clone(), action.to_owned(), key.cloned());
-            self.append(AUDIT, &AuditEntry { at: self.now(), actor, action, what, key }).await?;
-            self.trim(table(AUDIT), MOST).await?;
+            AUDIT_LOG.append(&self.store, &AuditEntry { at: self.now(), actor, action, what, key }).await?;
+            self.store.trim(AUDIT_LOG.queue(), MAX_ENTRIES).await?;
         }
         Ok(())
     }
@@ -76,22 +90,15 @@ impl Operator {
     /// # Errors
     /// When the store failed.
     pub async fn audit(&self, limit: usize) -> Result<Vec<AuditEntry>> {
-        Ok(self.audit_of(None, limit).await?)
+        Ok(self.audit_for(None, limit).await?)
     }
 
-    pub(super) async fn audit_of(
+    pub(super) async fn audit_for(
         &self,
         key: Option<&DedupKey>,
         limit: usize,
     ) -> Result<Vec<AuditEntry>, StoreError> {
-        let (mut rows, mut last) = (self.rows(table(AUDIT), Which::Dead), VecDeque::new());
-        while let Some(row) = rows.next().await? {
-            let entry = serde_json::from_slice::<AuditEntry>(&row.body).ok();
-            if let Some(entry) = entry.filter(|entry| key.is_none() || entry.key.as_ref() == key) {
-                last.push_front(entry);
-                last.truncate(limit);
-            }
-        }
-        Ok(last.into())
+        let newest_first = AUDIT_LOG.read(&self.store).await?.into_iter().rev().filter_map(|row| row.value);
+        Ok(newest_first.filter(|entry| key.is_none() || entry.key.as_ref() == key).take(limit).collect())
     }
 }

@@ -18,11 +18,11 @@ use crate::policy::Policy;
 use crate::store::queue::UNTIL_OUTCOME;
 use crate::store::{DedupStoreExt, RecordQuery, State};
 
-const HELD: Decided =
+const REFUSED_CLAIMED: Decided =
     Decided::Refused("it is claimed, and its handler may be running; ask again when that has ended");
-const OWED: Decided = Decided::Refused("it was given up, and its dead letter is not published yet");
-const DONE: Decided = Decided::Refused("it is done; force it to have it run again");
-const FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to have it run again");
+const REFUSED_PENDING: Decided = Decided::Refused("it was given up, and its dead letter is not published yet");
+const REFUSED_COMPLETED: Decided = Decided::Refused("it is done; force it to have it run again");
+const REFUSED_FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to have it run again");
 
 /// How a key stands. Times are the store's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -61,7 +61,7 @@ pub struct Key {
 }
 
 impl Key {
-    fn of(key: DedupKey, record: &Record, now: Timestamp) -> Self {
+    fn from_record(key: DedupKey, record: &Record, now: Timestamp) -> Self {
         let phase = &record.phase;
         let claim = if let Phase::InProgress { token, lease_until, .. } = phase {
             Some((token, *lease_until))
@@ -184,7 +184,7 @@ impl Operator {
     pub async fn key(&self, key: &DedupKey) -> Result<Option<Key>> {
         let (record, now) =
             (self.call(self.store.get(key)).await?, self.call(self.store.store_time()).await?);
-        Ok(record.map(|record| Key::of(key.clone(), &record, now)))
+        Ok(record.map(|record| Key::from_record(key.clone(), &record, now)))
     }
 
     /// A page of keys. With an id and no scope it finds a message in all scopes, page by page.
@@ -195,7 +195,7 @@ impl Operator {
         let (page, now) =
             (self.call(self.store.list_records(query)).await?, self.call(self.store.store_time()).await?);
         Ok(KeyPage {
-            keys: page.records.into_iter().map(|(key, record)| Key::of(key, &record, now)).collect(),
+            keys: page.records.into_iter().map(|(key, record)| Key::from_record(key, &record, now)).collect(),
             next: page.next,
         })
     }
@@ -205,12 +205,12 @@ impl Operator {
     /// # Errors
     /// See [`key`](Self::key).
     pub async fn history(&self, key: &DedupKey) -> Result<KeyHistory> {
-        const MOST: usize = 100;
+        const MAX_ENTRIES: usize = 100;
         let (scope, ids) = (Some(key.scope().as_str().to_owned()), vec![key.id().as_str().to_owned()]);
         let filter = Filter { scope, ids, ..Filter::default() };
-        let mut letters = self.letters(&filter, MOST).await?;
-        letters.extend(self.letters(&Filter { archived: true, ..filter }, MOST).await?);
-        Ok(KeyHistory { key: self.key(key).await?, letters, audit: self.audit_of(Some(key), MOST).await? })
+        let mut letters = self.letters(&filter, MAX_ENTRIES).await?;
+        letters.extend(self.letters(&Filter { archived: true, ..filter }, MAX_ENTRIES).await?);
+        Ok(KeyHistory { key: self.key(key).await?, letters, audit: self.audit_for(Some(key), MAX_ENTRIES).await? })
     }
 
     /// Carries out `decision`, and writes it to the audit log.
@@ -224,17 +224,17 @@ impl Operator {
             Decision::Forget => match self.call(self.store.forget(key)).await? {
                 ForgetAnswer::Forgotten => Decided::Done,
                 ForgetAnswer::Absent => Decided::Absent,
-                ForgetAnswer::RefusedLive => HELD,
-                ForgetAnswer::RefusedOwed => OWED,
+                ForgetAnswer::RefusedLive => REFUSED_CLAIMED,
+                ForgetAnswer::RefusedOwed => REFUSED_PENDING,
             },
             Decision::Force(within) => match self.call(self.store.force(key, within)).await? {
                 ForceAnswer::Forced(_) => Decided::Done,
                 ForceAnswer::Absent => Decided::Absent,
-                ForceAnswer::RefusedLive => HELD,
+                ForceAnswer::RefusedLive => REFUSED_CLAIMED,
             },
             Decision::Fail => {
-                let words = format!("by {}: {}", actor.who, actor.why);
-                let reason = FailReason::Parked(words.trim_end_matches([':', ' ']).replace('\0', " "));
+                let description = format!("by {}: {}", actor.who, actor.why);
+                let reason = FailReason::Parked(description.trim_end_matches([':', ' ']).replace('\0', " "));
                 self.claim_and_release(key, &record, Some(reason)).await?
             }
             Decision::Release => self.claim_and_release(key, &record, None).await?,
@@ -276,17 +276,17 @@ impl Operator {
         };
         let claim = match self.call(self.store.claim(request)).await? {
             ClaimAnswer::Acquired(claim) => claim,
-            ClaimAnswer::Completed(_) => return Ok(DONE),
-            ClaimAnswer::Failed(_) => return Ok(FAILED),
-            _ => return Ok(HELD),
+            ClaimAnswer::Completed(_) => return Ok(REFUSED_COMPLETED),
+            ClaimAnswer::Failed(_) => return Ok(REFUSED_FAILED),
+            _ => return Ok(REFUSED_CLAIMED),
         };
         let runs = claim.stage == Stage::Run;
         let fail = fail.filter(|_| runs).map(|reason| Verb::Fail(Failing::ForGood(reason)));
         for verb in fail.into_iter().chain([Verb::Release { delay: Duration::ZERO }]) {
             if let SettleAnswer::Refused(_) = self.call(self.store.settle(&claim, verb)).await? {
-                return Ok(HELD);
+                return Ok(REFUSED_CLAIMED);
             }
         }
-        Ok(if runs { Decided::Done } else { OWED })
+        Ok(if runs { Decided::Done } else { REFUSED_PENDING })
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::tables::{ARCHIVE, find, is_own, table};
+use crate::store::system_tables::{archive_queue, find, is_internal};
 use super::{Operator, Result};
 use crate::store::queue::Counts;
 
@@ -46,7 +46,7 @@ impl Operator {
     /// # Errors
     /// When the store failed.
     pub async fn overview(&self) -> Result<Overview> {
-        let (stats, counts) = (self.call(self.store.stats()).await?, self.look().await?);
+        let (stats, counts) = (self.call(self.store.stats()).await?, self.store.all_counts().await?);
         let queue = |counts: &Counts| Queue {
             name: counts.queue.to_string(),
             waiting: counts.waiting,
@@ -59,8 +59,8 @@ impl Operator {
             store: capabilities.name,
             records: capabilities.counts_keys.then_some(stats.keys),
             bytes_on_disk: stats.bytes_on_disk,
-            queues: counts.iter().filter(|counts| !is_own(&counts.queue)).map(queue).collect(),
-            archived: find(&counts, &table(ARCHIVE)).map_or(0, Counts::dead_letters),
+            queues: counts.iter().filter(|counts| !is_internal(&counts.queue)).map(queue).collect(),
+            archived: find(&counts, &archive_queue()).map_or(0, Counts::dead_letters),
         })
     }
 }

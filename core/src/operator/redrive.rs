@@ -1,17 +1,18 @@
 //! Gives dead letters back through the claim. An operator stores the plan, and a worker of the letters' scope carries it out.
 //!
-//! `judge` says what becomes of a letter, `progress` how far a redrive is and how fast it may go, `run` is the worker's side.
+//! `decide` says what becomes of a letter, `progress` how far a redrive is and how fast it may go, `run` is the worker's side.
 //! The plan is an accepted entry, its progress is that entry's note, and what has ended is a row of the same queue.
 
-mod judge;
+mod candidate;
 mod progress;
-mod run;
+mod execute;
+mod single;
 
 use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::tables::{REDRIVES, redrives_of, row, unwritable};
+use crate::store::system_tables::{REDRIVES_PREFIX, encoding_error, new_row, redrive_queue};
 use super::{Actor, LetterKind, Operator, Result, Selection};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError, within};
@@ -19,7 +20,7 @@ use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::queue::{AcceptRequest, EntryId, Listed, Noting, QueueName, Which};
 use progress::Progress;
 
-pub use judge::Preview;
+pub use candidate::Preview;
 
 /// How letters are given back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +46,7 @@ impl RedriveOptions {
         within("rate", &self.rate, 1..=10_000)?;
         within("max_failed", &self.max_failed, 0..=100)?;
         let without_id = [LetterKind::NeedsId, LetterKind::Foreign];
-        let needs_id = selection.parts.values().any(|part| !part.of_kind(&without_id).is_empty());
+        let needs_id = selection.parts.values().any(|part| !part.numbers_of_kind(&without_id).is_empty());
         match self.as_id {
             None => Ok([LetterKind::Operation, LetterKind::Foreign]),
             Some(_) if selection.len() <= 1 && needs_id => Ok(without_id),
@@ -157,8 +158,8 @@ fn short(entry: EntryId) -> String {
 /// A plan needs a key to be accepted under, and so to have a note.
 fn key_of(entry: EntryId) -> Result<DedupKey, StoreError> {
     let key =
-        Scope::new(REDRIVES).and_then(|scope| Ok(DedupKey::new(scope, MessageId::new(entry.to_string())?)));
-    key.map_err(|_| unwritable())
+        Scope::new(REDRIVES_PREFIX).and_then(|scope| Ok(DedupKey::new(scope, MessageId::new(entry.to_string())?)));
+    key.map_err(|_| encoding_error())
 }
 
 fn deltas<T: Copy + Default + std::ops::Sub<Output = T>>(rising: &[T]) -> Vec<T> {
@@ -188,9 +189,9 @@ impl Operator {
         self.begin("redrive", selection, false, actor).await?;
         let mut started = Started::default();
         for (queue, part) in &selection.parts {
-            let (claimed, sent) = (part.of_kind(&kinds), part.of_kind(&[LetterKind::Sent]));
-            started.left += (part.letters.len() - claimed.len() - sent.len()) as u64;
-            self.remove(queue, &part.copies).await?;
+            let (claimed, sent) = (part.numbers_of_kind(&kinds), part.numbers_of_kind(&[LetterKind::Sent]));
+            started.left += (part.dead_letters.len() - claimed.len() - sent.len()) as u64;
+            self.store.remove_rows(queue, &part.duplicates).await?;
             for numbers in sent.chunks(512) {
                 started.resent += self.call(self.queue()?.resend(queue, numbers.to_vec())).await?;
             }
@@ -200,7 +201,7 @@ impl Operator {
             let (actor, options) = (actor.clone(), options.clone());
             let plan =
                 Plan { queue: queue.to_string(), at: self.now(), actor, options, numbers: deltas(&claimed) };
-            let entry = row(redrives_of(queue), serde_json::to_vec(&plan).map_err(|_| unwritable())?.into());
+            let entry = new_row(redrive_queue(queue), serde_json::to_vec(&plan).map_err(|_| encoding_error())?.into());
             started.redrives.push(short(entry.id));
             let request = AcceptRequest { key: key_of(entry.id)?, fingerprint: None, failed_in: None, entry };
             self.call(self.queue()?.accept(vec![request])).await?;
@@ -215,14 +216,14 @@ impl Operator {
     pub async fn redrives(&self) -> Result<Vec<Redrive>> {
         let mut all: Vec<Redrive> = Vec::new();
         for counts in self
-            .look()
+            .store.all_counts()
             .await?
             .into_iter()
-            .filter(|counts| counts.queue.as_str().starts_with(REDRIVES))
+            .filter(|counts| counts.queue.as_str().starts_with(REDRIVES_PREFIX))
             .collect::<Vec<_>>()
         {
             // Those that have ended last: one that ends meanwhile is then found.
-            for row in self.rows(counts.queue.clone(), Which::Waiting).all().await? {
+            for row in self.store.rows(counts.queue.clone(), Which::Waiting).all().await? {
                 let Some(noted) = self.call(self.queue()?.note(row.id, Noting::Read)).await? else {
                     continue;
                 };
@@ -240,10 +241,10 @@ impl Operator {
                 }
                 all.extend(redrive);
             }
-            for row in self.rows(counts.queue, Which::Dead).all().await? {
+            for row in self.store.rows(counts.queue, Which::Dead).all().await? {
                 let state = match row.reason.as_deref() {
-                    Some(run::DONE) => RedriveState::Done,
-                    Some(run::HALTED) => RedriveState::Halted,
+                    Some(execute::DONE) => RedriveState::Done,
+                    Some(execute::HALTED) => RedriveState::Halted,
                     _ => RedriveState::Stopped,
                 };
                 all.retain(|redrive| redrive.entry != row.id);

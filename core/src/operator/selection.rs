@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use sha2::{Digest, Sha256};
 
-use super::letters::Found;
+use super::dead_letters::Match;
 use super::{Letter, LetterKind, Operator, Result};
 use crate::clock::Timestamp;
 use crate::dead_letter::hex;
@@ -44,28 +44,28 @@ pub struct Filter {
 }
 
 impl Filter {
-    pub(super) fn matches(&self, letter: &Letter) -> bool {
+    pub(super) fn matches(&self, dead_letter: &Letter) -> bool {
         let has_header = |(name, wanted): &(String, Option<Vec<u8>>)| {
-            let mut values = letter.delivery.iter().flat_map(|delivery| delivery.header(name));
+            let mut values = dead_letter.delivery.iter().flat_map(|delivery| delivery.header(name));
             values.any(|value| wanted.is_none() || value.map(AsRef::as_ref) == wanted.as_deref())
         };
         let has_text = |text: &String| {
-            letter.error.as_ref().is_some_and(|error| error.to_lowercase().contains(&text.to_lowercase()))
+            dead_letter.error.as_ref().is_some_and(|error| error.to_lowercase().contains(&text.to_lowercase()))
         };
-        let id = letter.key.as_ref().map_or(&*letter.id, |key| key.id().as_str());
-        self.scope.as_ref().is_none_or(|scope| *scope == letter.scope)
-            && self.reason.as_ref().is_none_or(|reason| *reason == letter.reason)
+        let id = dead_letter.key.as_ref().map_or(&*dead_letter.id, |key| key.id().as_str());
+        self.scope.as_ref().is_none_or(|scope| *scope == dead_letter.scope)
+            && self.reason.as_ref().is_none_or(|reason| *reason == dead_letter.reason)
             && self.error.as_ref().is_none_or(has_text)
             && (self.ids.is_empty() || self.ids.iter().any(|wanted| wanted == id))
-            && self.letter.as_ref().is_none_or(|start| letter.id.starts_with(start))
+            && self.letter.as_ref().is_none_or(|start| dead_letter.id.starts_with(start))
             && self.headers.iter().all(has_header)
-            && self.since.is_none_or(|since| since <= letter.at)
-            && self.until.is_none_or(|until| letter.at <= until)
-            && self.group.as_ref().is_none_or(|group| *group == letter.group())
+            && self.since.is_none_or(|since| since <= dead_letter.at)
+            && self.until.is_none_or(|until| dead_letter.at <= until)
+            && self.group.as_ref().is_none_or(|group| *group == dead_letter.group())
     }
 
     /// For the audit log. Values of headers can hold what a payload does, and are left out.
-    fn words(&self) -> String {
+    fn description(&self) -> String {
         let texts = [
             ("scope", &self.scope),
             ("reason", &self.reason),
@@ -95,13 +95,13 @@ pub struct Selection {
 /// Numbers, each list in rising order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Part {
-    pub(super) letters: Vec<(u64, LetterKind)>,
-    pub(super) copies: Vec<u64>,
+    pub(super) dead_letters: Vec<(u64, LetterKind)>,
+    pub(super) duplicates: Vec<u64>,
 }
 
 impl Part {
-    pub(super) fn of_kind(&self, wanted: &[LetterKind]) -> Vec<u64> {
-        self.letters.iter().filter(|(_, kind)| wanted.contains(kind)).map(|(number, _)| *number).collect()
+    pub(super) fn numbers_of_kind(&self, wanted: &[LetterKind]) -> Vec<u64> {
+        self.dead_letters.iter().filter(|(_, kind)| wanted.contains(kind)).map(|(number, _)| *number).collect()
     }
 }
 
@@ -123,17 +123,17 @@ impl Selection {
     pub fn digest(&self) -> String {
         let mut hash = Sha256::new();
         for (queue, part) in &self.parts {
-            hash.update(format!("{queue}\0{}\0", part.letters.len()));
-            part.letters.iter().for_each(|(number, _)| hash.update(number.to_be_bytes()));
+            hash.update(format!("{queue}\0{}\0", part.dead_letters.len()));
+            part.dead_letters.iter().for_each(|(number, _)| hash.update(number.to_be_bytes()));
         }
         hex(&hash.finalize())
     }
 
     /// For the audit log, with the key if it is one message.
-    pub(super) fn words(&self) -> (String, Option<&DedupKey>) {
-        let letters = if self.len == 1 { "1 letter".to_owned() } else { format!("{} letters", self.len) };
-        let words = if self.filter.is_empty() { letters } else { format!("{letters} with {}", self.filter) };
-        (words, self.key.as_ref().filter(|_| self.len == 1))
+    pub(super) fn description(&self) -> (String, Option<&DedupKey>) {
+        let dead_letters = super::audit::count_dead_letters(self.len);
+        let description = if self.filter.is_empty() { dead_letters } else { format!("{dead_letters} with {}", self.filter) };
+        (description, self.key.as_ref().filter(|_| self.len == 1))
     }
 }
 
@@ -144,14 +144,14 @@ impl Operator {
     /// When the store failed, or they are more than [`MAX_SELECTION`].
     pub async fn select(&self, filter: &Filter) -> Result<Selection> {
         let mut selection =
-            Selection { is_archived: filter.archived, filter: filter.words(), ..Selection::default() };
-        self.walk(filter, |Found { letter, table, number, is_copy, .. }| {
+            Selection { is_archived: filter.archived, filter: filter.description(), ..Selection::default() };
+        self.walk(filter, |Match { dead_letter, table, number, is_duplicate, .. }| {
             let part = selection.parts.entry(table.clone()).or_default();
-            if is_copy {
-                part.copies.push(number);
+            if is_duplicate {
+                part.duplicates.push(number);
             } else {
-                part.letters.push((number, letter.kind));
-                selection.key = selection.key.take().or(letter.key);
+                part.dead_letters.push((number, dead_letter.kind));
+                selection.key = selection.key.take().or(dead_letter.key);
                 selection.len += 1;
             }
             if selection.len > MAX_SELECTION { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -7,19 +7,23 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::tables::{REPORTS, WATCHERS, find, table};
+use crate::store::system_tables::{Table, find};
 use super::{Operator, Result};
 use crate::claim::Token;
 use crate::error::StoreError;
 use crate::message::id::Scope;
-use crate::store::queue::{Counts, Listed, Which};
+use crate::store::queue::Counts;
 
 /// So often a worker looks whether it is asked for anything.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// For so long a watcher is answered. It asks again at half of that.
 const WATCHED_FOR: Duration = Duration::from_secs(30);
 /// A worker whose last report is older is taken to be gone.
 const FRESH: Duration = Duration::from_secs(5);
+
+/// Each row is a request for reports.
+const WATCHERS: Table<()> = Table::new("watchers");
+const REPORTS: Table<Report> = Table::new("reports");
 
 static HOST: LazyLock<String> = LazyLock::new(|| {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
@@ -99,38 +103,32 @@ impl Operator {
         if !self.has_queue() {
             return Ok(Vec::new());
         }
-        let watchers = self.rows(table(WATCHERS), Which::Dead).all().await?;
+        let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
         let asked = watchers.iter().map(|row| row.age).filter(|age| *age < WATCHED_FOR).max();
         if watchers.iter().all(|row| row.age > WATCHED_FOR / 2) {
-            self.append(WATCHERS, &()).await?;
-            self.remove_older(WATCHERS, &watchers, WATCHED_FOR).await?;
+            WATCHERS.append(store, &()).await?;
+            WATCHERS.remove_expired(store, &watchers, WATCHED_FOR).await?;
         }
-        self.clock.sleep((2 * LOOK_EVERY).saturating_sub(asked.unwrap_or_default())).await;
+        self.store.clock.sleep((2 * POLL_INTERVAL).saturating_sub(asked.unwrap_or_default())).await;
 
-        let rows = self.rows(table(REPORTS), Which::Dead).all().await?;
-        self.remove_older(REPORTS, &rows, FRESH).await?;
-        let fresh = rows.iter().filter(|row| row.age < FRESH);
-        let reports = fresh.filter_map(|row| serde_json::from_slice::<Report>(&row.body).ok());
+        let rows = REPORTS.read(store).await?;
+        REPORTS.remove_expired(store, &rows, FRESH).await?;
+        let reports = rows.into_iter().filter(|row| row.age < FRESH).filter_map(|row| row.value);
         let last: BTreeMap<_, _> =
             reports.map(|report| ((report.scope.clone(), report.worker), report)).collect();
         Ok(last.into_values().collect())
     }
 
     /// A worker's side: reports while somebody watches, and tidies up after that.
-    pub(crate) async fn answer_watchers(&self, counts: &[Counts], report: &Report) -> Result<(), StoreError> {
-        if find(counts, &table(WATCHERS)).or(find(counts, &table(REPORTS))).is_none() {
+    pub(crate) async fn report_if_watched(&self, counts: &[Counts], report: &Report) -> Result<(), StoreError> {
+        if find(counts, &WATCHERS.queue()).or(find(counts, &REPORTS.queue())).is_none() {
             return Ok(());
         }
-        let watchers = self.rows(table(WATCHERS), Which::Dead).all().await?;
+        let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
         if watchers.iter().any(|row| row.age < WATCHED_FOR) {
-            return self.append(REPORTS, report).await;
+            return REPORTS.append(store, report).await;
         }
-        self.remove_older(WATCHERS, &watchers, WATCHED_FOR).await?;
-        self.remove_older(REPORTS, &self.rows(table(REPORTS), Which::Dead).all().await?, FRESH).await
-    }
-
-    async fn remove_older(&self, name: &str, rows: &[Listed], age: Duration) -> Result<(), StoreError> {
-        let old: Vec<_> = rows.iter().filter(|row| row.age >= age).map(|row| row.number).collect();
-        self.remove(&table(name), &old).await.map(drop)
+        WATCHERS.remove_expired(store, &watchers, WATCHED_FOR).await?;
+        REPORTS.remove_expired(store, &REPORTS.read(store).await?, FRESH).await
     }
 }

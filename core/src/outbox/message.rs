@@ -42,7 +42,7 @@ impl Message {
         Self { destination: destination.into(), name: None, delay: Duration::ZERO, content }
     }
 
-    pub(crate) fn of(destination: String, content: Content, delay: Duration) -> Self {
+    pub(crate) fn from_content(destination: String, content: Content, delay: Duration) -> Self {
         Self { destination: destination.into(), name: None, delay, content }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::error::Category;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Message, Open};
+use super::{Message, OutboxMonitor};
 use crate::claim::{Claim, Fence};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
@@ -56,7 +56,7 @@ pub enum SendError {
 pub struct Sender(Arc<Inner>);
 
 struct Inner {
-    outbox: Option<Arc<Open>>,
+    outbox: Option<Arc<OutboxMonitor>>,
     key: DedupKey,
     generation: Fence,
     draft: Mutex<Draft>,
@@ -74,16 +74,16 @@ struct Draft {
 }
 
 impl Sender {
-    pub(crate) fn new(outbox: Option<Arc<Open>>, key: DedupKey, generation: Fence) -> Self {
+    pub(crate) fn new(outbox: Option<Arc<OutboxMonitor>>, key: DedupKey, generation: Fence) -> Self {
         Self(Arc::new(Inner { outbox, key, generation, draft: Mutex::default() }))
     }
 
     /// Outside of `Enforce` every copy runs, with a claim or without. Their ids must be the same.
-    pub(crate) fn of_claim(outbox: Option<Arc<Open>>, claim: &Claim, mode: Mode) -> Self {
+    pub(crate) fn from_claim(outbox: Option<Arc<OutboxMonitor>>, claim: &Claim, mode: Mode) -> Self {
         Self::new(
             outbox,
             claim.key.clone(),
-            if mode == Mode::Enforce { claim.generation } else { Fence::default() },
+            if mode.is_enforced() { claim.generation } else { Fence::default() },
         )
     }
 
@@ -150,7 +150,7 @@ impl Sender {
         Ok(id)
     }
 
-    fn add_trace(&self, outbox: &Open, message: &mut Message) {
+    fn add_trace(&self, outbox: &OutboxMonitor, message: &mut Message) {
         let headers = &mut message.content.headers;
         if headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("traceparent")) {
             return;

@@ -7,7 +7,7 @@ use super::Undelivered;
 use crate::clock::{Clock, jittered};
 use crate::policy::Backoff;
 use crate::store::queue::QueueName;
-use crate::worker::HealthCell;
+use crate::health::HealthCell;
 
 const PROBE_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(10) };

@@ -7,7 +7,7 @@ use super::Blame;
 use crate::metric::Metric;
 use crate::names;
 use crate::store::queue::{Counts, QueueName};
-use crate::worker::HealthCell;
+use crate::health::HealthCell;
 
 /// The delivery counts and queue statistics of one destination.
 #[derive(Clone, Debug, PartialEq, Eq)]

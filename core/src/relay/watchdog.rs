@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::flow::activity::STALL_AFTER;
+use crate::activity::STALL_AFTER;
 use crate::store::queue::{EntryId, History, QueueName};
-use crate::worker::HealthCell;
+use crate::health::HealthCell;
 
 /// A message is reported after this many deliveries that did not count as attempts.
 const UNCOUNTED_LIMIT: u32 = 3;

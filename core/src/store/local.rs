@@ -1,13 +1,13 @@
 //! What the users of a store in one process have in common, through however many of its handles.
 //!
-//! `held` knows who holds which key here, `upkeep` takes away what has expired, `forecast` warns before the store is
+//! `held` knows who holds which key here, `maintenance` takes away what has expired, `forecast` warns before the store is
 //! full, `writes` tracks outcomes that are not stored yet, and a `user` is the store as one
 //! handler, worker or layer calls it.
 
 mod forecast;
-mod held;
-mod upkeep;
-mod user;
+mod key_table;
+mod maintenance;
+mod handle; pub(crate) mod origins;
 pub(crate) mod writes;
 
 use std::collections::HashMap;
@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::origins::Registry;
+use origins::Registry;
 use crate::store::queue::QueueName;
-use crate::worker::HealthCell;
-use held::Keys;
-use upkeep::Upkeep;
-pub(crate) use user::User;
+use crate::health::HealthCell;
+use key_table::Keys;
+use maintenance::Maintenance;
+pub(crate) use handle::User;
 
 /// What this process knows of a store, whichever handle of it is used: who holds which key here, and who keeps the
 /// store tidy.
@@ -34,7 +34,7 @@ pub struct LocalState(Arc<State>);
 #[derive(Default)]
 struct State {
     keys: Keys,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
     writes: Arc<writes::PendingWrites>,
     health: HealthCell,
     origins: Registry,

@@ -16,7 +16,7 @@
 
 mod accept;
 mod entry;
-mod look;
+mod inspect;
 pub(crate) mod ordered;
 mod take;
 
@@ -31,7 +31,7 @@ use crate::error::StoreError;
 
 pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, Noting, Progress, UNTIL_OUTCOME, accept};
 pub use entry::{Attached, Entry, EntryId, History, MAX_BYTES, QueueName};
-pub use look::{Counts, Listed, Page, Which};
+pub use inspect::{Counts, Listed, Page, Which};
 pub use take::{Holding, MAX_RUN, Place, Shard, ShardLease, Take, Taken, Takings, Verdict};
 
 /// A set of named, durable queues. A store provides it through [`DedupStore::queue`](crate::DedupStore::queue).
@@ -168,7 +168,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the statistics of every queue that has entries or dead letters, sorted by name. This call must be
     /// cheap enough to make every second. It SHOULD omit [Einmal's internal queue of
-    /// origins](Counts::without_origins).
+    /// origins](Counts::without_internal).
     ///
     /// # Errors
     /// Returns an error if the store failed.

@@ -11,13 +11,11 @@ use xxhash_rust::xxh3::Xxh3;
 use super::Worker;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Flow;
-use crate::jobs::{About, Kept, history};
+use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
 use crate::message::delivery::Delivery;
 use crate::message::id::Scope;
-use crate::operator::{FOREIGN, Operator};
+use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 use crate::store::queue::{EntryId, Which};
-
-const PAGE: usize = 512;
 
 /// Identifies the backup of a message, in every process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -55,7 +53,7 @@ enum Remove {
 #[derive(Debug)]
 pub struct Backups {
     flow: Arc<Flow>,
-    operator: Operator,
+    store: TimedStore,
     pending: Mutex<HashMap<BackupId, Remove>>,
 }
 
@@ -64,8 +62,8 @@ impl Backups {
     #[must_use]
     pub fn new(worker: &Worker) -> Self {
         let flow = Arc::clone(&worker.shared.flow);
-        let operator = Operator::of(flow.client.store.inner(), Arc::clone(&flow.clock));
-        Self { flow, operator, pending: Mutex::default() }
+        let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), ADMIN_TIMEOUT);
+        Self { flow, store, pending: Mutex::default() }
     }
 
     /// The scope that the dead letters belong to.
@@ -79,23 +77,23 @@ impl Backups {
     /// # Errors
     /// When the store failed, or has no queue.
     pub async fn save(&self, id: BackupId, delivery: &Delivery, detail: &str) -> Result<(), StoreError> {
-        let queue = self.operator.queue()?;
-        let about = About {
+        let queue = self.store.queue_store()?;
+        let metadata = Metadata {
             id: Some(id.0.to_string()),
             scope: self.scope().clone(),
-            names: None,
+            message_id: None,
             is_operation: false,
             first_at: None,
             last_at: None,
         };
-        let delivery = (self.flow.dead_letters.originals.keep)(delivery.clone());
-        let entry = Kept { about, delivery }.entry(&self.flow.identifier.queue);
+        let delivery = (self.flow.dead_letters.originals.to_stored)(delivery.clone());
+        let entry = StoredDeadLetter { metadata, delivery }.entry(&self.flow.queue);
         let mut entry =
             entry.ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the message can't be encoded"))?;
         entry.id = id.0;
         self.pending().remove(&id);
         // With this reason, a redrive identifies the message as a delivery would, so that it runs at most once.
-        self.operator.call(queue.bury(entry, FOREIGN.to_owned(), history(0, Some(detail)))).await?;
+        self.store.call(queue.bury(entry, FOREIGN.to_owned(), history(0, Some(detail)))).await?;
         self.pending().insert(id, Remove::OlderCopies);
         Ok(())
     }
@@ -113,7 +111,7 @@ impl Backups {
     pub async fn clean_up(&self) -> Result<(), StoreError> {
         let batch = self.pending().clone();
         let result =
-            if batch.is_empty() || !self.operator.has_queue() { Ok(()) } else { self.remove(&batch).await };
+            if batch.is_empty() || self.store.queue().is_none() { Ok(()) } else { self.remove(&batch).await };
         if !result.as_ref().is_err_and(StoreError::is_retryable) {
             self.pending().retain(|id, remove| batch.get(id) != Some(remove));
         }
@@ -121,26 +119,16 @@ impl Backups {
     }
 
     async fn remove(&self, batch: &HashMap<BackupId, Remove>) -> Result<(), StoreError> {
-        let (store, queue) = (self.operator.queue()?, &self.flow.identifier.queue);
-        let (mut newest, mut unneeded, mut after) = (HashMap::new(), Vec::new(), None);
-        loop {
-            let page = self.operator.call(store.list(queue, Which::Dead, after, PAGE)).await?;
-            for row in page.entries {
-                match batch.get(&BackupId(row.id)) {
-                    Some(Remove::OlderCopies) => unneeded.extend(newest.insert(row.id, row.number)),
-                    Some(Remove::All) => unneeded.push(row.number),
-                    None => {}
-                }
-            }
-            after = page.next;
-            if after.is_none() {
-                break;
+        let mut rows = self.store.rows(self.flow.queue.clone(), Which::Dead);
+        let (mut newest, mut unneeded) = (HashMap::new(), Vec::new());
+        while let Some(row) = rows.next().await? {
+            match batch.get(&BackupId(row.id)) {
+                Some(Remove::OlderCopies) => unneeded.extend(newest.insert(row.id, row.number)),
+                Some(Remove::All) => unneeded.push(row.number),
+                None => {}
             }
         }
-        for numbers in unneeded.chunks(PAGE) {
-            self.operator.call(store.discard(queue, numbers.to_vec())).await?;
-        }
-        Ok(())
+        self.store.remove_rows(&self.flow.queue, &unneeded).await.map(drop)
     }
 
     fn pending(&self) -> MutexGuard<'_, HashMap<BackupId, Remove>> {

@@ -117,22 +117,22 @@ impl Budget {
     }
 
     /// How much more may be taken in now.
-    pub(super) fn room(&self) -> Amount {
+    pub(super) fn capacity(&self) -> Amount {
         let mut used = self.lock();
         let bound = Amount { messages: self.limits.deliveries, bytes: self.limits.bytes };
         let is_open = used.held_by(Cause::Waiting) < self.limits.waiting && used.held_by(Cause::Store) == 0;
-        let room = if is_open {
+        let capacity = if is_open {
             bound - Amount { messages: used.deliveries.len(), bytes: used.bytes }
         } else {
             Amount::default()
         };
-        used.intake_waits = room.is_used_up();
-        room
+        used.intake_waits = capacity.is_used_up();
+        capacity
     }
 
     /// Only the intake waits here, so that one waker is enough.
-    pub(super) async fn wait_for_room(&self) {
-        while self.room().is_used_up() {
+    pub(super) async fn wait_for_capacity(&self) {
+        while self.capacity().is_used_up() {
             self.freed.notified().await;
         }
     }
@@ -151,16 +151,16 @@ impl Budget {
         deliveries: impl Iterator<Item = &'a Delivery>,
     ) -> Vec<usize> {
         let mut used = self.lock();
-        let place = |delivery: &Delivery| {
+        let budget_index = |delivery: &Delivery| {
             used.bytes += delivery.size();
             used.deliveries.insert((at, delivery.clone()))
         };
-        deliveries.map(place).collect()
+        deliveries.map(budget_index).collect()
     }
 
-    pub(super) fn free(&self, place: usize) {
+    pub(super) fn free(&self, budget_index: usize) {
         let mut used = self.lock();
-        let size = used.deliveries.try_remove(place).map_or(0, |(_, delivery)| delivery.size());
+        let size = used.deliveries.try_remove(budget_index).map_or(0, |(_, delivery)| delivery.size());
         used.bytes = used.bytes.saturating_sub(size);
         self.wake_intake(used);
     }

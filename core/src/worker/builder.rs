@@ -213,7 +213,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// For an adapter that runs handlers of its own kind.
     #[doc(hidden)]
     pub fn build_run<S: DedupStore, H: Run>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
-        self.join(|settings| Idempotent::of(std::sync::Arc::new(store), handler, settings))
+        self.join(|settings| Idempotent::from_parts(std::sync::Arc::new(store), handler, settings))
     }
 
     fn join<S: DedupStore, H: Run>(

@@ -5,19 +5,25 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::source::{Ack, Incoming, Source};
+use super::source::{Ack, Assignment, Incoming, Source};
+use crate::flow::Message;
 use crate::flow::disposition::{Later, Settled};
 
-pub(super) type Arrived = Incoming<Box<dyn AnyAck>>;
+/// An [`Incoming`] whose ack is boxed.
+pub(crate) struct Arrived {
+    pub(super) message: Message,
+    pub(super) assignment: Assignment,
+    pub(super) ack: Box<dyn AnyAck>,
+}
 
-pub(super) fn erase(Incoming { delivery, assignment, ack }: Incoming<impl Ack>) -> Arrived {
-    Incoming { delivery, assignment, ack: Box::new(ack) }
+fn erase(Incoming { delivery, assignment, ack }: Incoming<impl Ack>) -> Arrived {
+    Arrived { message: Message::new(delivery), assignment, ack: Box::new(ack) }
 }
 
 pub(super) trait AnyAck: Send {
     fn settle(self: Box<Self>, settled: &Settled);
 
-    fn give_back(&mut self, why: Later, delay: Duration) -> BoxFuture<'_, bool>;
+    fn release(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool>;
 }
 
 impl<A: Ack> AnyAck for A {
@@ -25,8 +31,8 @@ impl<A: Ack> AnyAck for A {
         self.settle_as(settled);
     }
 
-    fn give_back(&mut self, why: Later, delay: Duration) -> BoxFuture<'_, bool> {
-        if why == Later::Failed { self.return_failed(delay) } else { self.return_later(delay) }
+    fn release(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool> {
+        if reason == Later::Failed { self.return_failed(delay) } else { self.return_later(delay) }
     }
 }
 
@@ -44,5 +50,14 @@ impl<S: Source> AnySource for S {
 
     fn try_next(&mut self) -> Option<Option<Arrived>> {
         Some(Source::next(self).now_or_never()?.map(erase))
+    }
+}
+impl AnySource for tokio::sync::mpsc::Receiver<Arrived> {
+    fn next(&mut self) -> BoxFuture<'_, Option<Arrived>> {
+        Box::pin(self.recv())
+    }
+
+    fn try_next(&mut self) -> Option<Option<Arrived>> {
+        self.recv().now_or_never()
     }
 }

@@ -5,33 +5,32 @@ use std::time::Duration;
 use super::watchdog::Watchdog;
 use super::{HealthGauges, Shared};
 use crate::flow::disposition::Unsettled;
-use crate::mode::Mode;
 use crate::names;
-use crate::outbox::Open;
+use crate::outbox::OutboxMonitor;
 
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Goes on until it is dropped.
-pub(super) async fn keep_house(shared: &Shared) {
+pub(super) async fn run_housekeeping(shared: &Shared) {
     let mut gauges = HealthGauges::new(&shared.health, shared.flow.client.scope_label.clone());
     let mut watchdog = Watchdog::new(shared);
     loop {
         // Also where no message comes.
-        shared.flow.client.store.keep_tidy();
-        shared.flow.outbox.iter().for_each(Open::watch);
+        shared.flow.client.store.start_maintenance();
+        shared.flow.outbox.iter().for_each(OutboxMonitor::watch);
         shared.flow.clock.sleep(EVERY).await;
         let mode = shared.flow.mode.get();
         metrics::gauge!(names::MODE, "scope" => shared.flow.client.scope_label.clone())
             .set(f64::from(mode as u8));
         in_flight(shared);
-        if let Some(error) = shared.flow.client.store.upkeep_failed()
+        if let Some(error) = shared.flow.client.store.maintenance_error()
             && error.is_fatal()
-            && mode == Mode::Enforce
+            && mode.is_enforced()
         {
             shared.fail(Unsettled::Store(error));
         }
         watchdog.check();
-        shared.flow.identifier.origins.update_health(&shared.health);
+        shared.flow.origins.update_health(&shared.health);
         gauges.update();
     }
 }

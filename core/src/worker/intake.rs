@@ -4,57 +4,55 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::erased::{AnySource, erase};
-use super::item::Item;
-use super::queues::Queues;
+use super::erased::{AnySource, Arrived};
+use super::in_flight::InFlight;
+use super::task_queues::TaskQueues;
 use super::quota::Amount;
-use super::source::Incoming;
 use super::tasks::Spawner;
 use super::unordered::Unordered;
 use super::{Lanes, Shared, lane};
-use crate::jobs::JobAck;
 
 /// The most that are taken in at once.
-const AT_ONCE: usize = 64;
+const MAX_BATCH: usize = 64;
 
 /// Ends with the source. Nothing is lost when it is dropped.
 ///
 /// What is `redriven` comes first, for its redrive bounds it. It keeps no order: in a lane it would hold up the broker's messages.
-pub(super) async fn take_in(
+pub(super) async fn run_intake(
     shared: &Arc<Shared>,
     source: &mut dyn AnySource,
-    mut redriven: mpsc::Receiver<Incoming<JobAck>>,
+    mut redriven: Option<mpsc::Receiver<Arrived>>,
     lanes: Lanes,
     tasks: Spawner,
 ) {
-    let beside = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
+    let redrive_dispatcher = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
     let (queues, unordered) =
-        (Arc::new(Queues::new()), Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None));
+        (Arc::new(TaskQueues::new()), Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None));
     let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
     loop {
-        shared.budget.wait_for_room().await;
+        shared.budget.wait_for_capacity().await;
         let mut next = tokio::select! {
             biased;
-            Some(incoming) = redriven.recv() => {
-                beside.receive(Item::receive(shared, &mut vec![erase(incoming)]));
+            Some(incoming) = async { redriven.as_mut()?.recv().await } => {
+                redrive_dispatcher.receive(InFlight::receive(shared, &mut vec![incoming]));
                 continue;
             }
             next = source.next() => Some(next),
         };
-        let mut room = shared.budget.room();
+        let mut capacity = shared.budget.capacity();
         // And what is there already. The bound on bytes is passed by at most one, whose size nobody knows before.
         while let Some(Some(incoming)) = next {
-            room = room - Amount::of_one(incoming.delivery.size());
+            capacity = capacity - Amount::of_one(incoming.message.delivery.size());
             arrived.push(incoming);
-            next = if room.is_used_up() || arrived.len() == AT_ONCE { None } else { source.try_next() };
+            next = if capacity.is_used_up() || arrived.len() == MAX_BATCH { None } else { source.try_next() };
         }
-        let (is_full, has_ended) = (arrived.len() == AT_ONCE, matches!(next, Some(None)));
-        let sort = |item: Item| {
-            let Some(lane) = lanes.of(&item.message.delivery) else { return Some(item) };
+        let (is_full, has_ended) = (arrived.len() == MAX_BATCH, matches!(next, Some(None)));
+        let sort = |item: InFlight| {
+            let Some(lane) = lanes.lane_id(&item.message.delivery) else { return Some(item) };
             ordered.push((lane, item));
             None
         };
-        unordered.receive(Item::receive(shared, &mut arrived).into_iter().filter_map(sort).collect());
+        unordered.receive(InFlight::receive(shared, &mut arrived).into_iter().filter_map(sort).collect());
         for id in queues.push(ordered.drain(..)) {
             tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id));
         }

@@ -6,7 +6,7 @@
 //! the next handler runs.
 
 mod batch_size;
-mod streak;
+mod failure_streak;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,24 +15,24 @@ use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 
 use self::batch_size::BatchSize;
-use self::streak::Streak;
+use self::failure_streak::FailureStreak;
 use super::Shared;
-use super::item::Item;
-use super::lanes::LaneId;
+use super::in_flight::InFlight;
+use super::ordering::LaneId;
 use super::pipeline::{Done, Pipeline};
-use super::queues::Queues;
-use super::wait::{copy_here, settle_or_wait};
+use super::task_queues::TaskQueues;
+use super::wait::{local_claim, settle_or_wait};
 use crate::claim::Failing;
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::{Disposition, Later};
-use crate::flow::{self, Caller, Handled, Lease, NotDone, Order, RunPermit, SHORT_TIMEOUT, batch};
+use crate::flow::{self, Caller, Handled, Lease, AttemptError, Order, RunPermit, SHORT_TIMEOUT, batch};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
 
 /// Processes a lane until nothing waits for it.
-pub(super) async fn process(shared: Arc<Shared>, queues: Arc<Queues<LaneId, Item>>, id: LaneId) {
-    let depth = shared.batch(Mode::Enforce).map_or(shared.flow.policy.pipeline(), |(most, _)| most);
+pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, InFlight>>, id: LaneId) {
+    let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |(max, _)| max);
     let arrived = queues.arrived(&id);
     let mut lane = Lane {
         shared: &shared,
@@ -42,7 +42,7 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<Queues<LaneId, Item
         batch_size: BatchSize::new(depth),
         pipeline: Pipeline::new(&shared, Order::Strict),
         mode: shared.flow.mode.get(),
-        streak: Streak::default(),
+        streak: FailureStreak::default(),
     };
     loop {
         queues.take(&id, depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
@@ -70,7 +70,7 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<Queues<LaneId, Item
 struct Lane<'a> {
     shared: &'a Shared,
     /// Taken from the lane's queue and not answered, in order.
-    window: VecDeque<Item>,
+    window: VecDeque<InFlight>,
     /// The claims of the current batch whose messages have not had their turn yet.
     claims: std::vec::IntoIter<Claimed>,
     /// The most that are claimed at once, and the most outcomes on their way.
@@ -79,7 +79,7 @@ struct Lane<'a> {
     pipeline: Pipeline<'a>,
     /// Of what is in the pipeline.
     mode: Mode,
-    streak: Streak,
+    streak: FailureStreak,
 }
 
 /// If the worker is dropped, the results of a finished batch handler are stored along with the pipeline's outcomes.
@@ -105,20 +105,20 @@ impl Lane<'_> {
         let closing = self.window.front().filter(|_| !self.pipeline.is_broken())?.closing();
         let (slot, permit) = tokio::select! {
             biased;
-            both = async { (slots.acquire().await, RunPermit::among_others().await) } => both,
-            () = closing.asked() => return None,
+            both = async { (slots.acquire().await, RunPermit::shared().await) } => both,
+            () = closing.requested() => return None,
             () = self.pipeline.broken() => return None,
         };
         let (mode, key) =
             (flow.mode.get(), self.window.front().filter(|head| !head.is_closing())?.message.key());
         // What was claimed in another mode ends first. An observed repeat waits for its outcome, to be counted as one.
-        if mode != self.mode || (mode != Mode::Enforce && key.is_some_and(|key| self.pipeline.holds(key))) {
+        if mode != self.mode || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.holds(key))) {
             drop((slot, permit));
             self.pipeline.drain_to(0).await;
             self.mode = mode;
             return None;
         }
-        let count = if mode == Mode::Enforce { self.batch_size.now() } else { 1 };
+        let count = if mode.is_enforced() { self.batch_size.now() } else { 1 };
         let subjects: Vec<_> =
             self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
         let starting = if self.shared.batch(mode).is_some() {
@@ -142,17 +142,17 @@ impl Lane<'_> {
             }
         }
         // In one call, and before the lane waits.
-        self.pipeline.during(Lease::give_back_all(claims.flatten().collect())).await;
+        self.pipeline.during(Lease::release_all(claims.flatten().collect())).await;
         waits
     }
 
     /// Finds out what the next messages are. Look-ups go on side by side, and what is done is stored meanwhile.
     async fn identify(&mut self) -> Option<Disposition> {
         let (flow, count) = (&self.shared.flow, self.batch_size.now());
-        if self.window.iter_mut().take(count).all(|item| item.message.try_identify(&flow.identifier)) {
+        if self.window.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
             return None;
         }
-        let mut next = self.window.iter_mut().take(count).map(Item::identify);
+        let mut next = self.window.iter_mut().take(count).map(InFlight::identify);
         // What has no answer by then is asked again, at the latest as the head: it must not hold up this one.
         let all = join(next.next()?, timeout(&*flow.clock, SHORT_TIMEOUT, join_all(next)));
         tokio::select! {
@@ -171,10 +171,10 @@ impl Lane<'_> {
                 Err(Unclaimed::Behind) if done > 0 => return None,
                 // It may be a copy of what is on its way to the disk.
                 Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
-                Err(Unclaimed::Copy(outcome)) if outcome.get().is_none() => {
-                    if let Some(copy) = self.pipeline.push_copy(self.window.pop_front()?, Arc::clone(outcome))
+                Err(Unclaimed::Duplicate(outcome)) if outcome.get().is_none() => {
+                    if let Some(duplicate) = self.pipeline.push_duplicate(self.window.pop_front()?, Arc::clone(outcome))
                     {
-                        self.window.push_front(copy);
+                        self.window.push_front(duplicate);
                         return None;
                     }
                     self.claims.next();
@@ -197,7 +197,7 @@ impl Lane<'_> {
             }
             done += 1;
             // What took long is stored before anything else begins.
-            if self.mode == Mode::Enforce
+            if self.mode.is_enforced()
                 && !in_batches
                 && !self.batch_size.has_time(flow.clock.monotonic().saturating_sub(began), done)
             {
@@ -213,7 +213,7 @@ impl Lane<'_> {
         let (mut claimed, head) = (claims.next()?, window.front_mut()?);
         head.claimed(&claimed);
         let (message, stop) = (&head.message, head.stop());
-        let mut neighbours = Neighbours {
+        let mut caller = LaneCaller {
             shared,
             later: claims.as_mut_slice(),
             pipeline,
@@ -224,12 +224,12 @@ impl Lane<'_> {
         let handled = match batch::take_done(&mut claimed) {
             Some(completion) => Handled::Done(completion),
             None => {
-                flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut neighbours).await
+                flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut caller).await
             }
         };
         match handled {
             Handled::Done(mut completion) => {
-                *streak = Streak::default();
+                *streak = FailureStreak::default();
                 let mut item = window.pop_front();
                 if let Some(settled) = completion.finish_early() {
                     item.take()?.settle(&settled);
@@ -248,14 +248,14 @@ impl Lane<'_> {
     /// Waits for the head, which holds its lane. What could not be stored is put back first, to be processed again in order.
     async fn wait(&mut self, mut waits: Option<Disposition>) {
         self.pipeline.drain_to(0).await;
-        for (item, why) in self.pipeline.take_failed().await.into_iter().rev() {
+        for (item, reason) in self.pipeline.take_failed().await.into_iter().rev() {
             self.window.push_front(item);
-            waits = Some(Disposition::Unsettled(why));
+            waits = Some(Disposition::Unsettled(reason));
         }
         if let Some(waits) = waits
             && let Some(head) = self.window.pop_front()
-            && let copy = copy_here(self.shared, &head.message)
-            && let Some(head) = settle_or_wait(self.shared, head, waits, copy, Order::Strict).await
+            && let duplicate = local_claim(self.shared, &head.message)
+            && let Some(head) = settle_or_wait(self.shared, head, waits, duplicate, Order::Strict).await
         {
             self.window.push_front(head);
         }
@@ -263,34 +263,34 @@ impl Lane<'_> {
 }
 
 /// The messages around the head, at `position`.
-struct Neighbours<'a, 'b> {
+struct LaneCaller<'a, 'b> {
     shared: &'a Shared,
     pipeline: &'a mut Pipeline<'b>,
-    streak: &'a mut Streak,
+    streak: &'a mut FailureStreak,
     mode: Mode,
     position: &'a Position,
     later: &'a mut [Claimed],
 }
 
-impl Caller for Neighbours<'_, '_> {
+impl Caller for LaneCaller<'_, '_> {
     async fn cancelled(&mut self) {
         self.pipeline.broken().await;
     }
 
     fn next(&mut self) -> Option<&mut Lease> {
-        let is_repeat = |claimed: &Claimed| {
-            matches!(claimed, Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Copy(_)))
+        let is_duplicate = |claimed: &Claimed| {
+            matches!(claimed, Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Duplicate(_)))
         };
-        self.later.iter_mut().find(|claimed| !is_repeat(claimed))?.as_mut().ok()
+        self.later.iter_mut().find(|claimed| !is_duplicate(claimed))?.as_mut().ok()
     }
 
-    async fn before_write(&mut self, failure: Option<&mut NotDone>) -> bool {
-        if self.mode != Mode::Enforce {
+    async fn before_write(&mut self, failure: Option<&mut AttemptError>) -> bool {
+        if !self.mode.is_enforced() {
             return true;
         }
-        if let Some(NotDone::Failed { failing: Failing::Retry { delay }, asked, .. }) = failure {
+        if let Some(AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, .. }) = failure {
             self.streak.failed(self.shared, self.position);
-            *delay = asked.unwrap_or_else(|| self.streak.shorten(*delay, &self.shared.flow.policy));
+            *delay = requested_delay.unwrap_or_else(|| self.streak.shorten(*delay, &self.shared.flow.policy));
         }
         self.pipeline.drain_to(0).await
     }

@@ -7,11 +7,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Source, Summary, Worker, WorkerError};
-use crate::claim::{Claim, Counters, Fence, SettleRequest, Stage, Token, Verb};
+use crate::claim::{Fence, SettleRequest, Verb};
 use crate::clock::timeout;
 use crate::error::{StoreError, no_answer};
 use crate::message::id::{DedupKey, MessageId};
-use crate::mode::Mode;
+use crate::flow::placeholder_claim;
 
 /// What brings the deliveries: it is told when there should be no more of them, and when all are settled.
 #[async_trait]
@@ -39,21 +39,11 @@ impl Worker {
     /// When the store is unavailable. An error that is [fatal](StoreError::is_fatal) also stops the worker.
     pub async fn check_store(&self) -> Result<(), StoreError> {
         let flow = &self.shared.flow;
-        if flow.mode.get() != Mode::Enforce {
+        if !flow.mode.get().is_enforced() {
             return Ok(());
         }
-        let claim = Claim {
-            key: DedupKey::new(flow.identifier.scope.clone(), MessageId::stand_in("einmal-store-check")),
-            token: Token::random(),
-            fence: Fence::new(1),
-            generation: Fence::new(1),
-            stage: Stage::Run,
-            counters: Counters::default(),
-            interrupted: false,
-            alone: false,
-            first_at: flow.clock.wall(),
-            rules: flow.policy.rules(),
-        };
+        let key = DedupKey::new(flow.identifier.scope.clone(), MessageId::stand_in("einmal-store-check"));
+        let claim = placeholder_claim(flow, key, Fence::new(1));
         let limit = claim.rules.lease / 3;
         let start = self.store().settle_many(vec![SettleRequest { claim, verb: Verb::Started, group: None }]);
         let results = timeout(&*flow.clock, limit, start).await.ok_or_else(|| no_answer(limit))?;

@@ -4,12 +4,12 @@ use std::sync::{Arc, OnceLock};
 
 use super::Shared;
 use super::budget::{Cause, Hold};
-use super::item::Item;
-use crate::claim::{Refusal, Verb};
+use super::in_flight::InFlight;
+use crate::claim::Refusal;
 use crate::flow::background::{self, Finished};
 use crate::flow::disposition::Unsettled;
-use crate::flow::writer::{Entry, Until, Writer};
-use crate::flow::{self, Completion, Lease, Order};
+use crate::flow::writer::{Entry, WaitLimit, Writer};
+use crate::flow::{self, Completion, Lease, Order, Write};
 use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
 use crate::store::queue::Attached;
@@ -17,14 +17,14 @@ use crate::store::queue::Attached;
 pub(super) struct Done {
     completion: Completion,
     /// `None` for one that is only observed, and settled already.
-    item: Option<Item>,
+    item: Option<InFlight>,
     /// Repeats of it in its lane, and where they find its outcome.
-    copies: Vec<(Item, Arc<OnceLock<Outcome>>)>,
+    duplicates: Vec<(InFlight, Arc<OnceLock<Outcome>>)>,
 }
 
 impl Done {
-    pub(super) const fn new(completion: Completion, item: Option<Item>) -> Self {
-        Self { completion, item, copies: Vec::new() }
+    pub(super) const fn new(completion: Completion, item: Option<InFlight>) -> Self {
+        Self { completion, item, duplicates: Vec::new() }
     }
 }
 
@@ -33,16 +33,16 @@ impl Entry for Done {
         &self.completion.lease
     }
 
-    fn verb(&self) -> Verb {
-        self.completion.verb()
+    fn write(&self) -> Write {
+        self.completion.verb().into()
     }
 
     fn attached(&self) -> Option<Attached> {
         self.completion.attached()
     }
 
-    fn until(&self) -> Until<'_> {
-        self.item.as_ref().map_or(Until::Stored, |item| Until::Stopped(item.cancellation()))
+    fn until(&self) -> WaitLimit<'_> {
+        self.item.as_ref().map_or(WaitLimit::Stored, |item| WaitLimit::Stopped(item.cancellation()))
     }
 }
 
@@ -59,28 +59,28 @@ pub(super) struct Pipeline<'a> {
     order: Order,
     /// Refused or not known, in their order.
     failed: Vec<(Done, Unsettled)>,
-    held_up: Option<Hold>,
+    blocked_by: Option<Hold>,
 }
 
 impl<'a> Pipeline<'a> {
     pub(super) fn new(shared: &'a Shared, order: Order) -> Self {
-        Self { shared, writer: Writer::new(&shared.flow, order), order, failed: Vec::new(), held_up: None }
+        Self { shared, writer: Writer::new(&shared.flow, order), order, failed: Vec::new(), blocked_by: None }
     }
 
     pub(super) fn push(&mut self, done: Done) {
         // It must not pass the outcomes ahead of it, which are about to move to the background.
-        if self.order == Order::Strict && self.failed.last().is_some_and(|(_, why)| why.is_undecided()) {
+        if self.order == Order::Strict && self.failed.last().is_some_and(|(_, reason)| reason.is_undecided()) {
             return self.failed.push((done, Unsettled::OutcomeUnknown(None)));
         }
         self.writer.push(done);
     }
 
-    /// `copy` is settled with its original. It comes back if that is not here.
-    pub(super) fn push_copy(&mut self, copy: Item, outcome: Arc<OnceLock<Outcome>>) -> Option<Item> {
-        let Some(original) = copy.message.key().and_then(|key| self.writer.entry_of(key)) else {
-            return Some(copy);
+    /// `duplicate` is settled with its original. It comes back if that is not here.
+    pub(super) fn push_duplicate(&mut self, duplicate: InFlight, outcome: Arc<OnceLock<Outcome>>) -> Option<InFlight> {
+        let Some(original) = duplicate.message.key().and_then(|key| self.writer.entry_of(key)) else {
+            return Some(duplicate);
         };
-        original.copies.push((copy, outcome));
+        original.duplicates.push((duplicate, outcome));
         None
     }
 
@@ -105,22 +105,22 @@ impl<'a> Pipeline<'a> {
                 freeing.get_or_insert_with(|| self.shared.budget.freeing());
                 let settled = done.completion.finish(&self.shared.flow);
                 done.item.into_iter().for_each(|item| item.settle(&settled));
-                for (copy, outcome) in done.copies {
+                for (duplicate, outcome) in done.duplicates {
                     let Some(outcome) = outcome.get().cloned() else { continue };
-                    let settled = flow::repeat(&self.shared.flow, &copy.message, outcome);
-                    copy.settle(&settled);
+                    let settled = flow::settle_duplicate(&self.shared.flow, &duplicate.message, outcome);
+                    duplicate.settle(&settled);
                 }
             }
             Err(unsettled) => self.failed.push((done, unsettled)),
         };
         let error = self.writer.step(ended).await;
-        self.held_up = error
+        self.blocked_by = error
             .map(|error| self.shared.budget.hold(Cause::Store).because(format!("the store failed: {error}")));
     }
 
-    /// Stores until at most `most` are left. Whether none has failed.
-    pub(super) async fn drain_to(&mut self, most: usize) -> bool {
-        while self.len() > most {
+    /// Stores until at most `max` are left. Whether none has failed.
+    pub(super) async fn drain_to(&mut self, max: usize) -> bool {
+        while self.len() > max {
             self.step().await;
         }
         !self.is_broken()
@@ -147,26 +147,26 @@ impl<'a> Pipeline<'a> {
     ///
     /// An outcome that the store has neither accepted nor refused moves to the background. The claims of the others are
     /// released. The store refuses that if it has the outcome after all, and the next claim then finds the outcome.
-    pub(super) async fn take_failed(&mut self) -> Vec<(Item, Unsettled)> {
+    pub(super) async fn take_failed(&mut self) -> Vec<(InFlight, Unsettled)> {
         let (mut undecided, mut leases, mut items) = (Vec::new(), Vec::new(), Vec::new());
-        for (Done { completion, item, copies }, why) in self.failed.drain(..) {
-            if why.is_undecided() {
+        for (Done { completion, item, duplicates }, reason) in self.failed.drain(..) {
+            if reason.is_undecided() {
                 undecided.push(Finished::Completion(completion));
-            } else if why.leaves_claim() {
+            } else if reason.leaves_claim() {
                 leases.push(completion.lease);
             }
-            items.extend(item.map(|item| (item, why)));
-            items.extend(copies.into_iter().map(|(copy, _)| (copy, Unsettled::Refused(Refusal::Behind))));
+            items.extend(item.map(|item| (item, reason)));
+            items.extend(duplicates.into_iter().map(|(duplicate, _)| (duplicate, Unsettled::Refused(Refusal::Behind))));
         }
         background::store(&self.shared.flow, self.order, undecided);
-        Lease::give_back_all(leases).await;
+        Lease::release_all(leases).await;
         items
     }
 }
 
 impl Drop for Pipeline<'_> {
     fn drop(&mut self) {
-        let undecided = self.failed.drain(..).filter(|(_, why)| why.is_undecided()).map(|(done, _)| done);
+        let undecided = self.failed.drain(..).filter(|(_, reason)| reason.is_undecided()).map(|(done, _)| done);
         let unstored = undecided.chain(self.writer.take_entries()).map(Finished::from);
         background::store(&self.shared.flow, self.order, unstored);
     }

@@ -80,10 +80,10 @@ impl Quota {
         self.used = self.used - before + now;
     }
 
-    /// Whether one that has `mine` may take one more, of whatever size. `alone` there is nobody to leave room for.
+    /// Whether one that has `mine` may take one more, of whatever size. `is_only_one` there is nobody to leave room for.
     #[must_use]
-    pub fn may_take(&self, mine: Amount, alone: bool) -> bool {
-        if alone { self.used.is_below(self.bound) } else { mine.is_below(self.bound - self.used) }
+    pub fn may_take(&self, mine: Amount, is_only_one: bool) -> bool {
+        if is_only_one { self.used.is_below(self.bound) } else { mine.is_below(self.bound - self.used) }
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_comes_next_finds_room() {
+    fn partitions_always_leave_capacity_for_another() {
         assert_eq!(filled(1024, 1), [512]);
         assert_eq!(filled(1024, 3), [256; 3]);
         for takers in 1..20 {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_bound_as_messages_do_and_one_alone_has_all() {
+    fn byte_limit_applies_and_a_sole_partition_gets_everything() {
         let mut quota = Quota::new(Amount { messages: 100, bytes: 1_000 });
         let large = Amount::of_one(600);
         quota.changed(Amount::default(), large);

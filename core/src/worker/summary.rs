@@ -12,7 +12,7 @@ use crate::outcome::FailReason;
 
 /// The final answers that a delivery can come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Final {
+pub(crate) enum FinalResult {
     RanOk,
     RanFailed,
     Ignored,
@@ -27,7 +27,7 @@ pub(crate) enum Final {
     Unsettled,
 }
 
-impl Final {
+impl FinalResult {
     const ALL: [(Self, &'static str); 12] = [
         (Self::RanOk, "ran_ok"),
         (Self::RanFailed, "ran_failed"),
@@ -43,7 +43,7 @@ impl Final {
         (Self::Unsettled, "unsettled"),
     ];
 
-    pub(crate) const fn of(settled: &Settled) -> Self {
+    pub(crate) const fn from_settled(settled: &Settled) -> Self {
         match settled {
             Settled::Ran { .. } => Self::RanOk,
             Settled::Passed { .. } => Self::Passed,
@@ -108,18 +108,18 @@ pub struct Summary {
 #[derive(Debug)]
 pub(super) struct Counters {
     received: (AtomicU64, Metric),
-    answers: [(Final, AtomicU64, Metric); Final::ALL.len()],
+    results: [(FinalResult, AtomicU64, Metric); FinalResult::ALL.len()],
     pub(super) settle_seconds: Metric,
 }
 
 impl Counters {
     pub(super) fn new(scope: &Arc<str>) -> Self {
-        let answer = |(kind, label)| {
+        let result = |(kind, label)| {
             (kind, AtomicU64::new(0), Metric::new(names::ANSWERED, scope).with("answer", label))
         };
         Self {
             received: (AtomicU64::new(0), Metric::new(names::RECEIVED, scope)),
-            answers: Final::ALL.map(answer),
+            results: FinalResult::ALL.map(result),
             settle_seconds: Metric::new(names::SETTLE_SECONDS, scope),
         }
     }
@@ -129,8 +129,8 @@ impl Counters {
         self.received.1.add(count);
     }
 
-    pub(super) fn answered(&self, answer: Final) {
-        if let Some((_, count, metric)) = self.answers.iter().find(|(kind, ..)| *kind == answer) {
+    pub(super) fn record_result(&self, result: FinalResult) {
+        if let Some((_, count, metric)) = self.results.iter().find(|(kind, ..)| *kind == result) {
             count.fetch_add(1, Ordering::Relaxed);
             metric.add(1);
         }
@@ -138,24 +138,24 @@ impl Counters {
 
     pub(super) fn summary(&self, observed: Observed) -> Summary {
         // The answers first: a delivery that is received meanwhile is then in flight, never missing.
-        let answers = self.answers.each_ref().map(|(kind, count, _)| (*kind, count.load(Ordering::Relaxed)));
+        let results = self.results.each_ref().map(|(kind, count, _)| (*kind, count.load(Ordering::Relaxed)));
         let received = self.received.0.load(Ordering::Relaxed);
-        let of = |answer| answers.iter().find(|(kind, _)| *kind == answer).map_or(0, |(_, count)| *count);
+        let of = |result| results.iter().find(|(kind, _)| *kind == result).map_or(0, |(_, count)| *count);
         Summary {
             received,
-            in_flight: received.saturating_sub(answers.iter().map(|(_, count)| count).sum()),
-            ran_ok: of(Final::RanOk),
-            ran_failed: of(Final::RanFailed),
-            ignored: of(Final::Ignored),
-            duplicate: of(Final::Duplicate),
-            conflict: of(Final::Conflict),
-            parked: of(Final::Parked),
-            dead_lettered_without_run: of(Final::DeadLetteredWithoutRun),
-            rejected_before_claim: of(Final::RejectedBeforeClaim),
-            in_progress: of(Final::InProgress),
-            not_yet: of(Final::NotYet),
-            passed: of(Final::Passed),
-            unsettled: of(Final::Unsettled),
+            in_flight: received.saturating_sub(results.iter().map(|(_, count)| count).sum()),
+            ran_ok: of(FinalResult::RanOk),
+            ran_failed: of(FinalResult::RanFailed),
+            ignored: of(FinalResult::Ignored),
+            duplicate: of(FinalResult::Duplicate),
+            conflict: of(FinalResult::Conflict),
+            parked: of(FinalResult::Parked),
+            dead_lettered_without_run: of(FinalResult::DeadLetteredWithoutRun),
+            rejected_before_claim: of(FinalResult::RejectedBeforeClaim),
+            in_progress: of(FinalResult::InProgress),
+            not_yet: of(FinalResult::NotYet),
+            passed: of(FinalResult::Passed),
+            unsettled: of(FinalResult::Unsettled),
             observed,
         }
     }

@@ -7,7 +7,7 @@ use std::task::Poll;
 use futures_util::FutureExt;
 use tokio::task::{JoinError, JoinSet};
 
-use crate::stop::Signal;
+use crate::cancellation::Signal;
 
 /// Dropped, it stops them all.
 pub(super) struct Tasks(Spawner);

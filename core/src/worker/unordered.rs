@@ -12,20 +12,19 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use self::batch::{Batch, Slot};
 use super::Shared;
-use super::item::Item;
+use super::in_flight::InFlight;
 use super::pipeline::{Done, Pipeline};
-use super::queues::Queues;
+use super::task_queues::TaskQueues;
 use super::tasks::Spawner;
-use super::wait::{copy_here, settle_or_wait};
+use super::wait::{local_claim, settle_or_wait};
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::Disposition;
 use crate::flow::{self, Completion, Handled, Order, RunPermit};
-use crate::mode::Mode;
 
 /// The most in one call.
-const MOST_CLAIMED: usize = 256;
-const MOST_STORED: usize = 1024;
+const MAX_CLAIM_BATCH: usize = 256;
+const MAX_WRITE_BATCH: usize = 1024;
 /// So often what waits for a slot is looked through: a partition that is given up waits for its deliveries.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
 /// For so long a free slot waits for others, where claims are dear.
@@ -37,11 +36,11 @@ pub(super) struct Unordered {
     shared: Arc<Shared>,
     tasks: Spawner,
     /// Waiting for a slot. Each is identified, or cheap to identify.
-    ready: Queues<usize, Item>,
+    ready: TaskQueues<usize, InFlight>,
     /// Lanes wait for the same slots. Then each message has a queue of its own: all in one would get one turn between them.
-    among_lanes: bool,
+    competes_with_lanes: bool,
     /// Waiting for the writer.
-    done: Queues<(), Done>,
+    done: TaskQueues<(), Done>,
 }
 
 /// If the worker is dropped, the outcomes that the writer has not taken yet are stored in the background.
@@ -54,26 +53,26 @@ impl Drop for Unordered {
 }
 
 impl Unordered {
-    pub(super) fn new(shared: Arc<Shared>, tasks: Spawner, among_lanes: bool) -> Arc<Self> {
-        let among_lanes = among_lanes && shared.batch(Mode::Enforce).is_none();
-        Arc::new(Self { shared, tasks, among_lanes, ready: Queues::new(), done: Queues::new() })
+    pub(super) fn new(shared: Arc<Shared>, tasks: Spawner, competes_with_lanes: bool) -> Arc<Self> {
+        let competes_with_lanes = competes_with_lanes && shared.batch.is_none();
+        Arc::new(Self { shared, tasks, competes_with_lanes, ready: TaskQueues::new(), done: TaskQueues::new() })
     }
 
-    pub(super) fn receive(self: &Arc<Self>, mut items: Vec<Item>) {
+    pub(super) fn receive(self: &Arc<Self>, mut items: Vec<InFlight>) {
         let identifier = &self.shared.flow.identifier;
-        let takes_time = |item: &mut Item| !identifier.is_cheap(&item.message.delivery);
+        let takes_time = |item: &mut InFlight| !identifier.is_cheap(&item.message.delivery);
         items.extract_if(.., takes_time).for_each(|item| self.prepare(item, None));
         self.enqueue(items);
     }
 
     /// On a task of its own `item` waits, if it must, and is identified. Then it is ready.
-    fn prepare(self: &Arc<Self>, mut item: Item, mut waits: Option<Disposition>) {
-        let (this, mut copy) = (Arc::clone(self), copy_here(&self.shared, &item.message));
+    fn prepare(self: &Arc<Self>, mut item: InFlight, mut waits: Option<Disposition>) {
+        let (this, mut duplicate) = (Arc::clone(self), local_claim(&self.shared, &item.message));
         self.tasks.spawn(async move {
             loop {
                 if let Some(waits) = waits {
                     let Some(again) =
-                        settle_or_wait(&this.shared, item, waits, copy.take(), Order::Any).await
+                        settle_or_wait(&this.shared, item, waits, duplicate.take(), Order::Any).await
                     else {
                         return;
                     };
@@ -87,8 +86,8 @@ impl Unordered {
         });
     }
 
-    fn enqueue(self: &Arc<Self>, items: impl IntoIterator<Item = Item>) {
-        let queued = |item: Item| (if self.among_lanes { item.place } else { 0 }, item);
+    fn enqueue(self: &Arc<Self>, items: impl IntoIterator<Item = InFlight>) {
+        let queued = |item: InFlight| (if self.competes_with_lanes { item.budget_index } else { 0 }, item);
         for queue in self.ready.push(items.into_iter().map(queued)) {
             self.tasks.spawn(Arc::clone(self).dispatch(queue));
         }
@@ -102,16 +101,16 @@ impl Unordered {
             let Some((mut slots, permit)) = self.slot(queue, &mut ready, &mut sweep_at).await else {
                 if self.ready.end(&queue) { return } else { continue }
             };
-            if let Some((most, _)) = self.shared.batch(self.shared.flow.mode.get()) {
-                let items = ready.drain(..most.min(ready.len())).collect();
-                self.tasks.spawn(Arc::clone(&self).run_as_one(items, slots, permit));
+            if let Some((max, _)) = self.shared.batch(self.shared.flow.mode.get()) {
+                let items = ready.drain(..max.min(ready.len())).collect();
+                self.tasks.spawn(Arc::clone(&self).run_as_batch(items, slots, permit));
                 continue;
             }
             if self.shared.handler.commits_on_server() {
                 self.wait_for_slots(ready.len()).await;
             }
             let more =
-                ready.len().min(MOST_CLAIMED).saturating_sub(1).min(self.shared.slots.available_permits());
+                ready.len().min(MAX_CLAIM_BATCH).saturating_sub(1).min(self.shared.slots.available_permits());
             if let Ok(more) =
                 Arc::clone(&self.shared.slots).try_acquire_many_owned(u32::try_from(more).unwrap_or_default())
             {
@@ -120,15 +119,15 @@ impl Unordered {
             let items = ready.drain(..slots.num_permits().min(ready.len())).collect();
             // The last needs no task of its own. Each would add to the time of a message that comes alone.
             if ready.is_empty() && self.ready.end(&queue) {
-                return self.run_side_by_side(items, slots, permit).await;
+                return self.run_concurrently(items, slots, permit).await;
             }
-            self.tasks.spawn(Arc::clone(&self).run_side_by_side(items, slots, permit));
+            self.tasks.spawn(Arc::clone(&self).run_concurrently(items, slots, permit));
         }
     }
 
     /// Waits until a batch handler's batch is full, or its time is over.
-    async fn fill(&self, queue: usize, ready: &mut VecDeque<Item>) {
-        while self.shared.batch(Mode::Enforce).is_some() {
+    async fn fill(&self, queue: usize, ready: &mut VecDeque<InFlight>) {
+        while self.shared.batch.is_some() {
             self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
             let (have, Some(first)) = (ready.len(), ready.front_mut()) else { return };
             if !first.wait_for_batch(have, &self.ready.arrived(&queue)).await {
@@ -147,12 +146,12 @@ impl Unordered {
     async fn slot(
         &self,
         queue: usize,
-        ready: &mut VecDeque<Item>,
+        ready: &mut VecDeque<InFlight>,
         sweep_at: &mut Duration,
     ) -> Option<(OwnedSemaphorePermit, RunPermit)> {
         let Shared { flow, slots, .. } = &*self.shared;
         let mut slot = pin!(async {
-            Some((Arc::clone(slots).acquire_owned().await.ok()?, RunPermit::among_others().await))
+            Some((Arc::clone(slots).acquire_owned().await.ok()?, RunPermit::shared().await))
         });
         loop {
             self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
@@ -165,26 +164,26 @@ impl Unordered {
             tokio::select! {
                 biased;
                 slot = &mut slot => return slot,
-                () = closing.asked() => *sweep_at = now,
+                () = closing.requested() => *sweep_at = now,
                 () = async { flow.clock.sleep(SWEEP_EVERY).await } => {}
             }
         }
     }
 
-    async fn claim(&self, items: &mut Vec<Item>, permit: RunPermit) -> Vec<Claimed> {
+    async fn claim(&self, items: &mut Vec<InFlight>, permit: RunPermit) -> Vec<Claimed> {
         let flow = &self.shared.flow;
         items.retain(|item| !item.is_closing());
         for item in &mut *items {
-            item.message.try_identify(&flow.identifier);
+            item.message.try_identify(flow);
         }
         let subjects: Vec<_> = items.iter().map(|item| Subject::Message(&item.message)).collect();
         claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some((permit, subjects.len()))).await
     }
 
     /// Gives them to a batch handler, or to a shared transaction.
-    async fn run_as_one(
+    async fn run_as_batch(
         self: Arc<Self>,
-        mut items: Vec<Item>,
+        mut items: Vec<InFlight>,
         _slot: OwnedSemaphorePermit,
         permit: RunPermit,
     ) {
@@ -227,9 +226,9 @@ impl Unordered {
         }
     }
 
-    async fn run_side_by_side(
+    async fn run_concurrently(
         self: Arc<Self>,
-        mut items: Vec<Item>,
+        mut items: Vec<InFlight>,
         slots: OwnedSemaphorePermit,
         permit: RunPermit,
     ) {
@@ -270,7 +269,7 @@ impl Unordered {
         self.tasks.spawn(Arc::clone(self).run(batch));
     }
 
-    async fn handle(&self, item: &mut Item, mut claimed: Claimed, mut slot: Option<Slot<'_>>) -> Handled {
+    async fn handle(&self, item: &mut InFlight, mut claimed: Claimed, mut slot: Option<Slot<'_>>) -> Handled {
         let Shared { flow, handler, .. } = &*self.shared;
         if let (Err(Unclaimed::Behind), Some(_)) = (&claimed, &slot) {
             // A copy of it was on its way, in this batch or another.
@@ -283,7 +282,7 @@ impl Unordered {
     }
 
     /// Whether it may have woken another task.
-    fn end(self: &Arc<Self>, item: Item, handled: Handled) -> bool {
+    fn end(self: &Arc<Self>, item: InFlight, handled: Handled) -> bool {
         match handled {
             Handled::Done(completion) => {
                 if !self.needs_writer(item, completion) {
@@ -298,7 +297,7 @@ impl Unordered {
     }
 
     /// Leaves it for the writer. Whether none runs.
-    fn needs_writer(&self, item: Item, completion: Completion) -> bool {
+    fn needs_writer(&self, item: InFlight, completion: Completion) -> bool {
         !self.done.push([((), Done::new(completion, Some(item)))]).is_empty()
     }
 
@@ -306,10 +305,10 @@ impl Unordered {
     async fn store(self: Arc<Self>) {
         let mut pipeline = Pipeline::new(&self.shared, Order::Any);
         while pipeline.len() > 0 || !self.done.end(&()) {
-            self.done.take(&(), MOST_STORED - pipeline.len(), |done| pipeline.push(done));
+            self.done.take(&(), MAX_WRITE_BATCH - pipeline.len(), |done| pipeline.push(done));
             pipeline.step().await;
-            for (item, why) in pipeline.take_failed().await {
-                self.prepare(item, Some(Disposition::Unsettled(why)));
+            for (item, reason) in pipeline.take_failed().await {
+                self.prepare(item, Some(Disposition::Unsettled(reason)));
             }
             tokio::task::coop::consume_budget().await;
         }

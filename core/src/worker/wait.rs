@@ -7,26 +7,26 @@ use tokio_util::sync::CancellationToken;
 
 use super::Shared;
 use super::budget::{Cause, Hold};
-use super::item::Item;
+use super::in_flight::InFlight;
 use crate::claim::Stage;
 use crate::clock::jittered;
 use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
-use crate::message::Message;
+use crate::flow::Message;
 use crate::names;
 
-const FIRST: Duration = Duration::from_millis(50);
-const MOST: Duration = Duration::from_secs(1);
+const INITIAL_DELAY: Duration = Duration::from_millis(50);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 /// Where a server is away.
-const OUTAGE_MOST: Duration = Duration::from_secs(10);
+const OUTAGE_MAX_DELAY: Duration = Duration::from_secs(10);
 /// After this many runs in a row that did not count as attempts, a delivery is reported in the health.
 const UNCOUNTED_LIMIT: u32 = 3;
 
 /// How a delivery has waited so far. Its holds stay while it is tried again.
 #[derive(Debug, Default)]
-pub(super) struct Waited {
+pub(super) struct WaitState {
     rounds: u32,
-    for_copy: Duration,
+    duplicate_wait: Duration,
     timed_out: bool,
     /// Its handler was allowed to start since it last waited.
     has_run: bool,
@@ -41,52 +41,52 @@ pub(super) struct Waited {
 }
 
 /// A copy in this process says when it is done. To be asked without delay: afterwards it looks like one elsewhere.
-pub(super) fn copy_here(shared: &Shared, message: &Message) -> Option<CancellationToken> {
+pub(super) fn local_claim(shared: &Shared, message: &Message) -> Option<CancellationToken> {
     shared.flow.client.store.released(message.key()?)
 }
 
 /// Settles `item`, or waits as `disposition` says. It comes back if it is to be processed again.
 pub(super) async fn settle_or_wait(
     shared: &Shared,
-    mut item: Item,
+    mut item: InFlight,
     disposition: Disposition,
-    copy_here: Option<CancellationToken>,
+    local_claim: Option<CancellationToken>,
     order: Order,
-) -> Option<Item> {
-    let (flow, mut waited) = (&shared.flow, item.waited.take().unwrap_or_default());
-    let is_copy = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
+) -> Option<InFlight> {
+    let (flow, mut wait_state) = (&shared.flow, item.wait_state.take().unwrap_or_default());
+    let is_duplicate = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
     let mut is_scheduled = matches!(disposition, Disposition::Later { .. });
     let pause = match disposition {
         Disposition::Settle(settled) => {
             item.settle(&settled);
             return None;
         }
-        Disposition::Unsettled(unsettled) => waited.unsettled(shared, &item.message, unsettled)?,
+        Disposition::Unsettled(unsettled) => wait_state.unsettled(shared, &item.message, unsettled)?,
         Disposition::Later { why, retry_after } => {
-            (waited.store, waited.dead_letter, waited.waiting) =
+            (wait_state.store, wait_state.dead_letter, wait_state.waiting) =
                 (None, None, Some(shared.budget.hold(Cause::Waiting)));
             let (pause, is_long) = match why {
-                Later::InProgress if copy_here.is_some() => (retry_after.max(FIRST), false),
+                Later::InProgress if local_claim.is_some() => (retry_after.max(INITIAL_DELAY), false),
                 Later::InProgress => (
-                    waited.pause(shared, MOST).min(retry_after.max(FIRST)),
-                    waited.for_copy >= flow.policy.max_wait(),
+                    wait_state.pause(shared, MAX_DELAY).min(retry_after.max(INITIAL_DELAY)),
+                    wait_state.duplicate_wait >= flow.policy.max_wait(),
                 ),
                 // No back-off, and yet no spinning.
                 Later::FailedUncharged => {
-                    waited.uncounted_run(
+                    wait_state.uncounted_run(
                         shared,
                         &item.message,
                         "the handler failed, and the mode is not `Enforce`",
                     );
-                    (waited.pause(shared, MOST).max(retry_after), false)
+                    (wait_state.pause(shared, MAX_DELAY).max(retry_after), false)
                 }
                 Later::NotYet | Later::Failed => {
-                    (waited.rounds, waited.uncounted_runs) = (0, 0);
-                    (waited.retries, waited.last_error) = (None, None);
+                    (wait_state.rounds, wait_state.uncounted_runs) = (0, 0);
+                    (wait_state.retries, wait_state.last_error) = (None, None);
                     (retry_after, retry_after > flow.policy.max_wait())
                 }
             };
-            if is_copy && let Some(reason) = waited.stuck_claim(shared, &item.message) {
+            if is_duplicate && let Some(reason) = wait_state.stuck_claim(shared, &item.message) {
                 flow.client.activity.setback(reason);
                 is_scheduled = false;
             }
@@ -97,19 +97,19 @@ pub(super) async fn settle_or_wait(
             pause
         }
     };
-    waited.has_run = false;
+    wait_state.has_run = false;
     let (began, closing, _scheduled) =
         (flow.clock.monotonic(), item.closing(), is_scheduled.then(|| flow.client.activity.progressing()));
     tokio::select! {
         biased;
-        () = closing.asked() => return None,
-        () = copy_here.unwrap_or_default().cancelled_owned(), if is_copy => {}
+        () = closing.requested() => return None,
+        () = local_claim.unwrap_or_default().cancelled_owned(), if is_duplicate => {}
         () = flow.clock.sleep(pause) => {}
     }
-    if is_copy {
-        waited.waited_for_copy(shared, &item.message, flow.clock.monotonic().saturating_sub(began));
+    if is_duplicate {
+        wait_state.record_duplicate_wait(shared, &item.message, flow.clock.monotonic().saturating_sub(began));
     }
-    item.waited = Some(waited);
+    item.wait_state = Some(wait_state);
     Some(item)
 }
 
@@ -119,7 +119,7 @@ fn name(message: &Message) -> String {
     message.key().map_or_else(|| position.to_string(), |key| format!("{key} at {position}"))
 }
 
-impl Waited {
+impl WaitState {
     pub(super) fn identified(&mut self) {
         if self.look_up.take().is_some() {
             self.rounds = 0;
@@ -153,22 +153,22 @@ impl Waited {
                 "{} is still claimed or locked in the store, possibly by this worker's own unfinished write, after: {error}",
                 name(message)
             )),
-            None => (self.for_copy > policy.max_run() + policy.rules().lease).then(|| {
+            None => (self.duplicate_wait > policy.max_run() + policy.rules().lease).then(|| {
                 format!("{} has been claimed or locked in the store for longer than `max_run`", name(message))
             }),
         }
     }
 
     /// Growing, with jitter: what waits together must not come back together.
-    fn pause(&mut self, shared: &Shared, most: Duration) -> Duration {
-        let ceiling = FIRST.saturating_mul(1 << self.rounds.min(10)).min(most);
+    fn pause(&mut self, shared: &Shared, max: Duration) -> Duration {
+        let ceiling = INITIAL_DELAY.saturating_mul(1 << self.rounds.min(10)).min(max);
         self.rounds = self.rounds.saturating_add(1);
         jittered(&*shared.flow.clock, ceiling, 0.5..1.0)
     }
 
-    fn waited_for_copy(&mut self, shared: &Shared, message: &Message, time: Duration) {
-        self.for_copy += time;
-        if self.for_copy >= shared.flow.policy.max_wait() && !std::mem::replace(&mut self.timed_out, true) {
+    fn record_duplicate_wait(&mut self, shared: &Shared, message: &Message, time: Duration) {
+        self.duplicate_wait += time;
+        if self.duplicate_wait >= shared.flow.policy.max_wait() && !std::mem::replace(&mut self.timed_out, true) {
             let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
             tracing::warn!(key, %position, "a copy still runs after the longest wait");
             metrics::counter!(names::WAIT_TIMED_OUT, "scope" => shared.flow.client.scope_label.clone())
@@ -190,7 +190,7 @@ impl Waited {
                 self.last_error = Some(unsettled.to_string());
             }
         }
-        let most = match unsettled {
+        let max = match unsettled {
             Unsettled::Cancelled => return None,
             fatal if fatal.is_fatal() => {
                 tracing::error!(key, %position, "the message stays unsettled");
@@ -205,33 +205,33 @@ impl Waited {
                     || format!("{} is retried without an attempt being counted: {error}", name(message));
                 self.retries.get_or_insert_with(|| hold(Cause::Retries).because(reason()));
                 self.store = Some(hold(Cause::Store));
-                return Some(self.pause(shared, OUTAGE_MOST));
+                return Some(self.pause(shared, OUTAGE_MAX_DELAY));
             }
             Unsettled::Store(error) => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
                 self.store = Some(hold(Cause::Store).because(format!("the store failed: {error}")));
-                return Some(self.pause(shared, OUTAGE_MOST));
+                return Some(self.pause(shared, OUTAGE_MAX_DELAY));
             }
             Unsettled::DeadLetter(error) => {
                 self.store = None;
                 self.dead_letter = Some(hold(Cause::DeadLetters).because(error.to_string()));
-                OUTAGE_MOST
+                OUTAGE_MAX_DELAY
             }
             Unsettled::NoIdNow(not_now) => {
                 tracing::warn!(%position, %not_now, "the look-up of the message's id has no answer; the message waits");
                 let reason = format!("the look-up of a message id has no answer: {not_now}");
                 self.look_up = Some(hold(Cause::LookUps).because(reason));
-                OUTAGE_MOST
+                OUTAGE_MAX_DELAY
             }
             other => {
                 tracing::warn!(key, %position, problem = %other, "not settled; it is processed again");
                 // Most often it is the store that could not be reached: that shows with the next claim.
                 self.store = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_))
                     .then(|| hold(Cause::Store));
-                if self.uncounted_runs < UNCOUNTED_LIMIT { MOST } else { OUTAGE_MOST }
+                if self.uncounted_runs < UNCOUNTED_LIMIT { MAX_DELAY } else { OUTAGE_MAX_DELAY }
             }
         };
         self.waiting = Some(hold(Cause::Waiting));
-        Some(self.pause(shared, most))
+        Some(self.pause(shared, max))
     }
 }

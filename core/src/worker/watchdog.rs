@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use super::Shared;
 use crate::flow::RunPermit;
-use crate::flow::activity::STALL_AFTER;
-use crate::mode::Mode;
+use crate::activity::STALL_AFTER;
 
 const STALLED: &str = "stalled";
 const NO_PROGRESS: &str = "no progress";
@@ -51,9 +50,9 @@ impl<'a> Watchdog<'a> {
     /// A single blocked operation is reported even if other messages make progress.
     fn long_wait(&self, now: Duration) -> Option<String> {
         let (since, wait) = self.shared.flow.client.activity.oldest_wait()?;
-        let waited = now.saturating_sub(since);
-        (waited >= STALL_AFTER)
-            .then(|| format!("no progress for {} s: {}", waited.as_secs(), wait.describe()))
+        let wait_state = now.saturating_sub(since);
+        (wait_state >= STALL_AFTER)
+            .then(|| format!("no progress for {} s: {}", wait_state.as_secs(), wait.describe()))
     }
 
     fn no_progress(&mut self, now: Duration) -> Option<String> {
@@ -71,7 +70,7 @@ impl<'a> Watchdog<'a> {
             return None;
         }
         let setback = flow.client.activity.setback_since(now.saturating_sub(STALL_AFTER));
-        let cause = match (RunPermit::try_among_others(), &setback) {
+        let cause = match (RunPermit::try_shared(), &setback) {
             (None, _) => {
                 "a message that was interrupted twice is running, or waiting to run, in isolation in this process"
             }
@@ -87,7 +86,7 @@ impl<'a> Watchdog<'a> {
     fn is_blocked_by_outage(&self) -> bool {
         let Shared { flow, budget, .. } = self.shared;
         let store = &flow.client.store;
-        flow.mode.get() == Mode::Enforce
+        flow.mode.get().is_enforced()
             && store.writes().backlog_len() > 0
             && store.is_unavailable()
             && budget.gauges().0 > 0

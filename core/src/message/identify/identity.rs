@@ -4,14 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::clock::Clock;
-use crate::jobs::Ticket;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
 use crate::message::payload;
-use crate::origins::Tracker;
-use crate::store::queue::QueueName;
 
 /// Which operation a delivery belongs to, and with what content.
 ///
@@ -35,24 +32,19 @@ pub(crate) struct Identifier {
     pub(crate) identify: Identify,
     pub(crate) fingerprint: FingerprintPolicy,
     pub(crate) tombstones: Tombstones,
-    /// The store's queue of its jobs or redriven letters, which have their identity with them.
-    pub(crate) queue: QueueName,
-    pub(crate) origins: Tracker,
     pub(crate) clock: Arc<dyn Clock>,
     /// When the next warning about an overlooked payload may be logged, in seconds of the monotonic clock.
     pub(crate) warn_from: AtomicU64,
 }
 
 impl Identifier {
-    /// Asks what `delivery` is. Only a [`Message`](crate::message::Message) does.
-    pub(in crate::message) async fn ask(
+    /// Determines the key and fingerprint of `delivery`. If it has an ID, `on_found` is told whether that ID includes
+    /// the name of the topic or queue.
+    pub(crate) async fn resolve(
         &self,
         delivery: &Delivery,
-        is_delivered: bool,
+        on_found: impl FnOnce(bool),
     ) -> Result<Identified, NotNow> {
-        if let Some(job) = self.job(delivery) {
-            return Ok(Ok(job.identity.clone()));
-        }
         let missing = match self.tombstones {
             _ if delivery.payload().is_some() => self.identify.missing(),
             Tombstones::RunWithId => self.identify.missing(),
@@ -61,20 +53,14 @@ impl Identifier {
         };
         let found = self.identify.find(delivery, missing).await?;
         Ok(found.map(|found| {
-            if is_delivered {
-                self.origins.observe_delivery(
-                    &self.scope,
-                    delivery,
-                    found.is_position || self.identify.per_topic,
-                );
-            }
+            on_found(found.is_position || self.identify.per_topic);
             let key = DedupKey::new(self.scope.clone(), found.id);
             if let Some(problem) = &found.overlooked {
                 self.warn_of_overlooked_payload(&key, delivery, problem);
             }
-            let is_own = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
+            let is_internal = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
             let unwrapped = found.unwrapped.or_else(|| self.without_mark_if_strict(delivery));
-            let read = unwrapped.as_ref().filter(|_| !is_own).unwrap_or(delivery);
+            let read = unwrapped.as_ref().filter(|_| !is_internal).unwrap_or(delivery);
             let content = self.fingerprint.of(read);
             let older = content.is_some_and(Fingerprint::is_of_envelope);
             let older = older.then(|| FingerprintPolicy::RawPayload.of(read)).flatten();
@@ -112,13 +98,8 @@ impl Identifier {
         }
     }
 
-    /// A job's delivery that its handler gives to another flow is a message as any other there.
-    pub(crate) fn job<'a>(&self, delivery: &'a Delivery) -> Option<&'a Arc<Ticket>> {
-        delivery.ticket().filter(|ticket| ticket.is_of(&self.queue))
-    }
-
     /// Whether an answer can have to be waited for.
-    pub(crate) fn looks_up(&self) -> bool {
+    pub(crate) fn has_async_lookup(&self) -> bool {
         self.identify
             .sources
             .iter()

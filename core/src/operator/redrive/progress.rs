@@ -36,8 +36,8 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn read(note: &[u8]) -> Option<Self> {
         let read: Self = if note.is_empty() { Self::default() } else { postcard::from_bytes(note).ok()? };
-        let places = |deltas: &[u32]| sums(deltas).map(|sum| u32::try_from(sum).ok()).collect::<Option<_>>();
-        Some(Self { open: places(&read.open)?, ended: places(&read.ended)?, ..read })
+        let indexes = |deltas: &[u32]| sums(deltas).map(|sum| u32::try_from(sum).ok()).collect::<Option<_>>();
+        Some(Self { open: indexes(&read.open)?, ended: indexes(&read.ended)?, ..read })
     }
 
     pub(super) fn note(&self) -> Option<Bytes> {
@@ -67,12 +67,12 @@ impl Progress {
 
     /// How many more runs may begin before the next outcome, and how many a second.
     pub(super) fn allowed(&self, options: &RedriveOptions) -> (usize, u32) {
-        let (most, rate) = match self.step() {
+        let (max, rate) = match self.step() {
             _ if self.is_halted => (0, 1),
             (_, lacking, Some(rate)) => (lacking as usize, rate),
             _ => (WINDOW, options.rate),
         };
-        (most.saturating_sub(self.open.len()), rate.min(options.rate))
+        (max.saturating_sub(self.open.len()), rate.min(options.rate))
     }
 
     pub(super) fn outcome(&mut self, has_failed: bool, options: &RedriveOptions) {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn each_step_of_the_ramp_waits_for_its_outcomes() {
+    fn ramp_step_waits_for_its_outcomes() {
         let allowed = |done, open| {
             Progress { open: vec![0; open], ..after(vec![false; done]) }.allowed(&RedriveOptions::default())
         };
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn it_halts_when_too_many_of_a_step_fail() {
+    fn redrive_halts_when_too_many_in_a_step_fail() {
         let halts = |done, failed| after([vec![false; done], vec![true; failed]].concat()).is_halted;
         assert_eq!([halts(0, 1), halts(0, 2)], [false, true]);
         assert_eq!([halts(3, 4), halts(3, 5)], [false, true]);
@@ -123,16 +123,16 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_progress_fits_a_note() {
-        let most = count(MAX_SELECTION);
+    fn largest_progress_fits_in_a_note() {
+        let max = count(MAX_SELECTION);
         // As many steps of three bytes as there is room for, and then such of two.
         let sparse: Vec<u32> =
             (1..=count(WINDOW)).map(|at| at.min(60) * 16_384 + at.saturating_sub(60) * 128).collect();
-        let ended = sparse.iter().copied().chain(most - count(WINDOW)..most).collect();
-        let (done, answered, failed, refused, gone) = (most, most, most, most, most);
+        let ended = sparse.iter().copied().chain(max - count(WINDOW)..max).collect();
+        let (done, answered, failed, refused, gone) = (max, max, max, max, max);
         let progress = Progress {
-            next: most,
-            accepted: most,
+            next: max,
+            accepted: max,
             open: sparse,
             ended,
             done,

@@ -186,7 +186,7 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.access(0, |access| access.stats()).await.map(Counts::without_origins)
+        self.access(0, |access| access.stats()).await.map(Counts::without_internal)
     }
 
     async fn list(

@@ -123,7 +123,7 @@ impl QueueStore for MemoryStore {
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.access(|access| access.stats()).map(Counts::without_origins)
+        self.access(|access| access.stats()).map(Counts::without_internal)
     }
 
     async fn list(

@@ -6,19 +6,19 @@
 use std::time::Duration;
 
 /// So long a run of messages may take: copies elsewhere wait for what is claimed and has not started.
-const RUN: Duration = Duration::from_secs(1);
+const TARGET_DURATION: Duration = Duration::from_secs(1);
 
-/// As many as take no longer than [`RUN`], judged by the runs before.
+/// As many as take no longer than [`TARGET_DURATION`], judged by the runs before.
 #[derive(Debug)]
 pub(super) struct BatchSize {
     now: usize,
-    most: usize,
+    max: usize,
 }
 
 impl BatchSize {
-    /// Begins with `most`.
-    pub(super) const fn new(most: usize) -> Self {
-        Self { now: most, most }
+    /// Begins with `max`.
+    pub(super) const fn new(max: usize) -> Self {
+        Self { now: max, max }
     }
 
     pub(super) const fn now(&self) -> usize {
@@ -27,11 +27,11 @@ impl BatchSize {
 
     /// Whether a run that is through with `done` messages, and `took` so long, may go on.
     pub(super) fn has_time(&mut self, took: Duration, done: usize) -> bool {
-        if took >= RUN {
+        if took >= TARGET_DURATION {
             self.now = done;
-        } else if done == self.now && took < RUN / 2 {
-            self.now = (2 * done).min(self.most);
+        } else if done == self.now && took < TARGET_DURATION / 2 {
+            self.now = (2 * done).min(self.max);
         }
-        took < RUN
+        took < TARGET_DURATION
     }
 }

@@ -10,13 +10,13 @@ use std::vec::IntoIter;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::flow::claim::Claimed;
-use crate::flow::{Caller, NotDone};
-use crate::worker::item::Item;
+use crate::flow::{Caller, AttemptError};
+use crate::worker::in_flight::InFlight;
 
-pub(super) struct Batch(Mutex<State>);
+pub(super) struct Batch(Mutex<BatchState>);
 
-struct State {
-    left: Zip<IntoIter<Item>, IntoIter<Claimed>>,
+struct BatchState {
+    left: Zip<IntoIter<InFlight>, IntoIter<Claimed>>,
     /// Tasks that are started and have not joined yet.
     coming: usize,
     slots: OwnedSemaphorePermit,
@@ -24,7 +24,7 @@ struct State {
     running: usize,
 }
 
-impl State {
+impl BatchState {
     /// Only once all have started. Freed one by one, each would become a batch of its own. Whether any were.
     fn free_slots(&mut self) -> bool {
         let unused = self.slots.num_permits().saturating_sub(self.running);
@@ -33,11 +33,11 @@ impl State {
 }
 
 impl Batch {
-    pub(super) fn new(items: Vec<Item>, claims: Vec<Claimed>, slots: OwnedSemaphorePermit) -> Self {
-        Self(Mutex::new(State { left: items.into_iter().zip(claims), coming: 1, slots, running: 0 }))
+    pub(super) fn new(items: Vec<InFlight>, claims: Vec<Claimed>, slots: OwnedSemaphorePermit) -> Self {
+        Self(Mutex::new(BatchState { left: items.into_iter().zip(claims), coming: 1, slots, running: 0 }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, BatchState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -53,7 +53,7 @@ impl Batch {
         helpers
     }
 
-    pub(super) fn next(&self) -> Option<(Item, Claimed, Slot<'_>)> {
+    pub(super) fn next(&self) -> Option<(InFlight, Claimed, Slot<'_>)> {
         let mut state = self.lock();
         let (item, claimed) = state.left.next()?;
         state.running += 1;
@@ -82,7 +82,7 @@ impl Drop for Slot<'_> {
 
 impl Caller for Option<Slot<'_>> {
     /// A slot is for running: it is free again while the outcome is on its way to the disk.
-    async fn before_write(&mut self, _: Option<&mut NotDone>) -> bool {
+    async fn before_write(&mut self, _: Option<&mut AttemptError>) -> bool {
         *self = None;
         true
     }

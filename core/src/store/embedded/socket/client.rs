@@ -327,7 +327,7 @@ impl QueueStore for SocketStore {
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.request(Request::QueueStats).await
+        self.request(Request::QueueStats).await.map(Counts::without_internal)
     }
 
     async fn list(

@@ -20,6 +20,7 @@ use super::protocol::{
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::shared_state::closed;
 use crate::store::embedded::{EmbeddedStore, Engine, thread};
+use crate::store::system_tables::with_internal_queues;
 use crate::store::{DedupStore, no_queue};
 
 /// Enough for three clients at full concurrency. Each connection costs the worker a thread and a file descriptor.
@@ -185,7 +186,8 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::DeadLetter(entry, reason, history) => {
             single_response(queue.bury(entry, reason, history).await?)
         }
-        Request::QueueStats => single_response(queue.look().await?),
+        // The client hides the internal queues, unless its caller needs them.
+        Request::QueueStats => single_response(with_internal_queues(async { queue.look().await }).await?),
         Request::List(name, which, after, limit) => {
             single_response(queue.list(&name, which, after, limit).await?)
         }

@@ -2,7 +2,8 @@
 //! success.
 
 use super::*;
-use crate::jobs::{Job, Jobs, entry_id};
+use crate::jobs::{Job, Jobs};
+use crate::queue_format::entry_id;
 use crate::store::embedded::journal;
 use crate::store::queue::QueueStore;
 use crate::store::transactional::TransactionalStore;

@@ -1,0 +1,50 @@
+//! Wishes to stop. They are looked at several times for each message, and seldom waited for.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio_util::sync::CancellationToken;
+
+/// A token that takes no lock to be looked at, and no memory until it is waited for.
+#[derive(Debug, Default)]
+pub(crate) struct Signal {
+    raised: AtomicBool,
+    token: OnceLock<CancellationToken>,
+}
+
+impl Signal {
+    pub(crate) fn raise(&self) {
+        self.raised.store(true, Ordering::Release);
+        self.token().cancel();
+    }
+
+    pub(crate) fn is_raised(&self) -> bool {
+        self.raised.load(Ordering::Acquire)
+    }
+
+    pub(crate) async fn raised(&self) {
+        self.token().cancelled().await;
+    }
+
+    pub(crate) fn token(&self) -> &CancellationToken {
+        self.token.get_or_init(CancellationToken::new)
+    }
+}
+
+/// Asked for by a message's source, or by its worker.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stop<'a>(pub(crate) &'a CancellationToken, pub(crate) Option<&'a Signal>);
+
+impl Stop<'_> {
+    pub(crate) fn is_requested(self) -> bool {
+        self.1.is_some_and(Signal::is_raised) || self.0.is_cancelled()
+    }
+
+    pub(crate) async fn requested(self) {
+        let Some(worker) = self.1 else { return self.0.cancelled().await };
+        tokio::select! {
+            () = self.0.cancelled() => {}
+            () = worker.raised() => {}
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! A delivery on its way through the flow, together with its identity and the queue entry that it came from, if any.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::FutureExt;
+
+use super::Flow;
+use crate::message::delivery::Delivery;
+use crate::message::id::DedupKey;
+use crate::message::identify::{Identified, Identity, NoId, NotNow};
+use crate::store::queued_entry::QueuedEntry;
+
+pub(crate) struct Message {
+    pub(crate) delivery: Delivery,
+    /// Set only once. `None` until the ID lookup has responded.
+    identified: Option<Identified>,
+    /// `None` for a delivery from a broker or a caller.
+    queued: Option<Arc<QueuedEntry>>,
+    observed: AtomicBool,
+}
+
+impl Message {
+    pub(crate) const fn new(delivery: Delivery) -> Self {
+        Self { delivery, identified: None, queued: None, observed: AtomicBool::new(false) }
+    }
+
+    /// Creates a message that was read from the store's queue, where its identity was stored with it.
+    pub(crate) fn from_queue(delivery: Delivery, identity: Identity, entry: QueuedEntry) -> Self {
+        Self { identified: Some(Ok(identity)), queued: Some(Arc::new(entry)), ..Self::new(delivery) }
+    }
+
+    /// Determines the key and fingerprint, unless they are already known.
+    pub(crate) async fn identify(&mut self, flow: &Flow) -> Result<(), NotNow> {
+        if self.identified.is_none() {
+            let (identifier, delivery) = (&flow.identifier, &self.delivery);
+            let track_origin =
+                |id_has_source| flow.origins.observe_delivery(&identifier.scope, delivery, id_has_source);
+            self.identified = Some(identifier.resolve(delivery, track_origin).await?);
+        }
+        Ok(())
+    }
+
+    /// Identifies the message if that needs no asynchronous lookup. Returns whether it is identified now.
+    pub(crate) fn try_identify(&mut self, flow: &Flow) -> bool {
+        if self.identified.is_none() && !flow.identifier.has_async_lookup() {
+            let _ = self.identify(flow).now_or_never();
+        }
+        self.identified.is_some()
+    }
+
+    pub(crate) fn identity(&self) -> Option<&Identity> {
+        self.identified.as_ref()?.as_ref().ok()
+    }
+
+    pub(crate) fn key(&self) -> Option<&DedupKey> {
+        self.identity().map(|identity| &identity.key)
+    }
+
+    /// Returns why the message has no key, once that is final.
+    pub(super) fn no_id(&self) -> Option<&NoId> {
+        self.identified.as_ref()?.as_ref().err()
+    }
+
+    pub(super) const fn queued(&self) -> Option<&Arc<QueuedEntry>> {
+        self.queued.as_ref()
+    }
+
+    /// Returns `true` on the first call only, so that `Observe` counts a delivery once however often it is retried.
+    pub(super) fn first_observed(&self) -> bool {
+        !self.observed.swap(true, Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,150 @@
+//! `Observe` and `Off` take the same path as `Enforce`, and get other answers on it: every claim may run, every completion
+//! counts as stored, and no failure is charged. What the store really said is counted.
+
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+
+use super::claim::{Claimed, Subject, Unclaimed};
+use super::disposition::{Disposition, Later, Settled, Unsettled};
+use super::observed::Observation;
+use super::{AttemptError, Flow, Lease, Message};
+use crate::claim::{Failing, SettleAnswer, Stage, Standing, Token};
+use crate::error::{StoreError, StoreErrorKind};
+use crate::message::delivery::Position;
+use crate::message::id::{DedupKey, MessageId};
+use crate::mode::Mode;
+
+/// The longest that a handler waits for an answer that it does not need.
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// For so long a store that failed is not asked again.
+const BYPASS_FOR: Duration = Duration::from_secs(5);
+
+/// How long a claim may take; `None` when the store is not asked.
+pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
+    match mode {
+        Mode::Enforce => Some(flow.client.call_timeout()),
+        Mode::Observe if !flow.observer.is_store_bypassed(flow.clock.monotonic()) => {
+            Some(flow.client.call_timeout().min(SHORT_TIMEOUT))
+        }
+        Mode::Observe | Mode::Off => None,
+    }
+}
+
+/// The answer to a claim, as `mode` has it.
+pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Claimed) -> Claimed {
+    let no_id = subject.message().and_then(Message::no_id);
+    if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.passes_over(no_id)) {
+        return claimed;
+    }
+    let position = subject.position();
+    let at = position.as_ref().map(tracing::field::display);
+    let seen = match (&claimed, no_id) {
+        (_, Some(problem)) => {
+            tracing::debug!(position = at, %problem, "no usable id; it runs");
+            Observation::Rejected
+        }
+        (Ok(lease), _) if lease.claim().stage == Stage::Run => Observation::Run,
+        (Ok(_), _) => Observation::DeadLetter,
+        (Err(Unclaimed::Behind | Unclaimed::Duplicate(_) | Unclaimed::Committed(_)), _) => return claimed,
+        (Err(Unclaimed::Completed(_) | Unclaimed::Failed(_)), _) => Observation::Duplicate,
+        (Err(Unclaimed::Conflict), _) => {
+            let key = subject.key().map(tracing::field::display);
+            tracing::warn!(key, position = at, "the id came back with another content; it runs");
+            Observation::Conflict
+        }
+        (Err(Unclaimed::Wait(Later::NotYet, _)), _) => Observation::NotYet,
+        (Err(Unclaimed::Wait(..)), _) => Observation::InProgress,
+        (Err(Unclaimed::NotAsked), _) => Observation::Unknown,
+        (Err(Unclaimed::Error(error)), _) => {
+            bypass_store(flow, error);
+            if error.kind() == StoreErrorKind::Undecodable { Observation::DeadLetter } else { Observation::Unknown }
+        }
+    };
+    if mode == Mode::Observe && subject.message().is_none_or(Message::first_observed) {
+        flow.observer.count(seen);
+    }
+    match subject.key() {
+        _ if seen == Observation::Run => claimed,
+        Some(key) => Ok(Lease::unclaimed(flow, key.clone(), position, mode)),
+        None => Ok(without_key(flow, position)),
+    }
+}
+
+/// Counts work that runs without a usable key. `Enforce` would have rejected it.
+pub(crate) fn count_missing_key(flow: &Flow) {
+    if flow.mode.get() == Mode::Observe {
+        flow.observer.count(Observation::Rejected);
+    }
+}
+
+/// Whether the store is told of a completion at all.
+pub(super) fn needs_write(flow: &Flow, lease: &Lease) -> bool {
+    let needs_write = lease.is_claimed() && store_timeout(flow, lease.mode).is_some();
+    if lease.is_claimed() && !needs_write {
+        flow.observer.count(Observation::NotStored);
+    }
+    needs_write
+}
+
+/// The answer to a completion, as the mode of `lease` has it.
+pub(super) fn written(
+    flow: &Flow,
+    lease: &Lease,
+    response: Result<SettleAnswer, StoreError>,
+) -> Result<SettleAnswer, StoreError> {
+    match response {
+        Ok(SettleAnswer::Refused(refusal)) if !lease.is_enforced() => drop(flow.client.refused(refusal)),
+        Err(error) if !lease.is_enforced() => bypass_store(flow, &error),
+        response => return response,
+    }
+    flow.observer.count(Observation::NotStored);
+    Ok(SettleAnswer::Applied(Standing::Completed))
+}
+
+/// What becomes of a message that is not done. One that is rejected or parked is held: without a dead letter it would be lost.
+pub(super) fn attempt_error(flow: &Flow, lease: &Lease, attempt_error: AttemptError) -> Disposition {
+    let retry_after = match attempt_error {
+        AttemptError::Ignored if lease.mode == Mode::Observe => return Disposition::Settle(Settled::Ignored),
+        AttemptError::Ignored => return Disposition::Settle(Settled::Passed { result: None }),
+        AttemptError::Stopped(Unsettled::Cancelled) => return Disposition::Unsettled(Unsettled::Cancelled),
+        AttemptError::Failed { failing, requested_delay, .. } => {
+            if lease.is_claimed() {
+                flow.observer.count(if matches!(failing, Failing::Retry { .. }) {
+                    Observation::Failed
+                } else {
+                    Observation::GivenUp
+                });
+            }
+            requested_delay.unwrap_or_default().min(flow.policy.rules().max_delay)
+        }
+        AttemptError::Stopped(problem) => {
+            let (key, position, attempt) = lease.log_fields();
+            tracing::warn!(%key, position, attempt, %problem, "what the handler wrote or sent was not committed");
+            Duration::ZERO
+        }
+        AttemptError::Postponed(delay) => delay,
+        AttemptError::DeadLetterPending(_) => Duration::ZERO,
+    };
+    Disposition::Later { why: Later::FailedUncharged, retry_after }
+}
+
+/// A store that has failed is left alone for a while: no message waits for it, and the log does not fill.
+fn bypass_store(flow: &Flow, error: &StoreError) {
+    let now = flow.clock.monotonic();
+    if (error.kind() == StoreErrorKind::Unavailable || error.is_fatal()) && !flow.observer.is_store_bypassed(now) {
+        tracing::warn!(%error, "the store failed; messages run without it");
+        flow.observer.bypass_store(now.saturating_add(BYPASS_FOR));
+    }
+}
+
+/// The id that stands in is made of the message's place, so that it is the same on every attempt; random where a place is no
+/// name. It begins as no id from outside can.
+pub(crate) fn without_key(flow: &Flow, position: Option<Position>) -> Lease {
+    let name = match position.as_ref().filter(|position| position.offset().is_some()) {
+        Some(position) => Sha256::digest(position.to_string()).to_vec(),
+        None => Token::random().as_bytes().to_vec(),
+    };
+    let id = MessageId::stand_in(&crate::dead_letter::hex(&name));
+    Lease::unclaimed(flow, DedupKey::new(flow.identifier.scope.clone(), id), position, Mode::Off)
+}

@@ -1,0 +1,172 @@
+//! Keeps claims alive: one task renews all of a flow, many in one call.
+//!
+//! A holder counts its lease from *before* it sent the claim or the renewal, so that it never believes in a lease longer
+//! than the store does.
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use slab::Slab;
+
+use crate::claim::{Refusal, SettleAnswer, SettleRequest, Verb};
+use super::store_client::StoreClient;
+use crate::handler::HeldClaim;
+use crate::mode::Mode;
+use crate::names;
+
+/// The claims that a flow holds.
+#[derive(Debug)]
+pub(crate) struct Leases {
+    pub(super) client: StoreClient,
+    /// A claim whose effect is open is left to lapse, so that the next one is told.
+    pub(super) tracks_interruptions: bool,
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    entries: Slab<Entry>,
+    is_task_running: bool,
+}
+
+#[derive(Debug)]
+struct Entry {
+    held: Arc<HeldClaim>,
+    mode: Mode,
+    /// `None` once it is lost.
+    counted_from: Option<Duration>,
+}
+
+impl Leases {
+    pub(crate) fn new(client: StoreClient, tracks_interruptions: bool) -> Arc<Self> {
+        Arc::new(Self { client, tracks_interruptions, table: Mutex::default() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn insert(self: &Arc<Self>, held: Arc<HeldClaim>, mode: Mode, sent_at: Duration) -> usize {
+        let mut table = self.lock();
+        let index = table.entries.insert(Entry { held, mode, counted_from: Some(sent_at) });
+        if !std::mem::replace(&mut table.is_task_running, true) {
+            drop(table);
+            tokio::spawn(RenewalTask(Some(Arc::clone(self))).run());
+        }
+        index
+    }
+
+    pub(super) fn remove(&self, index: usize) {
+        self.lock().entries.try_remove(index);
+    }
+
+    pub(super) fn remaining(&self, index: usize) -> Option<Duration> {
+        let counted_from = self.lock().entries.get(index)?.counted_from?;
+        self.remaining_since(counted_from)
+    }
+
+    /// A holder does not rely on the last tenth of its lease.
+    fn remaining_since(&self, counted_from: Duration) -> Option<Duration> {
+        let StoreClient { clock, lease, .. } = &self.client;
+        (counted_from + *lease - *lease / 10).checked_sub(clock.monotonic()).filter(|remaining| !remaining.is_zero())
+    }
+
+    /// Renewals are due after a third of the lease; this often is looked whether one is.
+    fn tick(&self) -> Duration {
+        self.client.lease / 12
+    }
+
+    /// What is due. `None` when nothing is held: the next claim then starts another keeper.
+    fn due(&self) -> Option<Vec<(usize, Arc<HeldClaim>)>> {
+        let mut table = self.lock();
+        table.is_task_running = !table.entries.is_empty();
+        let soon = self.client.clock.monotonic() + self.tick();
+        let is_due =
+            |entry: &Entry| entry.counted_from.is_some_and(|from| from + self.client.lease / 3 <= soon);
+        let due = table.entries.iter().filter(|(_, entry)| is_due(entry));
+        table.is_task_running.then(|| due.map(|(index, entry)| (index, Arc::clone(&entry.held))).collect())
+    }
+
+    async fn renew(&self, due: Vec<(usize, Arc<HeldClaim>)>) {
+        let sent_at = self.client.clock.monotonic();
+        let request = |(_, held): &(_, Arc<HeldClaim>)| SettleRequest {
+            claim: held.claim.clone(),
+            verb: Verb::Renew,
+            group: None,
+        };
+        let mut call = pin!(self.client.write(due.iter().map(request).collect(), self.client.call_timeout()));
+        // A call that hangs must not keep the holders from noticing that their time is over.
+        let responses = loop {
+            tokio::select! {
+                biased;
+                responses = &mut call => break responses,
+                () = self.client.clock.sleep(self.tick()) => self.expire_overdue(),
+            }
+        };
+        for ((index, held), response) in due.iter().zip(responses) {
+            let mut table = self.lock();
+            // Its place can be another's by now.
+            let is_current = |entry: &&mut Entry| Arc::ptr_eq(&entry.held, held) && entry.counted_from.is_some();
+            let Some(entry) = table.entries.get_mut(*index).filter(is_current) else { continue };
+            match response {
+                Ok(SettleAnswer::Applied(_)) => entry.counted_from = Some(sent_at),
+                // Its holder has just ended it, and waits for the answer: that is no loss.
+                Ok(SettleAnswer::Refused(Refusal::AlreadyEnded)) | Err(_) => {}
+                Ok(SettleAnswer::Refused(refusal)) => {
+                    self.client.refused(refusal);
+                    self.lose(entry, &refusal.to_string());
+                }
+            }
+        }
+        self.expire_overdue();
+    }
+
+    /// Where nobody else can claim their keys, holders go on, and are renewed when the store is back.
+    fn expire_overdue(&self) {
+        if self.client.store.is_exclusive() {
+            return;
+        }
+        for (_, entry) in &mut self.lock().entries {
+            if entry.counted_from.is_some_and(|from| self.remaining_since(from).is_none()) {
+                self.lose(entry, "it could not be renewed");
+            }
+        }
+    }
+
+    fn lose(&self, entry: &mut Entry, reason: &str) {
+        let HeldClaim { claim, position, lost, .. } = &*entry.held;
+        let position = position.as_ref().map(tracing::field::display);
+        tracing::warn!(key = %claim.key, position, attempt = claim.attempt(), "the lease was lost, {reason}");
+        metrics::counter!(names::LEASE_LOST, "scope" => self.client.scope_label.clone()).increment(1);
+        entry.counted_from = None;
+        // An observed run goes on: only its record is not stored.
+        if entry.mode.is_enforced() {
+            lost.raise();
+        }
+    }
+}
+
+/// The right to be the one task that renews. Gone with its runtime or by a panic, the next claim starts another.
+struct RenewalTask(Option<Arc<Leases>>);
+
+impl RenewalTask {
+    async fn run(mut self) {
+        while let Some(leases) = &self.0 {
+            leases.client.clock.sleep(leases.tick()).await;
+            match leases.due() {
+                Some(due) if due.is_empty() => {}
+                Some(due) => leases.renew(due).await,
+                None => self.0 = None,
+            }
+        }
+    }
+}
+
+impl Drop for RenewalTask {
+    fn drop(&mut self) {
+        if let Some(leases) = &self.0 {
+            leases.lock().is_task_running = false;
+        }
+    }
+}

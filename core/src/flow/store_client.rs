@@ -1,0 +1,107 @@
+//! Calls of the store: each has a time limit, and its errors are counted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::activity::{Activity, STALL_AFTER, Wait, Waiting};
+use super::disposition::Unsettled;
+use crate::claim::{ClaimAnswer, ClaimRequest, Record, Refusal, SettleAnswer, SettleRequest};
+use crate::clock::{Clock, timeout};
+use crate::error::{StoreError, no_answer};
+use crate::message::id::DedupKey;
+use crate::names;
+use crate::store::local::User;
+use crate::store::missing_answer;
+use crate::store::queue::Attached;
+
+pub(super) type Responses<T> = Vec<Result<T, StoreError>>;
+
+#[derive(Clone, Debug)]
+pub(crate) struct StoreClient {
+    pub(crate) store: Arc<User>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) activity: Arc<Activity>,
+    pub(crate) lease: Duration,
+    /// Of the metrics. Not the claims' own scopes: there can be one for each caller.
+    pub(crate) scope_label: Arc<str>,
+}
+
+impl StoreClient {
+    /// Longer, and what is claimed or written would no longer be worth much.
+    pub(super) fn call_timeout(&self) -> Duration {
+        self.lease / 3
+    }
+
+    pub(super) async fn claim(&self, requests: Vec<ClaimRequest>, limit: Duration) -> Responses<ClaimAnswer> {
+        let (count, _waiting) = (requests.len(), self.waiting(limit));
+        self.pad_responses(timeout(&*self.clock, limit, self.store.claim_many(requests)).await, count, limit)
+    }
+
+    pub(super) async fn write(&self, requests: Vec<SettleRequest>, limit: Duration) -> Responses<SettleAnswer> {
+        let (count, _waiting) = (requests.len(), self.waiting(limit));
+        self.pad_responses(timeout(&*self.clock, limit, self.store.settle_many(requests)).await, count, limit)
+    }
+
+    /// The same with what is attached to each; `attached` is empty where nothing is.
+    pub(super) async fn write_with(
+        &self,
+        requests: Vec<SettleRequest>,
+        attached: Vec<Option<Attached>>,
+        limit: Duration,
+    ) -> Responses<SettleAnswer> {
+        if attached.is_empty() {
+            return self.write(requests, limit).await;
+        }
+        let (count, _waiting) = (requests.len(), self.waiting(limit));
+        let Some(queue) = self.store.queue() else { return vec![Err(crate::store::no_queue()); count] };
+        let responses = timeout(
+            &*self.clock,
+            limit,
+            queue.settle_with(
+                requests.into_iter().zip(attached.into_iter().map(Option::unwrap_or_default)).collect(),
+            ),
+        )
+        .await;
+        self.pad_responses(responses, count, limit)
+    }
+
+    pub(crate) async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
+        self.call(self.store.get(key), self.call_timeout()).await
+    }
+
+    pub(super) async fn call<T>(
+        &self,
+        call: impl Future<Output = Result<T, StoreError>>,
+        limit: Duration,
+    ) -> Result<T, StoreError> {
+        let _waiting = self.waiting(limit);
+        let response = timeout(&*self.clock, limit, call).await;
+        response.unwrap_or_else(|| Err(no_answer(limit))).inspect_err(|error| self.count(error))
+    }
+
+    /// A call with a shorter timeout reports a stall by failing.
+    fn waiting(&self, limit: Duration) -> Option<Waiting<'_>> {
+        (limit >= STALL_AFTER).then(|| self.activity.waiting(Wait::Store))
+    }
+
+    /// One answer for each of `count` requests.
+    fn pad_responses<T>(&self, responses: Option<Responses<T>>, count: usize, limit: Duration) -> Responses<T> {
+        let (in_time, mut responses) = (responses.is_some(), responses.unwrap_or_default());
+        responses.resize_with(count, || Err(if in_time { missing_answer() } else { no_answer(limit) }));
+        if let Some(error) = responses.iter().find_map(|response| response.as_ref().err()) {
+            self.count(error);
+        }
+        responses
+    }
+
+    pub(super) fn count(&self, error: &StoreError) {
+        let kind = format!("{:?}", error.kind());
+        metrics::counter!(names::STORE_ERRORS, "scope" => self.scope_label.clone(), "kind" => kind)
+            .increment(1);
+    }
+
+    pub(super) fn refused(&self, refusal: Refusal) -> Unsettled {
+        metrics::counter!(names::REFUSED, "scope" => self.scope_label.clone(), "refusal" => refusal.to_string()).increment(1);
+        Unsettled::Refused(refusal)
+    }
+}

@@ -1,0 +1,84 @@
+//! Step 2, without a claim: what becomes of a message whose handler does not run.
+
+use std::time::Duration;
+
+use super::claim::Unclaimed;
+use super::disposition::{Disposition, Later, Settled, Unsettled};
+use super::{Flow, Message, dead_letters};
+use crate::dead_letter::DeadLetterReason;
+use crate::error::StoreErrorKind;
+use crate::message::identify::{Identity, MissingIdPolicy, NoId};
+use crate::outcome::Outcome;
+
+pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Unclaimed) -> Disposition {
+    let Some(Identity { key, content, .. }) = message.identity() else {
+        return match unclaimed {
+            Unclaimed::Error(error) => Disposition::Unsettled(Unsettled::Store(error)),
+            _ => without_key(flow, message).await,
+        };
+    };
+    // The store compares no two versions of fingerprints: an older record would answer for any content.
+    if let (Unclaimed::Completed(_) | Unclaimed::Failed(_), Some(content)) = (&unclaimed, content) {
+        match Box::pin(flow.client.get(key)).await.map(|record| record?.fingerprint) {
+            Ok(Some(stored)) if stored.conflicts_with(content) => unclaimed = Unclaimed::Conflict,
+            Ok(_) => {}
+            Err(error) => unclaimed = Unclaimed::Error(error),
+        }
+    }
+    let position = message.delivery.position();
+    let retry_now = Disposition::Later { why: Later::InProgress, retry_after: Duration::ZERO };
+    let duplicate = |outcome| Disposition::Settle(settle_duplicate(flow, message, outcome));
+    let reason = match unclaimed {
+        Unclaimed::Completed(outcome) => return duplicate(outcome),
+        Unclaimed::Duplicate(outcome) => return outcome.get().cloned().map_or(retry_now, duplicate),
+        Unclaimed::Committed(settled) => return Disposition::Settle(settled),
+        Unclaimed::Failed(failed) => {
+            trace_duplicate(flow, message, failed.attempts);
+            return Disposition::Settle(Settled::FailedBefore(failed));
+        }
+        Unclaimed::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
+        Unclaimed::Behind | Unclaimed::NotAsked => return retry_now,
+        Unclaimed::Conflict => {
+            tracing::error!(%key, %position, "the id came back with another content");
+            DeadLetterReason::Conflict
+        }
+        Unclaimed::Error(error) if error.kind() == StoreErrorKind::Undecodable => {
+            tracing::error!(%key, %position, %error, "the record can't be read; the message is put aside");
+            DeadLetterReason::Undecodable
+        }
+        Unclaimed::Error(error) => return Disposition::Unsettled(Unsettled::Store(error)),
+    };
+    Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
+}
+
+/// The durable `outcome` answers `message`.
+pub(crate) fn settle_duplicate(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
+    trace_duplicate(flow, message, outcome.attempt);
+    Settled::Duplicate(outcome)
+}
+
+fn trace_duplicate(flow: &Flow, message: &Message, answered_by_attempt: u32) {
+    if let Some(key) = message.key() {
+        let span = flow.spans.duplicate(key, &message.delivery, answered_by_attempt);
+        span.in_scope(|| tracing::debug!("answered by the stored outcome"));
+    }
+}
+
+async fn without_key(flow: &Flow, message: &Message) -> Disposition {
+    let reason = match message.no_id() {
+        // Its look-up was not waited for, and is asked again.
+        None => return Disposition::Later { why: Later::NotYet, retry_after: Duration::ZERO },
+        Some(no_id) if flow.identifier.passes_over(no_id) => {
+            return Disposition::Settle(Settled::Passed { result: None });
+        }
+        Some(NoId::Tombstone) => DeadLetterReason::Tombstone,
+        Some(no_id) => {
+            tracing::warn!(position = %message.delivery.position(), problem = %no_id, "the message has no usable id");
+            if flow.identifier.identify.missing() == MissingIdPolicy::Fail {
+                return Disposition::Unsettled(Unsettled::NoId(no_id.clone()));
+            }
+            DeadLetterReason::BadId(no_id.to_string())
+        }
+    };
+    Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
+}

@@ -1,0 +1,72 @@
+//! The time limit of one run.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::claim::Claim;
+use crate::clock::{Clock, SystemClock, timeout};
+use crate::error::{StoreError, no_answer};
+use crate::activity::{Activity, Wait};
+use crate::store::transactional::TransactionalStore;
+
+/// Counts from when a run has its transaction: the wait for a connection is not its message's fault.
+#[derive(Debug)]
+pub struct AttemptTimer<'a> {
+    clock: &'a dyn Clock,
+    limit: Duration,
+    /// `None` while a transaction is waited for.
+    from: Mutex<Option<Duration>>,
+    activity: Option<&'a Activity>,
+}
+
+impl<'a> AttemptTimer<'a> {
+    pub(crate) const fn new(clock: &'a dyn Clock, limit: Duration, from: Duration) -> Self {
+        Self { clock, limit, from: Mutex::new(Some(from)), activity: None }
+    }
+
+    /// A long wait for a transaction is then reported as a stall.
+    pub(crate) const fn reporting_to(mut self, activity: &'a Activity) -> Self {
+        self.activity = Some(activity);
+        self
+    }
+
+    pub(super) const fn none() -> Self {
+        Self::new(&SystemClock, Duration::MAX, Duration::ZERO)
+    }
+
+    /// `None` when the time is over before `run` ends.
+    pub(crate) async fn run<F: Future>(&self, run: F) -> Option<F::Output> {
+        tokio::select! {
+            biased;
+            output = run => Some(output),
+            () = self.expired() => None,
+        }
+    }
+
+    pub(super) async fn begin<S: TransactionalStore>(
+        &self,
+        store: &S,
+        claim: &Claim,
+    ) -> Result<S::Tx, StoreError> {
+        *self.from() = None;
+        let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
+        let deadline = self.limit.max(claim.rules.lease);
+        let begun = timeout(self.clock, deadline, store.begin_for(claim, self.limit)).await;
+        *self.from() = Some(self.clock.monotonic());
+        begun.unwrap_or_else(|| Err(no_answer(deadline)))
+    }
+
+    async fn expired(&self) {
+        loop {
+            let used = self.from().map_or(Duration::ZERO, |from| self.clock.monotonic().saturating_sub(from));
+            if used >= self.limit {
+                return;
+            }
+            self.clock.sleep(self.limit - used).await;
+        }
+    }
+
+    fn from(&self) -> MutexGuard<'_, Option<Duration>> {
+        self.from.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,258 @@
+//! Health reporting for workers, relays and stores: liveness, readiness, and issues that only degrade a component.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::error::StoreError;
+use crate::names;
+
+/// The health of a worker or relay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Health {
+    /// When false, only a restart helps. Use it for a liveness probe.
+    pub live: bool,
+    /// When false, this process can't process messages at the moment. Use it for a readiness probe.
+    pub ready: bool,
+    /// One sentence for each issue, the most severe first. It also lists the issues of a [degraded](Health::is_degraded)
+    /// component.
+    pub reasons: Vec<String>,
+}
+
+impl Health {
+    /// Whether the component is ready but has an issue that somebody should look into.
+    #[must_use]
+    pub const fn is_degraded(&self) -> bool {
+        self.ready && !self.reasons.is_empty()
+    }
+}
+
+/// How a health issue affects the probes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Severity {
+    Fatal,
+    NotReady,
+    Degraded,
+}
+
+impl Severity {
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Fatal => "fatal",
+            Self::NotReady => "not_ready",
+            Self::Degraded => "degraded",
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Issue {
+    severity: Severity,
+    reason: String,
+}
+
+/// Where a worker, its adapter and its store report health issues. Clones share the same state.
+#[derive(Clone, Debug, Default)]
+pub struct HealthCell(Arc<Mutex<HealthState>>);
+
+#[derive(Debug, Default)]
+struct HealthState {
+    fatal: Option<String>,
+    issues: BTreeMap<String, Issue>,
+    /// The cells of the stores that this component uses.
+    included: Vec<HealthCell>,
+}
+
+impl HealthCell {
+    /// Reports an issue that only a restart fixes. The first such report is retained.
+    pub fn fatal(&self, reason: impl Into<String>) {
+        self.change(|state| {
+            state.fatal.get_or_insert(reason.into());
+        });
+    }
+
+    /// Reports that this process can't work at the moment, which fails readiness until `name` is
+    /// [cleared](HealthCell::clear). For any other issue, use [`degrade`](HealthCell::degrade).
+    ///
+    /// `name` becomes a metric label, so it must not contain message IDs or other unbounded values.
+    pub fn trouble(&self, name: impl Into<String>, reason: impl Into<String>) {
+        let issue = Issue { severity: Severity::NotReady, reason: reason.into() };
+        self.change(|state| state.issues.insert(name.into(), issue));
+    }
+
+    /// Reports an issue that needs attention but does not fail readiness, until `name` is [cleared](HealthCell::clear).
+    ///
+    /// The first report logs a warning, and later ones only update the reason. `name` becomes a metric label.
+    pub fn degrade(&self, name: impl Into<String>, reason: impl Into<String>) {
+        let (name, reason) = (name.into(), reason.into());
+        if self.degrade_quietly(name.clone(), reason.clone()) {
+            tracing::warn!(issue = name, "{reason}");
+        }
+    }
+
+    /// [`degrade`](HealthCell::degrade) for callers that log the cause themselves. Returns whether the issue is new.
+    pub(crate) fn degrade_quietly(&self, name: impl Into<String>, reason: String) -> bool {
+        let issue = Issue { severity: Severity::Degraded, reason };
+        self.change(|state| state.issues.insert(name.into(), issue)).is_none()
+    }
+
+    /// Calls [`degrade`](HealthCell::degrade) if there is a `reason`, and otherwise [`clear`](HealthCell::clear).
+    pub fn set_degraded(&self, name: &str, reason: Option<String>) {
+        match reason {
+            Some(reason) => self.degrade(name, reason),
+            None => self.clear(name),
+        }
+    }
+
+    /// Removes an issue, because its cause is gone.
+    pub fn clear(&self, name: &str) {
+        self.change(|state| state.issues.remove(name));
+    }
+
+    /// The names of the issues that currently fail readiness.
+    #[must_use]
+    pub fn troubles(&self) -> Vec<String> {
+        let not_ready = self.issues().into_iter().filter(|(_, issue)| issue.severity == Severity::NotReady);
+        not_ready.map(|(name, _)| name).collect()
+    }
+
+    /// Whether an issue with this name is currently reported, at any severity.
+    #[must_use]
+    pub fn has_issue(&self, name: &str) -> bool {
+        self.issues().iter().any(|(reported, _)| reported == name)
+    }
+
+    /// The current health.
+    #[must_use]
+    pub fn read(&self) -> Health {
+        let issues = self.issues();
+        let worst = issues.first().map(|(_, issue)| issue.severity);
+        let mut reasons: Vec<_> = issues.into_iter().map(|(_, issue)| issue.reason).collect();
+        reasons.dedup();
+        Health {
+            live: worst != Some(Severity::Fatal),
+            ready: worst.is_none_or(|worst| worst == Severity::Degraded),
+            reasons,
+        }
+    }
+
+    /// Makes the issues of `store` part of this component's health.
+    pub(crate) fn include(&self, store: &Self) {
+        let is_store = |cell: &Self| Arc::ptr_eq(&cell.0, &store.0);
+        self.change(|state| {
+            if !is_store(self) && !state.included.iter().any(is_store) {
+                state.included.push(store.clone());
+            }
+        });
+    }
+
+    /// Records the result of a call to a store's queue under the issue `name`. Only a fatal error is returned.
+    pub(crate) fn saw_store<T>(
+        &self,
+        name: &str,
+        result: Result<T, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
+        match result {
+            Ok(value) => {
+                self.clear(name);
+                Ok(Some(value))
+            }
+            Err(error) if error.is_fatal() => Err(error),
+            Err(error) => {
+                if !self.has_issue(name) {
+                    tracing::warn!(%error, "the store failed; its queue waits for it");
+                }
+                self.trouble(name, format!("the queue's store failed: {error}"));
+                Ok(None)
+            }
+        }
+    }
+
+    /// All issues with their names, the most severe first.
+    fn issues(&self) -> Vec<(String, Issue)> {
+        let included = self.change(|state| state.included.clone());
+        let mut issues: Vec<_> = [self].into_iter().chain(&included).flat_map(Self::own_issues).collect();
+        issues.sort_by_key(|(_, issue)| issue.severity);
+        issues
+    }
+
+    fn own_issues(&self) -> Vec<(String, Issue)> {
+        self.change(|state| {
+            let fatal = state
+                .fatal
+                .clone()
+                .map(|reason| ("fatal".to_owned(), Issue { severity: Severity::Fatal, reason }));
+            fatal.into_iter().chain(state.issues.clone()).collect()
+        })
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut HealthState) -> T) -> T {
+        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Exports the issues of one component as the gauge [`names::HEALTH_ISSUE`]. Dropping it resets the gauges.
+#[derive(Debug)]
+pub(crate) struct HealthGauges {
+    health: HealthCell,
+    component: Arc<str>,
+    exported: BTreeSet<(String, Severity)>,
+}
+
+impl HealthGauges {
+    pub(crate) fn new(health: &HealthCell, component: impl Into<Arc<str>>) -> Self {
+        Self { health: health.clone(), component: component.into(), exported: BTreeSet::new() }
+    }
+
+    /// Call this periodically, so that a recorder can be installed at any time.
+    pub(crate) fn update(&mut self) {
+        let issues = self.health.own_issues().into_iter();
+        self.export(issues.map(|(name, issue)| (name, issue.severity)).collect());
+    }
+
+    fn export(&mut self, current: BTreeSet<(String, Severity)>) {
+        for issue @ (name, severity) in current.union(&self.exported) {
+            let (component, name) = (Arc::clone(&self.component), name.clone());
+            metrics::gauge!(names::HEALTH_ISSUE, "component" => component, "issue" => name, "severity" => severity.label())
+                .set(u8::from(current.contains(issue)));
+        }
+        self.exported = current;
+    }
+}
+
+impl Drop for HealthGauges {
+    fn drop(&mut self) {
+        // A fatal issue outlives the component that it stopped.
+        let fatal =
+            self.health.own_issues().into_iter().filter(|(_, issue)| issue.severity == Severity::Fatal);
+        self.export(fatal.map(|(name, issue)| (name, issue.severity)).collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn degraded_component_stays_ready_and_gives_its_reason() {
+        let health = HealthCell::default();
+        health.degrade("purge", "purging fails");
+        assert_eq!(health.read(), Health { live: true, ready: true, reasons: vec!["purging fails".into()] });
+        assert!(health.read().is_degraded() && health.has_issue("purge") && health.troubles().is_empty());
+        health.trouble("store", "the store fails");
+        assert_eq!(health.read().reasons, ["the store fails", "purging fails"]);
+        assert!(!health.read().ready && !health.read().is_degraded());
+        ["store", "purge"].into_iter().for_each(|name| health.clear(name));
+        assert_eq!(health.read(), Health { live: true, ready: true, reasons: Vec::new() });
+    }
+
+    #[test]
+    fn issues_of_an_included_store_appear_once() {
+        let (worker, store) = (HealthCell::default(), HealthCell::default());
+        worker.include(&store);
+        worker.include(&store);
+        store.trouble("eviction", "the server evicts keys");
+        assert_eq!(worker.troubles(), ["eviction"]);
+        store.clear("eviction");
+        assert!(worker.read().ready);
+    }
+}

@@ -1,0 +1,102 @@
+//! The dead letters of a job queue: storing, listing, redriving and discarding them.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::{JobError, Jobs};
+use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetters};
+use crate::message::delivery::Delivery;
+use crate::message::id::DedupKey;
+use crate::operator::{Actor, Operator};
+use crate::queue_format::{DecodedEntry, StoredDeadLetter, history};
+use crate::store::queue::{History, Listed, Which};
+
+/// A job that has failed permanently.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DeadJob {
+    /// The job's key, or `None` if the entry can't be read. A message without a usable ID has its dead letter's ID here.
+    pub key: Option<DedupKey>,
+    /// The payload and headers, if the entry can be read.
+    pub delivery: Option<Delivery>,
+    /// The [code](crate::DeadLetterReason::code) of the reason.
+    pub reason: String,
+    /// The number of attempts and the last error.
+    pub history: History,
+    row: Listed,
+}
+
+/// Lets any worker use a job queue as its dead-letter queue.
+#[async_trait]
+impl DeadLetters for Jobs {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        let failed = |error: JobError| DeadLetterError::new(error.to_string()).with_source(error);
+        let mut stored = StoredDeadLetter::new(&dead_letter, &self.scope);
+        if !stored.metadata.is_operation && stored.metadata.scope != self.scope {
+            // A redrive runs it under the dead letter's own ID, in this queue's scope.
+            (stored.metadata.scope, stored.metadata.message_id) = (self.scope.clone(), None);
+        }
+        let (store, entry) = (&self.shared.store, stored.entry(&self.shared.queue));
+        let entry = entry.ok_or_else(|| failed(JobError::Invalid("it can't be encoded")))?;
+        let history = history(dead_letter.attempts, dead_letter.words().as_deref());
+        let reason = dead_letter.reason.code().to_owned();
+        let write = async { store.queue_store()?.bury(entry, reason, history).await };
+        store.call(write).await.map_err(|error| failed(error.into()))
+    }
+}
+
+impl Jobs {
+    /// Returns the oldest dead letters of this queue, across all scopes: at most `limit` of them, and about 16 MiB.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadJob>, JobError> {
+        let (store, queue, mut after) = (&self.shared.store, &self.shared.queue, None::<Bytes>);
+        let decode = |row: Listed| {
+            let (delivery, keyed) = DecodedEntry::read(queue, &row.body).map(|job| (job.delivery, job.keyed)).unzip();
+            let (reason, history) = (row.reason.clone().unwrap_or_default(), row.history.clone());
+            DeadJob { key: keyed.flatten().map(|(key, _)| key), delivery, reason, history, row }
+        };
+        loop {
+            let page = store.call(store.queue_store()?.list(queue, Which::Dead, after, limit)).await?;
+            if !page.entries.is_empty() || page.next.is_none() {
+                return Ok(page.entries.into_iter().map(decode).collect());
+            }
+            after = page.next;
+        }
+    }
+
+    /// Enqueues a dead job again with a fresh set of attempts, and removes its dead letter. Returns whether the job will run.
+    ///
+    /// This follows the rules of an [operator's redrive](Operator::redrive), without the rate limit. It writes an audit entry,
+    /// and the job gets the headers [`DeadLetter::REDRIVES`] and [`DeadLetter::FAILED_BEFORE`].
+    ///
+    /// If the job has been completed in the meantime, only the dead letter is removed. Nothing changes if the job is open, has
+    /// failed again since, or can't be read.
+    ///
+    /// # Errors
+    /// When the store fails or the queue is full.
+    pub async fn redrive(&self, job: &DeadJob) -> Result<bool, JobError> {
+        let shared = &*self.shared;
+        let stored = DecodedEntry::read(&shared.queue, &job.row.body).and_then(DecodedEntry::into_dead_letter);
+        let (Some(mut stored), Some(key), Some(delivery)) = (stored, &job.key, &job.delivery) else {
+            return Ok(false);
+        };
+        // The fields are public, so the caller may have corrected the payload or the key.
+        let is_own_key = stored.metadata.is_operation && stored.key().as_ref() == Some(key);
+        let as_id = (!is_own_key).then(|| key.id().clone());
+        (stored.delivery, stored.metadata.scope) = (delivery.clone(), key.scope().clone());
+        let (operator, actor) = (Operator { store: shared.store.clone() }, Actor::new("Jobs::redrive", ""));
+        let accept = |requests| shared.accept(requests);
+        Ok(operator.redrive_one((&shared.queue, &job.row), stored, as_id, &actor, accept).await?)
+    }
+
+    /// Removes a dead letter permanently. The job's ID stays marked as failed until its retention ends.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn discard(&self, job: &DeadJob) -> Result<(), JobError> {
+        self.shared.store.remove_rows(&self.shared.queue, &[job.row.number]).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,268 @@
+//! Dead letters in the store, one by one and grouped by reason.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashSet};
+use std::ops::ControlFlow;
+
+use serde::Serialize;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use crate::store::system_tables::{archive_queue, is_internal};
+use super::{Filter, Operator, Result, archive};
+use crate::clock::Timestamp;
+use crate::dead_letter::DeadLetter;
+use crate::error::StoreError;
+use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter};
+use crate::message::delivery::Delivery;
+use crate::message::id::DedupKey;
+use crate::store::queue::{Listed, QueueName, Which};
+
+/// So many groups of one scope and reason are shown, and so many are told apart in all.
+const MAX_GROUPS_PER_REASON: usize = 10;
+const MAX_GROUPS: usize = 10_000;
+
+/// How a letter can go back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LetterKind {
+    /// Of an operation that was given up: through the claim of its key.
+    Operation,
+    /// It had no usable id, or another message's: only under an id that the operator gives.
+    NeedsId,
+    /// The broker or another program gave it up: under the id that its worker finds in it, or that the operator gives.
+    Foreign,
+    /// A handler sent it, and a relay gave it up: to its destination, under its id.
+    Sent,
+    /// Not at all.
+    Unreadable,
+}
+
+/// A dead letter in the store.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Letter {
+    /// Its own id.
+    pub id: String,
+    /// How it can go back.
+    pub kind: LetterKind,
+    /// The store's queue that it belongs to.
+    pub queue: String,
+    /// Whose it is. Of one that was sent, its destination.
+    pub scope: String,
+    /// The key that its message names.
+    pub key: Option<DedupKey>,
+    /// The [code](crate::DeadLetterReason::code) of its reason.
+    pub reason: String,
+    /// The handler's words, or its last error.
+    pub error: Option<String>,
+    /// The attempts that it was given.
+    pub attempts: u32,
+    /// How often it has been given back before.
+    pub redrives: u32,
+    /// Why it failed before it was last given back.
+    pub failed_before: Option<String>,
+    /// Where it came from.
+    pub position: Option<String>,
+    /// When it was first claimed.
+    pub first_at: Option<Timestamp>,
+    /// When it was given up.
+    pub at: Timestamp,
+    /// Whether it lies in the archive.
+    pub is_archived: bool,
+    /// Payload, key and headers. Not serialized, and left out of a [`Group`]'s example.
+    #[serde(skip)]
+    pub delivery: Option<Delivery>,
+}
+
+/// The letters of one scope with the same reason, and errors that differ in numbers at most.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Group {
+    /// For [`Filter::group`]. `None` for the rest of a reason that has many errors.
+    pub id: Option<String>,
+    /// Whose they are.
+    pub scope: String,
+    /// The code of their reason.
+    pub reason: String,
+    /// Their error, with `#` for each word that has a digit. `None` for the rest.
+    pub error: Option<String>,
+    /// How many.
+    pub count: u64,
+    /// When the first was given up.
+    pub first_at: Timestamp,
+    /// When the last was.
+    pub last_at: Timestamp,
+    /// One of them.
+    pub example: Letter,
+}
+
+impl Letter {
+    /// `at` is for one that does not say when it was given up. With it comes what goes back through a claim.
+    pub(super) fn read(queue: &QueueName, listed: &Listed, at: Timestamp) -> (Self, Option<StoredDeadLetter>) {
+        let stored = DecodedEntry::read(queue, &listed.body);
+        let delivery = stored.as_ref().map(|stored| stored.delivery.clone());
+        let stored = stored.and_then(DecodedEntry::into_dead_letter);
+        let metadata = stored.as_ref().map(|stored| &stored.metadata);
+        let before =
+            delivery.as_ref().and_then(|delivery| delivery.header(DeadLetter::FAILED_BEFORE).last()?);
+        let dead_letter = Self {
+            id: stored.as_ref().and_then(StoredDeadLetter::id).unwrap_or_else(|| listed.id.to_string()),
+            kind: match (metadata, &delivery) {
+                (Some(metadata), _) if metadata.is_operation => LetterKind::Operation,
+                (Some(_), _) if listed.reason.as_deref() == Some(FOREIGN) => LetterKind::Foreign,
+                (Some(_), _) => LetterKind::NeedsId,
+                (None, Some(_)) => LetterKind::Sent,
+                (None, None) => LetterKind::Unreadable,
+            },
+            queue: queue.to_string(),
+            scope: metadata.map_or(queue.as_str(), |metadata| metadata.scope.as_str()).to_owned(),
+            key: stored.as_ref().and_then(StoredDeadLetter::message_key),
+            reason: listed.reason.clone().unwrap_or_default(),
+            error: listed.history.last_error.clone(),
+            attempts: listed.history.failures,
+            redrives: stored.as_ref().map_or(0, StoredDeadLetter::redrives),
+            failed_before: before.map(|text| String::from_utf8_lossy(text).into_owned()),
+            position: stored.as_ref().map(|stored| stored.delivery.position().to_string()),
+            first_at: metadata.and_then(|metadata| metadata.first_at),
+            at: metadata.and_then(|metadata| metadata.last_at).unwrap_or(at),
+            is_archived: false,
+            delivery,
+        };
+        (dead_letter, stored)
+    }
+
+    fn pattern(&self) -> String {
+        let mask = |part: &str| {
+            let word = part.trim_end_matches(|c: char| !c.is_alphanumeric());
+            let has_digit = word.contains(|c: char| c.is_ascii_digit());
+            if has_digit { part.replacen(word, "#", 1) } else { part.to_owned() }
+        };
+        let is_end = |c: char| !c.is_alphanumeric() && !"-_".contains(c);
+        self.error.as_deref().unwrap_or_default().split_inclusive(is_end).map(mask).collect()
+    }
+
+    /// The id of its [`Group`].
+    #[must_use]
+    pub fn group(&self) -> String {
+        let hash = xxh3_64([&*self.scope, &self.reason, &self.pattern()].join("\0").as_bytes());
+        format!("{:08x}", hash >> 32)
+    }
+}
+
+impl Group {
+    fn add(&mut self, other: &Self) {
+        self.count += other.count;
+        (self.first_at, self.last_at) = (self.first_at.min(other.first_at), self.last_at.max(other.last_at));
+    }
+}
+
+/// A letter, and its row.
+pub(super) struct Match<'a> {
+    pub(super) dead_letter: Letter,
+    pub(super) table: &'a QueueName,
+    pub(super) number: u64,
+    /// The same letter came before: a crash can store one twice.
+    pub(super) is_duplicate: bool,
+}
+
+impl Operator {
+    /// Shows `visit` each letter that `filter` matches, up to its limit.
+    pub(super) async fn walk(
+        &self,
+        filter: &Filter,
+        mut visit: impl FnMut(Match<'_>) -> ControlFlow<()> + Send,
+    ) -> Result<(), StoreError> {
+        let tables = self.store.all_counts().await?.into_iter().filter(|counts| counts.dead_letters() > 0);
+        let is_meant =
+            |queue: &QueueName| if filter.archived { *queue == archive_queue() } else { !is_internal(queue) };
+        let (mut seen, mut left) = (HashSet::new(), filter.limit.unwrap_or(usize::MAX));
+        for table in tables.map(|counts| counts.queue).filter(is_meant).collect::<Vec<_>>() {
+            let mut rows = self.store.rows(table.clone(), Which::Dead);
+            while let Some(row) = rows.next().await? {
+                let (dead_letter, stored) = match filter.archived {
+                    true => archive::dead_letter(&row, self.ago(row.age)),
+                    false => Letter::read(&table, &row, self.ago(row.age)),
+                };
+                if left == 0 {
+                    return Ok(());
+                } else if !filter.matches(&dead_letter) {
+                    continue;
+                }
+                let has_id = stored.as_ref().is_some_and(|stored| stored.metadata.id.is_some());
+                let is_duplicate =
+                    has_id && !seen.insert(xxh3_128([&*dead_letter.queue, &dead_letter.id].concat().as_bytes()));
+                left -= usize::from(!is_duplicate);
+                if visit(Match { dead_letter, table: &table, number: row.number, is_duplicate }).is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The first letters that `filter` matches, with their messages: at most `limit`, and about 64 MiB.
+    ///
+    /// # Errors
+    /// When the store failed.
+    pub async fn letters(&self, filter: &Filter, limit: usize) -> Result<Vec<Letter>> {
+        let (mut letters, mut bytes) = (Vec::new(), 0);
+        self.walk(filter, |found| {
+            if letters.len() >= limit || bytes > 64 << 20 {
+                return ControlFlow::Break(());
+            }
+            bytes += found.dead_letter.delivery.as_ref().map_or(0, Delivery::size);
+            letters.extend((!found.is_duplicate).then_some(found.dead_letter));
+            ControlFlow::Continue(())
+        })
+        .await?;
+        Ok(letters)
+    }
+
+    /// The letters that `filter` matches by reason, the largest group first. It reads them all.
+    ///
+    /// # Errors
+    /// When the store failed.
+    pub async fn groups(&self, filter: &Filter) -> Result<Vec<Group>> {
+        let mut groups = Groups::default();
+        self.walk(filter, |Match { dead_letter, is_duplicate, .. }| {
+            if !is_duplicate {
+                let (id, error, at) = (Some(dead_letter.group()), Some(dead_letter.pattern()), dead_letter.at);
+                let (scope, reason, example) =
+                    (dead_letter.scope.clone(), dead_letter.reason.clone(), Letter { delivery: None, ..dead_letter });
+                let group = Group { id, scope, reason, error, count: 1, first_at: at, last_at: at, example };
+                groups.add(group, groups.0.len() < MAX_GROUPS);
+            }
+            ControlFlow::Continue(())
+        })
+        .await?;
+
+        let (mut shown, mut of_reason) = (Groups::default(), BTreeMap::<_, usize>::new());
+        for group in groups.largest_first() {
+            let count = of_reason.entry((group.scope.clone(), group.reason.clone())).or_default();
+            *count += 1;
+            shown.add(group, *count <= MAX_GROUPS_PER_REASON);
+        }
+        Ok(shown.largest_first())
+    }
+}
+
+#[derive(Default)]
+struct Groups(BTreeMap<(String, String, Option<String>), Group>);
+
+impl Groups {
+    /// Without room for a new group, it goes to the rest of its reason.
+    fn add(&mut self, mut group: Group, has_capacity: bool) {
+        let mut key = (group.scope.clone(), group.reason.clone(), group.id.clone());
+        if !has_capacity && !self.0.contains_key(&key) {
+            (key.2, group.id, group.error) = (None, None, None);
+        }
+        self.0.entry(key).and_modify(|known| known.add(&group)).or_insert(group);
+    }
+
+    fn largest_first(self) -> Vec<Group> {
+        let mut groups: Vec<_> = self.0.into_values().collect();
+        groups.sort_by_key(|group| Reverse(group.count));
+        groups
+    }
+}

@@ -1,0 +1,305 @@
+//! A worker carries out a redrive, in rounds: judge, note, accept, remove.
+//!
+//! That no letter runs twice is the doing of `accept` and its condition. The note comes first so that each letter is counted
+//! once, wherever a process dies. A letter stays until its run has an outcome.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::candidate::{Candidate, Candidates, Verdict};
+use super::progress::{Progress, WINDOW};
+use super::{Plan, key_of, short, sums};
+use crate::claim::{Phase, Record, Token};
+use crate::error::StoreError;
+use crate::queue_format::entry_id;
+use crate::message::id::DedupKey;
+use crate::message::identify::Identifier;
+use crate::operator::Operator;
+use crate::store::system_tables::{redrive_queue, encoding_error};
+use crate::store::queue::{self, AcceptAnswer, History, MAX_BYTES, Noting, QueueName, Shard, Take, Taken};
+
+// Why a redrive has ended. A stored format.
+pub(super) const DONE: &str = "done";
+pub(super) const HALTED: &str = "halted";
+const STOPPED: &str = "stopped";
+
+/// After so long another worker goes on with the redrive of one that has died.
+const LEASE: Duration = Duration::from_secs(6);
+/// The pause after a round: the first where letters were looked at, and longer while it only waits.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
+const HISTORY_LEN: u64 = 10;
+
+impl Operator {
+    /// Carries out the redrives of the worker that has this `identifier`, one after the other. Ends when there is none for this `holder`.
+    pub(crate) async fn execute_redrives(&self, queue: &QueueName, identifier: &Identifier, holder: Token) -> Result<(), StoreError> {
+        let plans = redrive_queue(queue);
+        loop {
+            let shards = self.hold(&plans, holder).await?;
+            let take = Take { queue: plans.clone(), shards, skip: Vec::new(), limit: 1, bytes: MAX_BYTES };
+            let Some(taken) = self.call(self.queue()?.take(take)).await?.entries.pop() else {
+                return self.release_redrives(queue, holder).await;
+            };
+            let Some((reason, counts)) = self.run(&plans, &taken, identifier, holder).await? else {
+                return Ok(());
+            };
+            tracing::info!(
+                redrive = short(taken.id),
+                queue = queue.as_str(),
+                reason,
+                counts,
+                "a redrive has ended"
+            );
+            let history = History { last_error: counts, ..History::default() };
+            let verdict = queue::Verdict::Bury { reason: reason.to_owned(), history };
+            if self.call(self.queue()?.finish(&plans, vec![(taken.place, verdict)])).await? == [true] {
+                self.call(self.store.forget(&key_of(taken.id)?)).await?;
+                self.store.trim(plans.clone(), HISTORY_LEN).await?;
+            }
+        }
+    }
+
+    /// Leaves the redrives of `queue` to the next worker.
+    pub(crate) async fn release_redrives(&self, queue: &QueueName, holder: Token) -> Result<(), StoreError> {
+        self.call(self.queue()?.release(holder, &redrive_queue(queue), None)).await
+    }
+
+    async fn hold(&self, plans: &QueueName, holder: Token) -> Result<Vec<Shard>, StoreError> {
+        let held = self.call(self.queue()?.hold(holder, vec![(plans.clone(), LEASE)])).await?;
+        Ok(held.iter().flat_map(|holding| &holding.leases).map(|lease| lease.shard).collect())
+    }
+
+    /// Why it has ended, and its counts. `None` when it is another worker's by now.
+    async fn run(
+        &self,
+        plans: &QueueName,
+        taken: &Taken,
+        identifier: &Identifier,
+        holder: Token,
+    ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
+        let noted = self.call(self.queue()?.note(taken.id, Noting::Read)).await?.unwrap_or_default();
+        let read = serde_json::from_slice::<Plan>(&taken.body).ok().zip(Progress::read(&noted.note));
+        let Some((queue, (plan, progress))) = read.and_then(|read| Some((read.0.queue()?, read))) else {
+            tracing::error!(redrive = short(taken.id), "a redrive can't be read; its letters stay");
+            return Ok(Some((STOPPED, None)));
+        };
+        let (candidates, numbers) =
+            (Candidates::new(self, &queue, &plan.options, Some(identifier)), sums(&plan.numbers).collect());
+        let mut run = Execution {
+            operator: self,
+            queue,
+            plan,
+            numbers,
+            candidates,
+            marker: None,
+            progress,
+            keys: BTreeMap::new(),
+            new: Vec::new(),
+            next_at: Duration::ZERO,
+        };
+        run.resume().await?;
+        let (mut is_stopped, mut written, mut held_at) = (noted.cancel, None, None);
+        loop {
+            let (now, next) = (self.store.clock.monotonic(), run.progress.next);
+            run.count_outcomes().await?;
+            if !is_stopped {
+                run.examine_next(now).await?;
+            }
+            // Just before the note: who has lost the redrive must not set its progress back.
+            if held_at.is_none_or(|at| self.store.clock.monotonic() > at + LEASE / 4) {
+                held_at = Some(self.store.clock.monotonic());
+                if !self.hold(plans, holder).await?.contains(&taken.place.shard) {
+                    return Ok(None);
+                }
+            }
+            let note = run.progress.note().ok_or_else(encoding_error)?;
+            let noting = if written.replace(note.clone()).as_ref() == Some(&note) {
+                Noting::Read
+            } else {
+                Noting::Write(note)
+            };
+            let Some(noted) = self.call(self.queue()?.note(taken.id, noting)).await? else { return Ok(None) };
+            run.accept().await?;
+            run.remove_ended().await?;
+
+            let counts = run.progress.counts(run.numbers.len());
+            let reason = match counts.under_way {
+                0 if counts.left == 0 => DONE,
+                0 if run.progress.is_halted => HALTED,
+                _ if is_stopped => STOPPED,
+                _ => {
+                    is_stopped = noted.cancel;
+                    self.store.clock.sleep(if run.progress.next > next { PAUSE.0 } else { PAUSE.1 }).await;
+                    continue;
+                }
+            };
+            // What is still under way is in its queue, and becomes a new letter if it fails.
+            run.progress.ended = run.progress.open.clone();
+            run.remove_ended().await?;
+            return Ok(Some((reason, serde_json::to_string(&counts).ok())));
+        }
+    }
+}
+
+struct Execution<'a> {
+    operator: &'a Operator,
+    queue: QueueName,
+    plan: Plan,
+    numbers: Vec<u64>,
+    candidates: Candidates<'a>,
+    /// Of the one letter that is given an id.
+    marker: Option<DedupKey>,
+    progress: Progress,
+    /// Of the letters that are open and accepted.
+    keys: BTreeMap<u32, DedupKey>,
+    /// Those that are open, and to be accepted.
+    new: Vec<(u32, queue::AcceptRequest)>,
+    /// When the rate allows the next run.
+    next_at: Duration,
+}
+
+impl Execution<'_> {
+    async fn dead_letter(&mut self, index: u32) -> Result<Option<Candidate>, StoreError> {
+        let Some(&number) = self.numbers.get(index as usize) else { return Ok(None) };
+        let dead_letter = self.candidates.read(number).await?;
+        self.marker = dead_letter.as_ref().and_then(Candidate::marker);
+        Ok(dead_letter)
+    }
+
+    /// Goes on where the note ends.
+    async fn resume(&mut self) -> Result<(), StoreError> {
+        self.remove_ended().await?;
+        for index in std::mem::take(&mut self.progress.open) {
+            let Some(dead_letter) = self.dead_letter(index).await? else {
+                self.progress.gone += 1;
+                continue;
+            };
+            self.progress.open.push(index);
+            let record = self.operator.records(vec![&dead_letter.key]).await?.pop().flatten();
+            match dead_letter.decide(record.as_ref()) {
+                Verdict::Run(failed_in) if index >= self.progress.accepted => {
+                    self.new.push((index, dead_letter.request(&self.queue, failed_in)?));
+                }
+                _ if index >= self.progress.accepted && record.as_ref().is_some_and(is_open_without_entry) => {
+                    self.refuse(index)
+                }
+                _ => drop(self.keys.insert(index, dead_letter.key)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn count_outcomes(&mut self) -> Result<(), StoreError> {
+        let (operator, open) = (self.operator, self.keys.clone());
+        let records = operator.records(open.values().collect()).await?;
+        for ((index, key), record) in open.into_iter().zip(records) {
+            let has_failed = match record {
+                Some(Record { phase: Phase::Completed(_), .. }) => false,
+                Some(Record { phase: Phase::Failed(_), .. }) => true,
+                Some(record) if record.is_accepted() => continue,
+                // Its handler has ignored it, if its entry has left. Else a broker's copy has been at its key.
+                _ if operator.call(operator.queue()?.note(entry_id(&key), Noting::Read)).await?.is_some() => {
+                    continue;
+                }
+                _ => false,
+            };
+            self.progress.outcome(has_failed, &self.plan.options);
+            self.progress.open.retain(|open| *open != index);
+            self.progress.ended.push(index);
+            self.keys.remove(&index);
+        }
+        Ok(())
+    }
+
+    /// Looks at as many letters as could run now.
+    async fn examine_next(&mut self, now: Duration) -> Result<(), StoreError> {
+        let (first, mut bytes) = (self.progress.next, 0);
+        self.next_at = self.next_at.max(now.saturating_sub(PAUSE.1));
+        loop {
+            let (capacity, rate) = self.progress.allowed(&self.plan.options);
+            let (apart, mut batch) = (Duration::from_secs(1) / rate.max(1), Vec::new());
+            let (from, mut due) = (self.progress.next, self.next_at);
+            while batch.len() < capacity
+                && due <= now
+                && bytes < MAX_BYTES
+                && ((self.progress.next - first) as usize) < WINDOW
+                && (self.progress.next as usize) < self.numbers.len()
+            {
+                let index = self.progress.next;
+                self.progress.next += 1;
+                match self.dead_letter(index).await? {
+                    Some(dead_letter) => {
+                        (bytes, due) = (bytes + dead_letter.size(), due + apart);
+                        batch.push((index, dead_letter));
+                    }
+                    None => self.progress.gone += 1,
+                }
+            }
+            if self.progress.next == from {
+                return Ok(());
+            }
+            let records =
+                self.operator.records(batch.iter().map(|(_, dead_letter)| &dead_letter.key).collect()).await?;
+            for ((index, dead_letter), record) in batch.into_iter().zip(records) {
+                match dead_letter.decide(record.as_ref()) {
+                    Verdict::Run(failed_in) => {
+                        self.next_at += apart;
+                        self.progress.open.push(index);
+                        self.new.push((index, dead_letter.request(&self.queue, failed_in)?));
+                    }
+                    Verdict::AlreadyCompleted => {
+                        self.progress.answered += 1;
+                        self.progress.ended.push(index);
+                    }
+                    Verdict::Refused => self.progress.refused += 1,
+                }
+            }
+        }
+    }
+
+    async fn accept(&mut self) -> Result<(), StoreError> {
+        let (open, requests): (Vec<_>, Vec<_>) =
+            self.new.drain(..).map(|(index, request)| ((index, request.key.clone()), request)).unzip();
+        if !requests.is_empty() {
+            let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;
+            if responses.len() != open.len() {
+                return Err(crate::store::missing_answer());
+            }
+            for ((index, key), response) in open.into_iter().zip(responses) {
+                match response {
+                    AcceptAnswer::Accepted(_) => drop(self.keys.insert(index, key)),
+                    _ => self.refuse(index),
+                }
+            }
+            self.operator
+                .store
+                .local_state()
+                .iter()
+                .for_each(|local| local.arrivals(&self.queue).notify_one());
+        }
+        if let Some(marker) = self.marker.take().filter(|_| self.progress.refused == 0) {
+            self.operator.once(marker, async { Ok(()) }).await?;
+        }
+        self.progress.accepted = self.progress.next;
+        Ok(())
+    }
+
+    /// Its key has changed since it was judged.
+    fn refuse(&mut self, index: u32) {
+        self.progress.open.retain(|open| *open != index);
+        self.progress.refused += 1;
+    }
+
+    async fn remove_ended(&mut self) -> Result<(), StoreError> {
+        let numbers =
+            self.progress.ended.iter().filter_map(|index| self.numbers.get(*index as usize).copied());
+        let numbers: Vec<_> = numbers.collect();
+        self.operator.store.remove_rows(&self.queue, &numbers).await?;
+        self.progress.ended.clear();
+        Ok(())
+    }
+}
+
+/// Whether a key is open without an entry, as a forced one is. Its letter can be all that is left of the message.
+fn is_open_without_entry(record: &Record) -> bool {
+    !record.is_accepted() && !matches!(record.phase, Phase::Completed(_) | Phase::Failed(_))
+}

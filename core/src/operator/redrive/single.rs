@@ -1,0 +1,45 @@
+//! Redrives one dead letter immediately, without a stored plan or a rate limit. `Jobs::redrive` is built on it.
+//!
+//! The rules, the headers and the audit entry are the same as for a planned redrive.
+
+use super::candidate::{Candidate, Verdict};
+use crate::error::StoreError;
+use crate::message::id::MessageId;
+use crate::operator::{Actor, Operator, audit};
+use crate::queue_format::StoredDeadLetter;
+use crate::store::queue::{AcceptAnswer, AcceptRequest, Listed, QueueName};
+
+impl Operator {
+    /// Redrives `stored`, which is the dead letter in `row` of `queue`. Returns whether it will run.
+    ///
+    /// `accept` enqueues the message, so that the caller can apply the queue's limit.
+    pub(crate) async fn redrive_one<F>(
+        &self,
+        (queue, row): (&QueueName, &Listed),
+        stored: StoredDeadLetter,
+        as_id: Option<MessageId>,
+        actor: &Actor,
+        accept: impl FnOnce(Vec<AcceptRequest>) -> F,
+    ) -> Result<bool, StoreError>
+    where
+        F: Future<Output = Result<Vec<AcceptAnswer>, StoreError>>,
+    {
+        let Some(candidate) = Candidate::new(self, row, stored, as_id, None).await? else { return Ok(false) };
+        let verdict = candidate.decide(self.call(self.store.get(&candidate.key)).await?.as_ref());
+        if verdict == Verdict::Refused {
+            return Ok(false);
+        }
+        self.append_audit(actor, "redrive", audit::count_dead_letters(1), Some(&candidate.key)).await?;
+        if let Verdict::Run(failed_in) = verdict {
+            let responses = accept(vec![candidate.request(queue, failed_in)?]).await?;
+            if !matches!(responses.first(), Some(AcceptAnswer::Accepted(_))) {
+                return Ok(false);
+            }
+            if let Some(marker) = candidate.marker() {
+                self.once(marker, async { Ok(()) }).await?;
+            }
+        }
+        self.store.remove_rows(queue, &[row.number]).await?;
+        Ok(verdict != Verdict::AlreadyCompleted)
+    }
+}

@@ -1,0 +1,311 @@
+//! An outbox on its store: whether there is room, and whom to wake.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::{Bound, Outbox};
+use crate::clock::{Clock, timeout};
+use crate::error::{InvalidSetting, StoreError, StoreErrorKind, no_answer, within};
+use crate::store::system_tables::is_internal;
+use crate::store::DedupStore;
+use crate::store::queue::{Counts, Entry, QueueName};
+
+/// For so long the store's counts are believed; and how long where they say that it is full.
+const FRESH: Duration = Duration::from_secs(1);
+const FRESH_WHEN_FULL: Duration = Duration::from_millis(100);
+/// For so long a message may wait for a relay to start, before that is said.
+const NO_RELAY_AFTER: Duration = Duration::from_secs(10);
+/// The same for a queue that is not this one's, which may only be between two workers.
+const ORPHANED_AFTER: Duration = Duration::from_secs(60);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct OutboxMonitor {
+    pub(super) outbox: Outbox,
+    store: Arc<dyn DedupStore>,
+    destinations: Vec<Declared>,
+    total: Level,
+    /// It is the way into a queue of jobs, and speaks of those.
+    is_job_queue: bool,
+    /// Its worker has been told to stop.
+    is_stopping: AtomicBool,
+    /// Other queues that nobody holds, and since when; `None` once that has been said.
+    orphans: Mutex<BTreeMap<QueueName, Option<Duration>>>,
+    watched: Once,
+    clock: Arc<dyn Clock>,
+    last_refresh: Mutex<Option<Refresh>>,
+    /// Held by who looks, and by nobody else: a line that has formed at a fair lock would never end under load.
+    refresh_lock: tokio::sync::Mutex<()>,
+}
+
+/// When the store was last looked at, and how that went.
+type Refresh = (Duration, Result<(), StoreError>);
+
+#[derive(Debug)]
+struct Declared {
+    queue: QueueName,
+    level: Level,
+    relay: Arc<Notify>,
+    /// It was said that nobody delivers it.
+    is_unattended: AtomicBool,
+}
+
+/// What the store said last, and what this process has stored since.
+#[derive(Debug)]
+struct Level {
+    bound: Bound,
+    messages: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Level {
+    fn new(bound: Bound) -> Result<Self, InvalidSetting> {
+        within("outbox bound of messages", &bound.messages, 1..=u64::MAX)?;
+        within("outbox bound of bytes", &bound.bytes, 1..=u64::MAX)?;
+        Ok(Self { bound, messages: AtomicU64::new(0), bytes: AtomicU64::new(0) })
+    }
+
+    fn set(&self, (messages, bytes): (u64, u64)) {
+        self.messages.store(messages, Ordering::Relaxed);
+        self.bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    fn add(&self, entry: &Entry) {
+        self.messages.fetch_add(1, Ordering::Relaxed);
+        self.bytes.fetch_add(entry.body.len() as u64, Ordering::Relaxed);
+    }
+
+    /// The bound that is reached, and its unit.
+    fn reached(&self) -> Option<(u64, &'static str)> {
+        let both =
+            [(&self.messages, self.bound.messages, "messages"), (&self.bytes, self.bound.bytes, "bytes")];
+        both.into_iter()
+            .find(|(now, max, _)| now.load(Ordering::Relaxed) >= *max)
+            .map(|(_, max, unit)| (max, unit))
+    }
+}
+
+impl OutboxMonitor {
+    pub(crate) fn new(
+        outbox: Outbox,
+        store: Arc<dyn DedupStore>,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, InvalidSetting> {
+        crate::store::queue_of(&*store, "outbox")?;
+        if outbox.destinations.is_empty() {
+            return Err(InvalidSetting::new("outbox", "needs at least one destination"));
+        }
+        let declared = |(name, bound): &(String, Bound)| {
+            let queue = QueueName::new(name)?;
+            let relay = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
+            Ok(Declared { queue, level: Level::new(*bound)?, relay, is_unattended: AtomicBool::new(false) })
+        };
+        let destinations = outbox.destinations.iter().map(declared).collect::<Result<_, InvalidSetting>>()?;
+        Ok(Self {
+            total: Level::new(outbox.total)?,
+            outbox,
+            store,
+            destinations,
+            clock,
+            last_refresh: Mutex::default(),
+            refresh_lock: tokio::sync::Mutex::default(),
+            is_job_queue: false,
+            is_stopping: AtomicBool::new(false),
+            orphans: Mutex::default(),
+            watched: Once::new(),
+        })
+    }
+
+    pub(crate) const fn for_jobs(mut self) -> Self {
+        self.is_job_queue = true;
+        self
+    }
+
+    pub(crate) fn expect_no_worker(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// The messages and bytes that wait in `queue`, as far as is known.
+    pub(crate) fn waiting(&self, queue: &QueueName) -> (u64, u64) {
+        let level = self
+            .destinations
+            .iter()
+            .find(|declared| declared.queue == *queue)
+            .map(|declared| &declared.level);
+        level.map_or((0, 0), |level| {
+            (level.messages.load(Ordering::Relaxed), level.bytes.load(Ordering::Relaxed))
+        })
+    }
+
+    pub(super) fn find(&self, destination: &str) -> Option<&QueueName> {
+        self.queues().find(|queue| queue.as_str() == destination)
+    }
+
+    pub(super) fn queues(&self) -> impl Iterator<Item = &QueueName> {
+        self.destinations.iter().map(|declared| &declared.queue)
+    }
+
+    /// Names a destination whose messages are waiting while no relay holds its queue.
+    pub(crate) fn missing_relay(&self) -> Option<String> {
+        let declared =
+            self.destinations.iter().find(|declared| declared.is_unattended.load(Ordering::Relaxed))?;
+        Some(format!(
+            "messages for {:?} are waiting, and no relay is running for them: start a `Relay` with a destination of this name",
+            declared.queue.as_str()
+        ))
+    }
+
+    /// `entries` are durable.
+    pub(crate) fn stored(&self, entries: &[Entry]) {
+        for entry in entries {
+            self.total.add(entry);
+            if let Some(declared) = self.destinations.iter().find(|declared| declared.queue == entry.queue) {
+                declared.level.add(entry);
+                declared.relay.notify_one();
+            }
+        }
+    }
+
+    /// Has the store looked at now and then, for as long as this lives: a missing relay is said also when nothing more is sent.
+    pub(crate) fn watch(self: &Arc<Self>) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        self.watched.call_once(|| {
+            let (outbox, clock) = (Arc::downgrade(self), Arc::clone(&self.clock));
+            runtime.spawn(async move {
+                loop {
+                    clock.sleep(NO_RELAY_AFTER / 2).await;
+                    let Some(outbox) = outbox.upgrade() else { return };
+                    // What is wrong is told by the next claim.
+                    let _ = outbox.refresh().await;
+                }
+            });
+        });
+    }
+
+    /// Whether more work may begin.
+    pub(crate) async fn check_capacity(self: &Arc<Self>) -> Result<(), StoreError> {
+        self.watch();
+        self.refresh().await
+    }
+
+    async fn refresh(&self) -> Result<(), StoreError> {
+        if self.is_stale() {
+            let _only = self.refresh_lock.lock().await;
+            if self.is_stale() {
+                let queue = self.store.queue().ok_or_else(crate::store::no_queue)?;
+                let counts = timeout(&*self.clock, REFRESH_TIMEOUT, queue.look()).await;
+                let seen =
+                    counts.unwrap_or_else(|| Err(no_answer(REFRESH_TIMEOUT))).map(|counts| self.update(&counts));
+                *self.last_refresh() = Some((self.clock.monotonic(), seen));
+            }
+        }
+        match &*self.last_refresh() {
+            // A store that is away is met by the claim.
+            Some((_, Err(error))) if !error.is_retryable() => Err(error.clone()),
+            _ => self.full().map_or(Ok(()), Err),
+        }
+    }
+
+    fn last_refresh(&self) -> MutexGuard<'_, Option<Refresh>> {
+        self.last_refresh.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_stale(&self) -> bool {
+        self.last_refresh().as_ref().is_none_or(|(at, seen)| {
+            let fresh = if seen.is_ok() && self.full().is_none() { FRESH } else { FRESH_WHEN_FULL };
+            self.clock.monotonic() >= *at + fresh
+        })
+    }
+
+    fn update(&self, counts: &[Counts]) {
+        let counts: &[_] = &counts.iter().filter(|of| !is_internal(&of.queue)).cloned().collect::<Vec<_>>();
+        let with_dead = |(messages, bytes): (u64, u64), of: &Counts| {
+            (messages + of.waiting + of.dead_letters(), bytes + of.bytes + of.dead_bytes)
+        };
+        self.total.set(counts.iter().fold((0, 0), with_dead));
+        for Declared { queue, level, is_unattended, .. } in &self.destinations {
+            let counts = counts.iter().find(|of| of.queue == *queue);
+            level.set(counts.map_or((0, 0), |of| (of.waiting, of.bytes)));
+            let unattended = counts.filter(|of| !of.is_held && of.oldest >= Some(NO_RELAY_AFTER));
+            let was_reported = is_unattended.swap(unattended.is_some(), Ordering::Relaxed);
+            if let Some(Counts { waiting, .. }) =
+                unattended.filter(|_| !was_reported && !self.is_stopping.load(Ordering::Relaxed))
+            {
+                let problem = match self.is_job_queue {
+                    true => "accepted work waits, and no worker runs for it: call `run` of its worker",
+                    false => {
+                        "messages wait, and no relay runs for them: start a `Relay` with a destination of this name"
+                    }
+                };
+                tracing::warn!(destination = queue.as_str(), waiting, "{problem}");
+            }
+        }
+        if self.is_job_queue {
+            self.warn_of_orphaned_queues(counts);
+        }
+    }
+
+    /// What waits under a name that a program has changed is nobody's, and nobody else would say so.
+    fn warn_of_orphaned_queues(&self, counts: &[Counts]) {
+        let (now, mut orphans) =
+            (self.clock.monotonic(), self.orphans.lock().unwrap_or_else(PoisonError::into_inner));
+        let before = std::mem::take(&mut *orphans);
+        for Counts { queue, waiting, .. } in counts
+            .iter()
+            .filter(|of| !of.is_held && of.oldest.is_some() && self.find(of.queue.as_str()).is_none())
+        {
+            let mut since = before.get(queue).copied().unwrap_or(Some(now));
+            if since.take_if(|since| now >= *since + ORPHANED_AFTER).is_some() {
+                tracing::warn!(
+                    queue = queue.as_str(),
+                    waiting,
+                    "work waits in a queue that no worker or relay runs for: if it was renamed, run one under the old name too"
+                );
+            }
+            orphans.insert(queue.clone(), since);
+        }
+    }
+
+    fn full(&self) -> Option<StoreError> {
+        let (what, who, total) = match self.is_job_queue {
+            true => ("queue", "worker", "this queue's bound"),
+            false => ("outbox", "relay", "`Outbox::total`"),
+        };
+        let of_one = self.destinations.iter().find_map(|Declared { queue, level, .. }| {
+            let (max, unit) = level.reached()?;
+            Some(format!(
+                "the {what} is full: {max} {unit} wait for {:?}; run its {who}, or raise its bound",
+                queue.as_str()
+            ))
+        });
+        let message = of_one.or_else(|| {
+            let (max, unit) = self.total.reached()?;
+            Some(format!(
+                "the {what} is full: the store's queues hold {max} {unit}; run their {who}s, resend or discard dead letters, \
+                 or raise {total}"
+            ))
+        });
+        Some(StoreError::new(StoreErrorKind::Full, message?).without_advice())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::{MemoryStore, SystemClock};
+
+    #[tokio::test]
+    async fn fresh_counts_are_read_without_taking_the_lock() {
+        let open = OutboxMonitor::new(Outbox::new(["mail"]), Arc::new(MemoryStore::default()), Arc::new(SystemClock))
+            .unwrap();
+        *open.last_refresh() = Some((SystemClock.monotonic() + Duration::from_secs(3600), Ok(())));
+        let _held = open.refresh_lock.lock().await;
+        assert!(matches!(open.refresh().now_or_never(), Some(Ok(()))));
+    }
+}

@@ -1,0 +1,73 @@
+//! How jobs and dead letters are encoded as entries in the store's queue.
+//!
+//! Both reuse the encoding of an outbox message ([`Content`]). A reserved `address` marks the kind of entry, and the `key` field
+//! holds its metadata. These formats are released: a newer version must read what an older one stored.
+
+mod dead_letter;
+
+use bytes::Bytes;
+
+use crate::claim::Fence;
+use crate::message::delivery::{Delivery, Position};
+use crate::message::fingerprint::Fingerprint;
+use crate::message::id::DedupKey;
+use crate::outbox::Content;
+use crate::store::queue::{EntryId, QueueName};
+
+pub(crate) use dead_letter::{FOREIGN, Metadata, StoredDeadLetter, history};
+
+/// The `address` of a job. Its `key` field holds the dedup key and the fingerprint.
+pub(crate) const JOB_ADDRESS: &str = "einmal:job";
+
+/// Returns the ID of the accepted entry for `key`, under which its progress is stored. A key has only one accepted entry at a
+/// time, so the ID leaves out the generation.
+pub(crate) fn entry_id(key: &DedupKey) -> EntryId {
+    EntryId::named(key, Fence::default(), JOB_ADDRESS)
+}
+
+/// A queue entry, decoded into a delivery.
+pub(crate) struct DecodedEntry {
+    pub(crate) delivery: Delivery,
+    /// `None` for a plain outbox message that was sent to this queue.
+    pub(crate) keyed: Option<(DedupKey, Option<Fingerprint>)>,
+    /// Present if the entry is a dead letter, or was redriven from one.
+    pub(crate) metadata: Option<Metadata>,
+}
+
+impl DecodedEntry {
+    /// Converts the entry into a dead letter that can be redriven through a claim. Returns `None` for a plain outbox message.
+    pub(crate) fn into_dead_letter(self) -> Option<StoredDeadLetter> {
+        let metadata = self.metadata.or_else(|| {
+            let (key, _) = self.keyed?;
+            let (scope, message_id) = (key.scope().clone(), Some(key.id().clone()));
+            Some(Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None })
+        })?;
+        Some(StoredDeadLetter { metadata, delivery: self.delivery })
+    }
+
+    pub(crate) fn read(queue: &QueueName, body: &[u8]) -> Option<Self> {
+        let content = Content::decode(body)?;
+        if content.address.as_deref() == Some(dead_letter::ADDRESS) {
+            let stored = StoredDeadLetter::read(content)?;
+            return Some(Self {
+                keyed: Some((stored.key()?, None)),
+                delivery: stored.delivery,
+                metadata: Some(stored.metadata),
+            });
+        }
+        let Content { address, key, headers, content_type, payload, .. } = content;
+        let keyed = match key.filter(|_| address.as_deref() == Some(JOB_ADDRESS)) {
+            Some(keyed) => {
+                let (key, fingerprint): (&[u8], _) = postcard::from_bytes(&keyed).ok()?;
+                Some((DedupKey::decode(key)?, fingerprint))
+            }
+            None => None,
+        };
+        let content_type = content_type.map(|value| ("content-type".into(), Bytes::from(value.into_owned())));
+        let headers =
+            headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
+        let delivery =
+            Delivery::new(Position::in_queue(queue.label()), payload).with_headers(headers.collect());
+        Some(Self { delivery, keyed, metadata: None })
+    }
+}

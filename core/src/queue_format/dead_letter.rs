@@ -1,0 +1,208 @@
+//! A dead letter in the store: the message, and all that is needed to give it back as it came.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use super::entry_id;
+use crate::claim::Fence;
+use crate::clock::Timestamp;
+use crate::dead_letter::{DeadLetter, DeadLetterReason, operation_id};
+use crate::message::delivery::{Delivery, KeptOriginal, Position};
+use crate::message::id::{DedupKey, MessageId, Scope};
+use crate::outbox::Content;
+use crate::outcome::cut;
+use crate::store::queue::{Entry, History, QueueName};
+
+/// The address of a message whose `key` holds an [`Envelope`]. A stored format.
+pub(super) const ADDRESS: &str = "einmal:letter";
+
+/// The reason of a dead letter that the broker or another program created.
+pub(crate) const FOREIGN: &str = "foreign";
+
+/// What is known of a letter beside its message.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Metadata {
+    /// [`DeadLetter::id`]. `None` where it does not say in which generation its key failed.
+    pub(crate) id: Option<String>,
+    pub(crate) scope: Scope,
+    /// The id that the message names.
+    pub(crate) message_id: Option<MessageId>,
+    /// That id is its own.
+    pub(crate) is_operation: bool,
+    pub(crate) first_at: Option<Timestamp>,
+    pub(crate) last_at: Option<Timestamp>,
+}
+
+/// With what a [`Content`] has no place for. A stored format.
+#[derive(Serialize, Deserialize)]
+struct Envelope {
+    metadata: Metadata,
+    source: String,
+    in_log: Option<(i32, i64)>,
+    record_key: Option<Bytes>,
+    sent_at: Option<Timestamp>,
+    /// The places of headers that have no value.
+    empty: Vec<usize>,
+    original: Option<Bytes>,
+}
+
+#[derive(Clone)]
+pub(crate) struct StoredDeadLetter {
+    pub(crate) metadata: Metadata,
+    pub(crate) delivery: Delivery,
+}
+
+impl StoredDeadLetter {
+    /// `scope` is for a letter that names none.
+    pub(crate) fn new(dead_letter: &DeadLetter, scope: &Scope) -> Self {
+        let metadata = Metadata {
+            id: Some(dead_letter.id.clone()),
+            scope: dead_letter.key.as_ref().map_or(scope, DedupKey::scope).clone(),
+            message_id: dead_letter.key.as_ref().map(|key| key.id().clone()),
+            is_operation: dead_letter.key.is_some() && matches!(dead_letter.reason, DeadLetterReason::Failed(_)),
+            first_at: dead_letter.first_at,
+            last_at: Some(dead_letter.last_at),
+        };
+        Self { metadata, delivery: dead_letter.delivery.clone() }
+    }
+
+    /// The same in each copy of this letter. In a queue, messages without an operation that have the same bytes have one
+    /// [`DeadLetter::id`], and are told apart by when they were given up.
+    pub(crate) fn id(&self) -> Option<String> {
+        let Metadata { id, message_id, is_operation, last_at, .. } = &self.metadata;
+        let id = id.clone()?;
+        Some(match last_at.filter(|_| !is_operation && self.delivery.position().offset().is_none()) {
+            Some(at) => {
+                let message_key = message_id.as_ref().map_or("", MessageId::as_str);
+                format!("{:032x}", xxh3_128(format!("{id} {} {message_key}", at.as_micros()).as_bytes()))
+            }
+            None => id,
+        })
+    }
+
+    pub(crate) fn message_key(&self) -> Option<DedupKey> {
+        Some(DedupKey::new(self.metadata.scope.clone(), self.metadata.message_id.clone()?))
+    }
+
+    /// Of its operation, or else that of the letter.
+    pub(crate) fn key(&self) -> Option<DedupKey> {
+        let own_id = || MessageId::new(self.metadata.id.as_ref()?).ok();
+        let id = self.metadata.message_id.clone().filter(|_| self.metadata.is_operation).or_else(own_id)?;
+        Some(DedupKey::new(self.metadata.scope.clone(), id))
+    }
+
+    /// Whether it is the letter that `key` left when it failed in `generation`.
+    pub(crate) fn belongs_to(&self, key: &DedupKey, generation: Fence) -> bool {
+        self.metadata.id.as_ref().is_none_or(|id| *id == operation_id(key, generation))
+    }
+
+    /// How often it has been given back.
+    pub(crate) fn redrives(&self) -> u32 {
+        let text = self.delivery.header(DeadLetter::REDRIVES).flatten().last();
+        text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or_default()
+    }
+
+    /// As it is given back under `key`, after it failed of `cause`.
+    pub(crate) fn for_redrive(&self, key: &DedupKey, cause: String) -> Self {
+        let added = [
+            (DeadLetter::REDRIVES, self.redrives().saturating_add(1).to_string()),
+            (DeadLetter::FAILED_BEFORE, cause),
+        ];
+        let mut headers = self.delivery.headers().to_vec();
+        headers.retain(|(name, _)| !added.iter().any(|(ours, _)| name.eq_ignore_ascii_case(ours)));
+        headers.extend(added.map(|(name, value)| (name.into(), Some(value.into()))));
+        let metadata =
+            Metadata { id: None, message_id: Some(key.id().clone()), is_operation: true, ..self.metadata.clone() };
+        Self { metadata, delivery: self.delivery.clone().with_headers(headers) }
+    }
+
+    pub(crate) fn entry(&self, queue: &QueueName) -> Option<Entry> {
+        let (delivery, position) = (&self.delivery, self.delivery.position());
+        let envelope = Envelope {
+            metadata: self.metadata.clone(),
+            source: position.source().as_ref().to_owned(),
+            in_log: position.partition().zip(position.offset()),
+            record_key: delivery.key().cloned(),
+            sent_at: delivery.sent_at(),
+            empty: (0..)
+                .zip(delivery.headers())
+                .filter(|(_, (_, value))| value.is_none())
+                .map(|(at, _)| at)
+                .collect(),
+            original: delivery.original().map(|KeptOriginal(bytes)| bytes.clone()),
+        };
+        let headers = delivery.headers().iter();
+        let content = Content {
+            address: Some(ADDRESS.to_owned()),
+            key: Some(postcard::to_allocvec(&envelope).ok()?.into()),
+            headers: headers
+                .map(|(name, value)| (name.to_string().into(), value.clone().unwrap_or_default()))
+                .collect(),
+            payload: delivery.payload().cloned(),
+            ..Content::default()
+        };
+        let id = entry_id(&self.key()?);
+        let (order, body) = (xxh3_64(id.as_bytes()), content.encode()?);
+        Some(Entry { queue: queue.clone(), id, order, delay: Duration::ZERO, body })
+    }
+
+    pub(super) fn read(Content { key, headers, payload, .. }: Content) -> Option<Self> {
+        let Envelope { metadata, source, in_log, record_key, sent_at, empty, original } =
+            postcard::from_bytes(&key?).ok()?;
+        let position = match in_log {
+            Some((partition, offset)) => Position::in_log(source, partition, offset),
+            None => Position::in_queue(source),
+        };
+        let headers = headers.into_iter().enumerate().map(|(at, (name, value))| {
+            (name.as_ref().into(), empty.binary_search(&at).is_err().then_some(value))
+        });
+        let delivery = Delivery::new(position, payload)
+            .with_key(record_key)
+            .with_headers(headers.collect())
+            .with_sent_at(sent_at);
+        let delivery = original.into_iter().map(KeptOriginal).fold(delivery, Delivery::with_original);
+        Some(Self { metadata, delivery })
+    }
+}
+
+/// What a store keeps beside a letter.
+pub(crate) fn history(attempts: u32, description: Option<&str>) -> History {
+    History { failures: attempts, postponed: 0, last_error: description.map(|description| cut(description.replace('\0', " "))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::outcome::FailReason;
+
+    /// What one version has stored is given back by the next.
+    #[test]
+    fn stored_dead_letter_format_is_stable() {
+        let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
+        let delivery = Delivery::new(Position::in_log("t", 1, 2), Some("hi".into()))
+            .with_key(Some("r".into()))
+            .with_headers(vec![("a".into(), None), ("b".into(), Some(Bytes::new()))])
+            .with_sent_at(Some(Timestamp::from_micros(3)))
+            .with_original(KeptOriginal("o".into()));
+        let at = Timestamp::from_micros(4);
+        let mut dead_letter =
+            DeadLetter::of_operation(delivery, key.clone(), Fence::new(7), FailReason::Attempts, at);
+        assert!(StoredDeadLetter::new(&dead_letter, key.scope()).belongs_to(&key, Fence::new(7)));
+        assert!(!StoredDeadLetter::new(&dead_letter, key.scope()).belongs_to(&key, Fence::new(8)));
+
+        dead_letter.id = "L".to_owned();
+        let body = StoredDeadLetter::new(&dead_letter, key.scope()).entry(&QueueName::new("q").unwrap()).unwrap().body;
+        let golden = b"\x01\0\x01\x1b\x01\x01L\x01s\x01\x01k\x01\0\x01\x04\x01t\x01\x02\x04\x01\x01r\x01\x03\x01\0\x01\x01o\
+                       \0\x01\reinmal:letter\0\x02\x01a\0\x01b\0\0\x01\x02hi";
+        assert_eq!(body, &golden[..]);
+        let read = StoredDeadLetter::read(Content::decode(&body).unwrap()).unwrap();
+        let (got, sent) = (&read.delivery, &dead_letter.delivery);
+        assert_eq!(read.key(), Some(key));
+        assert_eq!((got.payload(), got.key(), got.headers()), (sent.payload(), sent.key(), sent.headers()));
+        assert_eq!((got.position(), got.sent_at()), (sent.position(), sent.sent_at()));
+        assert_eq!(got.original::<KeptOriginal>().unwrap().0, "o");
+    }
+}

@@ -1,0 +1,220 @@
+//! The store as one handler, worker or layer calls it.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::LocalState;
+use super::key_table::Contended;
+use super::writes::PendingWrites;
+use crate::claim::{ClaimAnswer, ClaimRequest};
+use crate::clock::Clock;
+use crate::error::{StoreError, StoreErrorKind};
+use crate::message::id::DedupKey;
+use crate::mode::ModeSwitch;
+use crate::policy::Policy;
+use crate::store::{DedupStore, missing_answer};
+use crate::health::HealthCell;
+
+/// A user of a store. Claims go through it, and are told what this process knows; all else is the store's.
+#[derive(Debug)]
+pub(crate) struct User {
+    store: Arc<dyn DedupStore>,
+    local: LocalState,
+    /// Nobody outside of this process claims keys, and nobody in it behind its back.
+    is_exclusive: bool,
+    pub(super) retention: Duration,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) mode: ModeSwitch,
+}
+
+impl Deref for User {
+    type Target = dyn DedupStore;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.store
+    }
+}
+
+impl User {
+    pub(crate) fn new(
+        store: Arc<dyn DedupStore>,
+        policy: &Policy,
+        clock: Arc<dyn Clock>,
+        mode: ModeSwitch,
+    ) -> Arc<Self> {
+        let known = store.local_state().cloned();
+        let is_exclusive = policy.only_process() || (known.is_some() && !store.capabilities().shared);
+        let local = known.unwrap_or_default();
+        let user =
+            Arc::new(Self { store, local, is_exclusive, retention: policy.rules().retention, clock, mode });
+        user.local.0.maintenance.join(&user);
+        user
+    }
+
+    /// The store itself.
+    pub(crate) fn inner(&self) -> Arc<dyn DedupStore> {
+        Arc::clone(&self.store)
+    }
+
+    pub(crate) fn writes(&self) -> &Arc<PendingWrites> {
+        &self.local.0.writes
+    }
+
+    /// Whether the upkeep has not reached the store for several seconds.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.health().has_issue(super::maintenance::UNAVAILABLE)
+    }
+
+    pub(crate) fn health(&self) -> &HealthCell {
+        self.local.health()
+    }
+
+    /// Whether a key stays its holder's, however long the store is away.
+    pub(crate) const fn is_exclusive(&self) -> bool {
+        self.is_exclusive
+    }
+
+    /// Whether it is sure that `other` has another store.
+    pub(crate) fn is_different_store(&self, other: &Self) -> bool {
+        let can_tell = |user: &Self| user.store.local_state().is_some();
+        let are_shared = self.capabilities().shared && other.capabilities().shared;
+        can_tell(self) && can_tell(other) && !are_shared && !Arc::ptr_eq(&self.local.0, &other.local.0)
+    }
+
+    /// Claims the keys of one group, or keys without any. Who gets one holds it here until it [lets go](User::unlock).
+    ///
+    /// A key that somebody else here holds or asks for is answered `Behind`, as is the rest of its group. Only the first of
+    /// a group, and a key that comes alone, is waited for and answered as the store would. A repeat within a group is
+    /// answered by what its original got, and does not stop the group.
+    pub(crate) async fn claim_many(
+        &self,
+        mut requests: Vec<ClaimRequest>,
+    ) -> Vec<Result<ClaimAnswer, StoreError>> {
+        self.start_maintenance();
+        let count = requests.len();
+        let mut responses = loop {
+            match self.reserve(&mut requests) {
+                Ok(_) if requests.is_empty() => break Vec::new(),
+                Ok(reserved) => break reserved.complete(self.store.claim_many(requests).await),
+                Err(Contended::Held(response)) => break vec![Ok(*response)],
+                Err(Contended::Reserved(changed)) => changed.cancelled().await,
+            }
+        };
+        responses.resize(count, Ok(ClaimAnswer::Behind));
+        responses
+    }
+
+    /// Takes the rights to ask the store, and leaves the requests that it can be asked.
+    fn reserve(&self, requests: &mut Vec<ClaimRequest>) -> Result<Reserved<'_>, Contended> {
+        let mut table = self.local.0.keys.lock();
+        let head = requests.first().filter(|first| first.group.is_some() || requests.len() == 1);
+        if let Some(conflict) = head.and_then(|head| table.conflict(head)) {
+            return Err(conflict);
+        }
+        let mut reservations = Vec::with_capacity(requests.len());
+        while let (earlier, [next, ..]) = requests.split_at_mut(reservations.len()) {
+            let is_free = table.reserve(next, || self.clock.monotonic());
+            let is_same =
+                |other: &ClaimRequest| other.key == next.key && other.fingerprint == next.fingerprint;
+            reservations.push(if is_free {
+                Reservation::Own(next.key.clone())
+            } else if next.group.is_none() {
+                Reservation::None
+            } else if let Some(first) = earlier.iter().rposition(is_same) {
+                Reservation::DuplicateOf(first)
+            } else {
+                break;
+            });
+        }
+        drop(table);
+        let mut each = reservations.iter();
+        requests.retain(|_| matches!(each.next(), Some(Reservation::Own(_))));
+        Ok(Reserved { user: self, reservations })
+    }
+
+    pub(crate) fn unlock(&self, key: &DedupKey) {
+        self.local.0.keys.lock().unlock(key);
+    }
+
+    /// Ends when this process lets go of `key`, through whichever handle it is held; `None` when it does not hold it.
+    pub(crate) fn released(&self, key: &DedupKey) -> Option<CancellationToken> {
+        self.local.0.keys.lock().released(key)
+    }
+
+    /// Sees to it that what has expired is taken away, for as long as the store is used.
+    pub(crate) fn start_maintenance(&self) {
+        self.local.0.maintenance.begin(&self.local);
+    }
+
+    pub(crate) const fn local(&self) -> &LocalState {
+        &self.local
+    }
+
+    /// Why expired records can't be taken away, if that failed the last time.
+    pub(crate) fn maintenance_error(&self) -> Option<StoreError> {
+        self.local.0.maintenance.failed()
+    }
+}
+
+/// Claims on their way. Those without an answer are remembered, for the store may have made them.
+struct Reserved<'a> {
+    user: &'a User,
+    reservations: Vec<Reservation>,
+}
+
+/// Whether the store is asked for a key.
+enum Reservation {
+    Own(DedupKey),
+    /// It repeats an earlier request of its group.
+    DuplicateOf(usize),
+    None,
+}
+
+impl Reserved<'_> {
+    fn complete(
+        mut self,
+        mut responses: Vec<Result<ClaimAnswer, StoreError>>,
+    ) -> Vec<Result<ClaimAnswer, StoreError>> {
+        for at in 0..self.reservations.len() {
+            match (self.reservations.get(at), responses.get(at)) {
+                (Some(Reservation::None), _) => responses.insert(at, Ok(ClaimAnswer::Behind)),
+                (Some(&Reservation::DuplicateOf(original)), _) => {
+                    let response = match responses.get(original) {
+                        Some(Ok(ClaimAnswer::Acquired(claim))) => {
+                            Ok(ClaimAnswer::InProgress { retry_after: claim.rules.lease })
+                        }
+                        other => other.cloned().unwrap_or(Ok(ClaimAnswer::Behind)),
+                    };
+                    responses.insert(at, response);
+                }
+                (_, None) => responses.push(Err(missing_answer())),
+                _ => {}
+            }
+        }
+        let mut table = self.user.local.0.keys.lock();
+        for (reservation, response) in self.reservations.drain(..).zip(&responses) {
+            let Reservation::Own(key) = reservation else { continue };
+            match response {
+                Ok(ClaimAnswer::Acquired(_)) => table.hold(&key),
+                Err(error) if error.kind() == StoreErrorKind::Unavailable => {
+                    table.unconfirmed(&key, self.user.clock.monotonic())
+                }
+                _ => table.unlock(&key),
+            }
+        }
+        responses
+    }
+}
+
+impl Drop for Reserved<'_> {
+    fn drop(&mut self) {
+        for reservation in &self.reservations {
+            if let Reservation::Own(key) = reservation {
+                self.user.local.0.keys.lock().unconfirmed(key, self.user.clock.monotonic());
+            }
+        }
+    }
+}

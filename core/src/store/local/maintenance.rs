@@ -1,0 +1,162 @@
+//! Taking away what has expired: once for each store in a process, from its first use to the end of its last user.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use super::forecast::Forecast;
+use super::{LocalState, User};
+use crate::clock::{Clock, timeout};
+use crate::error::{StoreError, StoreErrorKind, no_answer};
+use crate::names;
+use crate::health::HealthGauges;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const BETWEEN_BATCHES: Duration = Duration::from_millis(20);
+/// Small, for a claim that comes meanwhile can wait for one: of a thousand it took twice as long in one of a hundred
+/// cases.
+const BATCH: usize = 250;
+/// Batches of one round, so that a mountain of expired records does not starve the gauges.
+const BATCHES: usize = 100;
+/// The longest that a store is waited for.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A purge that has failed for this long is a health issue. A shorter failure is a store outage like any other.
+const PURGE_ISSUE_AFTER: Duration = Duration::from_secs(5);
+const PURGE: &str = "purge";
+pub(super) const UNAVAILABLE: &str = "store unavailable";
+const CAPACITY: &str = "capacity";
+
+#[derive(Default)]
+pub(super) struct Maintenance {
+    runs: AtomicBool,
+    state: Mutex<MaintenanceState>,
+}
+
+#[derive(Default)]
+struct MaintenanceState {
+    /// Not held: the store is closed when the last of them has ended.
+    users: Vec<Weak<User>>,
+    failed: Option<StoreError>,
+}
+
+impl Maintenance {
+    fn lock(&self) -> MutexGuard<'_, MaintenanceState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn join(&self, user: &Arc<User>) {
+        let users = &mut self.lock().users;
+        users.retain(|user| user.strong_count() > 0);
+        users.push(Arc::downgrade(user));
+    }
+
+    pub(super) fn failed(&self) -> Option<StoreError> {
+        self.lock().failed.clone()
+    }
+
+    pub(super) fn begin(&self, local: &LocalState) {
+        if self.runs.load(Ordering::Relaxed) || self.runs.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let task = MaintenanceTask(local.clone());
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(start_maintenance(task));
+        }
+    }
+}
+
+/// The right to be the one that does it. Gone with its runtime, or with the last user, the next call starts another.
+struct MaintenanceTask(LocalState);
+
+impl Drop for MaintenanceTask {
+    fn drop(&mut self) {
+        [PURGE, UNAVAILABLE, CAPACITY].into_iter().for_each(|name| self.0.health().clear(name));
+        self.0.0.maintenance.runs.store(false, Ordering::Relaxed);
+    }
+}
+
+impl MaintenanceTask {
+    /// A user that is still there, if possible one that uses its store.
+    fn user(&self) -> Option<Arc<User>> {
+        let users: Vec<_> = self.0.0.maintenance.lock().users.iter().filter_map(Weak::upgrade).collect();
+        users.iter().find(|user| user.mode.get().uses_store()).or(users.first()).cloned()
+    }
+
+    fn longest_retention(&self) -> Duration {
+        let users: Vec<_> = self.0.0.maintenance.lock().users.iter().filter_map(Weak::upgrade).collect();
+        users.iter().map(|user| user.retention).max().unwrap_or_default()
+    }
+
+    /// Purges a round of expired records.
+    async fn purge(&self, clock: &dyn Clock) -> Result<(), StoreError> {
+        // Looked for at each call: nobody is kept alive between them.
+        let user = || self.user().filter(|user| user.mode.get().uses_store());
+        for _ in 0..BATCHES {
+            let Some(user) = user() else { return Ok(()) };
+            let purged = timeout(clock, CALL_TIMEOUT, user.purge_expired(BATCH)).await;
+            drop(user);
+            let purged = purged.unwrap_or_else(|| Err(no_answer(CALL_TIMEOUT)))?;
+            metrics::counter!(names::PURGED).increment(purged.removed);
+            if !purged.more {
+                break;
+            }
+            clock.sleep(BETWEEN_BATCHES).await;
+        }
+        Ok(())
+    }
+
+    /// Sets the store's gauges, and warns if it will be full soon. Returns false if the store did not respond.
+    #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
+    async fn measure(&self, clock: &dyn Clock, forecast: &mut Forecast) -> bool {
+        let Some(user) = self.user().filter(|user| user.mode.get().uses_store()) else {
+            self.0.health().clear(CAPACITY);
+            return true;
+        };
+        let Some(Ok(stats)) = timeout(clock, CALL_TIMEOUT, user.stats()).await else { return false };
+        metrics::gauge!(names::LIVE_KEYS).set(stats.keys as f64);
+        if let Some(bytes) = stats.bytes_on_disk {
+            metrics::gauge!(names::BYTES_ON_DISK).set(bytes as f64);
+        }
+        if let Some(keys_left) = stats.keys_left {
+            let warning = forecast.update(clock.monotonic(), keys_left, self.longest_retention());
+            self.0.health().set_degraded(CAPACITY, warning);
+        }
+        true
+    }
+}
+
+async fn start_maintenance(task: MaintenanceTask) {
+    let health = task.0.health();
+    let (mut gauges, mut forecast, mut failing_since) =
+        (HealthGauges::new(health, "store"), Forecast::default(), None);
+    while let Some(clock) = task.user().map(|user| Arc::clone(&user.clock)) {
+        clock.sleep(INTERVAL).await;
+        let error = task.purge(&*clock).await.err();
+        task.0.0.maintenance.lock().failed.clone_from(&error);
+        let responds = task.measure(&*clock, &mut forecast).await;
+        // The program that closed the store needs no warning about it.
+        if let Some(error) = error.filter(|error| error.kind() != StoreErrorKind::Closed) {
+            metrics::counter!(names::PURGE_ERRORS).increment(1);
+            let now = clock.monotonic();
+            let since = *failing_since.get_or_insert_with(|| {
+                // This is often the first sign of an outage.
+                tracing::warn!(%error, "expired records could not be purged: the store is away or fails");
+                now
+            });
+            if now.saturating_sub(since) >= PURGE_ISSUE_AFTER {
+                let (name, other, problem) = match responds {
+                    true => {
+                        (PURGE, UNAVAILABLE, "expired records can't be purged, so the store will fill up")
+                    }
+                    false => (UNAVAILABLE, PURGE, "the store is unavailable"),
+                };
+                health.degrade_quietly(name, format!("{problem}: {error}"));
+                health.clear(other);
+            }
+        } else {
+            failing_since = None;
+            [PURGE, UNAVAILABLE].into_iter().for_each(|name| health.clear(name));
+        }
+        gauges.update();
+    }
+}

@@ -1,0 +1,139 @@
+//! Detects a scope that is fed from two origins, where a message of one can be taken for a duplicate of the other's.
+//!
+//! Each flow and job queue has a [`Tracker`], which sees every message and passes each distinct `feed` to the store's
+//! `registry` once per interval. The registry compares the feeds of this process, and exchanges them with other processes
+//! through a `table` in the store. No message waits for that exchange.
+
+mod feed;
+mod registry;
+mod table;
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use self::feed::Feed;
+pub(crate) use self::registry::Registry;
+use crate::clock::Clock;
+use crate::dead_letter::DeadLetter;
+use crate::message::delivery::{Delivery, Position};
+use crate::message::id::Scope;
+use crate::message::origin::Origin;
+use crate::mode::ModeSwitch;
+use crate::store::local::User;
+use crate::health::HealthCell;
+
+const HEALTH_ISSUE: &str = "mixed_origins";
+/// Further feeds of one tracker are ignored.
+const MAX_FEEDS: usize = 1024;
+const MAX_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Observes the origins of one flow or job queue.
+#[derive(Debug)]
+pub(crate) struct Tracker {
+    store: Arc<User>,
+    clock: Arc<dyn Clock>,
+    mode: ModeSwitch,
+    retention: Duration,
+    /// The user has said that equal IDs mean the same operation. Its feeds are still recorded, for users of the scope who
+    /// have not.
+    is_shared: bool,
+    state: RwLock<TrackerState>,
+}
+
+#[derive(Debug, Default)]
+struct TrackerState {
+    interval_end: Duration,
+    /// The hashes of the feeds that were seen in this interval.
+    seen: HashSet<u64>,
+    /// With the time at which their last keys expire.
+    feeds: HashMap<Arc<Feed>, Duration>,
+}
+
+/// Where one message comes from.
+pub(crate) struct Arrival<'a> {
+    pub(crate) scope: &'a Scope,
+    pub(crate) position: &'a Position,
+    pub(crate) origin: Option<&'a Origin>,
+    /// Its ID contains the name of its topic or queue.
+    pub(crate) id_has_source: bool,
+}
+
+impl Arrival<'_> {
+    fn hash(&self) -> u64 {
+        let flags = u64::from(self.id_has_source) | u64::from(self.position.offset().is_some()) << 1;
+        let seed = self.origin.map_or(0, |origin| origin.0.hash) ^ flags;
+        let seed = xxh3_64_with_seed(self.scope.as_str().as_bytes(), seed);
+        xxh3_64_with_seed(self.position.source().as_bytes(), seed)
+    }
+}
+
+impl Tracker {
+    pub(crate) fn new(
+        store: Arc<User>,
+        clock: Arc<dyn Clock>,
+        mode: ModeSwitch,
+        retention: Duration,
+        is_shared: bool,
+    ) -> Self {
+        Self { store, clock, mode, retention, is_shared, state: RwLock::default() }
+    }
+
+    /// Observes a delivery from a broker.
+    pub(crate) fn observe_delivery(&self, scope: &Scope, delivery: &Delivery, id_has_source: bool) {
+        let arrival =
+            Arrival { scope, position: delivery.position(), origin: delivery.origin(), id_has_source };
+        // A dead letter that is consumed from its dead-letter queue is the same message as before.
+        if self.is_new(&arrival) && delivery.header(DeadLetter::ID_HEADER).next().is_none() {
+            self.record(&arrival);
+        }
+    }
+
+    pub(crate) fn observe(&self, arrival: &Arrival<'_>) {
+        if self.is_new(arrival) {
+            self.record(arrival);
+        }
+    }
+
+    /// Reports mixed origins as degraded, until the keys of the other origins have expired.
+    pub(crate) fn update_health(&self, health: &HealthCell) {
+        let (now, state) =
+            (self.clock.monotonic(), self.state.read().unwrap_or_else(PoisonError::into_inner));
+        let live = state.feeds.iter().filter(|(_, expires)| !self.is_shared && now < **expires);
+        match self.store.local().origins().describe_mix(live.map(|(feed, _)| &**feed), now) {
+            // The registry has logged it.
+            Some(reason) => drop(health.degrade_quietly(HEALTH_ISSUE, reason)),
+            None => health.clear(HEALTH_ISSUE),
+        }
+    }
+
+    /// All that an ordinary message costs.
+    fn is_new(&self, arrival: &Arrival<'_>) -> bool {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let is_unseen = state.seen.len() < MAX_FEEDS && !state.seen.contains(&arrival.hash());
+        (is_unseen || self.clock.monotonic() >= state.interval_end) && self.mode.get().uses_store()
+    }
+
+    fn record(&self, arrival: &Arrival<'_>) {
+        let now = self.clock.monotonic();
+        let interval = (self.retention / 10).clamp(Duration::from_secs(1), MAX_INTERVAL);
+        // The messages that follow within the interval are not recorded, and the stored row may be half an interval old.
+        let feed = Arc::new(Feed::new(arrival, self.retention.saturating_add(2 * interval)));
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        if now >= state.interval_end {
+            state.interval_end = now + interval;
+            state.seen.clear();
+            state.feeds.retain(|_, expires| now < *expires);
+        }
+        state.seen.insert(arrival.hash());
+        if state.feeds.len() < MAX_FEEDS || state.feeds.contains_key(&feed) {
+            state.feeds.insert(Arc::clone(&feed), now.saturating_add(feed.lifetime));
+        }
+        drop(state);
+        if self.store.local().origins().add_local(feed, !self.is_shared, now, interval) {
+            table::exchange_in_background(&self.store, &self.clock);
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The feeds of a store that this process knows of: its own, and those that it has read from the store.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::feed::{Feed, KeySpace};
+
+const MAX_KEY_SPACES: usize = 4096;
+/// Of one key space. Two are enough to know that it is mixed.
+const MAX_LOCAL_FEEDS: usize = 16;
+/// Each is logged once.
+const MAX_WARNINGS: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct Registry(Mutex<RegistryState>);
+
+#[derive(Default)]
+struct RegistryState {
+    /// Only those that this process feeds.
+    key_spaces: HashMap<KeySpace, Vec<Known>>,
+    unwritten: HashSet<Arc<Feed>>,
+    must_read: bool,
+    read_at: Duration,
+    is_exchanging: bool,
+    warned: HashSet<String>,
+}
+
+struct Known {
+    feed: Arc<Feed>,
+    expires: Duration,
+    /// When this process last decided to write it to the store; `None` for a feed of other processes.
+    recorded_at: Option<Duration>,
+    /// It feeds this process, which has not joined its origins deliberately.
+    warns: bool,
+}
+
+/// What is to be exchanged with the store next.
+pub(super) struct Exchange {
+    pub(super) write: Vec<Arc<Feed>>,
+    pub(super) read: bool,
+}
+
+impl Registry {
+    fn lock(&self) -> MutexGuard<'_, RegistryState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds or refreshes a feed of this process. Returns whether the caller must start the exchange with the store.
+    pub(super) fn add_local(&self, feed: Arc<Feed>, warns: bool, now: Duration, interval: Duration) -> bool {
+        let (mut guard, key_space) = (self.lock(), feed.key_space());
+        let state = &mut *guard;
+        if state.key_spaces.len() >= MAX_KEY_SPACES && !state.key_spaces.contains_key(&key_space) {
+            state.key_spaces.retain(|_, all| all.iter().any(|known| now < known.expires));
+            if state.key_spaces.len() >= MAX_KEY_SPACES {
+                return false;
+            }
+        }
+        let all = state.key_spaces.entry(key_space).or_default();
+        all.retain(|known| now < known.expires);
+        let local = || all.iter().filter(|known| known.recorded_at.is_some());
+        let has_capacity = local().count() < MAX_LOCAL_FEEDS || local().any(|known| known.feed == feed);
+        if has_capacity && let Some(known) = merge(all, &feed, now.saturating_add(feed.lifetime)) {
+            known.warns = warns;
+            if known.recorded_at.is_none_or(|at| now >= at + interval / 2) {
+                state.must_read |= known.recorded_at.is_none() || now >= state.read_at + interval / 2;
+                known.recorded_at = Some(now);
+                state.unwritten.insert(feed);
+            }
+        }
+        let warning = first_warning(all, now);
+        state.warn(warning);
+        !state.unwritten.is_empty() && !std::mem::replace(&mut state.is_exchanging, true)
+    }
+
+    /// Adds feeds that were read from the store, each with its remaining lifetime.
+    pub(super) fn add_stored(&self, feeds: Vec<(Feed, Duration)>, now: Duration) {
+        let mut state = self.lock();
+        state.read_at = now;
+        for (feed, remaining) in feeds {
+            if let Some(all) = state.key_spaces.get_mut(&feed.key_space()) {
+                merge(all, &Arc::new(feed), now.saturating_add(remaining));
+            }
+        }
+        let warnings: Vec<_> = state.key_spaces.values().map(|all| first_warning(all, now)).collect();
+        warnings.into_iter().for_each(|warning| state.warn(warning));
+    }
+
+    /// The warning about `feeds`, if one of them shares its key space with another origin.
+    pub(super) fn describe_mix<'a>(
+        &self,
+        feeds: impl Iterator<Item = &'a Feed>,
+        now: Duration,
+    ) -> Option<String> {
+        let state = self.lock();
+        feeds.filter_map(|feed| feed.describe_mix(live(state.key_spaces.get(&feed.key_space())?, now))).min()
+    }
+
+    /// `None` ends the exchange.
+    pub(super) fn next_exchange(&self) -> Option<Exchange> {
+        let mut state = self.lock();
+        let next =
+            Exchange { write: state.unwritten.drain().collect(), read: std::mem::take(&mut state.must_read) };
+        state.is_exchanging = next.read || !next.write.is_empty();
+        state.is_exchanging.then_some(next)
+    }
+
+    /// The exchange has failed, and is to be repeated.
+    pub(super) fn put_back(&self, failed: Exchange) {
+        let mut state = self.lock();
+        state.unwritten.extend(failed.write);
+        state.must_read |= failed.read;
+    }
+
+    /// The task of the exchange has ended before it was done. The next feed starts another.
+    pub(super) fn abandon_exchange(&self) {
+        self.lock().is_exchanging = false;
+    }
+}
+
+impl RegistryState {
+    fn warn(&mut self, warning: Option<String>) {
+        if let Some(warning) = warning.filter(|warning| !self.warned.contains(warning)) {
+            tracing::warn!(issue = super::HEALTH_ISSUE, "{warning}");
+            if self.warned.len() >= MAX_WARNINGS {
+                self.warned.clear();
+            }
+            self.warned.insert(warning);
+        }
+    }
+}
+
+fn merge<'a>(all: &'a mut Vec<Known>, feed: &Arc<Feed>, expires: Duration) -> Option<&'a mut Known> {
+    if all.iter().all(|known| known.feed != *feed) {
+        all.push(Known { feed: Arc::clone(feed), expires, recorded_at: None, warns: false });
+    }
+    let known = all.iter_mut().find(|known| known.feed == *feed)?;
+    known.expires = known.expires.max(expires);
+    Some(known)
+}
+
+fn live(all: &[Known], now: Duration) -> impl Iterator<Item = &Feed> {
+    all.iter().filter(move |known| now < known.expires).map(|known| &*known.feed)
+}
+
+fn first_warning(all: &[Known], now: Duration) -> Option<String> {
+    let mut warning = all.iter().filter(|known| known.warns && now < known.expires);
+    warning.find_map(|known| known.feed.describe_mix(live(all, now)))
+}

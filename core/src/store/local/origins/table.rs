@@ -1,0 +1,91 @@
+//! Exchanges feeds with other processes, and with later runs of this one, through one of the operators' tables.
+//!
+//! A process writes before it reads, so of two that start together at least one sees the other.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::feed::Feed;
+use super::registry::Exchange;
+use crate::clock::Clock;
+use crate::error::StoreError;
+use crate::store::system_tables::Table;
+use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
+use crate::store::local::{LocalState, User};
+
+const ORIGINS: Table<Feed> = Table::new("origins");
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+pub(super) fn exchange_in_background(store: &Arc<User>, clock: &Arc<dyn Clock>) {
+    let (capabilities, local) = (store.capabilities(), store.local().clone());
+    let is_private = !capabilities.durable && !capabilities.shared && store.local_state().is_some();
+    if is_private || store.queue().is_none() {
+        while local.origins().next_exchange().is_some() {}
+        return;
+    }
+    // The task is dropped unfinished when its runtime ends.
+    let unfinished = scopeguard::guard(local, |local| local.origins().abandon_exchange());
+    let (store, clock) = (Arc::downgrade(store), Arc::clone(clock));
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(async move {
+            if exchange_all(&unfinished, &store, &clock).await.is_some() {
+                scopeguard::ScopeGuard::into_inner(unfinished);
+            }
+        });
+    }
+}
+
+/// `None` when the store is no longer used. The task must not keep an embedded store open while it waits.
+async fn exchange_all(local: &LocalState, store: &Weak<User>, clock: &Arc<dyn Clock>) -> Option<()> {
+    while let Some(mut next) = local.origins().next_exchange() {
+        let Some(timed) = store.upgrade().map(|store| TimedStore::new(store.inner(), Arc::clone(clock), ADMIN_TIMEOUT))
+        else {
+            local.origins().put_back(next);
+            return None;
+        };
+        let exchanged = exchange(&timed, &mut next).await;
+        drop(timed);
+        match exchanged {
+            Ok(Some(feeds)) => local.origins().add_stored(feeds, clock.monotonic()),
+            Ok(None) => {}
+            Err(error) if error.is_retryable() => {
+                local.origins().put_back(next);
+                clock.sleep(RETRY_AFTER).await;
+            }
+            // For example, the queue's tables were never created. The next interval tries again.
+            Err(error) => {
+                tracing::info!(%error, "origins can't be recorded in the store, and are compared only within this process");
+            }
+        }
+    }
+    Some(())
+}
+
+/// Returns the stored feeds with their remaining lifetimes, if they were to be read.
+async fn exchange(
+    store: &TimedStore,
+    next: &mut Exchange,
+) -> Result<Option<Vec<(Feed, Duration)>>, StoreError> {
+    while let Some(feed) = next.write.last() {
+        ORIGINS.append(store, feed).await?;
+        next.write.pop();
+    }
+    if !next.read {
+        return Ok(None);
+    }
+    let (mut newest, mut obsolete) = (HashMap::new(), Vec::new());
+    // Rows come by their numbers, so every process keeps the same one of equal rows.
+    for row in ORIGINS.read(store).await? {
+        let Some(feed) = row.value else { continue };
+        match feed.lifetime.checked_sub(row.age) {
+            Some(remaining) => {
+                obsolete.extend(newest.insert(feed, (row.number, remaining)).map(|(older, _)| older))
+            }
+            None => obsolete.push(row.number),
+        }
+    }
+    // What is left is removed after the next read.
+    let _ = ORIGINS.remove(store, &obsolete).await;
+    Ok(Some(newest.into_iter().map(|(feed, (_, remaining))| (feed, remaining)).collect()))
+}

@@ -1,0 +1,43 @@
+//! The entry in the store's queue that a delivery was read from.
+//!
+//! This is all that the flow knows about jobs, accepted requests and redriven dead letters. The key of such a delivery does not
+//! expire while its entry waits, and the entry is removed in the write that stores the outcome.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::queue::{EntryId, Noting, Place, QueueName};
+use super::timed::TimedStore;
+use crate::error::StoreError;
+
+/// How often a handler that awaits a cancellation request polls the store.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug)]
+pub(crate) struct QueuedEntry {
+    pub(crate) store: TimedStore,
+    pub(crate) queue: QueueName,
+    pub(crate) id: EntryId,
+    pub(crate) place: Place,
+    /// The retention of the outcome, which starts when the outcome is stored.
+    pub(crate) retention: Duration,
+}
+
+impl QueuedEntry {
+    pub(crate) async fn report_progress(&self, note: Bytes) -> Result<(), StoreError> {
+        self.store.call(self.store.queue_store()?.note(self.id, Noting::Write(note))).await.map(drop)
+    }
+
+    /// Returns whether cancellation was requested. The caller applies the timeout.
+    pub(crate) async fn is_cancelled(&self) -> Result<bool, StoreError> {
+        self.store.queue_store()?.is_cancelled(self.id).await
+    }
+
+    /// Completes when cancellation is requested.
+    pub(crate) async fn cancel_requested(&self) {
+        while !matches!(self.store.call(self.is_cancelled()).await, Ok(true)) {
+            self.store.clock.sleep(CANCEL_POLL_INTERVAL).await;
+        }
+    }
+}

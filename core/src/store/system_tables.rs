@@ -1,0 +1,230 @@
+//! Einmal's own records, such as the audit log, stored in queues whose names start with `einmal:`.
+//!
+//! A queue's dead-letter list works as a table: rows can be appended, listed in order and removed, and no consumer takes them.
+//! So no store needs to know about these records. All names and encodings here are released formats.
+//!
+//! | queue | one row is | encoding |
+//! |---|---|---|
+//! | `einmal:audit` | an operator's action | JSON |
+//! | `einmal:watchers` | a request for worker reports | JSON `null` |
+//! | `einmal:reports` | the status of one worker | JSON |
+//! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
+//! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
+//! | `einmal:redrives:<queue>` | a redrive: a waiting entry while it runs, and a row once it has ended | JSON; progress in the entry's note |
+//!
+//! [`QueueStore::look`](super::queue::QueueStore::look) hides these queues. Only [`TimedStore::all_counts`] includes them.
+
+use std::collections::VecDeque;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::queue::{Counts, Entry, EntryId, History, Listed, QueueName, Which};
+use super::timed::TimedStore;
+use crate::error::{StoreError, StoreErrorKind};
+use crate::message::id::{MAX_LEN, Scope};
+
+const INTERNAL_PREFIX: &str = "einmal:";
+const CONSUMER_PREFIX: &str = "consumer:";
+pub(crate) const REDRIVES_PREFIX: &str = "einmal:redrives:";
+
+const PAGE_SIZE: usize = 512;
+
+tokio::task_local! {
+    /// Set while Einmal itself reads queue statistics. A second trait method would not do: a user's store wrapper that was
+    /// written before it existed forwards only `look`, and redrives through that wrapper would stop working.
+    static SHOWS_INTERNAL: ();
+}
+
+/// Awaits `future`. Calls of `look` within it also return the internal queues.
+pub(crate) async fn with_internal_queues<T>(future: impl Future<Output = T>) -> T {
+    SHOWS_INTERNAL.scope((), future).await
+}
+
+/// Returns whether `look` must leave out `queue` in the current task.
+pub(super) fn is_hidden(queue: &QueueName) -> bool {
+    is_internal(queue) && SHOWS_INTERNAL.try_get().is_err()
+}
+
+/// Returns whether `queue` holds Einmal's own records instead of users' messages.
+pub(crate) fn is_internal(queue: &QueueName) -> bool {
+    queue.as_str().starts_with(INTERNAL_PREFIX)
+}
+
+/// Returns the queue that holds the dead letters of a broker's worker, and through which they are redriven.
+pub(crate) fn consumer_queue(scope: &Scope) -> QueueName {
+    prefixed(CONSUMER_PREFIX, scope.as_str())
+}
+
+/// Returns the queue that holds the redrives of the dead letters in `queue`.
+pub(crate) fn redrive_queue(queue: &QueueName) -> QueueName {
+    prefixed(REDRIVES_PREFIX, queue.as_str())
+}
+
+pub(crate) fn archive_queue() -> QueueName {
+    prefixed(INTERNAL_PREFIX, "archive")
+}
+
+/// Joins `prefix` and `name`. If the result is too long, its end is replaced by a hash.
+fn prefixed(prefix: &str, name: &str) -> QueueName {
+    let mut joined = format!("{prefix}{name}");
+    if joined.len() > MAX_LEN {
+        let hash = format!("{:032x}", xxh3_128(joined.as_bytes()));
+        joined.truncate(joined.floor_char_boundary(MAX_LEN - hash.len()));
+        joined.push_str(&hash);
+    }
+    QueueName::checked(joined)
+}
+
+pub(crate) fn find<'a>(all: &'a [Counts], queue: &QueueName) -> Option<&'a Counts> {
+    all.iter().find(|counts| counts.queue == *queue)
+}
+
+/// Returns an entry with a random ID.
+pub(crate) fn new_row(queue: QueueName, body: Bytes) -> Entry {
+    Entry { queue, id: EntryId::from_bytes(rand::random()), order: 0, delay: Duration::ZERO, body }
+}
+
+pub(crate) fn encoding_error() -> StoreError {
+    StoreError::new(StoreErrorKind::Misuse, "a record could not be encoded for the store")
+}
+
+/// A system table whose rows are values of `T`, encoded as JSON.
+pub(crate) struct Table<T> {
+    name: &'static str,
+    row: PhantomData<fn() -> T>,
+}
+
+pub(crate) struct Row<T> {
+    pub(crate) number: u64,
+    pub(crate) age: Duration,
+    /// `None` if the row can't be decoded, for example because a newer version wrote it.
+    pub(crate) value: Option<T>,
+}
+
+impl<T: Serialize + DeserializeOwned + Sync> Table<T> {
+    /// Returns the table that is stored in the queue `einmal:<name>`.
+    pub(crate) const fn new(name: &'static str) -> Self {
+        Self { name, row: PhantomData }
+    }
+
+    pub(crate) fn queue(&self) -> QueueName {
+        prefixed(INTERNAL_PREFIX, self.name)
+    }
+
+    pub(crate) async fn append(&self, store: &TimedStore, value: &T) -> Result<(), StoreError> {
+        let row = new_row(self.queue(), serde_json::to_vec(value).map_err(|_| encoding_error())?.into());
+        store.call(store.queue_store()?.bury(row, "row".to_owned(), History::default())).await
+    }
+
+    /// Reads all rows, oldest first.
+    pub(crate) async fn read(&self, store: &TimedStore) -> Result<Vec<Row<T>>, StoreError> {
+        let decode = |Listed { number, age, body, .. }| Row { number, age, value: serde_json::from_slice(&body).ok() };
+        Ok(store.rows(self.queue(), Which::Dead).all().await?.into_iter().map(decode).collect())
+    }
+
+    pub(crate) async fn remove(&self, store: &TimedStore, numbers: &[u64]) -> Result<(), StoreError> {
+        store.remove_rows(&self.queue(), numbers).await.map(drop)
+    }
+
+    /// Removes those of `rows` that have reached `max_age`.
+    pub(crate) async fn remove_expired(
+        &self,
+        store: &TimedStore,
+        rows: &[Row<T>],
+        max_age: Duration,
+    ) -> Result<(), StoreError> {
+        let expired: Vec<_> = rows.iter().filter(|row| row.age >= max_age).map(|row| row.number).collect();
+        self.remove(store, &expired).await
+    }
+}
+
+/// A cursor over a queue's waiting entries or dead letters, which reads one page at a time.
+pub(crate) struct Rows<'a> {
+    store: &'a TimedStore,
+    queue: QueueName,
+    which: Which,
+    buffer: VecDeque<Listed>,
+    /// The start of the next page; `None` after the last page.
+    after: Option<Option<Bytes>>,
+}
+
+impl Rows<'_> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Listed>, StoreError> {
+        while let Some(after) = self.after.clone().filter(|_| self.buffer.is_empty()) {
+            let page = self.store.queue_store()?.list(&self.queue, self.which, after, PAGE_SIZE);
+            let page = self.store.call(page).await?;
+            (self.buffer, self.after) = (page.entries.into(), page.next.map(Some));
+        }
+        Ok(self.buffer.pop_front())
+    }
+
+    /// Returns the dead letter `number`, if it exists. Numbers must be requested in ascending order.
+    pub(crate) async fn seek(&mut self, number: u64) -> Result<Option<Listed>, StoreError> {
+        while let Some(row) = self.next().await? {
+            if row.number == number {
+                return Ok(Some(row));
+            } else if row.number > number {
+                self.buffer.push_front(row);
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) async fn all(mut self) -> Result<Vec<Listed>, StoreError> {
+        let mut all = Vec::new();
+        while let Some(row) = self.next().await? {
+            all.push(row);
+        }
+        Ok(all)
+    }
+}
+
+impl TimedStore {
+    /// Returns the statistics of all queues, including the internal ones.
+    pub(crate) async fn all_counts(&self) -> Result<Vec<Counts>, StoreError> {
+        let Some(queue) = self.queue() else { return Ok(Vec::new()) };
+        self.call(with_internal_queues(async { queue.look().await })).await
+    }
+
+    pub(crate) fn rows(&self, queue: QueueName, which: Which) -> Rows<'_> {
+        Rows { store: self, queue, which, buffer: VecDeque::new(), after: self.queue().map(|_| None) }
+    }
+
+    /// Removes dead letters or rows by number, and returns how many existed.
+    pub(crate) async fn remove_rows(&self, queue: &QueueName, numbers: &[u64]) -> Result<u64, StoreError> {
+        let mut removed = 0;
+        for numbers in numbers.chunks(PAGE_SIZE) {
+            removed += self.call(self.queue_store()?.discard(queue, numbers.to_vec())).await?;
+        }
+        Ok(removed)
+    }
+
+    /// Removes the oldest rows until at most `max` remain.
+    pub(crate) async fn trim(&self, queue: QueueName, max: u64) -> Result<(), StoreError> {
+        let count = find(&self.all_counts().await?, &queue).map_or(0, Counts::dead_letters);
+        let (mut rows, mut oldest) = (self.rows(queue.clone(), Which::Dead), Vec::new());
+        for _ in max..count {
+            oldest.extend(rows.next().await?.map(|row| row.number));
+        }
+        self.remove_rows(&queue, &oldest).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_scopes_get_distinct_queue_names() {
+        let queue = |last| consumer_queue(&Scope::new(format!("{}{last}", "ä".repeat(127))).unwrap());
+        assert_ne!(queue('a'), queue('b'));
+        assert_ne!(redrive_queue(&queue('a')), redrive_queue(&queue('b')));
+        assert!(QueueName::new(redrive_queue(&queue('a')).as_str()).is_ok());
+    }
+}

@@ -1,0 +1,138 @@
+//! A delivery on its way through the worker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::Shared;
+use super::erased::{AnyAck, Arrived};
+use super::source::Assignment;
+use super::summary::FinalResult;
+use super::wait::WaitState;
+use crate::flow;
+use crate::activity::Wait;
+use crate::flow::batch::BatchMember;
+use crate::flow::claim::Claimed;
+use crate::flow::disposition::{Later, Settled, Unsettled};
+use crate::flow::Message;
+use crate::cancellation::Stop;
+use crate::unwind::caught_at;
+
+/// A message, the right to settle it, and its place in the budget. Dropped without an answer it counts as unsettled.
+pub(super) struct InFlight {
+    pub(super) message: Message,
+    pub(super) wait_state: Option<Box<WaitState>>,
+    assignment: Assignment,
+    ack: Option<Box<dyn AnyAck>>,
+    shared: Arc<Shared>,
+    received_at: Duration,
+    pub(super) budget_index: usize,
+}
+
+impl InFlight {
+    /// Takes in what has arrived.
+    pub(super) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<Arrived>) -> Vec<Self> {
+        let received_at = shared.flow.clock.monotonic();
+        let indexes = shared.budget.take(received_at, arrived.iter().map(|incoming| &incoming.message.delivery));
+        shared.counters.received(arrived.len() as u64);
+        let item = |(Arrived { message, assignment, ack }, budget_index)| {
+            let shared = Arc::clone(shared);
+            Self { message, wait_state: None, assignment, ack: Some(ack), shared, received_at, budget_index }
+        };
+        arrived.drain(..).zip(indexes).map(item).collect()
+    }
+
+    /// Finds out what it is, unless that is known.
+    pub(super) async fn identify(&mut self) -> Result<(), Unsettled> {
+        let (flow, closing) = (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
+        flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
+        self.wait_state.iter_mut().for_each(|wait_state| wait_state.identified());
+        Ok(())
+    }
+
+    pub(super) fn claimed(&mut self, claimed: &Claimed) {
+        if let (Some(wait_state), Ok(lease)) = (&mut self.wait_state, claimed) {
+            wait_state.claimed(&lease.claim().stage);
+        }
+    }
+
+    pub(super) fn member<'a>(&'a mut self, claimed: &'a mut Claimed) -> BatchMember<'a> {
+        self.claimed(claimed);
+        BatchMember { claimed, delivery: &self.message.delivery, stop: self.stop() }
+    }
+
+    /// As the first of `have` messages: waits for more to have `arrived`, if a batch is to be filled. Whether it has waited.
+    pub(super) async fn wait_for_batch(&mut self, have: usize, arrived: &Notify) -> bool {
+        let (flow, closing) = (&self.shared.flow, self.closing());
+        let Some((max, wait)) = self.shared.batch(flow.mode.get()) else { return false };
+        let left = (self.received_at + wait).saturating_sub(flow.clock.monotonic());
+        if have >= max || left.is_zero() {
+            return false;
+        }
+        let _scheduled = flow.client.activity.progressing();
+        tokio::select! {
+            biased;
+            () = arrived.notified() => true,
+            () = flow.clock.sleep(left) => true,
+            () = closing.requested() => false,
+        }
+    }
+
+    /// Asked for when nothing more should be started for this delivery.
+    pub(super) fn closing(&self) -> Stop<'_> {
+        Stop(&self.assignment.closing, Some(&self.shared.closing))
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.closing().is_requested()
+    }
+
+    /// Asked for when what runs for this delivery must end.
+    pub(super) fn cancellation(&self) -> Stop<'_> {
+        Stop(&self.assignment.lost, Some(&self.shared.cancelled))
+    }
+
+    /// What stops a handler that is about to start.
+    pub(super) fn stop(&self) -> Stop<'_> {
+        if self.is_closing() { self.closing() } else { self.cancellation() }
+    }
+
+    /// Settles it with its broker, unless it is another's by now. What `settled` says is durable.
+    pub(super) fn settle(mut self, settled: &Settled) {
+        self.wait_state = None;
+        let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
+        // An ack that is lost means another delivery, which the outcome answers.
+        let _ = caught_at(self.message.delivery.position(), || ack.settle(settled));
+        let Shared { flow, counters, .. } = &*self.shared;
+        counters.settle_seconds.record(flow.clock.monotonic().saturating_sub(self.received_at));
+        counters.record_result(FinalResult::from_settled(settled));
+    }
+
+    /// Gives it back to its broker, if that takes it, to come again after about `delay`. Whether it is gone.
+    pub(super) async fn return_later(&mut self, reason: Later, delay: Duration) -> bool {
+        let Some(ack) = self.ack.as_mut().filter(|_| !self.assignment.closing.is_cancelled()) else {
+            return false;
+        };
+        let _waiting = self.shared.flow.client.activity.waiting(Wait::Requeue);
+        let returned = ack.release(reason, delay).await;
+        if returned {
+            self.ack = None;
+            self.shared.counters.record_result(if reason == Later::InProgress {
+                FinalResult::InProgress
+            } else {
+                FinalResult::NotYet
+            });
+        }
+        returned
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        if self.ack.is_some() {
+            self.shared.counters.record_result(FinalResult::Unsettled);
+        }
+        self.shared.budget.free(self.budget_index);
+    }
+}
