@@ -45,9 +45,9 @@ pub(crate) struct Activity {
     /// How many handler runs and scheduled waits have started, and how many have ended.
     started: AtomicU64,
     ended: AtomicU64,
-    /// Each with the time at which it started.
+    /// The operations that are waiting, each with its start time.
     waits: Mutex<Slab<(Duration, Wait)>>,
-    /// Why a delivery last had to be tried again, and when.
+    /// When a delivery last had to be retried, and why.
     last_setback: Mutex<Option<(Duration, String)>>,
 }
 
@@ -85,7 +85,7 @@ impl Activity {
         self.waits().iter().map(|(_, wait)| *wait).min()
     }
 
-    /// Records why a delivery has to be tried again. The pause before that is no progress.
+    /// Records why a delivery has to be retried. The pause before the retry does not count as progress.
     pub(crate) fn setback(&self, reason: String) {
         *self.last_setback.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((self.clock.monotonic(), reason));

@@ -1,11 +1,11 @@
-//! Wishes to stop. They are looked at several times for each message, and seldom waited for.
+//! Cancellation signals that are cheap to check. They are checked several times per message, and rarely awaited.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio_util::sync::CancellationToken;
 
-/// A token that takes no lock to be looked at, and no memory until it is waited for.
+/// A cancellation flag that can be read without a lock. It allocates a token only when it is awaited.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
     raised: AtomicBool,
@@ -31,7 +31,7 @@ impl Signal {
     }
 }
 
-/// Asked for by a message's source, or by its worker.
+/// A request to stop, which can come from the message's source or from its worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stop<'a>(pub(crate) &'a CancellationToken, pub(crate) Option<&'a Signal>);
 

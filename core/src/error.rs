@@ -1,4 +1,4 @@
-//! Errors of stores and of settings.
+//! [`StoreError`] and [`InvalidSetting`], the two errors that every layer uses.
 
 mod chain;
 
@@ -14,63 +14,62 @@ use crate::message::id::{DedupKey, Scope};
 
 pub use chain::ErrorChain;
 
-/// What kind of thing went wrong in a store, by what the caller can do about it.
+/// The class of a store error, which tells the caller what to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StoreErrorKind {
-    /// The store can't be reached, or failed for a while. The call may or may not have been applied: send
-    /// the same call again (with the same token).
+    /// The store is unreachable or has failed temporarily. The call may or may not have been applied, so retry it
+    /// with the same token.
     Unavailable,
-    /// A bound is reached; the message names it. Nothing was written. A later call may find room.
+    /// A limit is reached, which the message names. Nothing was written, and a later call may succeed.
     Full,
-    /// The record of this one key can't be read. Other keys are not affected, and the record stays.
+    /// The record of this key can't be read. It is left unchanged, and other keys are not affected.
     Undecodable,
-    /// An earlier write or read failed, so that nothing the store says can be trusted to be durable. Only a restart
-    /// of the process helps.
+    /// An earlier read or write failed, so the store can no longer guarantee durability. Restart the process.
     Poisoned,
-    /// Another process, or another handle, has the store's files open.
+    /// Another process or handle has the store's files open.
     Locked,
-    /// The store's files are damaged. They are neither changed nor deleted.
+    /// The store's files are corrupt. They are neither changed nor deleted.
     Corrupt,
     /// The store has been closed.
     Closed,
-    /// The call is not one that the contract allows.
+    /// The call violates the store's contract, or the server refuses it, for example because a privilege is missing.
     Misuse,
 }
 
-/// A store's failure. Never a success in disguise, and never a duplicate: whoever gets one settles nothing.
+/// An error from a store. It never means success or a duplicate, so the message must stay unsettled.
 #[derive(Clone)]
 pub struct StoreError {
     kind: StoreErrorKind,
     message: String,
     at: Option<String>,
     source: Option<Arc<dyn Error + Send + Sync>>,
-    /// Its message, or another error, says what to do.
+    /// Set if the message, or an outer error, already says what to do.
     omits_advice: bool,
 }
 
 impl StoreError {
-    /// An error that says, in one sentence, what happened.
+    /// Creates an error. `message` should say what happened in one sentence.
     #[must_use]
     pub fn new(kind: StoreErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), at: None, source: None, omits_advice: false }
     }
 
-    /// With the key that it happened to.
+    /// Adds the key that the error concerns.
     #[must_use]
     pub fn with_key(mut self, key: &DedupKey) -> Self {
         self.at = Some(key.to_string());
         self
     }
 
-    /// With the scope that it happened to.
+    /// Adds the scope that the error concerns.
     #[must_use]
     pub fn with_scope(mut self, scope: &Scope) -> Self {
         self.at = Some(scope.to_string());
         self
     }
 
-    /// With its cause.
+    /// Adds the underlying error.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.source = Some(match source.into().downcast::<Self>() {
@@ -80,31 +79,31 @@ impl StoreError {
         self
     }
 
-    /// Its message says what to do.
+    /// Omits the standard advice, because the message has its own.
     pub(crate) const fn without_advice(mut self) -> Self {
         self.omits_advice = true;
         self
     }
 
-    /// What happened, without what to do about it.
+    /// Returns the message without the advice.
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
 
-    /// What kind of thing went wrong.
+    /// Returns the class of the error.
     #[must_use]
     pub const fn kind(&self) -> StoreErrorKind {
         self.kind
     }
 
-    /// Whether the same call, sent again later, can succeed.
+    /// Returns whether the same call can succeed later.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self.kind, StoreErrorKind::Unavailable | StoreErrorKind::Full)
     }
 
-    /// Whether the whole store has failed for good, so that its consumer must stop.
+    /// Returns whether the store has failed permanently, so that its consumer must stop.
     #[must_use]
     pub const fn is_fatal(&self) -> bool {
         matches!(
@@ -128,12 +127,12 @@ impl fmt::Display for StoreError {
         }
         f.write_str(match self.kind {
             StoreErrorKind::Unavailable => "; try again",
-            StoreErrorKind::Full => "; try again when records have expired, or raise the bound",
+            StoreErrorKind::Full => "; try again when records have expired, or raise the limit",
             StoreErrorKind::Undecodable => "; the record is left as it is",
             StoreErrorKind::Poisoned => "; restart the process",
-            StoreErrorKind::Locked => "; stop the other one first",
+            StoreErrorKind::Locked => "; stop the other process first",
             StoreErrorKind::Corrupt => {
-                "; nothing was deleted: restore a copy, or take out what is whole with `einmal export`"
+                "; nothing was deleted: restore a backup, or recover the intact records with `einmal export`"
             }
             StoreErrorKind::Closed | StoreErrorKind::Misuse => "",
         })
@@ -156,12 +155,12 @@ impl Error for StoreError {
     }
 }
 
-/// A call that is not answered in time is one whose answer is lost.
+/// Returns the error for a call that timed out. The call may still have been applied.
 pub(crate) fn no_answer(limit: Duration) -> StoreError {
-    StoreError::new(StoreErrorKind::Unavailable, format!("the store did not answer within {limit:?}"))
+    StoreError::new(StoreErrorKind::Unavailable, format!("the store did not respond within {limit:?}"))
 }
 
-/// A setting outside its bounds. Found when the thing is built, not when a message meets it.
+/// An invalid setting. It is reported when the component is built, before any message is processed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} {problem}")]
 pub struct InvalidSetting {
@@ -170,16 +169,16 @@ pub struct InvalidSetting {
 }
 
 impl InvalidSetting {
-    /// Says of `field` what is wrong with it, naming the bound: "must be at least 1 s, not 0 ns".
+    /// Creates an error for `field`. `problem` should name the limit, as in "must be at least 1 s, not 0 ns".
     #[must_use]
     pub fn new(field: &'static str, problem: impl Into<String>) -> Self {
         Self { field, problem: problem.into() }
     }
 
-    /// `Ok` when `value` lies in `bounds`, both ends included.
+    /// Checks that `value` is within `bounds`, inclusive.
     ///
     /// # Errors
-    /// When it does not, with field, bounds and value in its words.
+    /// When it is not. The error names the field, the bounds and the value.
     pub fn unless_within<T: PartialOrd + fmt::Debug>(
         field: &'static str,
         value: &T,
@@ -189,17 +188,17 @@ impl InvalidSetting {
             return Ok(());
         }
         let (low, high) = bounds.into_inner();
-        Err(Self::new(field, format!("must lie between {low:?} and {high:?}, not {value:?}")))
+        Err(Self::new(field, format!("must be between {low:?} and {high:?}, not {value:?}")))
     }
 
-    /// The setting's name.
+    /// Returns the name of the setting.
     #[must_use]
     pub const fn field(&self) -> &'static str {
         self.field
     }
 }
 
-/// [`InvalidSetting::unless_within`], which is asked in many places here.
+/// Shorthand for [`InvalidSetting::unless_within`].
 pub(crate) fn within<T: PartialOrd + fmt::Debug>(
     field: &'static str,
     value: &T,

@@ -1,18 +1,19 @@
-//! The one path of every message: claim, run, store the outcome. Only after that may the caller settle.
+//! The path that every message takes: claim its key, run the handler, store the outcome. Only then may the caller
+//! settle it.
 //!
-//! | step | file |
+//! | step | module |
 //! |---|---|
-//! | 1. claim a batch; one message is a batch of one | `claim`, if there is `room` to send |
-//! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
-//! | 2. with one: run the handler | `attempt`; `batch` for many at once; `recover` around it; `late_messages` for what is too old |
-//! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
-//! | 4. store it, with whatever else is done | `writer`; `background` once the delivery or caller is gone |
+//! | 1. Claim a batch of keys. A single message is a batch of one. | `claim` |
+//! | 2a. Without a claim, replay the stored outcome or wait. | `unclaimed` |
+//! | 2b. With a claim, run the handler. | `attempt`, `batch`, `recover`, `late_messages` |
+//! | 3. Decide what to store. | `completion`, `failure`, `dead_letters` |
+//! | 4. Store it, together with other finished outcomes. | `writer`, `background` |
 //!
-//! `path` takes a message from its claim to the writer. Beneath the steps lie `lease` (a held claim), `isolation` (who
-//! runs alone), `modes` (the modes that obey no answer), `client` (calls of the store) and `activity` (progress, for
-//! stall detection).
+//! `handle` drives one message through steps 2 and 3. The other modules support these steps: `lease` and `renewal`
+//! hold claims, `isolation` runs crash suspects one at a time, `modes` implements `Observe` and `Off`, and
+//! `store_client` calls the store.
 //!
-//! Here "settle" is what a broker is told. What the store is told is a "write".
+//! In this module, "settle" means an ack or offset commit to the broker, and "write" means a call to the store.
 
 mod attempt;
 pub(crate) mod background;
@@ -63,7 +64,7 @@ pub(crate) use span::Spans;
 pub(crate) use store_client::StoreClient;
 pub(crate) use unclaimed::settle_duplicate;
 
-/// What the steps work with. [`Settings`](crate::Settings) make it.
+/// The configuration and shared state of one handler's flow, built from [`Settings`](crate::Settings).
 #[derive(Debug)]
 pub(crate) struct Flow {
     pub(crate) clock: Arc<dyn Clock>,
@@ -86,16 +87,17 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    /// Whether anything depends on what became of a run that was cut off.
+    /// Returns whether the next attempt must learn of an interrupted run, because `recover` or `OnUnknown::Park` is
+    /// set.
     fn recovers(&self) -> bool {
         self.leases.tracks_interruptions
     }
 }
 
-/// Whether the messages of a batch wait for each other.
+/// Whether the messages of a batch are processed in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// Nothing is claimed or stored behind the first that is not.
+    /// If a message can't be claimed or stored, neither are the messages after it.
     Strict,
     Any,
 }

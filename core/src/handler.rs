@@ -1,4 +1,4 @@
-//! What the user writes: a handler of one message.
+//! The handler traits that users implement, with their result ([`Reply`]) and error ([`Failure`]) types.
 
 mod batch;
 mod context;
@@ -30,17 +30,17 @@ pub use recover::Recovered;
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
 
-/// Does the work of one message. Plain async functions of a [`Context`] are handlers too.
+/// Handles one message. Any async function that takes a [`Context`] is a handler.
 ///
-/// Returning `Ok` means *done*: the outcome is stored, and the handler is not run again for this key until
-/// the retention ends. Returning a [`Failure`] says what is to happen instead. A panic is a failure that is
-/// tried again.
+/// If the handler returns `Ok`, its outcome is stored, and it does not run again for this key until the retention
+/// ends. If it returns a [`Failure`], that decides whether the message is retried. A panic counts as a failure that
+/// is retried.
 ///
 /// # Cancel safety
 ///
-/// The future is dropped when the lease is lost, when `max_run` is over, when the partition is taken away or
-/// the worker's time to drain is over. What it had done by then may be done again. Work handed to other
-/// tasks goes on unless it watches [`Context::cancelled`].
+/// The future is dropped when the lease is lost, the time limit is exceeded, the partition is revoked, or the
+/// worker's drain period ends. Whatever it has done by then may be done again. Work in other tasks continues unless
+/// it watches [`Context::cancelled`].
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
     /// Handles one message.
@@ -63,45 +63,44 @@ where
     }
 }
 
-/// A handler whose own writes go into the outcome's transaction: inside that database its effect happens
-/// exactly once.
+/// A handler that writes in the transaction of its outcome, so that its effect in that database happens exactly once.
 ///
-/// It may be run again, uncharged, when something that it read has changed before its commit: nothing that
-/// it does outside the transaction is covered.
+/// If data that it read changes before the commit, it runs again without an attempt being counted. Effects outside
+/// the transaction can repeat.
 #[async_trait]
 pub trait TxHandler<S: TransactionalStore>: Send + Sync + 'static {
     /// Handles one message, reading and writing through `tx`.
     ///
     /// # Errors
-    /// See [`Failure`]; nothing that was written to `tx` stays.
+    /// See [`Failure`]. The writes to `tx` are rolled back.
     async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure>;
 }
 
-/// What a handler leaves for the repeats.
+/// The result of a handler, which is stored and replayed to duplicates.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Reply(pub(crate) Option<Bytes>);
 
 impl Reply {
-    /// Nothing: repeats are told "done".
+    /// Returns an empty result. Duplicates only learn that the message was handled.
     #[must_use]
     pub const fn none() -> Self {
         Self(None)
     }
 
-    /// These bytes.
+    /// Returns a result that consists of `bytes`.
     #[must_use]
     pub fn bytes(bytes: impl Into<Bytes>) -> Self {
         Self(Some(bytes.into()))
     }
 
-    /// `value` as JSON.
+    /// Serializes `value` as JSON.
     ///
     /// # Errors
-    /// When it can't be written as JSON, which will not change: the message is rejected.
+    /// When `value` can't be serialized. A retry would not help, so the message is rejected.
     pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self, Failure> {
         match serde_json::to_vec(value) {
             Ok(bytes) => Ok(Self::bytes(bytes)),
-            Err(error) => Err(Failure::reject(format!("the result is no JSON ({:?})", error.classify()))),
+            Err(error) => Err(Failure::reject(format!("the result can't be serialized as JSON ({:?})", error.classify()))),
         }
     }
 }
@@ -124,11 +123,11 @@ impl fmt::Debug for Reply {
     }
 }
 
-/// Why a handler is not done, and what is to happen.
+/// A handler's error, which also says what should happen to the message.
 ///
-/// Every error converts into one that is tried again, so that `?` works; it is deliberately no `Error`
-/// itself. Its text goes into logs and dead letters, with [all its causes](ErrorChain): keep payloads and secrets out of
-/// your errors.
+/// Any error converts into a `Failure` that is retried, so `?` works. For that reason, `Failure` does not implement
+/// `Error` itself. Its text and [all its causes](ErrorChain) go into logs and dead letters, so keep payloads and
+/// secrets out of your errors.
 #[derive(Debug)]
 pub struct Failure {
     pub(crate) kind: FailureKind,
@@ -149,66 +148,67 @@ impl Failure {
         Self { kind, source: None }
     }
 
-    /// An error of the handler's own calls to the store, in its transaction, that the message can't help.
+    /// Returns the store error behind this failure, if the store is at fault rather than the message.
     pub(crate) fn store_error(&self) -> Option<&StoreError> {
         let error = self.source.as_ref()?.downcast_ref::<StoreError>();
         error.filter(|error| error.is_retryable() || error.is_fatal())
     }
 
-    /// Its error with all causes; `None` if it has no error, or if the error's `Display` panics.
+    /// Returns the error with all its causes, or `None` if there is no error or its `Display` panics.
     pub(crate) fn chain(&self) -> Option<ErrorChain> {
         let source = self.source.as_deref()?;
         caught(|| ErrorChain::new(source))
     }
 
-    /// To be tried again after the policy's back-off. Charged: at the policy's limit the operation is given
-    /// up and its message becomes a dead letter.
+    /// Retries the message after the policy's backoff. This counts as an attempt, and the message is dead-lettered
+    /// after the last one.
     pub fn retry(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { kind: FailureKind::Retry(None), source: Some(source.into()) }
     }
 
-    /// To be tried again after `delay`, which is clamped to the longer of 5 min and the back-off's maximum.
-    /// Charged.
+    /// Retries the message after `delay`, and counts an attempt. The delay is capped at 5 minutes or the maximum
+    /// backoff, whichever is longer.
     #[must_use]
     pub const fn retry_after(delay: Duration) -> Self {
         Self::from_kind(FailureKind::Retry(Some(delay)))
     }
 
-    /// Never to be tried again: the message becomes a dead letter with this reason (cut at 512 bytes).
+    /// Dead-letters the message without a retry. The reason is truncated to 512 bytes.
     #[must_use]
     pub fn reject(reason: impl Into<String>) -> Self {
         Self::from_kind(FailureKind::Reject(reason.into()))
     }
 
-    /// To be put aside for a person to look at: a dead letter with the reason `parked`.
+    /// Dead-letters the message with the reason `parked`, for a person to review.
     #[must_use]
     pub fn park(reason: impl Into<String>) -> Self {
         Self::from_kind(FailureKind::Park(reason.into()))
     }
 
-    /// Not to be handled here: the message is settled and the key released, so that a later delivery of it
-    /// is handled anew.
+    /// Skips the message. It is settled and its key is released, so a later delivery with the same ID is handled as
+    /// new.
     #[must_use]
     pub const fn ignore() -> Self {
         Self::from_kind(FailureKind::Ignore)
     }
 
-    /// For an adapter: this process can't run it, and has done nothing. It waits for `delay`, uncharged. The caller sees to it
-    /// that this ends.
+    /// For adapters: delays a message that this process can't run yet, without counting an attempt. The caller must
+    /// ensure that this does not repeat forever.
     #[doc(hidden)]
     #[must_use]
     pub const fn postponed(delay: Duration) -> Self {
         Self::from_kind(FailureKind::Postpone(delay))
     }
 
-    /// The job was [asked to end](Context::cancel_requested), and leaves nothing behind. It is not tried again, and is no
-    /// dead letter. For any other message this is a rejection.
+    /// Ends a job whose [cancellation was requested](Context::cancel_requested) and that left no effect. The job is
+    /// neither retried nor dead-lettered. For any other message, this is a rejection.
     #[must_use]
     pub fn cancelled() -> Self {
         Self::reject(crate::outcome::CANCELLED)
     }
 
-    /// With its cause.
+    /// Attaches the error that caused this failure.
+    #[doc(alias("with_source", "cause"))]
     #[must_use]
     pub fn because(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.source = Some(source.into());

@@ -1,4 +1,5 @@
-//! The way into the flow for one message at a time; in `run`, for work without a message.
+//! [`Idempotent`], the wrapper that claims each message ID before its handler runs and records the outcome
+//! afterwards.
 
 mod run;
 mod send;
@@ -21,13 +22,13 @@ use crate::store::transactional::TransactionalStore;
 
 pub use run::{Answer, RunError};
 
-/// Runs a handler once for each message id.
+/// Runs a handler once for each message ID.
 ///
-/// For a consumer loop that you already have: give each delivery to [`process`](Idempotent::process), and
-/// settle it with your broker when, and only when, the answer is [`Disposition::Settle`]. The
-/// [`Worker`](crate::worker::Worker) does that for many deliveries at once.
+/// In your own consumer loop, pass each delivery to [`process`](Idempotent::process), and settle it with the broker
+/// only if the result is [`Disposition::Settle`]. A [`Worker`](crate::worker::Worker) does the same for many
+/// deliveries concurrently.
 ///
-/// For any other code there is [`run`](Idempotent::run).
+/// For code that has no message, use [`run`](Idempotent::run).
 #[derive(Debug)]
 pub struct Idempotent<S, H = ()> {
     pub(crate) flow: Arc<Flow>,
@@ -43,30 +44,30 @@ impl<S, H> Clone for Idempotent<S, H> {
 }
 
 impl<S: DedupStore> Idempotent<S> {
-    /// For [`run`](Idempotent::run) only.
+    /// Creates an instance without a handler, for [`run`](Idempotent::run).
     ///
     /// # Errors
-    /// When a setting does not fit the store.
+    /// When a setting is invalid, or the store does not support it.
     pub fn without_handler(store: S, settings: Settings) -> Result<Self, InvalidSetting> {
         Self::from_parts(Arc::new(store), (), settings)
     }
 }
 
 impl<S: DedupStore, H: Handler> Idempotent<S, H> {
-    /// Runs `handler` once for each message id, remembering in `store`.
+    /// Wraps `handler`, and records its outcomes in `store`.
     ///
     /// # Errors
-    /// When a setting does not fit the store.
+    /// When a setting is invalid, or the store does not support it.
     pub fn new(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         Self::from_parts(Arc::new(store), handler, settings)
     }
 }
 
 impl<S: TransactionalStore, H: TxHandler<S>> Idempotent<S, InTx<S, H>> {
-    /// Runs `handler` in the transaction of its outcome.
+    /// Wraps `handler` so that it runs in the transaction of its outcome.
     ///
     /// # Errors
-    /// When a setting does not fit the store.
+    /// When a setting is invalid, or the store does not support it.
     pub fn in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let store = Arc::new(store);
         let this = Self::from_parts(Arc::clone(&store), InTx { store, handler }, settings)?;
@@ -78,21 +79,21 @@ impl<S: TransactionalStore, H: TxHandler<S>> Idempotent<S, InTx<S, H>> {
 }
 
 impl<S: DedupStore, H: BatchHandler> Idempotent<S, Batched<H>> {
-    /// With a handler of many messages. A [`Worker`](crate::worker::Worker) makes the batches;
-    /// [`process`](Idempotent::process) gives it one message.
+    /// Wraps a batch handler. A [`Worker`](crate::worker::Worker) forms the batches, while
+    /// [`process`](Idempotent::process) passes one message at a time.
     ///
     /// # Errors
-    /// When a setting does not fit the store.
+    /// When a setting is invalid, or the store does not support it.
     pub fn batch(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         Self::from_parts(Arc::new(store), Batched(handler), settings)
     }
 }
 
 impl<S: TransactionalStore, H: BatchTxHandler<S>> Idempotent<S, BatchedInTx<S, H>> {
-    /// As [`batch`](Idempotent::batch), in the transaction of the batch's outcomes.
+    /// Like [`batch`](Idempotent::batch), with the handler running in the transaction of the batch's outcomes.
     ///
     /// # Errors
-    /// When a setting does not fit the store.
+    /// When a setting is invalid, or the store does not support it.
     pub fn batch_in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         check_commits_many(&store, "batch")?;
         let store = Arc::new(store);
@@ -112,13 +113,13 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         Ok(Self { flow, store, handler: Arc::new(handler) })
     }
 
-    /// The store.
+    /// Returns the store.
     #[must_use]
     pub fn store(&self) -> &S {
         &self.store
     }
 
-    /// What was counted in the mode [`Observe`](crate::Mode::Observe).
+    /// Returns the counters of [`Observe`](crate::Mode::Observe) mode.
     #[must_use]
     pub fn observed(&self) -> Observed {
         self.flow.observer.observed()
@@ -126,7 +127,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 }
 
 impl<S: DedupStore, H: Run> Idempotent<S, H> {
-    /// Processes one delivery to the point where its broker can be told, or not.
+    /// Processes one delivery, and returns whether to settle it with the broker.
     ///
     /// `cancel` stops a running handler and releases its claim, which does not count as an attempt.
     ///

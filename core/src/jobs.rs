@@ -1,4 +1,4 @@
-//! Work that no broker carries: stored first, and run afterwards by a worker, once for each id.
+//! A job queue in the store. A job is stored durably first, and a worker runs it afterwards, once per ID.
 //!
 //! ```
 //! use einmal::jobs::{Job, Jobs, Status};
@@ -51,41 +51,42 @@ pub use job::{Job, MAX_JOB};
 pub use status::Status;
 pub use worker::{JobLetters, JobWorker, JobWorkerBuilder};
 
-/// The most bytes in one write.
+/// The maximum size of one write.
 const MAX_WRITE: usize = 2 * MAX_JOB;
 
-/// Why a job was not stored, or nothing is known of it.
+/// The error of an operation on a job queue.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JobError {
-    /// Its id can't be used.
-    #[error("the job can't be named so: {0}")]
+    /// The job's ID is invalid.
+    #[error("the job's ID is invalid: {0}")]
     Id(#[from] InvalidId),
-    /// Its payload can't be written as JSON.
-    #[error("the job's payload can't be written as JSON ({0:?})")]
+    /// The payload can't be serialized as JSON.
+    #[error("the job's payload can't be serialized as JSON ({0:?})")]
     Json(serde_json::error::Category),
-    /// It is too large, or too far ahead.
+    /// The job is too large, or scheduled too far ahead.
     #[error("the job can't be stored: {0}")]
     Invalid(&'static str),
-    /// The store failed, and may have it or not: make the same call again. Or it is [full](StoreErrorKind::Full).
+    /// The store is [full](StoreErrorKind::Full), or has failed. After a failure the job may or may not be stored, so
+    /// repeat the call.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// What came of storing a job.
+/// The result of enqueuing a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Enqueued {
-    /// It is durable, and will run.
+    /// The job is stored durably and will run.
     New,
-    /// Its id came before, and nothing was added. That job stands so.
+    /// A job with this ID already exists, with this status. Nothing was added.
     Known(Status),
-    /// Its id came before with another content. Nothing was added.
+    /// A job with this ID but different content already exists. Nothing was added.
     Conflict,
-    /// Its id is held by work that was not stored first, and that can still fail. Nothing was added: ask again.
+    /// The ID is claimed by work that was not enqueued and can still fail. Nothing was added, so try again.
     InProgress,
 }
 
-/// A queue of jobs in a store. Cloning gives another handle of the same.
+/// A handle to a job queue in a store. Clones refer to the same queue.
 #[derive(Clone)]
 pub struct Jobs {
     shared: Arc<Shared>,
@@ -100,7 +101,7 @@ struct Shared {
     /// Checks the queue's capacity, and wakes the worker when a job is stored.
     monitor: Arc<OutboxMonitor>,
     fill_level: FillLevel,
-    /// With the position that names this queue as an origin.
+    /// The origin tracker, and the position that identifies this queue as an origin.
     origins: Option<(Tracker, Position)>,
 }
 
@@ -111,29 +112,30 @@ impl fmt::Debug for Jobs {
 }
 
 impl Jobs {
-    /// The name of its queue in the store, and in metrics.
+    /// Returns the queue's name in the store and in metrics.
     #[must_use]
     pub fn name(&self) -> &str {
         self.shared.queue.as_str()
     }
 
-    /// The same queue, with ids that are compared within `scope`: for tenants, whose ids must not meet.
+    /// Returns a handle to the same queue whose IDs are deduplicated within `scope`. Use it to keep tenants' IDs
+    /// apart.
     #[must_use]
     pub fn in_scope(&self, scope: Scope) -> Self {
         Self { shared: Arc::clone(&self.shared), scope }
     }
 
-    /// Stores `job` together with its id, unless that is known. It is durable when this returns.
+    /// Stores `job`, unless its ID is already known. The job is durable when this returns.
     ///
     /// # Errors
-    /// See [`JobError`]. While the queue is full, known ids are still answered.
+    /// See [`JobError`]. While the queue is full, known IDs still return their status.
     ///
     /// # Cancel safety
-    /// As after a store that failed.
+    /// If the future is dropped, the job may or may not be stored. It is safe to repeat the call.
     pub async fn enqueue(&self, job: Job) -> Result<Enqueued, JobError> {
         let id = job.id.clone();
         Ok(match self.enqueue_all([job]).await?.pop().ok_or_else(crate::store::missing_answer)? {
-            // It may have been cancelled.
+            // Read the full status, which includes a cancellation request.
             Enqueued::Known(open @ Status::Open { .. }) => {
                 Enqueued::Known(self.status(&id).await?.unwrap_or(open))
             }
@@ -141,18 +143,18 @@ impl Jobs {
         })
     }
 
-    /// The same for many, in one write: all that are new are stored, or none. One answer for each. Of a job that
-    /// is open it does not read the progress, or whether it is cancelled.
+    /// Stores several jobs in one atomic write, and returns one result for each. For a known job that is still open,
+    /// the status includes neither its progress nor a cancellation request.
     ///
     /// # Errors
-    /// As for [`enqueue`](Self::enqueue).
+    /// The same as for [`enqueue`](Self::enqueue).
     pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = Job>) -> Result<Vec<Enqueued>, JobError> {
         let mut bytes = 0;
         let request = |job| {
             let request = self.request(job)?;
             bytes += request.entry.body.len();
             if bytes > MAX_WRITE {
-                Err(JobError::Invalid("one write takes 64 MiB at most"))
+                Err(JobError::Invalid("one write can hold at most 64 MiB"))
             } else {
                 Ok(request)
             }
@@ -169,22 +171,22 @@ impl Jobs {
         Ok(self.shared.accept(requests).await?.into_iter().map(enqueued).collect())
     }
 
-    /// `job` as a message, which a handler [sends](crate::Context::send) with its outcome. Its outbox needs this queue's
-    /// [name](Self::name) as a destination.
+    /// Converts `job` into an outbox message, which a handler can [send](crate::Context::send) with its outcome. The
+    /// outbox must declare this queue's [name](Self::name) as a destination.
     ///
-    /// Here the id is compared when the job is to run, and not when it is stored. Until then it has no status, and it never
-    /// has progress or is cancelled.
+    /// Such a job is deduplicated when it is due to run, not when it is stored. It has no status until then, never
+    /// reports progress, and can't be cancelled.
     ///
     /// # Errors
-    /// When its id can't be used.
+    /// When the job's ID is invalid.
     pub fn message(&self, job: Job) -> Result<Message, JobError> {
         let (key, delay) = (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?);
         self.observe_origin(&job);
         Ok(Message::from_content(self.name().to_owned(), job.content(&key), delay))
     }
 
-    /// `job` as an entry, to be [attached](crate::TransactionalStore::attach) to a transaction. Its id is compared as that
-    /// of a [message](Self::message) is, and the queue's bound is not looked at.
+    /// Converts `job` into an entry that can be [attached](crate::TransactionalStore::attach) to a transaction. It is
+    /// deduplicated like a [message](Self::message), and the queue's limit is not checked.
     ///
     /// # Errors
     /// See [`JobError`].
@@ -196,7 +198,8 @@ impl Jobs {
         Ok(DedupKey::new(self.scope.clone(), MessageId::new(id)?))
     }
 
-    /// Duplicates are dropped here and never reach a worker, so this is where two origins of a scope meet.
+    /// Records the job's origin. Duplicates are dropped here and never reach a worker, so only this code sees both
+    /// origins of a scope.
     fn observe_origin(&self, job: &Job) {
         static JOB_QUEUE: LazyLock<Origin> = LazyLock::new(|| {
             Origin::new("job queue", None::<String>).separated_by("give each its own scope")
@@ -239,7 +242,7 @@ impl Shared {
         Ok(responses)
     }
 
-    /// The answers of requests that would store nothing; `full` if one of them would.
+    /// Responds to requests while the queue is full. Returns `full` if any of them would store a new job.
     async fn known(
         &self,
         requests: &[AcceptRequest],
@@ -248,7 +251,7 @@ impl Shared {
         let mut responses = Vec::new();
         for request in requests {
             let Some(record) = self.store.get(&request.key).await? else { return Err(full) };
-            // The store has judged by its own time that it has not expired.
+            // The store returned the record, so it has not expired by the store's clock.
             match queue::accept(Some(&record), request, record.first_at, Fence::default()).1 {
                 AcceptAnswer::Accepted(_) => return Err(full),
                 response => responses.push(response),

@@ -1,15 +1,28 @@
-//! Idempotent message consumers for at-least-once queues: the handler's effect happens once, the stored
-//! outcome answers every repeat, and nothing is settled before its outcome is durable.
+//! Idempotent message consumers for at-least-once queues. The handler's effect happens once, duplicates get the
+//! stored outcome, and nothing is acknowledged before its outcome is durable.
 //!
-//! # Three ways in
+//! # Where to start
 //!
-//! **You consume from a broker**: take its adapter, such as `einmal-kafka`. It joins a broker's deliveries to
-//! the [`Worker`](worker::Worker) of this crate.
+//! - **To consume from a broker**, use its adapter, such as `einmal-kafka` or `einmal-amqp`. It connects the broker
+//!   to this crate's [`Worker`](worker::Worker).
+//! - **In your own consumer loop**, pass each delivery to [`Idempotent::process`], and settle it only if the result
+//!   is [`Disposition::Settle`].
+//! - **For code that must not run twice**, call [`Idempotent::run`].
 //!
-//! **You have a consumer loop**: give each delivery to [`Idempotent::process`], and settle it if, and only
-//! if, the answer is [`Disposition::Settle`].
+//! Most programs need only these items:
 //!
-//! **You have a piece of code that must not run twice**: [`Idempotent::run`].
+//! | item | purpose |
+//! |---|---|
+//! | [`Idempotent`] | Claims each message ID, runs the handler and stores the outcome. |
+//! | [`Handler`], [`TxHandler`] | Your code for one message, without or inside the store's transaction. |
+//! | [`Context`] | The handler's argument: payload, key, attempt and outbox. |
+//! | [`Reply`], [`Failure`] | The handler's result, and its error: retry, reject, park or ignore. |
+//! | [`Settings`], [`Policy`] | Scope, dead-letter queue, retention, retries and time limits. |
+//! | [`Identify`] | Where the message ID is found. |
+//! | [`DedupStore`] | The store of claims and outcomes, such as `SledStore` or [`MemoryStore`]. |
+//! | [`Disposition`] | Tells your consumer loop whether to acknowledge a delivery. |
+//!
+//! # Examples
 //!
 //! ```
 //! use einmal::{Answer, DedupKey, Idempotent, MemoryStore, MessageId, RunError, Scope, Settings};
@@ -23,14 +36,14 @@
 //! let charge = || async { Ok::<_, std::io::Error>("receipt 1".to_owned()) };
 //! assert_eq!(once.run(&key, None, charge).await?, Answer::Ran("receipt 1".to_owned()));
 //!
-//! // The repeat gets the first run's result, and its own code is not run.
+//! // The duplicate gets the first run's result, and its own closure does not run.
 //! let again = || async { Ok::<_, std::io::Error>("receipt 2".to_owned()) };
 //! assert_eq!(once.run(&key, None, again).await?, Answer::Replayed("receipt 1".to_owned()));
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! A handler of messages is an async function of a [`Context`]:
+//! A message handler is an async function that takes a [`Context`]:
 //!
 //! ```
 //! use bytes::Bytes;
@@ -38,7 +51,7 @@
 //! use tokio_util::sync::CancellationToken;
 //!
 //! async fn book(context: Context) -> Result<(), Failure> {
-//!     let amount: u64 = context.json()?; // no JSON: rejected, never tried again
+//!     let amount: u64 = context.json()?; // Invalid JSON is rejected without a retry.
 //!     println!("{amount} under {}", context.downstream_key("book", 64)?);
 //!     Ok(())
 //! }
@@ -55,22 +68,20 @@
 //! # }
 //! ```
 //!
-//! # What is kept where
+//! # Stores
 //!
-//! A [`DedupStore`] remembers claims and outcomes; [`MemoryStore`] is the reference, `SledStore` (feature
-//! `sled`, on by default) and `FjallStore` (feature `fjall`) are durable and embedded. With a
-//! [`TransactionalStore`] a [`TxHandler`] writes in the outcome's own transaction, and its effect happens
-//! exactly once.
+//! A [`DedupStore`] records claims and outcomes. [`MemoryStore`] is the reference implementation, and `SledStore` and
+//! `FjallStore` are durable embedded stores. With a [`TransactionalStore`], a [`TxHandler`] writes in the transaction
+//! of its outcome, so its effect happens exactly once.
 //!
-//! What a handler [sends](outbox) is stored with its outcome, and a [relay] delivers it. Work that no broker carries waits in
-//! the store as [jobs].
+//! Messages that a handler sends through the [outbox] are stored with its outcome, and a [relay] delivers them. Work
+//! that does not come from a broker can be queued in the store as [jobs].
 //!
-//! What is guaranteed when, how to choose a store and how to run a worker: the repository has a page for each
-//! topic under `docs`.
+//! The repository's `docs` folder explains the guarantees, how to choose a store, and how to run a worker.
 //!
 //! # Features
 //!
-//! | feature | default | what |
+//! | feature | default | provides |
 //! |---|---|---|
 //! | `sled` | yes | the embedded store on sled |
 //! | `fjall` | no | the embedded store on fjall |
@@ -115,7 +126,7 @@ pub mod jobs;
 pub mod relay;
 pub mod worker;
 
-/// For adapters: how Einmal reads a payload as JSON.
+/// For adapters: the functions that Einmal uses to read a payload as JSON.
 #[doc(hidden)]
 pub mod json {
     pub use crate::message::fingerprint::Canonicalizer;

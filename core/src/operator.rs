@@ -1,6 +1,7 @@
-//! For those who run Einmal: see what stands in a store, and put dead letters back safely.
+//! The administration API: inspect keys, queues and dead letters, and redrive dead letters safely.
 //!
-//! The program `einmal` and the page of `einmal-admin` are made of this. It works beside running workers.
+//! The `einmal` command and the web page in `einmal-admin` are built on it. It is safe to use while workers are
+//! running.
 //!
 //! ```
 //! use einmal::MemoryStore;
@@ -17,11 +18,14 @@
 //! # }
 //! ```
 //!
-//! Ids, reasons and headers in what it answers are users' text. Whoever shows them must escape them, and spell out what
-//! [can't be seen](is_unseen).
+//! The IDs, reasons and headers that it returns are untrusted text. Escape them before display, and make [invisible
+//! characters](is_unseen) visible.
 
-// `overview`, `workers`, `keys` and `letters` look. A `selection` of letters goes to `redrive` or `archive`. `collect` brings
-// letters from a broker, and `audit` says who did what. What has to be remembered for all that is in `tables` and `markers`.
+// `overview`, `workers`, `keys` and `dead_letters` read the store. A `selection` of dead letters is passed to
+// `redrive` or
+// `archive`. `collect` imports dead letters from a broker, and `audit` records who did what. Their own state is in
+// the store's
+// system tables and in `markers`.
 mod archive;
 mod audit;
 mod collect;
@@ -55,26 +59,26 @@ pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use text::is_unseen;
 pub use workers::Report;
 
-/// So many calls for single keys and letters are under way at once.
+/// The number of concurrent calls for single keys or dead letters.
 const CONCURRENCY: usize = 32;
 
-/// Why an operator's call did nothing, or not all.
+/// The error of an operator's action. The action may have been applied in part.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OperatorError {
-    /// The store failed. The same call can be made again.
+    /// The store failed. It is safe to repeat the call.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// It can't be done as it was asked for.
+    /// The request is invalid.
     #[error(transparent)]
     Invalid(#[from] InvalidSetting),
 }
 
 type Result<T, E = OperatorError> = std::result::Result<T, E>;
 
-/// An operator's handle of a store. Cloning gives another.
+/// The administration interface of a store. It is cheap to clone.
 ///
-/// Each call fails when the store does, or takes more than 30 seconds for one of its steps.
+/// A call fails if the store fails, or if one of its steps takes more than 30 seconds.
 #[derive(Clone)]
 pub struct Operator {
     pub(crate) store: TimedStore,
@@ -87,7 +91,7 @@ impl fmt::Debug for Operator {
 }
 
 impl Operator {
-    /// Of `store`. An embedded store is opened once: give a clone of it.
+    /// Creates an operator for `store`. An embedded store can be opened only once, so pass a clone of it.
     pub fn new(store: impl DedupStore) -> Self {
         Self::from_parts(Arc::new(store), Arc::new(SystemClock))
     }
@@ -96,20 +100,20 @@ impl Operator {
         Self { store: TimedStore::new(store, clock, ADMIN_TIMEOUT) }
     }
 
-    /// With another source of time.
+    /// Sets the clock, for tests.
     #[must_use]
     pub fn with_clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.store.clock = clock;
         self
     }
 
-    /// This machine's time: what the times of letters, redrives and the audit log are compared with.
+    /// Returns this machine's time, which the timestamps of dead letters, redrives and audit entries are relative to.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.store.clock.wall()
     }
 
-    /// Whether the store has a queue. Without one it keeps no letters, reports or audit log.
+    /// Returns whether the store has a queue. Without one, it has no dead letters, worker reports or audit log.
     #[must_use]
     pub fn has_queue(&self) -> bool {
         self.store.queue().is_some()
@@ -132,7 +136,7 @@ impl Operator {
     }
 }
 
-/// The answers of `calls`, in their order. Some are under way at once: a store then syncs once for them.
+/// Awaits `calls` concurrently, so that the store can share one fsync among them, and returns their results in order.
 async fn all<T, F>(calls: Vec<F>) -> Result<Vec<T>, StoreError>
 where
     F: Future<Output = Result<T, StoreError>>,

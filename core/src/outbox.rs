@@ -1,4 +1,5 @@
-//! Messages that are sent with an outcome: stored in its atomic write, and delivered by a [relay](crate::relay) afterwards.
+//! The transactional outbox. Messages that a handler sends are stored atomically with its outcome, and a
+//! [relay](crate::relay) delivers them afterwards.
 //!
 //! ```
 //! use einmal::outbox::{Message, Outbox};
@@ -30,12 +31,14 @@ pub(crate) use monitor::OutboxMonitor;
 pub(crate) use sender::MAX_DELAY;
 pub use sender::{SendError, Sender};
 
-/// How much may wait. At a bound no handler starts. What runs then is still stored, so it can be passed by that.
+/// A limit on waiting messages. At the limit, no more handlers start. Running handlers still store their messages, so
+/// the limit can be exceeded by those.
+#[doc(alias("Limit", "Capacity"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bound {
-    /// Messages, from 1.
+    /// The maximum number of messages, at least 1.
     pub messages: u64,
-    /// Their bytes, from 1.
+    /// Their maximum total size in bytes, at least 1.
     pub bytes: u64,
 }
 
@@ -52,7 +55,7 @@ impl Default for Bound {
 
 type Trace = dyn Fn() -> Vec<(String, String)> + Send + Sync;
 
-/// Declares where handlers send to, and how much may wait.
+/// Declares the destinations that handlers send to, and their limits.
 #[derive(Clone)]
 #[must_use]
 pub struct Outbox {
@@ -62,13 +65,13 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// With these destinations, each bounded at a million waiting messages and 1 GiB.
+    /// Creates an outbox with these destinations. Each is limited to a million waiting messages and 1 GiB.
     pub fn new(destinations: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let destinations = destinations.into_iter().map(|name| (name.into(), Bound::default())).collect();
         Self { destinations, total: Bound { messages: 10_000_000, bytes: 10 << 30 }, trace: None }
     }
 
-    /// With one more destination, or another bound for one that it has.
+    /// Adds a destination, or changes the limit of an existing one.
     pub fn destination(mut self, name: impl Into<String>, bound: Bound) -> Self {
         let name = name.into();
         self.destinations.retain(|(other, _)| *other != name);
@@ -76,7 +79,8 @@ impl Outbox {
         self
     }
 
-    /// The bound of all queues in the store together, with their dead letters. By default ten million messages and 10 GiB.
+    /// Sets the limit for all queues in the store together, including their dead letters. The default is ten million
+    /// messages and 10 GiB.
     pub const fn total(mut self, bound: Bound) -> Self {
         self.total = bound;
         self
@@ -95,8 +99,8 @@ impl Outbox {
         self
     }
 
-    /// Asks `headers` at each `send` for the headers of the trace, such as those that OpenTelemetry's propagator makes of the
-    /// current span. By default `traceparent` and `tracestate` of the message that is handled go on as they are.
+    /// Calls `headers` on each `send` to get the trace headers, for example from an OpenTelemetry propagator. By
+    /// default, the `traceparent` and `tracestate` of the message being handled are passed on unchanged.
     pub fn trace<I>(mut self, headers: impl Fn() -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item = (String, String)>,

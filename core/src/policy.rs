@@ -1,4 +1,4 @@
-//! Times, limits and bounds, checked when they are set.
+//! [`Policy`]: the timeouts, retry rules and limits of a handler, validated when it is built.
 
 use std::time::Duration;
 
@@ -11,27 +11,26 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// How long to leave a failed operation alone: longer each time, and a random part of it, so that what
-/// failed together does not come back together.
+/// Exponential backoff with full jitter, so that messages that failed together are not retried together.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
-    /// The longest wait after the first failure.
+    /// The maximum delay after the first failure.
     pub initial: Duration,
-    /// What each further failure multiplies it by.
+    /// The factor by which each further failure multiplies that maximum.
     pub factor: f64,
-    /// Where it stops growing.
+    /// The limit at which the delay stops growing.
     pub max: Duration,
 }
 
 impl Default for Backoff {
-    /// 1 s, doubled each time, up to 5 min.
+    /// Starts at 1 s and doubles up to 5 min.
     fn default() -> Self {
         Self { initial: SECOND, factor: 2.0, max: Duration::from_secs(300) }
     }
 }
 
 impl Backoff {
-    /// The longest wait after `failures` failures, from 1.
+    /// Returns the maximum delay after `failures` failures, counted from 1.
     #[must_use]
     pub fn ceiling(&self, failures: u32) -> Duration {
         let exponent = i32::try_from(failures.saturating_sub(1)).unwrap_or(i32::MAX);
@@ -39,7 +38,7 @@ impl Backoff {
         Duration::try_from_secs_f64(seconds).unwrap_or(self.max).min(self.max)
     }
 
-    /// A wait between nothing and the [ceiling](Backoff::ceiling): full jitter.
+    /// Returns a random delay between zero and the [ceiling](Backoff::ceiling).
     #[must_use]
     pub fn delay(&self, failures: u32) -> Duration {
         self.ceiling(failures).mul_f64(rand::rng().random::<f64>())
@@ -69,7 +68,7 @@ pub enum OnLate {
     Recover,
 }
 
-/// Times and limits of an idempotent handler.
+/// The timeouts, retry rules and limits of an idempotent handler. Create it with [`Policy::builder`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Policy {
     rules: Rules,
@@ -124,12 +123,13 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// The defaults, to be changed.
+    /// Returns a builder that starts from the defaults.
     pub fn builder() -> PolicyBuilder {
         PolicyBuilder(Self::default())
     }
 
-    /// With a longer default of the retention, for an adapter whose senders repeat for longer. One that was set stays.
+    /// For adapters whose senders retry for longer: raises the default retention, unless the user has set one.
+    #[doc(hidden)]
     #[must_use]
     pub fn or_retention(mut self, retention: Duration) -> Self {
         if !self.is_retention_set.0 {
@@ -138,200 +138,206 @@ impl Policy {
         self
     }
 
-    /// What claims are judged by.
+    /// Returns the rules that are sent to the store with each claim.
     #[must_use]
     pub const fn rules(&self) -> Rules {
         self.rules
     }
 
-    /// The longest that a handler may run.
+    /// Returns how long a handler may run.
     #[must_use]
     pub const fn max_run(&self) -> Duration {
         self.max_run
     }
 
-    /// The waits between attempts.
+    /// Returns the backoff between attempts.
     #[must_use]
     pub const fn backoff(&self) -> Backoff {
         self.backoff
     }
 
-    /// The longest that a copy waits for the one that runs.
+    /// Returns how long a duplicate waits for the message that is running.
     #[must_use]
     pub const fn max_wait(&self) -> Duration {
         self.max_wait
     }
 
-    /// The most outcomes of a lane that are on their way to the disk: the number of effects of a lane that
-    /// can repeat after a crash.
+    /// Returns how many outcomes of a lane may be in flight to the store. That many effects of a lane can repeat
+    /// after a crash.
     #[must_use]
     pub const fn pipeline(&self) -> usize {
         self.pipeline
     }
 
-    /// How many messages a [batch handler](crate::BatchHandler) gets at most, and how long the first waits for the others.
+    /// Returns the maximum size of a [batch](crate::BatchHandler), and how long its first message waits for more.
     #[must_use]
     pub const fn batch(&self) -> (usize, Duration) {
         self.batch
     }
 
-    /// How many messages share a transaction at most.
+    /// Returns how many messages may share a transaction.
     #[must_use]
     pub const fn shared_tx(&self) -> usize {
         self.shared_tx
     }
 
-    /// After how many messages that are given up in a row an ordered lane waits how long at the most.
+    /// Returns the settings of [`PolicyBuilder::fail_fast`].
     #[must_use]
     pub const fn fail_fast(&self) -> Option<(u32, Duration)> {
         self.fail_fast
     }
 
-    /// What is done after a run that was cut off, when its effect is not known.
+    /// Returns what happens after an interrupted run whose effect is unknown.
     #[must_use]
     pub const fn on_unknown(&self) -> OnUnknown {
         self.on_unknown
     }
 
-    /// What is done with a message that is older than the retention.
+    /// Returns what happens to a message that is older than the retention.
     #[must_use]
     pub const fn on_late(&self) -> OnLate {
         self.on_late
     }
 
-    /// Whether no other process uses the store.
+    /// Returns whether the user has declared that no other process uses the store.
     #[must_use]
     pub const fn only_process(&self) -> bool {
         self.only_process
     }
 
-    /// The longest result that is kept, in bytes.
+    /// Returns the maximum size of a stored result, in bytes.
     #[must_use]
     pub const fn max_result(&self) -> usize {
         self.rules.max_result
     }
 }
 
-/// Changes a [`Policy`]. Every bound is checked by [`build`](PolicyBuilder::build).
+/// Builds a [`Policy`]. All limits are checked by [`build`](PolicyBuilder::build).
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub struct PolicyBuilder(Policy);
 
 impl PolicyBuilder {
-    /// How long a claim lives without renewal; it is renewed every third of it. 1 s to 12 h, default 30 s.
+    /// Sets how long a claim lives without renewal, from 1 s to 12 h. The default is 30 s. A claim is renewed after
+    /// each third of its lease.
     ///
-    /// After a worker has died, a shared store holds its keys for this long.
+    /// After a worker dies, a shared store blocks its keys for this long.
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.0.rules.lease = lease;
         self
     }
 
-    /// How long an outcome answers repeats. From the lease to 10 years, default 24 h. Take more than your broker or
-    /// its operators can redeliver: after it a repeat is a new operation.
+    /// Sets how long an outcome is replayed to duplicates, from the lease up to 10 years. The default is 24 h.
+    ///
+    /// Choose more than the longest time after which your broker or its operators can redeliver a message. A later
+    /// duplicate is handled as a new message.
+    #[doc(alias = "ttl")]
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.0.rules.retention = retention;
         self.0.is_retention_set = IsSet(true);
         self
     }
 
-    /// The failures at which an operation is given up. 1 to 1,000, default 5.
+    /// Sets the number of failed attempts after which a message is dead-lettered, from 1 to 1,000. The default is 5.
     pub const fn max_failures(mut self, failures: u32) -> Self {
         self.0.rules.max_failures = failures;
         self
     }
 
-    /// The crashes at which an operation is given up. 1 to 1,000, default 5.
+    /// Sets the number of crashes after which a message is dead-lettered, from 1 to 1,000. The default is 5.
     pub const fn max_crashes(mut self, crashes: u32) -> Self {
         self.0.rules.max_crashes = crashes;
         self
     }
 
-    /// The longest that a handler may run before it is cancelled, which counts as a failure. 1 ms to 12 h,
-    /// default 5 min. Must stay below the broker's own deadline.
+    /// Sets how long a handler may run before it is cancelled, from 1 ms to 12 h. The default is 5 min. Exceeding the
+    /// limit counts as a failed attempt. It must be shorter than the broker's own deadline.
     pub const fn max_run(mut self, max_run: Duration) -> Self {
         self.0.max_run = max_run;
         self
     }
 
-    /// The waits between attempts, see [`Backoff`]. Up to 24 h.
+    /// Sets the [`Backoff`] between attempts. Its delays can be up to 24 h.
     pub const fn backoff(mut self, backoff: Backoff) -> Self {
         self.0.backoff = backoff;
         self
     }
 
-    /// The longest that a copy waits for the one that runs before it is given back to its broker (or, where
-    /// there is nowhere to give it to, is counted as timed out and goes on waiting). Up to 5 min, default 5 s.
+    /// Sets how long a duplicate waits for the message that is running, up to 5 min. The default is 5 s. After that,
+    /// the duplicate is requeued at its broker. If the broker can't requeue it, a timeout is counted and it keeps
+    /// waiting.
     pub const fn max_wait(mut self, max_wait: Duration) -> Self {
         self.0.max_wait = max_wait;
         self
     }
 
-    /// The most outcomes of an ordered lane that are on their way to the disk while the next handler runs.
-    /// 1 to 4,096, default 64. It is the number of effects of a lane that can repeat after a crash.
+    /// Sets how many outcomes of an ordered lane may be in flight to the store while the next handler runs, from 1 to
+    /// 4,096. The default is 64. That many effects of a lane can repeat after a crash.
     pub const fn pipeline(mut self, depth: usize) -> Self {
         self.0.pipeline = depth;
         self
     }
 
-    /// A [batch handler](crate::BatchHandler) gets up to `max` messages (1 to 10,000), or those that came within `wait` of
-    /// the first (up to 1 min). By default 100 and 10 ms.
+    /// Sets the batch size and linger time of a [batch handler](crate::BatchHandler). A batch has up to `max`
+    /// messages (1 to 10,000) that arrived within `wait` (up to 1 min) of the first. The defaults are 100 and 10 ms.
     pub const fn batch(mut self, max: usize, wait: Duration) -> Self {
         self.0.batch = (max, wait);
         self
     }
 
-    /// Up to `max` messages that are ready at the same moment share a transaction. 1 to 32; the default, 1, shares none.
+    /// Lets up to `max` messages that are ready at the same time share one transaction, from 1 to 32. The default is
+    /// 1, which disables sharing.
     ///
-    /// It is for a [`TxHandler`](crate::TxHandler) that returns within milliseconds. What it does outside the transaction
-    /// can repeat for all of them. Its locks, and what it sets for the transaction, reach the next message.
+    /// Use it for a [`TxHandler`](crate::TxHandler) that returns within milliseconds. Effects outside the transaction
+    /// can repeat for all of its messages. Locks and transaction settings carry over to the next message.
     pub const fn shared_tx(mut self, max: usize) -> Self {
         self.0.shared_tx = max;
         self
     }
 
-    /// Once `after` messages in a row (from 1) have used up their attempts in an ordered lane, its back-offs last at most
-    /// `wait`, until a handler is done again. A wait that a handler asks for stays.
+    /// Caps the backoff of an ordered lane at `wait` once `after` consecutive messages (at least 1) have exhausted
+    /// their attempts. The cap ends when a handler succeeds, and does not apply to a delay that a handler requests.
     ///
-    /// Off by default. It gets a bad batch out of the way; but an outage behind the handlers that outlasts `after`
-    /// messages then sends the backlog to the dead letters.
+    /// It is off by default. It clears a run of bad messages quickly, but a downstream outage that outlasts `after`
+    /// messages then sends the backlog to the dead-letter queue.
     pub const fn fail_fast(mut self, after: u32, wait: Duration) -> Self {
         self.0.fail_fast = Some((after, wait));
         self
     }
 
-    /// What is done after a run that was cut off, when [`recover`](crate::Settings::recover) can't tell what became of it, or
-    /// there is none. By default the handler runs again. To forbid that costs what `recover` costs.
+    /// Sets what happens after an interrupted run if [`recover`](crate::Settings::recover) is not set or can't
+    /// determine the result. By default, the handler runs again. [`OnUnknown::Park`] has the same cost as `recover`.
     pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
         self.0.on_unknown = on_unknown;
         self
     }
 
-    /// What is done with a message that was [sent](crate::Delivery::sent_at) more than the retention ago, and that no stored
-    /// outcome answers. By default the handler runs. Jobs and redrives are never late.
+    /// Sets what happens to a message that was [sent](crate::Delivery::sent_at) more than one retention period ago
+    /// and has no stored outcome. By default, the handler runs. Jobs and redrives are never late.
     pub const fn on_late(mut self, on_late: OnLate) -> Self {
         self.0.on_late = on_late;
         self
     }
 
-    /// Says that no other process uses the store, though many could. A handler whose lease ends while the store is away
-    /// is then not cancelled: nobody else can run its message. Default `false`. With a store that only one process can
-    /// open it is always so.
+    /// Declares that no other process uses this shared store. A handler is then not cancelled when its lease expires
+    /// during a store outage, because nothing else can run its message. The default is `false`. An embedded store
+    /// always behaves this way.
     pub const fn only_process(mut self, only_process: bool) -> Self {
         self.0.only_process = only_process;
         self
     }
 
-    /// The longest result that is kept for repeats, in bytes; a longer one is stored as "done, result not
-    /// kept". Default 8 KiB; must not be above what the store takes.
+    /// Sets the maximum size of a result that is stored for duplicates, in bytes. The default is 8 KiB, and the
+    /// store's own limit applies. With a larger result, only the completion is stored.
     pub const fn max_result(mut self, bytes: usize) -> Self {
         self.0.rules.max_result = bytes;
         self
     }
 
-    /// The policy.
+    /// Validates the settings and returns the policy.
     ///
     /// # Errors
-    /// Names the first setting that is out of its bounds, and the bounds.
+    /// Names the first setting that is out of range, and its range.
     pub fn build(self) -> Result<Policy, InvalidSetting> {
         let Policy { rules, max_run, backoff, max_wait, pipeline, .. } = &self.0;
         within("lease", &rules.lease, SECOND..=12 * HOUR)?;
@@ -356,7 +362,7 @@ impl PolicyBuilder {
     }
 }
 
-/// A handler may ask for a longer wait than the back-off's, but not for one that outlives every patience.
+/// A handler may request a longer delay than the backoff's maximum, up to this limit.
 const fn max_delay_of_handlers() -> Duration {
     Duration::from_secs(300)
 }

@@ -1,4 +1,4 @@
-//! What an idempotent handler is told besides its store and its work.
+//! [`Settings`], the configuration of an idempotent handler, and how the flow is built from it.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::store::DedupStore;
 use crate::store::local::User;
 use crate::store::queue::QueueName;
 
-/// What an idempotent handler is told besides its store and its work.
+/// The configuration of an [`Idempotent`](crate::Idempotent) handler, apart from its store.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Settings {
@@ -39,13 +39,13 @@ pub struct Settings {
     retry_rejected: bool,
     stores_dead_letters: bool,
     originals: Originals,
-    /// The queue of its jobs.
+    /// Set for the worker of a job queue.
     job_queue: Option<QueueName>,
     spans: Spans,
     mode: ModeSwitch,
 }
 
-/// Without a scope yet: for an adapter, which knows what it consumes.
+/// The defaults without a scope, for an adapter that derives the scope from its consumer.
 impl Default for Settings {
     fn default() -> Self {
         Self {
@@ -69,57 +69,59 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// In `scope`, with ids from the places of [`Identify::default`], the fingerprint [`FingerprintPolicy::Message`], the
-    /// default [`Policy`], nowhere to put dead letters, in the mode [`Enforce`](crate::Mode::Enforce).
+    /// Creates settings for `scope`, with [`Identify::default`], [`FingerprintPolicy::Message`], the default
+    /// [`Policy`], no dead-letter queue, and the mode [`Enforce`](crate::Mode::Enforce).
     pub fn new(scope: Scope) -> Self {
         Self::default().scope(scope)
     }
 
-    /// Who must not repeat the work.
+    /// Sets the scope within which a message ID is handled once.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = Some(scope);
         self
     }
 
-    /// Where message ids are found.
+    /// Sets where message IDs are found.
     pub fn identify(mut self, identify: Identify) -> Self {
         self.identify = identify;
         self
     }
 
-    /// What must be equal in a true repeat.
+    /// Sets which parts of a message must match for it to count as a duplicate.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.fingerprint = fingerprint;
         self
     }
 
-    /// What becomes of records without a value.
+    /// Sets what happens to records without a value.
     pub const fn tombstones(mut self, tombstones: Tombstones) -> Self {
         self.tombstones = tombstones;
         self
     }
 
-    /// Times and limits.
+    /// Sets the timeouts, retries and limits.
     pub const fn policy(mut self, policy: Policy) -> Self {
         self.policy = policy;
         self
     }
 
-    /// Where dead letters go. Without it a message that is given up stays owed and unsettled.
+    /// Sets the dead-letter queue. Without one, a message that fails permanently stays unsettled, with its dead
+    /// letter pending.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
         self.dead_letters = Some(Arc::new(dead_letters));
         self
     }
 
-    /// Keeps each dead letter in the store too, with its payload, where [operators](crate::operator) find it. Without
-    /// another [destination](Self::dead_letters), only there. The store must have a queue.
+    /// Also stores each dead letter in the store, with its payload, where [operators](crate::operator) can find it.
+    /// Without a [dead-letter queue](Self::dead_letters), it goes only to the store. The store must have a queue.
     pub const fn keep_letters(mut self) -> Self {
         self.stores_dead_letters = true;
         self
     }
 
-    /// For an adapter whose deliveries have an [original](Delivery::original): `keep` makes a
-    /// [`KeptOriginal`](crate::KeptOriginal) of it for a letter in the store, and `restore` undoes that at a redrive.
+    /// For adapters whose deliveries have an [original](Delivery::original): `keep` converts it into a
+    /// [`KeptOriginal`](crate::KeptOriginal) for a stored dead letter, and `restore` converts it back for a redrive.
+    #[doc(hidden)]
     pub const fn originals(
         mut self,
         keep: fn(Delivery) -> Delivery,
@@ -129,19 +131,21 @@ impl Settings {
         self
     }
 
-    /// Where the handler may [send](crate::Context::send) to. The store must have a queue.
+    /// Declares the destinations that the handler may [send](crate::Context::send) to. The store must have a queue.
     pub fn outbox(mut self, outbox: Outbox) -> Self {
         self.outbox = Some(outbox);
         self
     }
 
-    /// Says what became of a run that was cut off: by a crash, a lost lease, a shutdown, `max_run` or a panic. It is asked
-    /// before the handler would run again, and looks where the effect would be, such as at the bank under
-    /// [`downstream_key`](Context::downstream_key). If it fails, the handler does not run. That is charged as
-    /// an attempt, and after the last one the message is parked.
+    /// Sets a function that finds out whether an interrupted run had its effect. A run is interrupted by a crash, a
+    /// lost lease, a shutdown, the time limit or a panic.
     ///
-    /// It costs each message one more sync, before its handler starts. And a run that a shutdown cuts off counts as an
-    /// interruption, whose key is free only when its lease has ended.
+    /// The function is called before the handler would run again. It should check where the effect would be, for
+    /// example by looking up the [`downstream_key`](Context::downstream_key) at the payment provider. If it fails,
+    /// the handler does not run and an attempt is counted. After the last attempt, the message is parked.
+    ///
+    /// This costs one more fsync per message, before the handler starts. In addition, a run that a shutdown cancels
+    /// counts as an interruption, and its key stays claimed until the lease expires.
     pub fn recover<F, Fut>(mut self, recover: F) -> Self
     where
         F: Fn(Context) -> Fut + Send + Sync + 'static,
@@ -151,26 +155,28 @@ impl Settings {
         self
     }
 
-    /// For the worker of the jobs in `queue`. If they send more of them, it must not stop because that is full.
+    /// Configures the worker of the job queue `queue`. If jobs enqueue further jobs, the worker must not stop because
+    /// that queue is full.
     pub(crate) fn for_jobs(mut self, queue: &QueueName) -> Self {
         self.outbox = self.outbox.map(|outbox| outbox.without_bound_of(queue.as_str()));
         self.job_queue = Some(queue.clone());
         self
     }
 
-    /// What the handler rejects or parks is a failure as any other, and tried again. For messages that stay with their
-    /// sender when there are no dead letters, as webhooks do: given up, they would never reach the handler again, not even
-    /// one that was mended.
+    /// Treats rejected and parked messages as ordinary failures, which are retried.
+    ///
+    /// Use it when there is no dead-letter queue and the sender keeps retrying, as with webhooks. A message that had
+    /// failed permanently would never reach the handler again, even after the handler was fixed.
     pub const fn retry_rejected(mut self) -> Self {
         self.retry_rejected = true;
         self
     }
 
-    /// Shows each span of a message to `hook`, before anything happens in it: `einmal.attempt` (a run of the
-    /// handler), `einmal.duplicate` (a repeat, with `answered_by_attempt`), `einmal.dead_letter` (one that is
-    /// published). By default nobody is shown them.
+    /// Passes each span of a message to `hook` before the span is entered. The spans are `einmal.attempt` for a run
+    /// of the handler, `einmal.duplicate` for a duplicate (with the field `answered_by_attempt`), and
+    /// `einmal.dead_letter` for publishing a dead letter.
     ///
-    /// This is how a span continues its producer's trace. With `tracing-opentelemetry`:
+    /// Use it to continue the producer's trace. With `tracing-opentelemetry`:
     ///
     /// ```ignore
     /// .on_span(|span, delivery| {
@@ -179,21 +185,21 @@ impl Settings {
     /// })
     /// ```
     ///
-    /// `span.metadata()` tells which one it is. A span that no subscriber wants is not shown. A hook that panics
-    /// is logged, and the message goes on.
+    /// `span.metadata()` identifies the span. Disabled spans are not passed. If the hook panics, that is logged and
+    /// processing continues.
     pub fn on_span(mut self, hook: impl Fn(&tracing::Span, &Delivery) + Send + Sync + 'static) -> Self {
         self.spans = Spans::with_hook(hook);
         self
     }
 
-    /// How far the answers of the store are obeyed: a [`Mode`](crate::Mode), or a [`ModeSwitch`] that can be
-    /// set while messages are processed.
+    /// Sets whether deduplication is enforced, only observed, or off. Pass a [`Mode`](crate::Mode), or a
+    /// [`ModeSwitch`] to change it at run time.
     pub fn mode(mut self, mode: impl Into<ModeSwitch>) -> Self {
         self.mode = mode.into();
         self
     }
 
-    /// Where time comes from.
+    /// Sets the clock, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
@@ -204,18 +210,18 @@ impl Settings {
         self.fingerprint.check()?;
         let (max, store_max) = (self.policy.max_result(), store.capabilities().max_value);
         if max > store_max {
-            let problem = format!("is {max} bytes, but the store keeps at most {store_max}");
+            let problem = format!("is {max} bytes, but the store accepts at most {store_max}");
             return Err(InvalidSetting::new("max_result", problem));
         }
         if self.policy.on_late() == OnLate::Recover && self.recover.is_none() {
             return Err(InvalidSetting::new("on_late", "is `Recover`, but there is no `recover` function"));
         }
         let Some(scope) = self.scope else {
-            return Err(InvalidSetting::new("scope", "must be set: it says who must not repeat the work"));
+            return Err(InvalidSetting::new("scope", "must be set: it names the consumer within which each message ID is handled once"));
         };
         let mode = self.mode.get();
         if !mode.is_enforced() {
-            tracing::warn!(%scope, %mode, "in this mode repeats are run");
+            tracing::warn!(%scope, %mode, "duplicates are not suppressed in this mode");
         }
         if self.stores_dead_letters {
             crate::store::queue_of(&*store, "keep_letters")?;

@@ -1,5 +1,7 @@
-//! The user's code can panic in more places than its handler's body: in a `Drop`, in an error's `Display`, in
-//! a function that finds ids. Wherever it does, it is that message's failure and nobody else's.
+//! Catches panics in the user's code, so that a panic fails only its own message.
+//!
+//! Besides the handler itself, that code includes `Drop` and `Display` implementations, and functions that extract
+//! IDs.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,12 +12,12 @@ use futures_util::future::BoxFuture;
 
 use crate::message::delivery::Position;
 
-/// What `call` returns; `None` when it panics. For calls within the span of their message.
+/// Returns the result of `call`, or `None` if it panics. Use it inside the span of a message.
 pub(crate) fn caught<T>(call: impl FnOnce() -> T) -> Option<T> {
     catch(None, call)
 }
 
-/// The same, for the message at `position`.
+/// Like [`caught`], outside a span. The log line names `position`.
 pub(crate) fn caught_at<T>(position: &Position, call: impl FnOnce() -> T) -> Option<T> {
     catch(Some(position), call)
 }
@@ -32,11 +34,11 @@ fn catch<T>(position: Option<&Position>, call: impl FnOnce() -> T) -> Option<T> 
     }
 }
 
-/// Drops `value`, whatever its `Drop` does.
+/// Drops `value`, and catches a panic in its `Drop`.
 pub(crate) fn drop_caught<T>(value: T) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drop(value))) {
         tracing::error!(panic = panic_text(&*panic), "the user's code panicked while it was dropped");
-        // Its own `Drop` may be the next to panic.
+        // Dropping the panic's payload could panic again.
         std::mem::forget(panic);
     }
 }
@@ -46,7 +48,7 @@ pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
 }
 
-/// A future whose panics are caught: when it is polled, and when it is dropped.
+/// A future that catches panics, both when it is polled and when it is dropped.
 pub(crate) struct Caught<'a, T>(Option<BoxFuture<'a, T>>);
 
 impl<'a, T> Caught<'a, T> {

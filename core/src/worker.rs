@@ -1,10 +1,11 @@
-//! Runs many deliveries at once: in order where order matters, within bounds, until it is told to stop.
+//! [`Worker`], which processes many deliveries concurrently, with ordering, backpressure and graceful shutdown.
 //!
-//! An adapter brings a [`Source`]; the worker brings back each [`Ack`] when, and only when, the outcome of
-//! its delivery is durable.
+//! An adapter provides a [`Source`] of deliveries. The worker settles each [`Ack`] only after the outcome of its
+//! delivery is durable.
 
-// A delivery comes by `intake` as an `item`. A `lane` or `unordered` gives it to the flow. It is settled in the `pipeline`, or
-// has to `wait`. `operators` brings dead letters back.
+// `intake` turns each delivery into an `in_flight` item. A `lane` or `unordered` passes it to the flow. It is then
+// settled in
+// the `pipeline`, or has to `wait`. `operator_agent` executes redrives, which arrive through `queue_source`.
 mod backups;
 mod budget;
 mod builder;
@@ -61,17 +62,20 @@ pub use member::Member;
 pub use source::{Ack, Assignment, Incoming, Source};
 pub use summary::Summary;
 
-/// How much a worker does at once.
+/// The concurrency and memory limits of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Deliveries taken in and not answered. 1 to 1,000,000, default 1,024.
+    /// The maximum number of deliveries in flight, from 1 to 1,000,000. The default is 1,024.
     pub deliveries: usize,
-    /// Bytes of these; passed by at most one delivery. From 1, default 64 MiB.
+    /// The maximum size of the deliveries in flight, which one delivery may exceed. It is at least 1, and 64 MiB by
+    /// default.
     pub bytes: usize,
-    /// Handlers that run at once; a batch counts as one. 1 to 100,000, default 64.
+    /// The maximum number of concurrent handlers, from 1 to 100,000. The default is 64. A batch counts as one
+    /// handler.
+    #[doc(alias = "concurrency")]
     pub handlers: usize,
-    /// Deliveries, or heads of lanes, that wait for a copy or their back-off. At this bound nothing more is
-    /// taken in. From 1, default 768.
+    /// The maximum number of deliveries or lanes that wait for a running duplicate or for a backoff. At this limit,
+    /// the worker applies backpressure. It is at least 1, and 768 by default.
     pub waiting: usize,
 }
 
@@ -81,16 +85,17 @@ impl Default for Limits {
     }
 }
 
-/// How a worker works.
+/// The configuration of a [`Worker`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkerConfig {
-    /// What is processed in order.
+    /// Which deliveries are processed in order.
     pub lanes: Lanes,
-    /// How much at once.
+    /// The concurrency and memory limits.
     pub limits: Limits,
-    /// How long handlers that run may go on after the worker was told to stop. Up to 1 h, default 20 s.
+    /// How long running handlers may continue after a shutdown request, up to 1 h. The default is 20 s.
     pub drain: Duration,
-    /// How long a delivery may be in flight before the worker says that it is not ready. From 1 s, default 15 min.
+    /// How long a delivery may be in flight before the worker fails readiness. It is at least 1 s, and 15 min by
+    /// default.
     pub stalled_after: Duration,
 }
 
@@ -105,19 +110,19 @@ impl Default for WorkerConfig {
     }
 }
 
-/// Why a worker stopped by itself.
+/// Why a worker stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkerError {
-    /// Nothing more can be processed until the process is started again.
+    /// No more messages can be processed until the process is restarted.
     #[error("the worker stopped: {0}")]
     Fatal(#[source] Unsettled),
-    /// A task of the worker panicked: a fault of Einmal's, or of a `Drop` that it does not guard.
+    /// A task of the worker panicked. This is a bug in Einmal, or a panic in a `Drop` that Einmal does not guard.
     #[error("a task of the worker panicked: {0}")]
     Panicked(#[source] JoinError),
 }
 
-/// Processes deliveries of a [`Source`] with an [`Idempotent`] handler.
+/// Processes the deliveries of a [`Source`] with an [`Idempotent`] handler.
 pub struct Worker {
     shared: Arc<Shared>,
     config: WorkerConfig,
@@ -138,22 +143,22 @@ struct Shared {
     handler: Arc<dyn Run>,
     budget: Arc<Budget>,
     slots: Arc<Semaphore>,
-    /// How many slots there are.
+    /// The total number of slots.
     /// The handler's batch size and linger time; `None` if it takes one message at a time.
     batch: Option<(usize, Duration)>,
     handlers: usize,
     counters: Counters,
     health: HealthCell,
     stalled_after: Duration,
-    /// Nothing more is started.
+    /// Raised when no more handlers may start.
     closing: Signal,
-    /// What runs is cancelled.
+    /// Raised when running handlers must be cancelled.
     cancelled: Signal,
     fatal: Mutex<Option<Unsettled>>,
 }
 
 impl Shared {
-    /// How many messages run as one in `mode`, and how long they are waited for; `None` when each runs by itself.
+    /// Returns the batch size and linger time in `mode`. Batches are formed only under `Enforce`.
     fn batch(&self, mode: Mode) -> Option<(usize, Duration)> {
         self.batch.filter(|_| mode.is_enforced())
     }
@@ -168,10 +173,10 @@ impl Shared {
 }
 
 impl Worker {
-    /// A worker that has not begun.
+    /// Creates a worker. Call [`run`](Self::run) to start it.
     ///
     /// # Errors
-    /// Names the first setting that is out of its bounds, and the bounds.
+    /// Names the first setting that is out of range, and its range.
     pub fn new<S: DedupStore, H: Run>(
         idempotent: &Idempotent<S, H>,
         config: WorkerConfig,
@@ -211,32 +216,32 @@ impl Worker {
         &self.shared.flow.client.store
     }
 
-    /// Its source has found that the store has failed for good.
+    /// Stops the worker because its source has found that the store failed permanently.
     pub(crate) fn fail(&self, error: StoreError) {
         self.shared.fail(Unsettled::Store(error));
     }
 
-    /// How the worker is, for whoever supervises it; adapters note their own troubles there.
+    /// Returns the worker's health, for probes. Adapters report their own issues there too.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         &self.shared.health
     }
 
-    /// What it has answered so far.
+    /// Returns the counts of deliveries by result so far.
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.shared.counters.summary(self.shared.flow.observer.observed())
     }
 
-    /// Processes what `source` delivers until it ends or `shutdown` is cancelled.
+    /// Processes the deliveries of `source` until it ends or `shutdown` is cancelled. Call this only once.
     ///
-    /// When the source ends, everything taken in is processed. On `shutdown` nothing more is started; what
-    /// runs may end and be settled within the drain budget, and is then cancelled and given back. A worker
-    /// runs once.
+    /// When the source ends, all received deliveries are processed. On `shutdown`, no more handlers start. Running
+    /// handlers may finish and be settled within the drain period; after that they are cancelled and their claims are
+    /// released.
     ///
     /// # Errors
-    /// When the store has failed for good, or a message has no id and the policy is to stop. What was taken
-    /// in stays unsettled.
+    /// When the store has failed permanently, or a message has no ID and the policy is to stop. Deliveries in flight
+    /// stay unsettled.
     ///
     /// # Cancel safety
     /// Dropping the future stops all running handlers without releasing their claims, so cancel `shutdown` instead.
@@ -260,7 +265,7 @@ pub(crate) async fn run_queue(
     self.run_boxed(&mut source, None, shutdown).await
 }
 
-    /// An `async fn` is compiled where it is awaited.
+    /// Boxes the future so that it is compiled once in this crate, instead of in every crate that awaits it.
     fn run_boxed<'a>(
         &'a self,
         source: &'a mut dyn AnySource,
@@ -302,8 +307,8 @@ pub(crate) async fn run_queue(
         self.end(panicked)
     }
 
-    /// Waits for what runs; after `shutdown` no longer than the budget, and then a little for claims to be
-    /// given back.
+    /// Waits for running handlers. After `shutdown`, it waits for at most the drain period, plus a short time to
+    /// release claims.
     async fn drain(&self, tasks: &Tasks, shutdown: &CancellationToken) -> Option<JoinError> {
         let shared = &self.shared;
         let budget = async {
@@ -330,7 +335,7 @@ pub(crate) async fn run_queue(
             panicked = finished => return panicked,
             () = budget => self.summary().in_flight,
         };
-        tracing::warn!(running = over, "the time to drain is over; what still runs is cancelled");
+        tracing::warn!(running = over, "the drain period has ended; cancelling the handlers that are still running");
         shared.cancelled.raise();
         timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.join()).await.flatten()
     }
@@ -347,5 +352,5 @@ pub(crate) async fn run_queue(
     }
 }
 
-/// How long cancelled handlers may take to give their claims back.
+/// How long cancelled handlers may take to release their claims.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);

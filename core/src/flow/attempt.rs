@@ -1,4 +1,4 @@
-//! Step 2, with a claim: one run of the handler, whatever the handler does.
+//! Step 2b: runs the handler once under a claim, and turns its errors, panics and timeouts into an [`AttemptError`].
 
 use std::time::Duration;
 
@@ -18,18 +18,18 @@ use crate::cancellation::Stop;
 use crate::store::only;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
-/// Why an attempt leaves no completion.
+/// Why an attempt produced no completion.
 #[derive(Debug)]
 pub(crate) enum AttemptError {
-    /// `requested_delay` is the wait that the handler asked for itself, `error` what it failed of.
+    /// The handler failed. `requested_delay` is the retry delay that it asked for, and `error` describes the failure.
     Failed { failing: Failing, requested_delay: Option<Duration>, error: Option<String> },
-    /// The handler does not want the message.
+    /// The handler ignored the message.
     Ignored,
-    /// It is to wait for so long, uncharged.
+    /// The message must wait for this long. No attempt is counted.
     Postponed(Duration),
-    /// The operation was given up before, and its dead letter is owed.
+    /// The operation failed permanently before this claim, and its dead letter is still pending.
     DeadLetterPending(FailReason),
-    /// It was stopped from outside, or could not be started. Charged to nobody.
+    /// The run was cancelled or could not start. No attempt is counted.
     Stopped(Unsettled),
 }
 
@@ -74,7 +74,7 @@ pub(super) async fn attempt(
     attempt
 }
 
-/// Waits for a permit, and only then tells the store that the handler starts.
+/// Waits for a permit, and only then tells the store that the handler is starting.
 async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
     let permit = if lease.runs_in_isolation() { RunPermit::exclusive().await } else { RunPermit::shared().await };
     if lease.must_announce() {
@@ -124,21 +124,22 @@ pub(super) async fn run(
             retry(flow, claim, None, Some(error))
         }
         None => {
-            tracing::error!(?max_run, "the handler ran too long and was cancelled");
-            retry(flow, claim, None, Some(format!("the handler ran for longer than max_run, {max_run:?}")))
+            tracing::error!(?max_run, "the handler exceeded its time limit and was cancelled");
+            retry(flow, claim, None, Some(format!("the handler exceeded its time limit of {max_run:?}")))
         }
     };
     lease.set_effect_possible(!has_returned);
     Err(unless_stopped(attempt_error, lease, stop))
 }
 
-/// A handler that fails because it was told to stop is not to blame.
+/// Does not count a failure as an attempt if the handler had been told to stop.
 pub(super) fn unless_stopped(attempt_error: AttemptError, lease: &Lease, stop: Stop<'_>) -> AttemptError {
     let is_retry = matches!(attempt_error, AttemptError::Failed { failing: Failing::Retry { .. }, .. });
     is_stopped(lease, stop).filter(|_| is_retry).unwrap_or(attempt_error)
 }
 
-/// A run that has not ended well. Dropped, it tells whoever works for its handler.
+/// When dropped, discards the run's outbox messages and cancels the tasks that work for its handler. A successful run
+/// forgets the guard.
 pub(super) struct AbortGuard<'a>(pub(super) &'a [Context]);
 
 impl Drop for AbortGuard<'_> {
@@ -147,7 +148,7 @@ impl Drop for AbortGuard<'_> {
     }
 }
 
-/// Ends with the reason when a handler must not go on.
+/// Completes with the reason when the handler must stop.
 pub(super) async fn stopped(lease: &Lease, stop: Stop<'_>) -> AttemptError {
     AttemptError::Stopped(tokio::select! {
         biased;
@@ -156,7 +157,7 @@ pub(super) async fn stopped(lease: &Lease, stop: Stop<'_>) -> AttemptError {
     })
 }
 
-/// The same, if it is so now.
+/// Returns the reason if the handler must stop now.
 pub(super) fn is_stopped(lease: &Lease, stop: Stop<'_>) -> Option<AttemptError> {
     if lease.held.lost.is_raised() {
         return Some(AttemptError::Stopped(Unsettled::LeaseLost));

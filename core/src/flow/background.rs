@@ -12,7 +12,7 @@ use crate::claim::Verb;
 use crate::store::local::writes::InBacklog;
 use crate::store::queue::Attached;
 
-/// What a finished handler has left to be stored.
+/// The write that a finished handler still needs.
 pub(crate) enum Finished {
     Completion(Completion),
     /// The handler has rejected or parked the message, or the dead letter has been published.

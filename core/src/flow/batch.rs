@@ -1,8 +1,11 @@
-//! Step 2 for many claims at once: one run of a batch handler, or one shared transaction.
+//! Step 2b for several claims: one call of a batch handler, or one shared transaction.
 //!
-//! It goes ahead of the path of each message, and leaves with each claim what came of it. The path then stores that, as if
-//! the handler had just returned. A message without company takes the path as it is. So does the last of the halves of a
-//! batch that fails as a whole, and only there is such a failure charged.
+//! The batch runs first and leaves each message's result in its lease. Every message then takes the ordinary path,
+//! which stores that result as if the handler had just returned. A message that can't join a batch takes the ordinary
+//! path from the start.
+//!
+//! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
+//! failure counts.
 
 use std::sync::Arc;
 
@@ -23,19 +26,21 @@ use crate::message::delivery::Delivery;
 use crate::cancellation::Stop;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
-/// The part of a claim in batches.
+/// How a claim takes part in batches.
 #[derive(Debug, Default)]
 pub(super) enum BatchRole {
     #[default]
+    /// It can join a batch.
     Open,
-    /// A batch ends with it.
+    /// It can join a batch as the last member. This marks the halves of a failed batch.
     Last,
-    /// It joins none.
+    /// It must run by itself.
     Single,
+    /// It has run in a batch, with this result.
     Ran(Box<Result<(Reply, Context), AttemptError>>),
 }
 
-/// A message that was claimed with others.
+/// A message that was claimed together with others.
 pub(crate) struct BatchMember<'a> {
     pub(crate) claimed: &'a mut Claimed,
     pub(crate) delivery: &'a Delivery,
@@ -50,12 +55,12 @@ impl BatchMember<'_> {
     }
 }
 
-/// Whether [`run`] has anything to do where this comes first.
+/// Returns whether `claimed` can still join a batch.
 pub(crate) const fn is_open(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::Open | BatchRole::Last, .. }))
 }
 
-/// Takes out the work that a batch has done for `claimed`, if that has yet to be stored.
+/// Takes the completion that a batch produced for `claimed`, if it has yet to be stored.
 pub(crate) fn take_done(claimed: &mut Claimed) -> Option<Completion> {
     let Ok(Lease { batch_role: BatchRole::Ran(ran), .. }) = claimed else { return None };
     let (reply, context) = ran.as_ref().as_ref().ok()?.clone();
@@ -64,9 +69,10 @@ pub(crate) fn take_done(claimed: &mut Claimed) -> Option<Completion> {
     Some(Completion::new(lease, reply.into(), Some(context)))
 }
 
-/// Runs the first of `members` with as many of the others as may be, until it is no longer [open](is_open).
+/// Runs the first of `members` together with as many others as possible, until it is no longer [open](is_open).
 pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<BatchMember<'_>>, order: Order) {
-    // Who waits for its turn must hold no permit: one that runs alone would wait for it, and all others behind that one.
+    // A waiting message must not hold a permit. An isolated run would wait for that permit, and block all other
+    // handlers.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
     if flow.policy.on_late() != OnLate::Run {
@@ -96,8 +102,9 @@ pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<Ba
         if let Err(cause) = batch_result {
             let (scope, messages) = (&flow.identifier.scope, batch.len());
             let position = batch.first().map(|first| tracing::field::display(first.delivery.position()));
-            tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and runs again in halves");
-            // Each further half could take as long, and all of them longer than the broker waits.
+            tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and is retried in halves");
+            // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
+            // deadline.
             let hangs = is_half && flow.clock.monotonic() >= began + flow.policy.max_run();
             for (index, member) in (1..).zip(batch) {
                 member.set(if hangs || index == messages / 2 || index == messages {
@@ -110,7 +117,7 @@ pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<Ba
     }
 }
 
-/// What is late goes alone, and meets the policy on its path.
+/// Marks late messages to run by themselves, so that the ordinary path applies `on_late` to them.
 fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
     for member in members.iter_mut().filter(|member| is_open(member.claimed)) {
         if member.claimed.as_ref().is_ok_and(|lease| late_messages::policy_for(flow, lease, member.delivery).is_some()) {
@@ -119,7 +126,8 @@ fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
     }
 }
 
-/// What [`recover`] does before one run. Whoever does not pass that goes alone, and meets it there.
+/// Does the checks of [`recover`] for the whole batch. A message that fails them runs by itself, and is checked again
+/// there.
 async fn prepare(flow: &Flow, members: &mut [BatchMember<'_>]) {
     let mut open: Vec<_> = members.iter_mut().filter(|member| is_open(member.claimed)).collect();
     open.retain(|member| member.claimed.as_ref().is_ok_and(Lease::runs_concurrently));
@@ -133,7 +141,8 @@ async fn prepare(flow: &Flow, members: &mut [BatchMember<'_>]) {
     }
 }
 
-/// The batch that begins with the first of `members`. What has failed before joins none: it could break each anew.
+/// Returns the batch that starts with the first of `members`. A message that has failed before is left out, because
+/// it could fail every batch that it joins.
 fn form_batch<'m, 'a>(flow: &Flow, members: &'m mut [BatchMember<'a>], order: Order) -> Vec<&'m mut BatchMember<'a>> {
     let mut batch = Vec::new();
     for member in members {
@@ -167,9 +176,9 @@ struct Ran {
 
 enum Ended {
     Ran(Ran),
-    /// As a whole, for this cause.
+    /// The batch failed as a whole, with this cause.
     Failed(String),
-    /// Without a cause, one of them was stopped.
+    /// The run panicked or timed out. Without a cause, one of its messages was cancelled.
     Interrupted(Option<String>),
 }
 
@@ -224,7 +233,7 @@ async fn run_handler(
             drop_caught(panic);
             Ended::Interrupted(Some(cause))
         }
-        None => Ended::Interrupted(Some(format!("the handler ran for longer than max_run, {max_run:?}"))),
+        None => Ended::Interrupted(Some(format!("the handler exceeded its time limit of {max_run:?}"))),
     }
 }
 
@@ -234,7 +243,7 @@ fn cause(failure: Failure) -> String {
     cause.unwrap_or_else(|| format!("{:?}", failure.kind))
 }
 
-/// Leaves each answer with its claim, and commits the transaction if there is one.
+/// Leaves each result in its lease, and commits the transaction if there is one.
 async fn record_results(flow: &Arc<Flow>, batch: &mut [&mut BatchMember<'_>], ran: Ran) -> Result<(), String> {
     let Ran { effects: Effects { results, tx, is_rolled_back }, contexts, spans } = ran;
     for (((member, result), context), span) in batch.iter_mut().zip(results).zip(contexts).zip(spans) {
@@ -244,7 +253,7 @@ async fn record_results(flow: &Arc<Flow>, batch: &mut [&mut BatchMember<'_>], ra
         }
         lease.batch_role = match result {
             Ok(_) if is_rolled_back => continue,
-            // It may have failed of another's statement, after which a server refuses all.
+            // It may have failed only because another message's statement aborted the transaction.
             Err(failure) if is_rolled_back => {
                 drop_caught(failure);
                 BatchRole::Single
@@ -297,7 +306,7 @@ async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], mut tx: Box<dyn
     if let Some(refusal) = error.as_ref().filter(|_| is_refused) {
         return Err(refusal.to_string());
     }
-    // Those that failed too: they may have failed of what the others wrote.
+    // This includes the messages that failed, because they may have failed on what the others wrote.
     let unknown = || AttemptError::Stopped(Unsettled::OutcomeUnknown(error.clone()));
     batch.iter_mut().for_each(|member| member.set(BatchRole::Ran(Box::new(Err(unknown())))));
     Ok(())

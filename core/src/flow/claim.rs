@@ -1,4 +1,4 @@
-//! Step 1: keys are claimed, many in one call.
+//! Step 1: claims the keys of a batch in one call to the store.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,31 +16,31 @@ use crate::names;
 use crate::outcome::{Failed, Outcome};
 use crate::store::queue::UNTIL_OUTCOME;
 
-/// What a claim came to.
+/// The result of claiming one key.
 pub(crate) type Claimed = Result<Lease, Unclaimed>;
 
-/// Why a handler does not run.
+/// Why no claim was granted.
 pub(crate) enum Unclaimed {
     Completed(Outcome),
     Failed(Failed),
     Conflict,
-    /// It repeats an earlier message of its ordered batch. If that completes, its outcome is put here.
+    /// The message duplicates an earlier one in its ordered batch. If that one completes, its outcome is put here.
     Duplicate(Arc<OnceLock<Outcome>>),
-    /// It has run in a [batch](super::batch), whose transaction is committed.
+    /// The message has already run in a [batch](super::batch) whose transaction is committed.
     Committed(Settled),
     Wait(Later, Duration),
-    /// Not looked at: it is behind another of its order, or its key is taken in this process.
+    /// The claim was not tried: an earlier message in the order is blocked, or the key is held in this process.
     Behind,
-    /// It has no key, or the mode asks nothing.
+    /// The message has no key, or the mode does not call the store.
     NotAsked,
     Error(StoreError),
 }
 
-/// What is claimed.
+/// The work that a claim is for.
 #[derive(Clone, Copy)]
 pub(crate) enum Subject<'a> {
     Message(&'a Message),
-    /// Work without a message.
+    /// A call of `Idempotent::run`, which has no message.
     Work(&'a Identity),
 }
 
@@ -69,9 +69,11 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// One answer for each subject; in a strict order only up to the first without a key.
+/// Claims `subjects` and returns one result for each. In strict order, it stops after the first subject without a
+/// key.
 ///
-/// With a `permit` so many of their handlers start at once. Their claims say so, which spares a call.
+/// `permit` comes with the number of handlers that start immediately. Their claims announce the start, which saves a
+/// call.
 pub(crate) async fn many(
     flow: &Flow,
     mode: Mode,
@@ -79,7 +81,8 @@ pub(crate) async fn many(
     order: Order,
     permit: Option<(RunPermit, usize)>,
 ) -> Vec<Claimed> {
-    // What a redrive has given back runs only under `Enforce`. It waits, if the mode was switched on its way.
+    // A redriven message runs only under `Enforce`. It waits if the mode was switched after it was taken from the
+    // queue.
     let waits = |subject: &Subject<'_>| !mode.is_enforced() && subject.queued().is_some();
     let others: Option<Vec<_>> = subjects
         .iter()
@@ -114,7 +117,7 @@ async fn request_claims(
     let mut requests = Vec::with_capacity(subjects.len());
     for (index, subject) in subjects.iter().enumerate() {
         let Some(Identity { key, fingerprint, .. }) = subject.identity().cloned() else { continue };
-        // What is only observed has never started: no crash there is charged to anybody.
+        // An observed run is never marked as started, so a crash in that mode is not counted against any message.
         let started = mode.is_enforced() && permit_of(index).is_some();
         let rules =
             if subject.queued().is_some() { Rules { retention: UNTIL_OUTCOME, ..rules } } else { rules };
@@ -171,7 +174,7 @@ async fn is_single_duplicate(flow: &Flow, subjects: &[Subject<'_>]) -> bool {
     record.is_some_and(|record| matches!(record.phase, Phase::Completed(_) | Phase::Failed(_)))
 }
 
-/// What is in progress by a claim of the same batch need not ask the store again.
+/// Links each duplicate to the claim in the same batch that blocks it, so that it need not call the store again.
 fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
     for (index, subject) in subjects.iter().enumerate() {
         if let Some((earlier, [duplicate @ Err(Unclaimed::Wait(Later::InProgress, _)), ..])) =
@@ -184,7 +187,7 @@ fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
     }
 }
 
-/// A batch of one.
+/// Claims a single subject.
 pub(crate) async fn one(flow: &Flow, mode: Mode, subject: Subject<'_>, permit: Option<RunPermit>) -> Claimed {
     many(flow, mode, &[subject], Order::Any, permit.map(|permit| (permit, 1)))
         .await

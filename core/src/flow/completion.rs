@@ -1,6 +1,7 @@
-//! Step 3, when the work is done: what is stored with its outcome, and what follows once that is durable.
+//! Step 3 for a successful run: collects what is stored with the outcome, and finishes up once that is durable.
 //!
-//! Every way in makes a [`Completion`]. The writer stores it, or it is committed with the handler's transaction.
+//! Every entry point produces a [`Completion`]. It is either stored by the writer or committed with the handler's
+//! transaction.
 
 use std::sync::Arc;
 
@@ -33,12 +34,12 @@ impl From<bool> for CommitResult {
     }
 }
 
-/// Work that is done, and not durable yet.
+/// Finished work whose outcome is not durable yet.
 pub(crate) struct Completion {
     pub(crate) lease: Lease,
     pub(crate) result: Option<Bytes>,
     tx: Option<Box<dyn Commit>>,
-    /// At least one entry.
+    /// The outbox messages of the run; never an empty list.
     sent: Option<Arc<[Entry]>>,
     context: Option<Context>,
 }
@@ -49,7 +50,7 @@ impl Completion {
         let (result, max) = (effect.reply.0, lease.claim().rules.max_result);
         if let Some(len) = result.as_ref().map(Bytes::len).filter(|len| *len > max && lease.is_claimed()) {
             let (key, position, attempt) = lease.log_fields();
-            tracing::error!(%key, position, attempt, len, max, "the result is too long and is not kept for repeats");
+            tracing::error!(%key, position, attempt, len, max, "the result is too large, so duplicates will not receive it");
         }
         let sent =
             context.as_ref().and_then(Context::close).or(effect.sender).and_then(|sender| sender.sent());
@@ -60,7 +61,8 @@ impl Completion {
         self.tx.is_some()
     }
 
-    /// Where the mode does not wait for an outcome, what was sent without a transaction is stored by itself.
+    /// Stores the outbox messages by themselves outside `Enforce`, where nothing waits for the outcome. Messages in a
+    /// transaction are left to it.
     pub(crate) async fn send_without_outcome(&mut self, flow: &Flow) -> Result<(), Unsettled> {
         let Some(sent) = self.sent.take_if(|_| self.tx.is_none() && !self.lease.is_enforced()) else {
             return Ok(());
@@ -76,27 +78,29 @@ impl Completion {
         self.sent.is_some()
     }
 
-    /// The bytes of its result, and of what it has sent.
+    /// Returns the size of the result and the outbox messages, in bytes.
     pub(crate) fn size(&self) -> usize {
         self.result.as_ref().map_or(0, Bytes::len) + self.attached().map_or(0, |attached| attached.bytes())
     }
 
-    /// What is written with its outcome.
+    /// Returns the queue changes that are written with the outcome.
     pub(crate) fn attached(&self) -> Option<Attached> {
         self.lease.attached(&Verb::Complete { result: None }.into(), self.sent.as_ref())
     }
 
-    /// Whether one without a transaction has to be written. Not so where the mode leaves the store out.
+    /// Returns whether a completion without a transaction has to be written. It does not if the mode bypasses the
+    /// store.
     pub(crate) fn needs_write(&self, flow: &Flow) -> bool {
         modes::needs_write(flow, &self.lease)
     }
 
-    /// What the writer sends.
+    /// Returns the transition that the writer sends.
     pub(crate) fn verb(&self) -> Verb {
         Verb::Complete { result: self.result.clone() }
     }
 
-    /// Stores it as a batch of one. If the caller stops waiting or is dropped first, it is stored in the background.
+    /// Stores this completion by itself. If the caller stops waiting or is dropped first, it is stored in the
+    /// background.
     pub(crate) async fn write(self, flow: &Arc<Flow>, until: WaitLimit<'_>) -> Result<Settled, Unsettled> {
         let this =
             scopeguard::guard(self, |this| background::store(flow, Order::Any, [Finished::Completion(this)]));
@@ -114,9 +118,10 @@ impl Completion {
         }
     }
 
-    /// Commits the handler's transaction, with the outcome if there is a claim. `false` when the handler must run again.
+    /// Commits the handler's transaction, together with the outcome if there is a claim.
     ///
-    /// The same commit can say that the `next` handler of its lane starts, which spares that a commit of its own.
+    /// The same commit can announce the start of the `next` handler in the lane, which saves that handler a commit of
+    /// its own.
     pub(crate) async fn commit(&mut self, flow: &Flow, next: Option<&mut Lease>) -> Result<CommitResult, Unsettled> {
         let Some(mut tx) = self.tx.take() else {
             return self.send_without_outcome(flow).await.map(|()| CommitResult::Committed);
@@ -124,7 +129,7 @@ impl Completion {
         attach(flow, &mut *tx, self.attached().into_iter().collect()).await?;
         let (lease, client) = (&self.lease, &flow.client);
         let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
-        // Longer than other calls may take: it can hold much.
+        // A transaction can be large, so its commit may take longer than other calls.
         let limit = client.lease;
         if !lease.is_enforced() && lease.remaining().is_none() {
             return client.call(tx.commit_alone(), limit).await.map(CommitResult::from).map_err(unknown);
@@ -150,7 +155,7 @@ impl Completion {
                 if lease.is_enforced() {
                     return Err(refused);
                 }
-                // The claim is another's by now. Nothing was written: once more, without it.
+                // Someone else holds the claim by now, and nothing was written. Run again without a claim.
                 self.lease =
                     Lease::unclaimed(flow, claim.key.clone(), lease.held.position.clone(), lease.mode);
                 Ok(CommitResult::Conflict)
@@ -160,7 +165,7 @@ impl Completion {
         }
     }
 
-    /// It is durable: lets go of its key, and starts what was to follow.
+    /// Call this once the outcome is durable. It unlocks the key and starts the `after_completion` tasks.
     pub(crate) fn finish(self, flow: &Flow) -> Settled {
         let (mode, result) = (self.lease.mode, self.result);
         self.sent.iter().for_each(|sent| stored(flow, sent));
@@ -169,21 +174,22 @@ impl Completion {
         settled(mode, result, self.context)
     }
 
-    /// The same ahead of its write, where it is only observed.
+    /// Settles an observed run before its outcome is written. Returns `None` under `Enforce`.
     pub(crate) fn finish_early(&mut self) -> Option<Settled> {
         (!self.lease.is_enforced())
             .then(|| settled(self.lease.mode, self.result.clone(), self.context.take()))
     }
 }
 
-/// Its errors are judged as those of the commit are.
+/// Adds queue changes to `tx`. An error is treated like an error of the commit.
 pub(super) async fn attach(
     flow: &Flow,
     tx: &mut dyn Commit,
     mut all: Vec<Attached>,
 ) -> Result<(), Unsettled> {
     if all.len() > 1 {
-        // Each can be a statement. Only the entries of jobs have to leave one by one.
+        // Each call can cost a statement, so the outbox messages are merged. Only queue entries must be removed one
+        // by one.
         let sent = all.iter_mut().flat_map(|attached| std::mem::take(&mut attached.entries).to_vec());
         let sent = Attached::from(sent.collect::<Vec<_>>());
         all.push(sent);
@@ -195,7 +201,7 @@ pub(super) async fn attach(
     Ok(())
 }
 
-/// Commits `tx` with `requests`, of which the first completes `first`. `false` when nothing was written.
+/// Commits `tx` with `requests`, the first of which completes the lease `first`.
 pub(super) async fn commit_many(
     flow: &Flow,
     tx: Box<dyn Commit>,
@@ -218,13 +224,13 @@ fn stored(flow: &Flow, entries: &[Entry]) {
     flow.outbox.iter().for_each(|outbox| outbox.stored(entries));
 }
 
-/// Counts a transaction that is not committed.
+/// Counts a transaction conflict.
 fn conflict(flow: &Flow) -> CommitResult {
     metrics::counter!(names::TX_CONFLICTS, "scope" => flow.client.scope_label.clone()).increment(1);
     CommitResult::Conflict
 }
 
-/// After an `error` only the record can tell.
+/// Reads the record to find out whether a commit that reported `error` was applied anyway.
 async fn check_committed(flow: &Flow, claim: &Claim, error: StoreError) -> Result<CommitResult, Unsettled> {
     match flow.client.get(&claim.key).await.map(|record| record?.ended) {
         Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => Ok(CommitResult::Committed),

@@ -1,4 +1,5 @@
-//! What became of a delivery, and with that whether its broker may be told that it is done.
+//! [`Disposition`], the result of processing a delivery. It tells the caller whether to settle the delivery with its
+//! broker.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,56 +12,55 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::identify::{NoId, NotNow};
 use crate::outcome::{Failed, Outcome};
 
-/// What became of one delivery.
+/// The result of processing one delivery.
 #[derive(Debug)]
 #[must_use]
 pub enum Disposition {
-    /// Settle it: what is said here is durable. Not so in [`Observe` and `Off`](crate::Mode): there it is what
-    /// the handler said.
+    /// Settle the delivery, because its outcome is durable. In [`Observe` and `Off`](crate::Mode), this only reflects
+    /// the handler's result.
     Settle(Settled),
-    /// Don't settle it; process it again.
+    /// Don't settle the delivery. Process it again later.
     Later {
-        /// Why not now.
+        /// Why it can't be finished now.
         why: Later,
-        /// After what time asking again makes sense.
+        /// How long to wait before processing it again.
         retry_after: Duration,
     },
-    /// Don't settle it: the broker will deliver it again, or it is processed again when the cause is gone.
+    /// Don't settle the delivery. Let the broker redeliver it, or process it again once the cause is fixed.
     Unsettled(Unsettled),
 }
 
-/// The answers that settle a delivery.
+/// Why a delivery may be settled.
 #[non_exhaustive]
 pub enum Settled {
-    /// The handler ran to its end, and its outcome is stored; in [`Observe`](crate::Mode::Observe) only if its
-    /// message was the first of its key to come.
+    /// The handler succeeded and its outcome is stored. In [`Observe`](crate::Mode::Observe), the outcome is stored
+    /// only for the first message with a key.
     Ran {
-        /// What the handler returned, kept for the repeats or not.
+        /// The handler's result, even if it is too large to be stored for duplicates.
         result: Option<Bytes>,
     },
-    /// The handler ran to its end, or did not want it, and the store had no part in it: in the mode
-    /// [`Off`](crate::Mode::Off), or in `Observe` without a message id. Or it is a tombstone that is
-    /// [passed over](crate::Tombstones::PassOver).
+    /// The message was handled or ignored without the store: in [`Off`](crate::Mode::Off), or in `Observe` without a
+    /// message ID. A [skipped](crate::Tombstones::PassOver) tombstone also has this result.
     Passed {
-        /// What the handler returned.
+        /// The handler's result.
         result: Option<Bytes>,
     },
-    /// The handler did not want it. The key is free.
+    /// The handler ignored the message, and its key was released.
     Ignored,
-    /// It was done before.
+    /// The message is a duplicate of one that was completed.
     Duplicate(Outcome),
-    /// It was given up before, and lies with the dead letters.
+    /// The message is a duplicate of one that was dead-lettered.
     FailedBefore(Failed),
-    /// It lies with the dead letters now.
+    /// The message has just been dead-lettered.
     DeadLettered {
-        /// Why.
+        /// The reason for the dead letter.
         reason: DeadLetterReason,
-        /// Whether the handler ran in this very processing.
+        /// Whether the handler ran for this delivery.
         ran: bool,
     },
 }
 
-/// A result can hold what the payload held: only its length is shown.
+/// Shows only the length of a result, because a result can contain data from the payload.
 impl fmt::Debug for Settled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -76,18 +76,18 @@ impl fmt::Debug for Settled {
     }
 }
 
-/// Why a delivery can't be answered now.
+/// Why a delivery has to be processed again later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Later {
-    /// A copy of it is being handled.
+    /// A duplicate of the message is being handled.
     InProgress,
-    /// It failed before and waits for its next attempt.
+    /// The message failed earlier, and its next attempt is not due yet.
     NotYet,
-    /// It has just failed, and waits for its next attempt.
+    /// The handler has just failed, and the message waits for its next attempt.
     Failed,
-    /// It has just failed in [`Observe` or `Off`](crate::Mode), where nothing is charged and no back-off kept:
-    /// `retry_after` is what the handler asked for, or zero. Do what your loop does with a failed message, and
-    /// don't spin.
+    /// The handler has just failed in [`Observe` or `Off`](crate::Mode), where no attempt is counted and no backoff
+    /// is stored. `retry_after` is the delay that the handler requested, or zero. Treat it like any failed message in
+    /// your loop, and avoid a busy loop.
     FailedUncharged,
 }
 
@@ -98,37 +98,37 @@ pub enum Unsettled {
     /// The store failed.
     #[error("the store failed: {0}")]
     Store(#[source] StoreError),
-    /// The lease ended while the handler ran.
+    /// The lease expired while the handler was running.
     #[error("the lease was lost while the handler ran")]
     LeaseLost,
-    /// The store refused the outcome: another claim was made meanwhile, or the key was forgotten.
+    /// The store refused the outcome, because the key was claimed again or removed in the meantime.
     #[error("the outcome was refused: {0}")]
     Refused(Refusal),
-    /// The handler is done, and it is not known whether its outcome was stored. What it wrote in the outcome's
-    /// transaction shares that fate; any other effect has happened.
+    /// The handler succeeded, but it is unknown whether its outcome was stored. The same applies to its writes in the
+    /// outcome's transaction. Any other effect has happened.
     #[error("the handler is done, but it is not known whether its outcome was stored{}", cause(.0.as_ref()))]
     OutcomeUnknown(#[source] Option<StoreError>),
     /// The dead letter was not confirmed.
     #[error(transparent)]
     DeadLetter(DeadLetterError),
-    /// The worker stops, or the partition was taken away.
+    /// The worker is shutting down, or the partition was revoked.
     #[error("the processing was cancelled")]
     Cancelled,
-    /// It has no message id, and the policy is to stop.
+    /// The message has no ID, and the policy is to stop.
     #[error("{0}")]
     NoId(#[source] NoId),
-    /// Its message id is [looked up](crate::IdSource::lookup), and there is no answer now. Nothing was claimed.
-    #[error("the look-up of the message id has no answer now: {0}")]
+    /// The [ID lookup](crate::IdSource::lookup) is unavailable. Nothing was claimed.
+    #[error("the message ID lookup is unavailable: {0}")]
     NoIdNow(NotNow),
 }
 
-/// A log line and a worker's health show an error without its source.
+/// Formats the cause inline, because logs and health issues show an error without its source.
 fn cause(error: Option<&StoreError>) -> String {
     error.map(|error| format!(": {error}")).unwrap_or_default()
 }
 
 impl Unsettled {
-    /// Whether the store can still have the claim, which must then be given back.
+    /// Returns whether the store may still have the claim, which must then be released.
     pub(crate) const fn leaves_claim(&self) -> bool {
         !matches!(self, Self::Refused(Refusal::Superseded | Refusal::TakenOver))
     }
@@ -146,7 +146,7 @@ impl Unsettled {
         }
     }
 
-    /// Whether processing more messages makes no sense until the process is started again.
+    /// Returns whether the process must be restarted before it can process more messages.
     #[must_use]
     pub const fn is_fatal(&self) -> bool {
         match self {

@@ -1,4 +1,4 @@
-//! Step 3, when the work is not done: the attempt is charged, the operation is given up, or the claim is given back.
+//! Step 3 for an unsuccessful run: counts the attempt, dead-letters the message, or releases the claim.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(super) async fn store(
     delivery: &Delivery,
     attempt_error: AttemptError,
 ) -> Disposition {
-    // A dead letter is an effect too.
+    // Publishing a dead letter is an effect too.
     lease.start();
     let disposition = match lease.is_enforced() {
         false => modes::attempt_error(flow, &lease, attempt_error),
@@ -27,7 +27,7 @@ pub(super) async fn store(
             Err(unsettled) => Disposition::Unsettled(unsettled),
         },
     };
-    // A lapse would be charged to the message.
+    // An expired claim would count as an interruption of the message.
     lease.release().await;
     disposition
 }
@@ -63,7 +63,8 @@ async fn write(
     dead_letters::publish_failed_operation(flow, lease, delivery, reason, ran).await.map(Disposition::Settle)
 }
 
-/// What a handler wrote can be refused at the commit, as by a deferred constraint. Then it has failed, and left nothing.
+/// Classifies a failed commit. If the database refused the handler's writes, for example because of a deferred
+/// constraint, nothing was written and the attempt counts as a failure.
 pub(super) fn from_commit_error(flow: &Flow, lease: &Lease, unsettled: Unsettled) -> AttemptError {
     match unsettled {
         Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => {

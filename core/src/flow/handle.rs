@@ -1,4 +1,4 @@
-//! The steps in their order, for one message of a batch.
+//! Drives one message through the flow: identification, then the handler, transaction retries and failure handling.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::message::identify::NotNow;
 use crate::mode::Mode;
 use crate::cancellation::Stop;
 
-/// This many conflicts in a row are put down to ordinary contention.
+/// Up to this many consecutive conflicts are treated as ordinary contention.
 const CONTENTION_CONFLICTS: u32 = 24;
 
-/// Before the claim: finds out what `message` is. Only under `Enforce` does it have to wait for a look-up.
+/// Determines the key of `message` before its claim. Only `Enforce` waits the full timeout for an ID lookup.
 pub(crate) async fn identify(
     flow: &Flow,
     mode: Mode,
@@ -32,32 +32,33 @@ pub(crate) async fn identify(
         found = timeout(&*flow.clock, limit, message.identify(flow)) => found,
         () = stop.requested() => return Err(Unsettled::Cancelled),
     };
-    match found.unwrap_or_else(|| Err(NotNow::new(format!("no answer within {limit:?}")))) {
+    match found.unwrap_or_else(|| Err(NotNow::new(format!("no response within {limit:?}")))) {
         Err(not_now) if mode.is_enforced() => Err(Unsettled::NoIdNow(not_now)),
         _ => Ok(()),
     }
 }
 
-/// What [`handle`] leaves to its caller.
+/// The result of [`handle`].
 pub(crate) enum Handled {
-    /// Give it to a writer, and settle when that has stored it.
+    /// The handler succeeded. Pass the completion to a writer, and settle the delivery once it is stored.
     Done(Completion),
     Decided(Disposition),
 }
 
-/// Where the messages around this one have a say in it. By default there are none.
+/// Hooks through which a lane coordinates this message with its neighbours. The defaults suit a single message.
 pub(crate) trait Caller: Send {
-    /// Polled while the handler runs. Ends when that must be cancelled.
+    /// Polled while the handler runs. Completes when the handler must be cancelled.
     fn cancelled(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// The handler has ended, and a transaction or a `failure` is stored next. Whether that may be.
+    /// Called after the handler has ended, before its transaction or `failure` is stored. Returns whether the write
+    /// may proceed.
     fn before_write(&mut self, _failure: Option<&mut AttemptError>) -> impl Future<Output = bool> + Send {
         std::future::ready(true)
     }
 
-    /// The claim whose handler starts as soon as this one's outcome is stored.
+    /// Returns the claim whose handler starts as soon as this message's outcome is stored.
     fn next(&mut self) -> Option<&mut Lease> {
         None
     }
@@ -65,7 +66,7 @@ pub(crate) trait Caller: Send {
 
 impl Caller for () {}
 
-/// After the claim: answers `message`, or runs its handler.
+/// Processes `message` after its claim: runs the handler if the claim was granted, and otherwise decides without it.
 pub(crate) async fn handle(
     flow: &Arc<Flow>,
     handler: &dyn Run,
@@ -88,7 +89,7 @@ pub(crate) async fn handle(
         };
         let mut completion = match ran {
             Ok((effect, context)) => Completion::new(lease, effect, Some(context)),
-            // Given back before anything else: there may be little time left.
+            // Release the claim first, because there may be little time left.
             Err(stopped @ AttemptError::Stopped(_)) => break stopped,
             Err(mut failure) => {
                 lease.retain_rejection(flow, &failure);
@@ -114,9 +115,9 @@ pub(crate) async fn handle(
             break failure::from_commit_error(flow, &lease, unsettled);
         }
         lease.set_effect_possible(false);
-        // What the transaction had read has changed: again, under the same claim.
+        // Data that the transaction read has changed, so run again under the same claim.
         conflicts += 1;
-        // One conflict is normal, and the handler can run for long after it.
+        // A single conflict is normal, and the handler may run for a long time after it.
         if conflicts > 2 {
             in_conflict.get_or_insert_with(|| flow.client.activity.waiting(Wait::Conflicts));
         }

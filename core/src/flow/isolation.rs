@@ -1,7 +1,8 @@
-//! A key that was interrupted twice runs alone in its process, so that a death can be laid at its door.
+//! Runs a message that was interrupted twice in isolation, so that another crash can be attributed to it.
 //!
-//! Nobody counts as started before having a permit, and who runs alone keeps it until the outcome is stored. Otherwise those
-//! that wait would be charged with another's crash. Observed runs need one too.
+//! Every handler in the process needs a [`RunPermit`], also in `Observe`. A claim counts as started only once it has
+//! a permit, and an isolated run keeps its permit until its outcome is stored. Otherwise waiting messages would be
+//! blamed for another message's crash.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 static RUNNING: RwLock<()> = RwLock::const_new(());
 
-/// The right to run a handler in this process. A batch shares one: who asked for a second would wait for a writer that
-/// waits for the first.
+/// Permission to run a handler in this process. A batch shares one permit: acquiring a second could deadlock with an
+/// isolated run that is waiting for the first.
 #[derive(Clone, Debug)]
 pub(crate) enum RunPermit {
     Shared { _guard: Arc<RwLockReadGuard<'static, ()>> },
@@ -22,7 +23,7 @@ impl RunPermit {
         Self::Shared { _guard: Arc::new(RUNNING.read().await) }
     }
 
-    /// `None` where it would have to wait.
+    /// Returns `None` if an isolated run holds the lock or is waiting for it.
     pub(crate) fn try_shared() -> Option<Self> {
         Some(Self::Shared { _guard: Arc::new(RUNNING.try_read().ok()?) })
     }

@@ -1,6 +1,7 @@
-//! A message that is older than the retention can't be told from a new one: its outcome may have expired.
+//! Detects messages that are older than the retention. Such a message can't be told from a new one, because its
+//! outcome may have expired.
 //!
-//! Its age is that at its operation's first claim, so each attempt comes to the same answer.
+//! The age is measured at the operation's first claim, so all attempts reach the same decision.
 
 use super::{Flow, Lease};
 use crate::clock::Timestamp;
@@ -8,20 +9,20 @@ use crate::policy::OnLate;
 use crate::message::delivery::Delivery;
 use crate::names;
 
-/// September 2001. What is earlier is a field that was left at 0, or has too large a unit.
+/// September 2001. An earlier timestamp was left at 0 or uses too large a unit, and is ignored.
 const EARLIEST: Timestamp = Timestamp::from_micros(1_000_000_000_000_000);
-/// The same, as it reads when a producer writes milliseconds where AMQP has seconds.
+/// [`EARLIEST`] as it reads when a producer writes milliseconds into AMQP's timestamp, which is in seconds.
 const EARLIEST_IN_MILLIS: u64 = EARLIEST.as_micros() * 1000;
 
-/// What the policy does with `delivery`, if that is late.
+/// Returns the policy's action for `delivery` if it is late.
 pub(super) fn policy_for(flow: &Flow, lease: &Lease, delivery: &Delivery) -> Option<OnLate> {
     let age = lease.claim().first_at.since(sent_at(delivery)?);
-    // A job's key is kept for as long as it waits.
+    // The key of a queued message does not expire while it waits.
     let is_late = age > flow.policy.rules().retention && !lease.is_queued() && lease.is_enforced();
     is_late.then(|| flow.policy.on_late())
 }
 
-/// The [`policy_for`] at the message's turn. It is counted at its first attempt.
+/// Returns [`policy_for`] the message, and counts it as late before the first run of its first attempt.
 pub(super) fn check_before_run(flow: &Flow, lease: &Lease, delivery: &Delivery) -> Option<OnLate> {
     let policy_for = policy_for(flow, lease, delivery)?;
     if !lease.has_started() && lease.claim().attempt() == 1 {
@@ -30,7 +31,8 @@ pub(super) fn check_before_run(flow: &Flow, lease: &Lease, delivery: &Delivery) 
     Some(policy_for)
 }
 
-/// Mended here and not in the adapters: fingerprints and dead letters keep the time as it came.
+/// Corrects the unit here instead of in the adapters, so that fingerprints and dead letters keep the original
+/// timestamp.
 fn sent_at(delivery: &Delivery) -> Option<Timestamp> {
     let at = delivery.sent_at().filter(|at| *at >= EARLIEST)?.as_micros();
     Some(Timestamp::from_micros(if at >= EARLIEST_IN_MILLIS { at / 1000 } else { at }))

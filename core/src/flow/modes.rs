@@ -1,5 +1,7 @@
-//! `Observe` and `Off` take the same path as `Enforce`, and get other answers on it: every claim may run, every completion
-//! counts as stored, and no failure is charged. What the store really said is counted.
+//! Implements `Observe` and `Off` by overriding the store's responses.
+//!
+//! These modes take the same path as `Enforce`, but every message may run, every completion counts as stored, and no
+//! failure counts as an attempt. `Observe` counts what the store really responded.
 
 use std::time::Duration;
 
@@ -15,12 +17,12 @@ use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, MessageId};
 use crate::mode::Mode;
 
-/// The longest that a handler waits for an answer that it does not need.
+/// The longest that a handler waits for a response that it does not depend on.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// For so long a store that failed is not asked again.
+/// How long `Observe` bypasses a store that has failed.
 const BYPASS_FOR: Duration = Duration::from_secs(5);
 
-/// How long a claim may take; `None` when the store is not asked.
+/// Returns the timeout for a claim, or `None` if the store is not called.
 pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
     match mode {
         Mode::Enforce => Some(flow.client.call_timeout()),
@@ -31,7 +33,7 @@ pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
     }
 }
 
-/// The answer to a claim, as `mode` has it.
+/// Applies `mode` to the result of a claim.
 pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Claimed) -> Claimed {
     let no_id = subject.message().and_then(Message::no_id);
     if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.passes_over(no_id)) {
@@ -41,7 +43,7 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
     let at = position.as_ref().map(tracing::field::display);
     let seen = match (&claimed, no_id) {
         (_, Some(problem)) => {
-            tracing::debug!(position = at, %problem, "no usable id; it runs");
+            tracing::debug!(position = at, %problem, "the message has no usable ID, but runs in this mode");
             Observation::Rejected
         }
         (Ok(lease), _) if lease.claim().stage == Stage::Run => Observation::Run,
@@ -50,7 +52,7 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
         (Err(Unclaimed::Completed(_) | Unclaimed::Failed(_)), _) => Observation::Duplicate,
         (Err(Unclaimed::Conflict), _) => {
             let key = subject.key().map(tracing::field::display);
-            tracing::warn!(key, position = at, "the id came back with another content; it runs");
+            tracing::warn!(key, position = at, "the message ID was already used for a message with different content, but the message runs in this mode");
             Observation::Conflict
         }
         (Err(Unclaimed::Wait(Later::NotYet, _)), _) => Observation::NotYet,
@@ -78,7 +80,7 @@ pub(crate) fn count_missing_key(flow: &Flow) {
     }
 }
 
-/// Whether the store is told of a completion at all.
+/// Returns whether a completion is written to the store at all.
 pub(super) fn needs_write(flow: &Flow, lease: &Lease) -> bool {
     let needs_write = lease.is_claimed() && store_timeout(flow, lease.mode).is_some();
     if lease.is_claimed() && !needs_write {
@@ -87,7 +89,7 @@ pub(super) fn needs_write(flow: &Flow, lease: &Lease) -> bool {
     needs_write
 }
 
-/// The answer to a completion, as the mode of `lease` has it.
+/// Applies the mode of `lease` to the response to a completion.
 pub(super) fn written(
     flow: &Flow,
     lease: &Lease,
@@ -102,7 +104,8 @@ pub(super) fn written(
     Ok(SettleAnswer::Applied(Standing::Completed))
 }
 
-/// What becomes of a message that is not done. One that is rejected or parked is held: without a dead letter it would be lost.
+/// Decides what happens to an unsuccessful message outside `Enforce`. A rejected or parked message is retried,
+/// because it would be lost without a dead letter.
 pub(super) fn attempt_error(flow: &Flow, lease: &Lease, attempt_error: AttemptError) -> Disposition {
     let retry_after = match attempt_error {
         AttemptError::Ignored if lease.mode == Mode::Observe => return Disposition::Settle(Settled::Ignored),
@@ -120,7 +123,7 @@ pub(super) fn attempt_error(flow: &Flow, lease: &Lease, attempt_error: AttemptEr
         }
         AttemptError::Stopped(problem) => {
             let (key, position, attempt) = lease.log_fields();
-            tracing::warn!(%key, position, attempt, %problem, "what the handler wrote or sent was not committed");
+            tracing::warn!(%key, position, attempt, %problem, "the handler's writes or outbox messages were not committed");
             Duration::ZERO
         }
         AttemptError::Postponed(delay) => delay,
@@ -129,7 +132,7 @@ pub(super) fn attempt_error(flow: &Flow, lease: &Lease, attempt_error: AttemptEr
     Disposition::Later { why: Later::FailedUncharged, retry_after }
 }
 
-/// A store that has failed is left alone for a while: no message waits for it, and the log does not fill.
+/// Stops calling a failed store for a while, so that messages don't wait for it and the log does not fill up.
 fn bypass_store(flow: &Flow, error: &StoreError) {
     let now = flow.clock.monotonic();
     if (error.kind() == StoreErrorKind::Unavailable || error.is_fatal()) && !flow.observer.is_store_bypassed(now) {
@@ -138,8 +141,8 @@ fn bypass_store(flow: &Flow, error: &StoreError) {
     }
 }
 
-/// The id that stands in is made of the message's place, so that it is the same on every attempt; random where a place is no
-/// name. It begins as no id from outside can.
+/// Returns a lease for a message without an ID. The substitute ID is derived from the offset, so it is the same on
+/// every attempt, or is random if there is no offset. Its prefix can't occur in a real ID.
 pub(crate) fn without_key(flow: &Flow, position: Option<Position>) -> Lease {
     let name = match position.as_ref().filter(|position| position.offset().is_some()) {
         Some(position) => Sha256::digest(position.to_string()).to_vec(),

@@ -1,4 +1,4 @@
-//! What `Observe` counts.
+//! The counters of `Observe` mode.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,39 +7,40 @@ use std::time::Duration;
 use crate::metric::Metric;
 use crate::names;
 
-/// What [`Observe`](crate::Mode::Observe) has seen: what [`Enforce`](crate::Mode::Enforce) would have done.
+/// Counts what [`Enforce`](crate::Mode::Enforce) would have done with the messages seen in
+/// [`Observe`](crate::Mode::Observe).
 ///
-/// The first eight count deliveries: each comes into one of them, by the first look at it. The others count
-/// what came after.
+/// Each delivery is counted in exactly one of the first eight fields, based on its first claim. The last three count
+/// what happened afterwards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Observed {
-    /// Would have run: these were claimed.
+    /// Deliveries that would have run. Their keys were claimed.
     pub would_run: u64,
-    /// Would have been answered by the stored outcome.
+    /// Deliveries that would have received a stored outcome.
     pub would_duplicate: u64,
-    /// Would have been put aside: the id came with another content before.
+    /// Deliveries that would have been dead-lettered, because their ID was used with different content.
     pub would_conflict: u64,
-    /// Would have waited for a copy that runs, and most often have become a duplicate of it.
+    /// Deliveries that would have waited for a running duplicate, and usually received its outcome.
     pub would_in_progress: u64,
-    /// Would have waited for the back-off of an earlier failure.
+    /// Deliveries that would have waited for the backoff of an earlier failure.
     pub would_not_yet: u64,
-    /// Would have become a dead letter without a run: given up before, or the record can't be read.
+    /// Deliveries that would have been dead-lettered without a run, because they failed earlier or their record is
+    /// unreadable.
     pub would_dead_letter: u64,
-    /// Would have been rejected: no usable id.
+    /// Deliveries that would have been rejected for lack of a usable ID.
     pub would_reject: u64,
-    /// Not known: the store failed, or was left alone for a while because it had failed; or the look-up of the message's
-    /// id had no answer.
+    /// Deliveries with an unknown result, because the store or the ID lookup was unavailable.
     pub unknown: u64,
-    /// A claimed run that failed, which would have been charged and delayed.
+    /// Claimed runs that failed. Each would have counted as an attempt and been delayed.
     pub would_fail: u64,
-    /// A claimed run that rejected or parked its message, which would have become a dead letter.
+    /// Claimed runs that rejected or parked their message, which would have been dead-lettered.
     pub would_give_up: u64,
-    /// A claimed run was done, and its outcome could not be stored.
+    /// Claimed runs that succeeded, but whose outcome could not be stored.
     pub not_stored: u64,
 }
 
-/// One thing to count.
+/// Selects one of the counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Observation {
     Run,
@@ -71,7 +72,7 @@ impl Observation {
     ];
 }
 
-/// The counts, and until when the store is left alone.
+/// Holds the counters, and the time until which a failed store is bypassed.
 #[derive(Debug)]
 pub(crate) struct Observer {
     counts: [(Observation, AtomicU64, Metric); Observation::ALL.len()],

@@ -1,8 +1,9 @@
-//! Around a run, where that is asked for: what became of one that was cut off or of a late message, and whether a job is
-//! still wanted.
+//! Optional checks around a run: whether an interrupted or late message has already had its effect, and whether a job
+//! was cancelled.
 //!
-//! Only a lapse tells the next claim of a run that was cut off. So here a start is durable before its handler begins, and a
-//! claim whose effect is open is not given back, also not at a shutdown.
+//! Only an expired claim tells the next attempt about an interruption. So when recovery is on, the start is made
+//! durable before the handler begins, and a claim whose effect may have happened is never released, not even at
+//! shutdown.
 
 use std::time::Duration;
 
@@ -20,16 +21,17 @@ use crate::outcome::FailReason;
 use crate::cancellation::Stop;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
-/// Jobs can run for hours. For as long, one that runs alone would stop every queue of its process, and so would one that
-/// waits to run alone behind it. What takes its process with it mostly does so at once.
+/// A job gives up its permit after this time. Jobs can run for hours, and an isolated job, or one that waits for
+/// isolation, would block every queue in the process for that long. A job that crashes its process usually does so
+/// immediately.
 const JOB_HOLDS_PERMIT: Duration = Duration::from_secs(1);
 
-/// Whether [`attempt`] has anything to add to the run of `lease`.
+/// Returns whether the run of `lease` needs the checks in [`attempt`].
 pub(super) fn is_needed(flow: &Flow, lease: &Lease) -> bool {
     lease.is_enforced() && (flow.recovers() || lease.is_queued())
 }
 
-/// Whether a run before this one may have had its effect.
+/// Returns whether an earlier run may have had its effect.
 pub(super) fn was_interrupted(lease: &Lease) -> bool {
     lease.claim().interrupted || lease.is_effect_possible()
 }
@@ -76,13 +78,14 @@ async fn run_with_recovery(
         Recovered::NotDone => false,
     };
     if is_cancelled(flow, lease).await.map_err(AttemptError::Stopped)? {
-        // "Cancelled" says that nothing has happened.
+        // "Cancelled" would promise that nothing has happened.
         return Err(permanent_failure(if is_unknown { FailReason::interrupted() } else { FailReason::cancelled() }));
     }
     sync_starts(flow, &[lease]).await.map_err(AttemptError::Stopped)?;
     lease.set_effect_possible(false);
     match run(flow, handler, lease, delivery, stop).await {
-        // It has panicked or run for too long. That is charged as a failure, of which the next attempt would not be told.
+        // The handler panicked or timed out. That is stored as an ordinary failure, so the next attempt would not
+        // know to ask.
         Err(failure @ AttemptError::Failed { .. }) if lease.is_effect_possible() && flow.recovers() => {
             match call(flow, lease, delivery, stop).await? {
                 Recovered::Done((reply, context)) => Ok((reply.into(), context)),
@@ -94,7 +97,7 @@ async fn run_with_recovery(
     }
 }
 
-/// Why `recover` was asked, as the reason of a dead letter.
+/// Returns the dead letter's reason, which is also why `recover` was called.
 fn unknown_outcome_reason(lease: &Lease) -> FailReason {
     if was_interrupted(lease) { FailReason::interrupted() } else { FailReason::late() }
 }
@@ -103,7 +106,7 @@ pub(super) const fn permanent_failure(reason: FailReason) -> AttemptError {
     AttemptError::Failed { failing: Failing::ForGood(reason), requested_delay: None, error: None }
 }
 
-/// What the user's function says, and the context in which it may have sent something.
+/// Calls the user's `recover` function. A `Done` result comes with its context, which holds any outbox messages.
 async fn call(
     flow: &Flow,
     lease: &Lease,
@@ -122,8 +125,8 @@ async fn call(
     let _in_span = span.enter();
     let attempt_error = match response {
         Some(Ok(Ok(recovered))) => {
-            let reason = if was_interrupted(lease) { "a run was cut off" } else { "the message is late" };
-            tracing::info!(?recovered, "{reason}, and `recover` has answered");
+            let reason = if was_interrupted(lease) { "a run was interrupted" } else { "the message is late" };
+            tracing::info!(?recovered, "{reason}, and `recover` has returned");
             if matches!(recovered, Recovered::Done(_)) {
                 std::mem::forget(abort_guard);
             }
@@ -133,7 +136,7 @@ async fn call(
         other => {
             let problem = match &other {
                 Some(Err(panic)) => format!("`recover` panicked: {}", panic_text(&**panic)),
-                _ => "`recover` ran for longer than max_run".to_owned(),
+                _ => "`recover` exceeded the time limit".to_owned(),
             };
             drop_caught(other);
             tracing::error!("{problem}");
@@ -146,7 +149,7 @@ async fn call(
         {
             AttemptError::Failed { failing: Failing::ForGood(unknown_outcome_reason(lease)), requested_delay: None, error }
         }
-        // The store has not counted this interruption, and only a lapse brings the question back.
+        // The store has not counted this interruption, so the claim must expire for `recover` to be called again.
         AttemptError::Failed { failing: Failing::Retry { .. }, .. }
             if lease.is_effect_possible() && !claim.interrupted =>
         {
@@ -156,19 +159,19 @@ async fn call(
     })
 }
 
-/// Whether it is a job that somebody has asked to cancel.
+/// Returns whether the message is a job whose cancellation was requested.
 pub(super) async fn is_cancelled(flow: &Flow, lease: &Lease) -> Result<bool, Unsettled> {
     let Some(entry) = &lease.held.queued else { return Ok(false) };
     flow.client.call(entry.is_cancelled(), flow.client.call_timeout()).await.map_err(Unsettled::Store)
 }
 
-/// Makes it survive a power loss that these handlers start, where somebody will ask.
+/// Makes the start of these handlers survive a power loss, if recovery is on.
 pub(super) async fn sync_starts(flow: &Flow, leases: &[&Lease]) -> Result<(), Unsettled> {
     if !flow.recovers() {
         return Ok(());
     }
     let (client, limit) = (&flow.client, flow.client.call_timeout());
-    // A server may have answered the claim ahead of its disk. It does not so with this.
+    // A server may confirm a claim before it is on disk, but not a `Started` write.
     let started = leases.iter().map(|lease| lease.request(Verb::Started, None)).collect();
     for response in client.write(started, limit).await {
         if let SettleAnswer::Refused(refusal) = response.map_err(Unsettled::Store)? {

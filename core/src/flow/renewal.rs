@@ -1,7 +1,7 @@
-//! Keeps claims alive: one task renews all of a flow, many in one call.
+//! Lease renewal: one task per flow renews all claims that are due, in one call.
 //!
-//! A holder counts its lease from *before* it sent the claim or the renewal, so that it never believes in a lease longer
-//! than the store does.
+//! A lease is counted from *before* its claim or renewal was sent, so the holder never trusts it for longer than the
+//! store does.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,8 @@ use crate::names;
 #[derive(Debug)]
 pub(crate) struct Leases {
     pub(super) client: StoreClient,
-    /// A claim whose effect is open is left to lapse, so that the next one is told.
+    /// If set, a claim whose effect may have happened is left to expire instead of being released, so that the next
+    /// attempt learns of the interruption.
     pub(super) tracks_interruptions: bool,
     table: Mutex<Table>,
 }
@@ -34,7 +35,7 @@ struct Table {
 struct Entry {
     held: Arc<HeldClaim>,
     mode: Mode,
-    /// `None` once it is lost.
+    /// When the current lease period started; `None` once the lease is lost.
     counted_from: Option<Duration>,
 }
 
@@ -66,18 +67,19 @@ impl Leases {
         self.remaining_since(counted_from)
     }
 
-    /// A holder does not rely on the last tenth of its lease.
+    /// Returns the time left. The last tenth of a lease is a safety margin.
     fn remaining_since(&self, counted_from: Duration) -> Option<Duration> {
         let StoreClient { clock, lease, .. } = &self.client;
         (counted_from + *lease - *lease / 10).checked_sub(clock.monotonic()).filter(|remaining| !remaining.is_zero())
     }
 
-    /// Renewals are due after a third of the lease; this often is looked whether one is.
+    /// Returns the polling interval. A renewal is due after a third of the lease.
     fn tick(&self) -> Duration {
         self.client.lease / 12
     }
 
-    /// What is due. `None` when nothing is held: the next claim then starts another keeper.
+    /// Returns the claims that are due. `None` means that no claim is held, so the task ends and the next claim
+    /// starts a new one.
     fn due(&self) -> Option<Vec<(usize, Arc<HeldClaim>)>> {
         let mut table = self.lock();
         table.is_task_running = !table.entries.is_empty();
@@ -96,7 +98,7 @@ impl Leases {
             group: None,
         };
         let mut call = pin!(self.client.write(due.iter().map(request).collect(), self.client.call_timeout()));
-        // A call that hangs must not keep the holders from noticing that their time is over.
+        // Leases must expire on time even while this call hangs.
         let responses = loop {
             tokio::select! {
                 biased;
@@ -106,12 +108,13 @@ impl Leases {
         };
         for ((index, held), response) in due.iter().zip(responses) {
             let mut table = self.lock();
-            // Its place can be another's by now.
+            // The index may have been reused for another claim by now.
             let is_current = |entry: &&mut Entry| Arc::ptr_eq(&entry.held, held) && entry.counted_from.is_some();
             let Some(entry) = table.entries.get_mut(*index).filter(is_current) else { continue };
             match response {
                 Ok(SettleAnswer::Applied(_)) => entry.counted_from = Some(sent_at),
-                // Its holder has just ended it, and waits for the answer: that is no loss.
+                // `AlreadyEnded` means that the holder has just ended the claim and awaits the response, so nothing
+                // is lost.
                 Ok(SettleAnswer::Refused(Refusal::AlreadyEnded)) | Err(_) => {}
                 Ok(SettleAnswer::Refused(refusal)) => {
                     self.client.refused(refusal);
@@ -122,7 +125,8 @@ impl Leases {
         self.expire_overdue();
     }
 
-    /// Where nobody else can claim their keys, holders go on, and are renewed when the store is back.
+    /// Marks overdue leases as lost. If no other process can claim the keys, handlers keep running and are renewed
+    /// when the store is available again.
     fn expire_overdue(&self) {
         if self.client.store.is_exclusive() {
             return;
@@ -137,17 +141,17 @@ impl Leases {
     fn lose(&self, entry: &mut Entry, reason: &str) {
         let HeldClaim { claim, position, lost, .. } = &*entry.held;
         let position = position.as_ref().map(tracing::field::display);
-        tracing::warn!(key = %claim.key, position, attempt = claim.attempt(), "the lease was lost, {reason}");
+        tracing::warn!(key = %claim.key, position, attempt = claim.attempt(), "the lease was lost: {reason}");
         metrics::counter!(names::LEASE_LOST, "scope" => self.client.scope_label.clone()).increment(1);
         entry.counted_from = None;
-        // An observed run goes on: only its record is not stored.
+        // An observed run continues; only its outcome is not stored.
         if entry.mode.is_enforced() {
             lost.raise();
         }
     }
 }
 
-/// The right to be the one task that renews. Gone with its runtime or by a panic, the next claim starts another.
+/// The renewal task. If it is dropped with its runtime or by a panic, the next claim starts another.
 struct RenewalTask(Option<Arc<Leases>>);
 
 impl RenewalTask {

@@ -1,7 +1,7 @@
-//! The spans of a message, and how the user's own tracing hears of them.
+//! Creates the tracing spans of a message, and passes them to the user's `on_span` hook.
 //!
-//! A trace is continued by a hook, not by a dependency. The parent must be set before a span begins, and core would
-//! have to follow each version of OpenTelemetry to do it.
+//! A hook continues the producer's trace instead of a dependency on OpenTelemetry. The parent must be set before a
+//! span is entered, and core would have to track every OpenTelemetry version to do that itself.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::message::delivery::Delivery;
 use crate::message::id::{DedupKey, Scope};
 use crate::unwind::caught_at;
 
-/// Makes the spans, and shows each to the user's hook before anything happens in it.
+/// Creates spans, and passes each to the user's hook before it is entered.
 ///
-/// A span's level is that of the gravest line in it: a filter that lets the line pass must not take away the
-/// span that says which message it is about.
+/// A span has the level of the most severe event in it. Otherwise a filter could keep the event and drop the span
+/// that identifies the message.
 #[derive(Clone, Default)]
 pub(crate) struct Spans(Option<Arc<OnSpan>>);
 
@@ -34,7 +34,7 @@ impl Spans {
         Self(Some(Arc::new(hook)))
     }
 
-    /// Of one run of the handler.
+    /// Creates the span for one run of the handler.
     pub(crate) fn attempt(&self, claim: &Claim, delivery: &Delivery) -> Span {
         let span = error_span!(
             "einmal.attempt",
@@ -48,7 +48,7 @@ impl Spans {
         self.show(span, delivery)
     }
 
-    /// Of a repeat, which says what answered it.
+    /// Creates the span for a duplicate. It names the attempt whose outcome is replayed.
     pub(crate) fn duplicate(&self, key: &DedupKey, delivery: &Delivery, answered_by_attempt: u32) -> Span {
         let span = info_span!(
             "einmal.duplicate",
@@ -61,7 +61,7 @@ impl Spans {
         self.show(span, delivery)
     }
 
-    /// Of the publishing of a dead letter.
+    /// Creates the span for publishing a dead letter.
     pub(crate) fn dead_letter(&self, scope: &Scope, key: Option<&DedupKey>, dead_letter: &DeadLetter) -> Span {
         let span = error_span!(
             "einmal.dead_letter",

@@ -1,4 +1,4 @@
-//! Calls of the store: each has a time limit, and its errors are counted.
+//! The flow's calls to the store. Each call has a timeout, and its errors are counted in the metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +22,13 @@ pub(crate) struct StoreClient {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) activity: Arc<Activity>,
     pub(crate) lease: Duration,
-    /// Of the metrics. Not the claims' own scopes: there can be one for each caller.
+    /// The `scope` label of the metrics. A claim's own scope is not used, because there can be one for each HTTP
+    /// caller.
     pub(crate) scope_label: Arc<str>,
 }
 
 impl StoreClient {
-    /// Longer, and what is claimed or written would no longer be worth much.
+    /// Returns a third of the lease. After a longer call, too little of the lease would be left.
     pub(super) fn call_timeout(&self) -> Duration {
         self.lease / 3
     }
@@ -42,7 +43,8 @@ impl StoreClient {
         self.pad_responses(timeout(&*self.clock, limit, self.store.settle_many(requests)).await, count, limit)
     }
 
-    /// The same with what is attached to each; `attached` is empty where nothing is.
+    /// Like [`write`](Self::write), with the queue changes of each request. `attached` is empty if no request has
+    /// any.
     pub(super) async fn write_with(
         &self,
         requests: Vec<SettleRequest>,
@@ -84,7 +86,7 @@ impl StoreClient {
         (limit >= STALL_AFTER).then(|| self.activity.waiting(Wait::Store))
     }
 
-    /// One answer for each of `count` requests.
+    /// Returns exactly `count` responses, with an error in place of each missing one.
     fn pad_responses<T>(&self, responses: Option<Responses<T>>, count: usize, limit: Duration) -> Responses<T> {
         let (in_time, mut responses) = (responses.is_some(), responses.unwrap_or_default());
         responses.resize_with(count, || Err(if in_time { missing_answer() } else { no_answer(limit) }));

@@ -1,4 +1,5 @@
-//! Step 2, without a claim: what becomes of a message whose handler does not run.
+//! Step 2a: decides what happens to a message whose handler does not run. It is a duplicate, has to wait, or is
+//! dead-lettered.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
             _ => without_key(flow, message).await,
         };
     };
-    // The store compares no two versions of fingerprints: an older record would answer for any content.
+    // The store does not compare fingerprints of different versions, so an older record would match any content.
     if let (Unclaimed::Completed(_) | Unclaimed::Failed(_), Some(content)) = (&unclaimed, content) {
         match Box::pin(flow.client.get(key)).await.map(|record| record?.fingerprint) {
             Ok(Some(stored)) if stored.conflicts_with(content) => unclaimed = Unclaimed::Conflict,
@@ -39,11 +40,11 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
         Unclaimed::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
         Unclaimed::Behind | Unclaimed::NotAsked => return retry_now,
         Unclaimed::Conflict => {
-            tracing::error!(%key, %position, "the id came back with another content");
+            tracing::error!(%key, %position, "the message ID was already used for a message with different content");
             DeadLetterReason::Conflict
         }
         Unclaimed::Error(error) if error.kind() == StoreErrorKind::Undecodable => {
-            tracing::error!(%key, %position, %error, "the record can't be read; the message is put aside");
+            tracing::error!(%key, %position, %error, "the key's record can't be read, so the message is dead-lettered");
             DeadLetterReason::Undecodable
         }
         Unclaimed::Error(error) => return Disposition::Unsettled(Unsettled::Store(error)),
@@ -51,7 +52,7 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
     Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
 }
 
-/// The durable `outcome` answers `message`.
+/// Settles `message` as a duplicate of the durable `outcome`.
 pub(crate) fn settle_duplicate(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
     trace_duplicate(flow, message, outcome.attempt);
     Settled::Duplicate(outcome)
@@ -60,20 +61,20 @@ pub(crate) fn settle_duplicate(flow: &Flow, message: &Message, outcome: Outcome)
 fn trace_duplicate(flow: &Flow, message: &Message, answered_by_attempt: u32) {
     if let Some(key) = message.key() {
         let span = flow.spans.duplicate(key, &message.delivery, answered_by_attempt);
-        span.in_scope(|| tracing::debug!("answered by the stored outcome"));
+        span.in_scope(|| tracing::debug!("duplicate; the stored outcome is replayed"));
     }
 }
 
 async fn without_key(flow: &Flow, message: &Message) -> Disposition {
     let reason = match message.no_id() {
-        // Its look-up was not waited for, and is asked again.
+        // The ID lookup has not finished, and is retried.
         None => return Disposition::Later { why: Later::NotYet, retry_after: Duration::ZERO },
         Some(no_id) if flow.identifier.passes_over(no_id) => {
             return Disposition::Settle(Settled::Passed { result: None });
         }
         Some(NoId::Tombstone) => DeadLetterReason::Tombstone,
         Some(no_id) => {
-            tracing::warn!(position = %message.delivery.position(), problem = %no_id, "the message has no usable id");
+            tracing::warn!(position = %message.delivery.position(), problem = %no_id, "the message has no usable ID");
             if flow.identifier.identify.missing() == MissingIdPolicy::Fail {
                 return Disposition::Unsettled(Unsettled::NoId(no_id.clone()));
             }

@@ -1,7 +1,7 @@
-//! Step 4: the writer of all outcomes outside a transaction.
+//! Step 4: writes all outcomes that are not part of a transaction.
 //!
-//! It sends whatever is done in one call, and sends it again until it is answered.
-//! One call is under way at a time, so that what is durable of a strict order is always a prefix.
+//! The writer sends all waiting outcomes in one call, and retries until the store responds. Only one call is in
+//! flight at a time, so in strict order the durable outcomes are always a prefix.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::store::queue::{self, Attached};
 const RETRY_INITIAL: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// What waits to be written.
+/// An outcome that is waiting to be written.
 pub(crate) trait Entry: Send {
     fn lease(&self) -> &Lease;
     fn write(&self) -> Write;
@@ -30,13 +30,14 @@ pub(crate) trait Entry: Send {
     fn until(&self) -> WaitLimit<'_>;
 }
 
-/// How long the caller waits for a store that fails. After that, a finished outcome moves to the [background](super::background).
+/// How long the caller waits for a failing store. After that, a finished outcome moves to the
+/// [background](super::background).
 #[derive(Clone, Copy)]
 pub(crate) enum WaitLimit<'a> {
     Stored,
-    /// Until a stop is requested and the lease has ended too.
+    /// Until a stop is requested and the lease has expired too.
     Stopped(Stop<'a>),
-    /// Until the lease is lost; until this time where it never is.
+    /// Until the lease is lost. On an exclusive store a lease is never lost, so the given deadline applies.
     LeaseEnds(Option<Duration>),
 }
 
@@ -84,16 +85,16 @@ impl WaitLimit<'_> {
     }
 }
 
-/// Its answers, and whether its time ran out.
+/// A call in flight. It yields the responses, and whether it timed out.
 type Call<'a> = BoxFuture<'a, (Responses<SettleAnswer>, bool)>;
 
 pub(crate) struct Writer<'a, E> {
     flow: &'a Flow,
     order: Order,
-    /// In the order in which they came. The first of them can be under way.
+    /// In arrival order. The entries at the front may be in flight.
     entries: VecDeque<E>,
     call: Option<Call<'a>>,
-    /// In one call. Fewer after one that took too long, which may be because it was large.
+    /// The most entries in one call. It is halved after a timeout, which the size of the batch may have caused.
     max_batch: usize,
     back_off: Duration,
     failing: Option<Retrying<'a>>,
@@ -129,12 +130,13 @@ impl<'a, E: Entry> Writer<'a, E> {
         self.entries.iter_mut().rfind(|entry| entry.lease().claim().key == *key)
     }
 
-    /// Makes one call, and gives each entry that it has decided to `ended`. Returns the error that holds up the others.
+    /// Makes one call, and passes each entry that it decided to `ended`. Returns the error that blocks the remaining
+    /// entries.
     ///
-    /// In a strict order an entry that is not stored ends all behind it.
+    /// In strict order, an entry that fails also fails all entries after it.
     ///
     /// # Cancel safety
-    /// Dropped, it goes on where it was with the next call.
+    /// If the future is dropped, the next `step` resumes the same call.
     pub(crate) async fn step(
         &mut self,
         mut ended: impl FnMut(E, Result<Standing, Unsettled>),
@@ -151,12 +153,12 @@ impl<'a, E: Entry> Writer<'a, E> {
         *call = None;
         let (sent, before) = (responses.len(), entries.len());
         *max_batch = if timed_out { sent.div_ceil(2) } else { max_batch.saturating_add(1 + *max_batch / 8) };
-        // A switch of the mode is the way out when the store does not come back.
+        // Switching the mode is the operator's way out when the store stays unavailable.
         let stops_waiting = responses.iter().any(Result::is_err) && !flow.mode.get().is_enforced();
 
         let (mut responses, mut blocked_by) = (responses.into_iter(), None);
         let (mut one_waits, mut one_failed, mut one_undecided) = (false, false, false);
-        // Each is taken from the front, and what is not decided goes to the back.
+        // Each entry is taken from the front, and goes to the back if it is still undecided.
         for _ in 0..before {
             let Some(entry) = entries.pop_front() else { break };
             let response = responses.next().map(|response| modes::written(flow, entry.lease(), response));
@@ -179,7 +181,7 @@ impl<'a, E: Entry> Writer<'a, E> {
                 }
                 Some(Err(error)) if blocked_by.is_none() => {
                     let (key, position, attempt) = entry.lease().log_fields();
-                    tracing::warn!(%key, position, attempt, %error, verb = ?entry.write().verb, "the store failed; sending it again");
+                    tracing::warn!(%key, position, attempt, %error, verb = ?entry.write().verb, "the store failed; retrying the write");
                     blocked_by = Some(error);
                     None
                 }
@@ -196,7 +198,7 @@ impl<'a, E: Entry> Writer<'a, E> {
         if timed_out && !is_strict {
             entries.rotate_left(sent.min(entries.len()));
         }
-        // One outcome that the store does not take must not slow down those that it does.
+        // One outcome that the store keeps failing must not slow down the others.
         let grown =
             if entries.len() < before { RETRY_INITIAL } else { (*back_off * 2).clamp(RETRY_INITIAL, RETRY_MAX) };
         *back_off = if blocked_by.is_some() { grown } else { Duration::ZERO };
@@ -224,7 +226,7 @@ fn send<'a, 'e, E: Entry + 'e>(
     })
 }
 
-/// The store may have it, or not. Only a completion has an effect behind it.
+/// Returns the error for a write that may or may not have been applied. Only a completion implies an effect.
 fn unknown_result(entry: &impl Entry, error: Option<StoreError>) -> Unsettled {
     match entry.write().verb {
         Verb::Complete { .. } => Unsettled::OutcomeUnknown(error),
@@ -232,7 +234,7 @@ fn unknown_result(entry: &impl Entry, error: Option<StoreError>) -> Unsettled {
     }
 }
 
-/// Writes `verb` as a batch of one, and waits until the lease ends at most.
+/// Writes a single transition, and waits at most until the lease expires.
 pub(super) async fn write_one(flow: &Flow, lease: &mut Lease, transition: impl Into<Write>) -> Result<Standing, Unsettled> {
     let single = SingleWrite { lease, write: transition.into(), sent: None, until: WaitLimit::lease_ends(flow) };
     let written = write(flow, single).await;

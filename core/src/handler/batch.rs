@@ -1,4 +1,4 @@
-//! What the user writes for bulk work: a handler of many messages.
+//! Handlers that process many messages in one call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,24 +11,26 @@ use crate::claim::Claim;
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 
-/// One for each message of a batch, in their order. They may end with a failure: the messages behind it then come again,
-/// uncharged.
+/// The results of a batch handler: one for each message, in order. The list may end early with a failure. The
+/// remaining messages are then retried without an attempt being counted.
+#[doc(alias = "BatchResults")]
 pub type Answers = Vec<Result<Reply, Failure>>;
 
-/// Does the work of [many messages at once](crate::PolicyBuilder::batch). Plain async functions of a `Vec<Context>` are
-/// batch handlers too.
+/// Handles [a batch of messages](crate::PolicyBuilder::batch). Any async function that takes a `Vec<Context>` is a
+/// batch handler.
 ///
-/// A batch is never empty, and holds no repeats. Each message keeps its own claim, attempts, outcome and dead letter.
-/// What is answered `Ok` is stored, also behind a failure: to keep a lane's order, stop at the first one.
+/// A batch is never empty and contains no duplicates. Each message keeps its own claim, attempts, outcome and dead
+/// letter. Every `Ok` result is stored, even after a failure, so stop at the first failure to preserve a lane's
+/// order.
 ///
 /// # Cancel safety
-/// As for a [`Handler`](crate::Handler). The future is dropped when any of its messages is cancelled.
+/// The same as for a [`Handler`](crate::Handler). The future is dropped when any of its messages is cancelled.
 #[async_trait]
 pub trait BatchHandler: Send + Sync + 'static {
     /// Handles a batch.
     ///
     /// # Errors
-    /// An error, a panic or a time-out charges nobody: the batch runs again in halves, until a message fails alone.
+    /// An error, panic or timeout counts no attempt. The batch is bisected until the failing message is isolated.
     async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure>;
 }
 
@@ -43,20 +45,21 @@ where
     }
 }
 
-/// A [`BatchHandler`] whose writes are one transaction with the outcomes of its whole batch.
+/// A [`BatchHandler`] that writes in one transaction with the outcomes of its whole batch.
 ///
-/// The transaction is committed only if every answer is `Ok`, for nobody can tell which write belongs to which message.
-/// Otherwise the messages that failed run again alone, and the others without them. A lane's order is kept.
+/// The transaction is committed only if every result is `Ok`, because writes can't be attributed to single messages.
+/// Otherwise each failed message runs again by itself, and the other messages run again without it. A lane's order is
+/// preserved.
 #[async_trait]
 pub trait BatchTxHandler<S: TransactionalStore>: Send + Sync + 'static {
     /// Handles a batch, reading and writing through `tx`.
     ///
     /// # Errors
-    /// As for [`BatchHandler::handle`]; nothing that was written to `tx` stays.
+    /// The same as for [`BatchHandler::handle`]. The writes to `tx` are rolled back.
     async fn handle(&self, batch: Vec<Context>, tx: &mut S::Tx) -> Result<Answers, Failure>;
 }
 
-/// A [`BatchHandler`] as Einmal runs it.
+/// Adapts a [`BatchHandler`] to [`Run`].
 #[derive(Debug)]
 pub struct Batched<H>(pub(crate) H);
 
@@ -75,7 +78,7 @@ impl<H: BatchHandler> Run for Batched<H> {
     }
 }
 
-/// A [`BatchTxHandler`] together with the store that it writes to.
+/// Adapts a [`BatchTxHandler`] and its store to [`Run`].
 #[derive(Debug)]
 pub struct BatchedInTx<S, H>(pub(crate) InTx<S, H>);
 
@@ -132,6 +135,6 @@ fn only(results: Answers) -> Result<Reply, Failure> {
 
 fn miscounted(results: usize, messages: usize) -> Failure {
     Failure::retry(format!(
-        "the handler gave {results} answers for a batch of {messages}: it must give one for each message"
+        "the handler returned {results} results for a batch of {messages}: it must return one for each message"
     ))
 }

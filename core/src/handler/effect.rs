@@ -1,4 +1,4 @@
-//! What a handler leaves to be stored, with or without a transaction of its store.
+//! [`Effect`], the output of successful work, and the type-erased transaction that it can carry.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use crate::outbox::Sender;
 use crate::store::queue::Attached;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
-/// What work has done and leaves to be stored: its result, and the transaction that it wrote in, if it did.
+/// The output of successful work that is about to be stored: its result, and its transaction and outbox messages if
+/// it has any.
 pub struct Effect {
     pub(crate) reply: Reply,
     pub(crate) commit: Option<Box<dyn Commit>>,
@@ -21,12 +22,14 @@ pub struct Effect {
 }
 
 impl Effect {
-    /// A result, and writes in `tx`, which was begun in `store` for this work's claim: both are stored, or neither.
+    /// Combines a result with the writes in `tx`, so that both are stored or neither is. `tx` must have been begun in
+    /// `store` for this work's claim.
     pub fn in_tx<S: TransactionalStore>(result: impl Into<Reply>, store: Arc<S>, tx: S::Tx) -> Self {
         Self { reply: result.into(), commit: Some(Box::new(Pending { store, tx })), sender: None }
     }
 
-    /// With what was given to `sender`, which was [made](crate::Idempotent::sender) for this work's claim.
+    /// Adds the outbox messages of `sender`, which must have been [created](crate::Idempotent::sender) for this
+    /// work's claim.
     #[must_use]
     pub fn sending(mut self, sender: Sender) -> Self {
         self.sender = Some(sender);
@@ -40,14 +43,14 @@ impl<R: Into<Reply>> From<R> for Effect {
     }
 }
 
-/// Shows no result.
+/// Omits the result.
 impl fmt::Debug for Effect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Effect").field("in_tx", &self.commit.is_some()).finish_non_exhaustive()
     }
 }
 
-/// A transaction that waits for its outcome.
+/// An open transaction that is ready to be committed.
 #[async_trait]
 pub(crate) trait Commit: Send {
     async fn attach(&mut self, attached: Attached) -> Result<(), StoreError>;
@@ -56,7 +59,7 @@ pub(crate) trait Commit: Send {
 
     async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError>;
 
-    /// Without an outcome; `false` when it must run again.
+    /// Commits without an outcome. Returns `false` on a conflict, after which the work must run again.
     async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError>;
 }
 

@@ -1,4 +1,4 @@
-//! What became of a run that was cut off, or that is too long ago to be remembered.
+//! The user's `recover` function, which checks whether an interrupted or late message has already had its effect.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,19 +7,19 @@ use futures_util::future::BoxFuture;
 
 use super::{Context, Failure, Reply};
 
-/// What became of a run that was cut off: see [`Settings::recover`](crate::Settings::recover).
+/// The result of a [`recover`](crate::Settings::recover) function.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Recovered<T = Reply> {
-    /// Its effect has happened. This is stored as its result, and the handler does not run again.
+    /// The effect has happened. The value is stored as the result, and the handler does not run again.
     Done(T),
-    /// Its effect has not happened, and will not: the handler runs.
+    /// The effect has not happened and never will, so the handler runs.
     NotDone,
-    /// Nobody can tell. The [policy](crate::PolicyBuilder::on_unknown) decides.
+    /// It can't be determined. The [policy](crate::PolicyBuilder::on_unknown) decides what happens.
     Unknown,
 }
 
 impl<T> Recovered<T> {
-    /// With another form of its result.
+    /// Converts the value of `Done`.
     pub fn map<U>(self, change: impl FnOnce(T) -> U) -> Recovered<U> {
         match self {
             Self::Done(result) => Recovered::Done(change(result)),
@@ -31,7 +31,7 @@ impl<T> Recovered<T> {
 
 type RecoverFn = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;
 
-/// The user's function.
+/// The user's function, type-erased.
 #[derive(Clone)]
 pub(crate) struct Recover(Arc<RecoverFn>);
 
@@ -44,7 +44,7 @@ impl Recover {
         Self(Arc::new(move |context| Box::pin(call(context))))
     }
 
-    /// None of the user's code runs before this is polled.
+    /// Calls the function. None of the user's code runs until the future is polled, so its panics can be caught.
     pub(crate) fn call(&self, context: Context) -> BoxFuture<'_, Result<Recovered, Failure>> {
         Box::pin(async move { (self.0)(context).await })
     }

@@ -1,4 +1,4 @@
-//! Handlers of all kinds, as the flow runs them.
+//! [`Run`], the common interface through which the flow runs plain, transactional and batch handlers.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -16,44 +16,46 @@ use crate::error::{ErrorChain, StoreError, StoreErrorKind};
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 
-/// After so long a shared transaction takes no further handler: it holds the locks of all of them.
+/// A shared transaction takes no more messages after this time, because it holds the locks of all of them.
 const SHARED_FOR: Duration = Duration::from_millis(100);
 
 pub(super) type Running<'a> = BoxFuture<'a, Result<Effect, Failure>>;
 
-/// A handler as Einmal runs it: with or without a transaction of its store.
+/// Any kind of handler, in the form that Einmal runs. It is implemented for you; implement [`Handler`] or
+/// [`TxHandler`] instead.
 #[async_trait]
 pub trait Run: Send + Sync + 'static {
     /// Runs the handler once.
     #[doc(hidden)]
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure>;
 
-    /// The same, for a handler whose time begins with its transaction. The first release has `run` as it is.
+    /// Like `run`, for a handler whose time limit starts with its transaction. `run` keeps the signature of version
+    /// 0.1.0.
     #[doc(hidden)]
     fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, _: &'a AttemptTimer<'a>) -> Running<'a> {
         self.run(context, claim)
     }
 
-    /// How many messages it takes at once, and how long they are waited for; `None` when it takes one.
+    /// Returns the maximum batch size and the linger time, or `None` if the handler takes one message at a time.
     #[doc(hidden)]
     fn batch(&self, _: &Policy) -> Option<(usize, Duration)> {
         None
     }
 
-    /// An error is that of the whole batch.
+    /// Runs a batch. An error applies to the whole batch.
     #[doc(hidden)]
     async fn run_batch(&self, _: Batch<'_>) -> Result<Effects, Failure> {
         Err(Failure::retry("the handler takes no batches"))
     }
 
-    /// Whether its transactions are on a server, and can take more than one request.
+    /// Returns whether the transactions run on a server and can carry more than one transition.
     #[doc(hidden)]
     fn commits_on_server(&self) -> bool {
         false
     }
 }
 
-/// Two messages or more.
+/// A batch of at least two messages.
 #[derive(Debug)]
 pub struct Batch<'a> {
     pub(crate) first: &'a Claim,
@@ -64,13 +66,13 @@ pub struct Batch<'a> {
     pub(crate) max_run: &'a AttemptTimer<'a>,
 }
 
-/// What the run of a batch leaves.
+/// The output of one run of a batch.
 #[allow(missing_debug_implementations, reason = "nobody outside can name it")]
 pub struct Effects {
-    /// Of its first messages, and at least one. The others have not run.
+    /// The results of the first messages; at least one. The remaining messages have not run.
     pub(crate) results: Answers,
     pub(crate) tx: Option<Box<dyn Commit>>,
-    /// Nothing of it stays, and no answer counts.
+    /// The transaction was rolled back, so none of the results count.
     pub(crate) is_rolled_back: bool,
 }
 
@@ -87,7 +89,7 @@ impl<H: Handler> Run for H {
     }
 }
 
-/// A [`TxHandler`] together with the store that it writes to.
+/// Adapts a [`TxHandler`] and its store to [`Run`].
 #[derive(Debug)]
 pub struct InTx<S, H> {
     pub(crate) store: Arc<S>,
@@ -95,7 +97,7 @@ pub struct InTx<S, H> {
 }
 
 impl<S: TransactionalStore, H> InTx<S, H> {
-    /// Halves would fare no better where this fails, so each message gets the error.
+    /// Begins the batch's transaction. Bisecting would not help if this fails, so every message gets the error.
     pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<S::Tx, Effects> {
         let begun = batch.max_run.begin(&*self.store, batch.first).await;
         begun
@@ -109,7 +111,7 @@ impl<S: TransactionalStore, H> InTx<S, H> {
         }
     }
 
-    /// With the store's own error in the place of its client's.
+    /// Replaces a database client's error with the corresponding store error.
     pub(super) fn failure(&self, claim: &Claim, failure: Failure) -> Failure {
         let store_error = |error: &(dyn Error + Send + Sync + 'static)| {
             self.store.handler_error(claim, error).or_else(|| wrapped_outage(error))
@@ -164,7 +166,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
             let result = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
             let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
             results.push(match result.map_err(|failure| self.failure(context.claim(), failure)) {
-                // A deadlock, say, can come of the locks that the others hold.
+                // An error such as a deadlock can be caused by the locks of the other messages.
                 Err(failure) if failure.store_error().is_some() => return Err(failure),
                 Err(failure) if !self.store.roll_back_to_savepoint(&mut tx, results.len()).await => {
                     return Err(failure);

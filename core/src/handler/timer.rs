@@ -1,4 +1,4 @@
-//! The time limit of one run.
+//! Enforces the time limit of one run of a handler.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,12 +9,12 @@ use crate::error::{StoreError, no_answer};
 use crate::activity::{Activity, Wait};
 use crate::store::transactional::TransactionalStore;
 
-/// Counts from when a run has its transaction: the wait for a connection is not its message's fault.
+/// Measures a run from when it gets its transaction, because waiting for a connection is not the message's fault.
 #[derive(Debug)]
 pub struct AttemptTimer<'a> {
     clock: &'a dyn Clock,
     limit: Duration,
-    /// `None` while a transaction is waited for.
+    /// When the measurement started; `None` while waiting for a transaction.
     from: Mutex<Option<Duration>>,
     activity: Option<&'a Activity>,
 }
@@ -24,7 +24,7 @@ impl<'a> AttemptTimer<'a> {
         Self { clock, limit, from: Mutex::new(Some(from)), activity: None }
     }
 
-    /// A long wait for a transaction is then reported as a stall.
+    /// Reports a long wait for a transaction to `activity` as a stall.
     pub(crate) const fn reporting_to(mut self, activity: &'a Activity) -> Self {
         self.activity = Some(activity);
         self
@@ -34,7 +34,7 @@ impl<'a> AttemptTimer<'a> {
         Self::new(&SystemClock, Duration::MAX, Duration::ZERO)
     }
 
-    /// `None` when the time is over before `run` ends.
+    /// Awaits `run`, and returns `None` if the time limit is exceeded first.
     pub(crate) async fn run<F: Future>(&self, run: F) -> Option<F::Output> {
         tokio::select! {
             biased;

@@ -1,7 +1,8 @@
-//! The same promise for any code: no delivery, no handler, a typed result.
+//! [`Idempotent::run`], which runs any piece of code once per key and replays its typed result.
 //!
-//! Work that fails frees its key, uncharged: there is no message that could become a dead letter, and the caller is there to
-//! decide. Nor does it count as started: a caller who goes away is no crash.
+//! Failed work releases its key without counting an attempt, because there is no message to dead-letter and the
+//! caller decides about retries. The claim is not marked as started either, because a caller that disconnects is not
+//! a crash.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -27,76 +28,76 @@ use crate::message::identify::Identity;
 use crate::outcome::{FailReason, StoredResult};
 use crate::store::DedupStore;
 
-/// What came of a [`run`](Idempotent::run).
+/// The result of [`Idempotent::run`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Answer<T> {
-    /// The work ran now, and its outcome is stored.
+    /// The work has just run, and its outcome is stored.
     Ran(T),
-    /// It ran before, with this result.
+    /// The work ran earlier, with this result.
     Replayed(T),
-    /// It ran before; its result was longer than the store keeps.
+    /// The work ran earlier, but its result was too large to be stored.
     ReplayedWithoutResult,
-    /// It is running elsewhere. Ask again.
+    /// The work is running elsewhere. Try again later.
     InProgress {
-        /// When the other's lease ends at the latest.
+        /// The longest time until the other lease expires.
         retry_after: Duration,
     },
-    /// It may run again after this time.
+    /// The work may not run again yet.
     NotYet {
-        /// From now.
+        /// The time until it may.
         retry_after: Duration,
     },
-    /// The key was used before with another fingerprint.
+    /// The key was used earlier with a different fingerprint.
     Conflict,
-    /// It was given up before, for this reason.
+    /// The work failed permanently earlier, for this reason.
     GivenUp(FailReason),
 }
 
-/// Why a [`run`](Idempotent::run) has no answer.
+/// The error of [`Idempotent::run`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError<E> {
-    /// The work failed. Its key is free, and no attempt is charged: the next call runs it again.
+    /// The work failed. Its key is released and no attempt is counted, so the next call runs it again.
     #[error("the work failed")]
     Work(#[source] E),
     /// The store failed before the work ran.
     #[error("the store failed before the work ran: {0}")]
     Store(#[source] StoreError),
-    /// The work was stopped, or its outcome was refused or is not known.
+    /// The work was cancelled, or its outcome was refused or may not have been stored.
     #[error(transparent)]
     Unsettled(Unsettled),
-    /// What the work's transaction had read has changed meanwhile. Nothing was written, and the key is free: run it
-    /// again, [after a pause](Idempotent::after_conflict).
-    #[error("what the work had read has changed meanwhile")]
+    /// The work's transaction conflicted with another write. Nothing was written and the key is released, so run it
+    /// again after a short backoff.
+    #[error("the transaction conflicted with another write, and must run again")]
     Outrun,
-    /// The work's transaction or its messages were refused, or the store failed: nothing was written, as far as is known. The next call
-    /// runs it again, or finds that it was committed.
+    /// The work's transaction or outbox messages were refused, or the store failed. Probably nothing was written. The
+    /// next call either runs the work again or finds that it was committed.
     #[error("the transaction was not committed: {0}")]
     NotCommitted(#[source] Unsettled),
-    /// The result can't be written as JSON, or the stored one can't be read as `T`. In the first case the
-    /// work has run and its key is free again.
-    #[error("the result can't be written or read as JSON of this type ({0:?})")]
+    /// The result can't be serialized as JSON, or the stored result can't be deserialized as `T`. In the first case,
+    /// the work has run and its key is released.
+    #[error("the result can't be converted to or from JSON of this type ({0:?})")]
     Result(Category),
 }
 
 impl<S: DedupStore, H> Idempotent<S, H> {
-    /// Runs `work` once for `key`, and answers every other call with its stored result.
+    /// Runs `work` once for `key`, and returns its stored result to every later call.
     ///
-    /// When the store can't be reached to keep the outcome, the answer is an error after the lease, and the outcome
-    /// is sent for as long as this process lives: the next call finds it when the store is back.
+    /// If the work returns an error, the key is released without counting an attempt, and the caller decides whether
+    /// to retry. `work` is cancelled if its lease is lost. The policy's time limit does not apply to it.
     ///
-    /// An error of the work frees the key without charging an attempt: the caller decides about trying
-    /// again. `work` is cancelled when its lease is lost; it may run for longer than the policy's `max_run`.
+    /// If the store is unavailable when the work has finished, this returns an error once the lease has expired. The
+    /// outcome is still retried for as long as the process lives, so the next call finds it when the store is back.
     ///
-    /// In the modes [`Observe` and `Off`](Mode) the work always runs, and its result is the answer.
+    /// In [`Observe` and `Off`](crate::Mode), the work always runs and its own result is returned.
     ///
     /// # Errors
-    /// See [`RunError`]. After a failing store the same call may be made again.
+    /// See [`RunError`]. After a store error, it is safe to repeat the call.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work; the key can be claimed again when the lease has ended. But the outcome of work
-    /// that has returned is still stored, unless it is in a transaction.
+    /// Dropping the future drops the work, and the key can be claimed again when the lease has expired. The outcome
+    /// of work that has already returned is still stored, unless it is part of a transaction.
     pub async fn run<T, E, F, Fut>(
         &self,
         key: &DedupKey,
@@ -115,14 +116,15 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         self.run_once(key, fingerprint, |_| work(), to_effect, from_json).await
     }
 
-    /// The same for work that wants to know its claim, and whose result is bytes already, or was
-    /// [left with a transaction](Effect::in_tx). A result that was stored as none is empty.
+    /// For adapters: like [`run`](Idempotent::run), for work that needs its claim and returns an [`Effect`]. A stored
+    /// result of "none" is replayed as empty bytes.
     ///
-    /// Without a claim, in [`Observe` and `Off`](Mode), the work is given one that nothing knows of: attempt 1,
-    /// fence 0.
+    /// In [`Observe` and `Off`](crate::Mode), work without a claim gets a placeholder with attempt 1 and fencing
+    /// token 0.
     ///
     /// # Errors
-    /// See [`Idempotent::run`], also for what happens when the future is dropped.
+    /// See [`Idempotent::run`], which also describes cancel safety.
+    #[doc(hidden)]
     pub async fn run_claimed<E, F, Fut>(
         &self,
         key: &DedupKey,
@@ -144,31 +146,31 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         self.run_once(key, fingerprint, work, to_effect, read).await
     }
 
-    /// Whether a claim of `key` would be answered without a run: it is done, given up or in progress. Nothing is written,
-    /// as it would be for a claim that is given back because there is no room to run.
+    /// For adapters: returns whether a claim of `key` would end without a run, because the key is completed, failed
+    /// or in progress. Unlike claiming and releasing the key, this writes nothing.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
+    #[doc(hidden)]
     pub async fn has_answer(&self, key: &DedupKey) -> Result<bool, StoreError> {
         let record = self.flow.client.get(key).await?;
         Ok(record.is_some_and(|record| !matches!(record.phase, Phase::Released { .. })))
     }
 
-    /// A claim that no store knows of, for a transaction of work that has no key:
-    /// see [`commit_alone`](Idempotent::commit_alone).
+    /// For adapters: returns a placeholder claim for the transaction of work that has no key. See
+    /// [`commit_alone`](Idempotent::commit_alone).
+    #[doc(hidden)]
     #[must_use]
     pub fn unclaimed(&self) -> Claim {
         flow::without_key(&self.flow, None).claim().clone()
     }
 
-    /// Makes what was written under an [`unclaimed`](Idempotent::unclaimed) claim durable, and keeps no result. `false`
-    /// when what it had read has changed meanwhile: nothing was written.
+    /// For adapters: commits the writes made under an [`unclaimed`](Idempotent::unclaimed) claim, without storing a
+    /// result. Returns `false` if the transaction conflicted and nothing was written.
     ///
     /// # Errors
-    /// When the store failed; the writes may have been committed.
-    ///
-    /// # Cancel safety
-    /// As after an error.
+    /// When the store fails. The writes may have been committed, as they may if the future is dropped.
+    #[doc(hidden)]
     pub async fn commit_alone(&self, effect: Effect) -> Result<bool, Unsettled> {
         let mut completion = Completion::new(flow::without_key(&self.flow, None), effect, None);
         let is_committed = completion.commit(&self.flow, None).await? == CommitResult::Committed;
@@ -176,17 +178,19 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         Ok(is_committed)
     }
 
-    /// Waits before work is run again whose transaction was outrun, from the second time on and longer each time (up
-    /// to 200 ms at first, and up to 10 s if the conflicts go on): those that fight for one row must not all try again at once.
+    /// For adapters: backs off before work runs again after a transaction conflict, so that competing transactions
+    /// don't retry together. The wait starts at the second conflict and grows to 200 ms, or to 10 s if the conflicts
+    /// persist.
+    #[doc(hidden)]
     pub async fn after_conflict(&self, conflicts: u32) {
         flow::after_conflict(&self.flow, conflicts).await;
     }
 
-    /// Waits until it makes sense to ask again for a `key` that was in progress: until this process lets go of
-    /// it, or for a moment (up to 250 ms) where another holds it. `timeout` at the longest.
+    /// Waits until it is worth trying a `key` that was in progress again, for at most `timeout`. If this process
+    /// holds the key, it waits until the key is released. Otherwise it waits for up to 250 ms.
     pub async fn wait_for(&self, key: &DedupKey, timeout: Duration) {
         let clock = &self.flow.clock;
-        // With jitter: who waits together must not come back together.
+        // The jitter spreads out callers that started waiting together.
         let soon = jittered(&**clock, POLL_INTERVAL, 0.5..1.0);
         match self.flow.client.store.released(key) {
             Some(unlock) => tokio::select! {
@@ -197,8 +201,9 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         }
     }
 
-    /// Counts work that came without a usable key and runs all the same, in the mode [`Observe`](Mode::Observe):
-    /// `Enforce` would have rejected it.
+    /// For adapters: in `Observe` mode, counts work that runs without a usable key, which `Enforce` would have
+    /// rejected.
+    #[doc(hidden)]
     pub fn saw_no_key(&self) {
         flow::count_missing_key(&self.flow);
     }
@@ -207,7 +212,8 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl<S: DedupStore, H> Idempotent<S, H> {
-    /// `to_effect` makes of what the work returns the caller's value and what is stored.
+    /// The common implementation. `to_effect` splits the work's output into the caller's value and the effect to
+    /// store.
     pub(super) async fn run_once<W, T, E, F, Fut>(
         &self,
         key: &DedupKey,
@@ -225,7 +231,8 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         let mut lease = loop {
             return Ok(match claim::one(flow, flow.mode.get(), Subject::Work(&identity), None).await {
                 Ok(lease) => break lease,
-                // The caller's next try may reach another process, and would wait there for this claim's lease to end.
+                // Retry once here, with the same token. The caller's retry may reach another process, which would
+                // have to wait for this claim's lease.
                 Err(Unclaimed::Error(error))
                     if error.kind() == StoreErrorKind::Unavailable && !has_retried =>
                 {
@@ -244,7 +251,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
             });
         };
         if let Stage::DeadLetter(reason) = lease.claim().stage.clone() {
-            // There is no message here to publish: it stays owed to whoever has it.
+            // There is no message to publish here, so the dead letter stays pending for the consumer that has it.
             lease.release().await;
             return Ok(Answer::GivenUp(reason));
         }
@@ -262,7 +269,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                     .await
                     .map(|()| Answer::Ran(value));
             }
-            // It could not be replayed, and is this caller's all the same.
+            // The result can't be replayed, but this caller still gets it.
             Ok(Ok((value, Err(_)))) if !lease.is_enforced() => Ok(Ok(Answer::Ran(value))),
             Ok(Ok((_, Err(category)))) => Ok(Err(RunError::Result(category))),
             Ok(Err(error)) => Ok(Err(error)),
@@ -278,7 +285,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
             true => Box::pin(completion.commit(flow, None)).await,
             false => match completion.send_without_outcome(flow).await {
                 Ok(()) if completion.needs_write(flow) => {
-                    // Work is not done without its outbox messages.
+                    // The work is not complete without its outbox messages.
                     let error =
                         if completion.has_sent() { RunError::NotCommitted } else { RunError::Unsettled };
                     return completion.write(flow, WaitLimit::lease_ends(flow)).await.map(drop).map_err(error);

@@ -1,4 +1,4 @@
-//! Sending from code that has no handler.
+//! The outbox for code that has no handler.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,11 +14,12 @@ use crate::outbox::Sender;
 use crate::store::DedupStore;
 
 impl<S: DedupStore, H> Idempotent<S, H> {
-    /// As [`run`](Idempotent::run), for work that sends messages with its outcome. It needs an
+    /// Like [`run`](Idempotent::run), for work that sends messages with its outcome. It needs an
     /// [outbox](crate::Settings::outbox).
     ///
     /// # Errors
-    /// As there. While the outbox is full, [`RunError::Store`] says so and the work does not run.
+    /// See [`run`](Idempotent::run). While the outbox is full, it returns [`RunError::Store`] and the work does not
+    /// run.
     pub async fn run_sending<T, E, F, Fut>(
         &self,
         key: &DedupKey,
@@ -37,7 +38,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         };
         let to_effect = |(value, sender): (T, Sender)| match serde_json::to_vec(&value) {
             Ok(bytes) => (value, Ok(Effect::from(Reply::bytes(bytes)).sending(sender))),
-            // Here nothing is replayed, and the caller gets its value: so its messages count.
+            // Nothing is replayed in this mode and the caller gets its value, so the messages are still sent.
             Err(_) if !self.flow.mode.get().is_enforced() => {
                 (value, Ok(Effect::from(()).sending(sender)))
             }
@@ -46,28 +47,31 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         self.run_once(key, fingerprint, work, to_effect, from_json).await
     }
 
-    /// For the work of [`run_claimed`](Idempotent::run_claimed), or under an [`unclaimed`](Idempotent::unclaimed) claim. Give it to
-    /// [`Effect::sending`].
+    /// For adapters: creates the sender for work under `claim`. Pass it to [`Effect::sending`].
+    #[doc(hidden)]
     #[must_use]
     pub fn sender(&self, claim: &Claim) -> Sender {
         Sender::from_claim(self.flow.outbox.clone(), claim, self.flow.mode.get())
     }
 
-    /// For a program that only writes, in a transaction of its own. Ids are made of `key`, which nothing claims.
+    /// Creates a sender for a program that only produces messages, in a transaction of its own. The message IDs are
+    /// derived from `key`, which is not claimed.
     ///
-    /// [Close](Sender::close) it, and [attach](crate::TransactionalStore::attach) its entries to the transaction.
+    /// [Close](Sender::close) the sender, and [attach](crate::TransactionalStore::attach) its entries to the
+    /// transaction.
     ///
     /// # Errors
-    /// As for [`check_outbox`](Idempotent::check_outbox).
+    /// The same as for [`check_outbox`](Idempotent::check_outbox).
     pub async fn sender_of(&self, key: DedupKey) -> Result<Sender, StoreError> {
         self.check_outbox().await?;
         Ok(Sender::new(self.flow.outbox.clone(), key, Fence::default()))
     }
 
-    /// Whether work that sends may begin. Everything that claims a key asks this by itself.
+    /// Checks that the outbox has capacity for more work. Every claim does this automatically.
     ///
     /// # Errors
-    /// [`Full`](crate::StoreErrorKind::Full) at a bound of the outbox, or why the store's queue can't be used.
+    /// [`Full`](crate::StoreErrorKind::Full) when a limit of the outbox is reached, or an error if the store's queue
+    /// is unusable.
     pub async fn check_outbox(&self) -> Result<(), StoreError> {
         let Some(outbox) = &self.flow.outbox else { return Ok(()) };
         outbox.check_capacity().await

@@ -1,4 +1,4 @@
-//! What a queue of jobs is told, checked when it is built.
+//! [`JobsBuilder`], which configures and validates a job queue.
 
 use std::sync::Arc;
 
@@ -31,7 +31,8 @@ pub struct JobsBuilder {
 }
 
 impl Jobs {
-    /// The queue `name` in `store`. Ids are compared within it. An embedded store is opened once: give a clone of it.
+    /// Returns a builder for the queue `name` in `store`. Job IDs are deduplicated within that queue. An embedded
+    /// store can be opened only once, so pass a clone of it.
     pub fn builder(store: impl DedupStore, name: impl Into<String>) -> JobsBuilder {
         JobsBuilder {
             store: Arc::new(store),
@@ -47,20 +48,22 @@ impl Jobs {
 }
 
 impl JobsBuilder {
-    /// What stands before the name in the store, as its queue and as its scope. Default `jobs:`.
+    /// Sets the prefix of the queue's name and scope in the store. The default is `jobs:`.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
         self
     }
 
-    /// How much may wait; by default a million jobs and 1 GiB. At half of it a warning is logged. At the bound new jobs
-    /// are refused, though calls that are under way can pass it.
+    /// Sets how much may wait in the queue. The default is a million jobs and 1 GiB. A warning is logged at half of
+    /// the limit. At the limit, new jobs are refused, although calls in flight can exceed it.
+    #[doc(alias("limit", "capacity"))]
     pub const fn bound(mut self, bound: Bound) -> Self {
         self.bound = bound;
         self
     }
 
-    /// For work that is lost when it is refused: as much again is taken beyond the bound, whatever other queues hold.
+    /// Accepts up to twice the limit, regardless of what other queues hold. Use it for work that would be lost if it
+    /// were refused.
     pub const fn reserve(mut self, has_reserve: bool) -> Self {
         self.has_reserve = has_reserve;
         self
@@ -80,20 +83,20 @@ impl JobsBuilder {
         self
     }
 
-    /// Where time comes from.
+    /// Sets the clock, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// The queue.
+    /// Builds the queue.
     ///
     /// # Errors
-    /// When the store has no queue, or name or bound can't be used.
+    /// When the store has no queue, or the name or limit is invalid.
     pub fn build(self) -> Result<Jobs, InvalidSetting> {
         let Self { store, prefix, name, bound, has_reserve, clock, is_shared_across_origins, tracks_origins } =
             self;
-        crate::store::queue_of(&*store, "work that is accepted first")?;
+        crate::store::queue_of(&*store, "a job queue or accept mode")?;
         within("bound.messages", &bound.messages, 1..=u64::MAX)?;
         within("bound.bytes", &bound.bytes, 1..=u64::MAX)?;
         let named = Scope::with_prefix(&prefix, &name).ok();

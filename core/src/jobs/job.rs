@@ -1,4 +1,4 @@
-//! A job, and its form in the store: that of a message which is sent, with the job's key in it.
+//! [`Job`], a unit of work for the job queue, and its conversion into a queue entry.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -17,10 +17,10 @@ use crate::message::origin::Origin;
 use crate::outbox::{Content, MAX_DELAY};
 use crate::store::queue::{Entry, QueueName};
 
-/// The most bytes of one job, with its headers.
+/// The maximum size of a job in bytes, including its headers.
 pub const MAX_JOB: usize = 32 << 20;
 
-/// Work to be done later. `Debug` shows its id and its size.
+/// A unit of work to run later. `Debug` shows only its ID and size.
 #[derive(Clone)]
 #[must_use]
 pub struct Job {
@@ -28,9 +28,9 @@ pub struct Job {
     payload: Option<Bytes>,
     headers: Vec<(String, Bytes)>,
     start: Start,
-    /// Where it is not that of the payload.
+    /// Overrides the default fingerprint, which is that of the payload.
     fingerprint: Option<Option<Fingerprint>>,
-    /// Of the delivery that it was made of. It is not stored.
+    /// The origin of the delivery that the job was created from. It is not stored.
     pub(super) origin: Option<Origin>,
 }
 
@@ -41,7 +41,8 @@ enum Start {
 }
 
 impl Job {
-    /// `id` names the work: 1 to 255 bytes without control characters. The same id again is the same job.
+    /// Creates a job. `id` identifies the work, and has 1 to 255 bytes without control characters. Jobs with the same
+    /// ID are duplicates.
     pub fn new(id: impl Into<String>, payload: impl Into<Bytes>) -> Self {
         let (id, payload) = (id.into(), Some(payload.into()));
         Self {
@@ -54,15 +55,15 @@ impl Job {
         }
     }
 
-    /// With `value` as JSON.
+    /// Creates a job whose payload is `value` as JSON.
     ///
     /// # Errors
-    /// When `value` can't be written as JSON.
+    /// When `value` can't be serialized.
     pub fn json<T: Serialize + ?Sized>(id: impl Into<String>, value: &T) -> Result<Self, JobError> {
         Ok(Self::new(id, serde_json::to_vec(value).map_err(|error| JobError::Json(error.classify()))?))
     }
 
-    /// With the payload and the headers of `delivery`.
+    /// Creates a job with the payload and headers of `delivery`.
     pub fn of_delivery(id: impl Into<String>, delivery: &Delivery) -> Self {
         let headers = delivery.headers().iter();
         let headers =
@@ -71,25 +72,26 @@ impl Job {
         Self { payload: delivery.payload().cloned(), headers: headers.collect(), origin, ..Self::new(id, "") }
     }
 
-    /// With one more header, which its handler finds in the [delivery](crate::Context::delivery).
+    /// Adds a header, which the handler finds in its [delivery](crate::Context::delivery).
     pub fn header(mut self, name: impl Into<String>, value: impl AsRef<[u8]>) -> Self {
         self.headers.push((name.into(), Bytes::copy_from_slice(value.as_ref())));
         self
     }
 
-    /// It does not run before this time has passed, ten years at most.
+    /// Delays the job by `delay`, which can be up to ten years.
     pub const fn after(mut self, delay: Duration) -> Self {
         self.start = Start::After(delay);
         self
     }
 
-    /// The same as a time of this machine's clock. One that has passed means now.
+    /// Delays the job until `time` on this machine's clock. A time in the past means now.
     pub const fn not_before(mut self, time: SystemTime) -> Self {
         self.start = Start::At(time);
         self
     }
 
-    /// What must be equal when its id comes again. By default the payload's bytes; with `None` nothing.
+    /// Sets the fingerprint that a duplicate must match. By default it is that of the payload, and `None` disables
+    /// the comparison.
     pub const fn compared_by(mut self, fingerprint: Option<Fingerprint>) -> Self {
         self.fingerprint = Some(fingerprint);
         self
@@ -107,7 +109,7 @@ impl Job {
                 since_1970.saturating_sub(Duration::from_micros(clock.wall().as_micros()))
             }
         };
-        if delay > MAX_DELAY { Err(JobError::Invalid("it waits for ten years at most")) } else { Ok(delay) }
+        if delay > MAX_DELAY { Err(JobError::Invalid("its delay exceeds ten years")) } else { Ok(delay) }
     }
 
     pub(super) fn content(self, key: &DedupKey) -> Content {
@@ -136,7 +138,7 @@ pub(super) fn entry(
     delay: Duration,
 ) -> Result<Entry, JobError> {
     let body = content.encode().filter(|body| body.len() <= MAX_JOB);
-    let (id, body) = (entry_id(key), body.ok_or(JobError::Invalid("it has more than 32 MiB"))?);
+    let (id, body) = (entry_id(key), body.ok_or(JobError::Invalid("it is larger than 32 MiB"))?);
     Ok(Entry { queue: queue.clone(), id, order: xxh3_64(id.as_bytes()), delay, body })
 }
 
@@ -146,9 +148,9 @@ mod tests {
     use crate::message::id::{MessageId, Scope};
     use crate::queue_format::DecodedEntry;
 
-    /// What one version has stored is run by the next.
+    /// Jobs that one version has stored must run under the next.
     #[test]
-    fn golden_entry_of_a_job() {
+    fn stored_job_format_is_stable() {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let (queue, job) =
             (QueueName::new("q").unwrap(), Job::new("k", "hi").header("h", "v").compared_by(None));

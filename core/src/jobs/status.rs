@@ -1,4 +1,4 @@
-//! How a job stands, and the wish to cancel it.
+//! Reading a job's [`Status`], waiting for it to end, and cancelling it.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,29 +13,29 @@ use crate::message::id::DedupKey;
 use crate::outcome::{FailReason, Failed, Outcome};
 use crate::store::queue::{Noting, Progress};
 
-/// Who waits for a job that no handler here has asks so soon, and then later each time.
+/// While waiting for a job that runs elsewhere, the polling interval doubles from the first value to the second.
 const POLL_INITIAL: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(250);
 
-/// How a job stands.
+/// The status of a job.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Status {
-    /// It waits or runs.
+    /// The job is waiting or running.
     #[non_exhaustive]
     Open {
-        /// What its handler has [said](crate::Context::progress) last; empty at first.
+        /// The [progress](crate::Context::progress) that the handler last reported. It is empty at first.
         progress: Bytes,
-        /// Whether somebody has asked to [cancel](Jobs::cancel) it.
+        /// Whether someone has asked to [cancel](Jobs::cancel) the job.
         cancel_requested: bool,
     },
-    /// Its handler is done.
+    /// The handler succeeded.
     Done(Outcome),
-    /// It was given up, and is a dead letter.
+    /// The job failed permanently and was dead-lettered.
     Failed(Failed),
-    /// A run was cut off, and nobody knows whether its effect has happened. It is a dead letter.
+    /// A run was interrupted, and it is unknown whether its effect happened. The job was dead-lettered.
     Interrupted,
-    /// It was cancelled before it ran, or its handler [agreed](crate::Failure::cancelled) to that.
+    /// The job was cancelled before it ran, or its handler [accepted](crate::Failure::cancelled) the cancellation.
     Cancelled,
 }
 
@@ -55,14 +55,14 @@ impl Status {
         Self::Open { progress: note, cancel_requested: cancel }
     }
 
-    /// Whether it has not ended.
+    /// Returns whether the job is still waiting or running.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         matches!(self, Self::Open { .. })
     }
 }
 
-/// Progress can hold what the payload held: only its length is shown.
+/// Shows only the length of the progress, because it can contain data from the payload.
 impl fmt::Debug for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -78,16 +78,18 @@ impl fmt::Debug for Status {
 }
 
 impl Jobs {
-    /// How the job `id` stands. `None` when it never came, was ignored, or has ended longer ago than its retention.
+    /// Returns the status of the job `id`. It is `None` if the job was never enqueued, was ignored, or ended more
+    /// than one retention period ago.
     ///
     /// # Errors
-    /// When the id can't be one, or the store failed; here and below.
+    /// When the ID is invalid or the store fails.
     pub async fn status(&self, id: &str) -> Result<Option<Status>, JobError> {
         Ok(self.status_from_note(&self.key(id)?, Noting::Read).await?)
     }
 
-    /// Asks for the job to be cancelled, and says how it stands. If it has not started by then, it never does, and ends as
-    /// cancelled when its turn comes. A handler that runs is [told](crate::Context::cancel_requested), and decides.
+    /// Requests the cancellation of a job, and returns its status. A job that has not started never runs, and ends as
+    /// cancelled when it becomes due. A running handler is [notified](crate::Context::cancel_requested) and decides
+    /// for itself.
     ///
     /// # Errors
     /// See [`status`](Self::status).
@@ -95,7 +97,7 @@ impl Jobs {
         Ok(self.status_from_note(&self.key(id)?, Noting::Cancel).await?)
     }
 
-    /// Waits until the job has ended, for `max` at the longest, and says how it stands.
+    /// Waits for at most `max` until the job has ended, and returns its status.
     ///
     /// # Errors
     /// See [`status`](Self::status).
@@ -103,7 +105,7 @@ impl Jobs {
         let (key, clock) = (self.key(id)?, &self.shared.store.clock);
         let (until, mut pause) = (clock.monotonic().saturating_add(max), POLL_INITIAL);
         loop {
-            // Before the read: it may end in between.
+            // Subscribe before reading, because the job may end in between.
             let held_here = self.shared.local.released(&key);
             let (status, left) = (self.read(&key).await?, until.saturating_sub(clock.monotonic()));
             if !status.as_ref().is_some_and(Status::is_open) {
@@ -127,7 +129,8 @@ impl Jobs {
         Ok(record.filter(|record| !is_left(record)).map(|record| Status::from_phase(record.phase)))
     }
 
-    /// A note leaves with the outcome, so the record says the rest.
+    /// Applies `noting` and returns the status. The note is removed with the outcome, so the record is read for a job
+    /// that has ended.
     async fn status_from_note(&self, key: &DedupKey, noting: Noting) -> Result<Option<Status>, StoreError> {
         match self.shared.store.call(self.shared.store.queue_store()?.note(entry_id(key), noting)).await? {
             Some(progress) => Ok(Some(Status::open(progress))),
@@ -141,7 +144,7 @@ mod tests {
     use super::*;
     use crate::clock::Timestamp;
 
-    /// Who reads "failed" may pay again under a new id.
+    /// A caller that sees "failed" might pay again under a new ID.
     #[test]
     fn crash_loop_is_reported_as_interrupted_not_failed() {
         let from_phase = |reason| Status::from_phase(Phase::Failed(Failed { reason, at: Timestamp::MIN, attempts: 7 }));

@@ -1,4 +1,4 @@
-//! The worker of a queue of jobs: an ordinary one, whose broker is the store.
+//! [`JobWorker`]: an ordinary worker whose source is a job queue in the store.
 
 use std::sync::Arc;
 
@@ -14,25 +14,25 @@ use crate::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError, queue_source,
 };
 
-/// Builds a [`JobWorker`]. Jobs keep no order and have their keys with them, so what is said of lanes, scope, ids and
-/// fingerprints has no effect. They always run under [`Enforce`](Mode::Enforce).
+/// Builds a [`JobWorker`]. Jobs are unordered and carry their own keys, so the settings for lanes, scope, IDs and
+/// fingerprints have no effect. Jobs always run under [`Enforce`](Mode::Enforce).
 pub type JobWorkerBuilder = WorkerBuilder<Jobs>;
 
-/// Where jobs go that are given up.
+/// Where a job worker sends its dead letters.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub enum JobLetters {
-    /// Into the store, beside their queue: see [`Jobs::dead_letters`]. The default.
+    /// To the store, next to the queue. See [`Jobs::dead_letters`]. This is the default.
     #[default]
     Store,
-    /// There.
+    /// To this dead-letter queue.
     To(Arc<dyn DeadLetters>),
 }
 
-/// Runs the jobs of a queue. On an embedded store it runs in the process that has the store open. On a shared store any
-/// number of them run, in any process, and share the work.
+/// Runs the jobs of a queue. On an embedded store, it runs in the process that has the store open. On a shared store,
+/// any number of workers in any process share the jobs.
 #[derive(Debug)]
-#[must_use = "nothing that is accepted runs unless its worker does"]
+#[must_use = "jobs run only while `run` is awaited"]
 pub struct JobWorker {
     worker: Worker,
     jobs: Jobs,
@@ -41,7 +41,7 @@ pub struct JobWorker {
 }
 
 impl Jobs {
-    /// For the worker that runs these jobs. Build it with the store that they are in.
+    /// Returns a builder for the worker that runs these jobs. Build it with the store that holds the queue.
     pub fn worker(&self) -> JobWorkerBuilder {
         WorkerBuilder::new(self.clone(), WorkerConfig::default())
     }
@@ -72,14 +72,14 @@ impl Adapter for Jobs {
             .for_jobs(&self.shared.queue);
         let settings = match chosen.letters {
             Some(JobLetters::Store) => settings.dead_letters(self.clone()),
-            Some(JobLetters::To(letters)) => settings.dead_letters(letters),
+            Some(JobLetters::To(destination)) => settings.dead_letters(destination),
             None => settings,
         };
         let worker = worker(settings)?.with_lanes(Lanes::None);
         if worker.store().is_different_store(&self.shared.local) {
             return Err(InvalidSetting::new(
                 "store",
-                "must be the one that the jobs are in: give a clone of it",
+                "must be the store that holds the job queue: pass a clone of it",
             ));
         }
         Ok(JobWorker {
@@ -92,45 +92,47 @@ impl Adapter for Jobs {
 }
 
 impl JobWorker {
-    /// For an adapter: gives each delivery back what its entry can't hold.
+    /// For adapters: sets a function that restores the parts of a delivery that its entry can't hold.
     #[doc(hidden)]
     pub fn preparing(mut self, prepare: fn(Delivery) -> Delivery) -> Self {
         self.prepare = prepare;
         self
     }
 
-    /// Cancelled when [`run`](Self::run) has ended: for those who wait for its jobs.
+    /// Returns a token that is cancelled when [`run`](Self::run) has ended, for callers that wait for jobs.
     #[must_use]
     pub fn ended(&self) -> CancellationToken {
         self.ended.child_token()
     }
 
-    /// Its queue: for how a job stands, and for its dead letters.
+    /// Returns the queue, which gives access to job statuses and dead letters.
     #[must_use]
     pub const fn jobs(&self) -> &Jobs {
         &self.jobs
     }
 
-    /// How the worker is.
+    /// Returns the worker's health.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         self.worker.health()
     }
 
-    /// What it has answered so far.
+    /// Returns the counts of jobs by result so far.
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.worker.summary()
     }
 
-    /// Runs jobs until `shutdown` is cancelled. Then the queue is another worker's at once, and handlers that run have the
-    /// time to [drain](WorkerConfig::drain). What is left stays in the store. A worker runs once.
+    /// Runs jobs until `shutdown` is cancelled. Call this only once.
+    ///
+    /// On shutdown, the queue is released to other workers immediately, and running handlers get the [drain
+    /// period](WorkerConfig::drain). Unfinished jobs stay in the store.
     ///
     /// # Errors
-    /// When the store has failed for good.
+    /// When the store has failed permanently.
     ///
     /// # Cancel safety
-    /// Nothing is lost when it is dropped. The next worker waits for its leases to end.
+    /// No job is lost if the future is dropped, but the next worker has to wait for this worker's leases to expire.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
         let (Jobs { shared, scope }, (sender, receiver)) = (&self.jobs, queue_source::channel());
         let source = self.worker.queue_source(shared.store.clone(), scope, &shared.fill_level, self.prepare);

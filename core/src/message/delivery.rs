@@ -1,4 +1,4 @@
-//! One arrival of a message, as an adapter hands it on.
+//! [`Delivery`], a message as an adapter passes it to Einmal, and its [`Position`] in the source.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -11,7 +11,7 @@ use crate::clock::Timestamp;
 use crate::message::origin::Origin;
 use crate::message::trace_context;
 
-/// Where a delivery stands in its source. Enough to find it again, and to name a dead letter by.
+/// The position of a delivery in its source: a queue, or a topic with partition and offset.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 pub struct Position {
     source: Arc<str>,
@@ -20,31 +20,31 @@ pub struct Position {
 }
 
 impl Position {
-    /// Of a log: topic, partition and offset. Stable: the same message is there again.
+    /// Creates a position in a log such as a Kafka topic. A redelivery has the same position.
     #[must_use]
     pub fn in_log(topic: impl Into<Arc<str>>, partition: i32, offset: i64) -> Self {
         Self { source: topic.into(), partition: Some(partition), offset: Some(offset) }
     }
 
-    /// Of a queue, whose messages have no place of their own.
+    /// Creates a position in a queue, where messages have no offset.
     #[must_use]
     pub fn in_queue(queue: impl Into<Arc<str>>) -> Self {
         Self { source: queue.into(), partition: None, offset: None }
     }
 
-    /// Topic or queue.
+    /// Returns the name of the topic or queue.
     #[must_use]
     pub fn source(&self) -> &Arc<str> {
         &self.source
     }
 
-    /// The partition, in a log.
+    /// Returns the partition, if the source is a log.
     #[must_use]
     pub const fn partition(&self) -> Option<i32> {
         self.partition
     }
 
-    /// The offset, in a log.
+    /// Returns the offset, if the source is a log.
     #[must_use]
     pub const fn offset(&self) -> Option<i64> {
         self.offset
@@ -64,12 +64,12 @@ impl fmt::Display for Position {
     }
 }
 
-/// A header: name and value. A name may occur more than once, a value may be missing or not UTF-8.
+/// A header's name and value. A name can occur more than once, and a value can be missing or invalid UTF-8.
 pub type Header = (Arc<str>, Option<Bytes>);
 
-/// One arrival of a message. Cheap to clone.
+/// One delivery of a message. It is cheap to clone.
 ///
-/// `Debug` shows where it stands and how large it is, never its payload, key or header values.
+/// `Debug` shows its position and size, but never its payload, key or header values.
 #[derive(Clone)]
 pub struct Delivery(Arc<Parts>);
 
@@ -87,7 +87,7 @@ struct Parts {
     original: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-/// For an adapter: an [original](Delivery::original) as a dead letter in the store keeps it. See
+/// For adapters: the serialized [original](Delivery::original) in a stored dead letter. See
 /// [`Settings::originals`](crate::Settings::originals).
 #[derive(Clone)]
 pub struct KeptOriginal(pub Bytes);
@@ -99,9 +99,9 @@ impl fmt::Debug for KeptOriginal {
 }
 
 impl Delivery {
-    /// A delivery of `payload` at `position`, without key and headers.
+    /// Creates a delivery of `payload` at `position`, without a key or headers.
     ///
-    /// `None` is "no payload" (a Kafka tombstone), which is not the same as an empty one.
+    /// `None` means no payload, as in a Kafka tombstone, which differs from an empty payload.
     #[must_use]
     pub fn new(position: Position, payload: Option<Bytes>) -> Self {
         let (key, headers, attempt_hint, sent_at, original) = (None, Vec::new(), None, None, None);
@@ -120,19 +120,19 @@ impl Delivery {
         }))
     }
 
-    /// With the record's key.
+    /// Sets the record key.
     #[must_use]
     pub fn with_key(self, key: Option<Bytes>) -> Self {
         self.change(|parts| parts.key = key)
     }
 
-    /// With headers, in their order.
+    /// Sets the headers, in order.
     #[must_use]
     pub fn with_headers(self, headers: Vec<Header>) -> Self {
         self.change(|parts| parts.headers = headers)
     }
 
-    /// With the system that it comes from, such as its cluster.
+    /// Sets the system that the delivery comes from, such as its cluster.
     #[must_use]
     pub fn with_origin(mut self, origin: Origin) -> Self {
         Arc::make_mut(&mut self.0).origin = Some(origin);
@@ -143,25 +143,27 @@ impl Delivery {
         self.0.origin.as_ref()
     }
 
-    /// With the broker's count of attempts, from 1. A hint for people: Einmal counts for itself.
+    /// Sets the broker's delivery count, starting at 1. It is only informational, because Einmal counts attempts
+    /// itself.
     #[must_use]
     pub fn with_attempt_hint(self, attempt: Option<u32>) -> Self {
         self.change(|parts| parts.attempt_hint = attempt)
     }
 
-    /// With the time at which the producer, or the broker, says that it was sent.
+    /// Sets the time at which the message was sent, according to the producer or the broker.
     #[must_use]
     pub fn with_sent_at(self, at: Option<Timestamp>) -> Self {
         self.change(|parts| parts.sent_at = at)
     }
 
-    /// With what its broker's client made of it, where headers can't say all of that.
+    /// Attaches the broker client's own message, for details that headers can't express.
     #[must_use]
     pub fn with_original<T: Any + Send + Sync>(self, original: T) -> Self {
         self.change(|parts| parts.original = Some(Arc::new(original)))
     }
 
-    /// With the JSON that its payload wraps, as a form does: [`Context::json`](crate::Context::json) then reads this.
+    /// Sets the JSON that the payload wraps, for example in a form field. [`Context::json`](crate::Context::json)
+    /// then reads this instead of the payload.
     #[must_use]
     pub fn with_json(self, json: Bytes) -> Self {
         self.change(|parts| parts.json = Some(json))
@@ -188,75 +190,77 @@ impl Delivery {
         self
     }
 
-    /// The message's bytes; `None` when it has none.
+    /// Returns the payload, or `None` if the message has none.
     #[must_use]
     pub fn payload(&self) -> Option<&Bytes> {
         self.0.payload.as_ref()
     }
 
-    /// The record's key, which orders it among others. Not its identity.
+    /// Returns the record key. It determines the order of messages, and is not the message ID.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         self.0.key.as_ref()
     }
 
-    /// All headers, in their order.
+    /// Returns all headers, in order.
     #[must_use]
     pub fn headers(&self) -> &[Header] {
         &self.0.headers
     }
 
-    /// The values of the headers called `name` (letter case ignored), in their order.
+    /// Returns the values of all headers named `name`, in order. The name is case-insensitive.
     pub fn header<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Option<&'a Bytes>> {
         let named = self.0.headers.iter().filter(move |(n, _)| n.eq_ignore_ascii_case(name));
         named.map(|(_, value)| value.as_ref())
     }
 
-    /// The producer's trace context, of the header `traceparent` (W3C); `None` where it has not that form, or
-    /// is given twice and differs. Of a later version than 00, the part that is known.
+    /// Returns the W3C `traceparent` header. It is `None` if the header is malformed, or occurs twice with different
+    /// values. For versions after 00, it returns the part that version 00 defines.
     #[must_use]
     pub fn traceparent(&self) -> Option<&str> {
         trace_context::parent(self)
     }
 
-    /// What belongs to [`traceparent`](Delivery::traceparent), of the headers `tracestate`; `None` without one,
-    /// where it is not printable ASCII, and beyond 512 bytes. It is in no span: who knows what vendors put there.
+    /// Returns the `tracestate` that belongs to the [`traceparent`](Delivery::traceparent). It is `None` if it is
+    /// missing, is not printable ASCII, or exceeds 512 bytes. It is never recorded in spans, because vendors can put
+    /// anything in it.
     #[must_use]
     pub fn tracestate(&self) -> Option<String> {
         trace_context::state(self)
     }
 
-    /// Both, under their names, as a propagator of OpenTelemetry extracts them. Empty where there are none.
+    /// Returns `traceparent` and `tracestate` as a map, from which an OpenTelemetry propagator can extract the
+    /// context. The map is empty if there is no trace context.
     #[must_use]
     pub fn trace_context(&self) -> HashMap<String, String> {
         trace_context::carrier(self)
     }
 
-    /// Where it stands.
+    /// Returns the position in the source.
     #[must_use]
     pub fn position(&self) -> &Position {
         &self.0.position
     }
 
-    /// The broker's count of attempts.
+    /// Returns the broker's delivery count.
     #[must_use]
     pub fn attempt_hint(&self) -> Option<u32> {
         self.0.attempt_hint
     }
 
-    /// When it was sent, as its producer or the broker says.
+    /// Returns when the message was sent, according to the producer or the broker.
     #[must_use]
     pub fn sent_at(&self) -> Option<Timestamp> {
         self.0.sent_at
     }
 
-    /// What its broker's client made of it, if its adapter keeps that, and as this type.
+    /// Returns the broker client's own message, if the adapter attached one of type `T`.
     #[must_use]
     pub fn original<T: Any>(&self) -> Option<&T> {
         self.0.original.as_ref()?.downcast_ref()
     }
 
-    /// What it weighs against the bound on bytes in flight: payload, key and headers.
+    /// Returns the size of the payload, key and headers, which counts towards the limit on bytes in flight.
     #[must_use]
     pub fn size(&self) -> usize {
         self.0.size

@@ -1,5 +1,5 @@
-//! Letters that nobody has to look at any more. Each is stored in its new place before it leaves the old one: a crash can
-//! double it, and never lose it.
+//! Archives, restores and deletes dead letters. A dead letter is written to its new location before it is removed
+//! from the old one, so a crash can duplicate it but never lose it.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::queue_format::StoredDeadLetter;
 use crate::outbox::Content;
 use crate::store::queue::{Entry, Listed, MAX_BYTES, QueueName, Which};
 
-/// So many are moved at a time.
+/// The number of dead letters that are moved in one step.
 const BATCH: usize = 256;
 
-/// A row of the archive. A stored format.
+/// A row of the archive. This is a stored format.
 #[derive(Serialize, Deserialize)]
 struct Archived {
     queue: String,
@@ -31,7 +31,7 @@ fn unpack(row: &Listed) -> Option<(QueueName, Timestamp, Bytes)> {
     Some((QueueName::new(queue).ok()?, at, body))
 }
 
-/// `at` is for a row that can't be read.
+/// Decodes a row of the archive. `at` is the fallback time for an unreadable row.
 pub(super) fn dead_letter(row: &Listed, at: Timestamp) -> (Letter, Option<StoredDeadLetter>) {
     let (queue, at, body) = unpack(row).unwrap_or_else(|| (archive_queue(), at, Bytes::new()));
     let (dead_letter, stored) = Letter::read(&queue, &Listed { body, ..row.clone() }, at);
@@ -39,10 +39,10 @@ pub(super) fn dead_letter(row: &Listed, at: Timestamp) -> (Letter, Option<Stored
 }
 
 impl Operator {
-    /// Moves letters into the archive, and says how many there still were. Their keys stay failed.
+    /// Moves dead letters into the archive, and returns how many still existed. Their keys stay marked as failed.
     ///
     /// # Errors
-    /// When the store failed, or the selection is of the archive.
+    /// When the store fails, or the selection is from the archive.
     pub async fn archive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin("archive", selection, false, actor).await?;
         Ok(self
@@ -54,19 +54,19 @@ impl Operator {
             .await?)
     }
 
-    /// Moves letters of the archive back, and says how many there still were.
+    /// Moves archived dead letters back to their queues, and returns how many still existed.
     ///
     /// # Errors
-    /// When the store failed, or the selection is not of the archive.
+    /// When the store fails, or the selection is not from the archive.
     pub async fn unarchive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin("unarchive", selection, true, actor).await?;
         Ok(self.move_all(selection, |_, row| unpack(row).map(|(queue, _, body)| (queue, body))).await?)
     }
 
-    /// Removes letters of the archive for good, and says how many there still were.
+    /// Deletes archived dead letters permanently, and returns how many still existed.
     ///
     /// # Errors
-    /// When the store failed, or the selection is not of the archive.
+    /// When the store fails, or the selection is not from the archive.
     pub async fn delete(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin("delete", selection, true, actor).await?;
         let mut removed = 0;
@@ -78,7 +78,7 @@ impl Operator {
         Ok(removed)
     }
 
-    /// Refuses letters from the wrong place, and writes the audit log.
+    /// Checks that the selection is inside or outside the archive as `action` requires, and writes the audit entry.
     pub(super) async fn begin(
         &self,
         action: &str,
@@ -87,10 +87,10 @@ impl Operator {
         actor: &Actor,
     ) -> Result<()> {
         if selection.is_archived != of_archive {
-            let place = if of_archive { "in" } else { "outside" };
+            let location = if of_archive { "in" } else { "outside" };
             return Err(InvalidSetting::new(
                 "selection",
-                format!("must be of letters {place} the archive to {action} them"),
+                format!("must consist of dead letters {location} the archive to {action} them"),
             )
             .into());
         }

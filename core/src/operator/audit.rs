@@ -1,4 +1,4 @@
-//! Who did what, when and why. An action is written down before it is done.
+//! The audit log, which records who did what, when and why. An action is logged before it is carried out.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outcome::cut;
 
-/// So many entries are kept.
+/// The number of entries that are retained.
 const MAX_ENTRIES: u64 = 10_000;
 
 const AUDIT_LOG: Table<AuditEntry> = Table::new("audit");
@@ -19,45 +19,46 @@ pub(super) fn count_dead_letters(count: usize) -> String {
     format!("{count} dead letter{}", if count == 1 { "" } else { "s" })
 }
 
-/// Who asks for a change, and why.
+/// The person or program that requests a change, and their reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Actor {
-    /// As they say themselves, or the page's log-in does.
+    /// The name that the person gave, or the user who is logged in to the web page.
     pub who: String,
-    /// Can be empty.
+    /// The reason, which can be empty.
     pub why: String,
 }
 
 impl Actor {
-    /// Each is cut to 512 bytes.
+    /// Creates an actor. Both texts are truncated to 512 bytes.
     pub fn new(who: impl Into<String>, why: impl Into<String>) -> Self {
         Self { who: cut(who.into()), why: cut(why.into()) }
     }
 }
 
-/// A line of the audit log.
+/// An entry in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct AuditEntry {
-    /// When, by the clock of who asked.
+    /// The time of the action, by the clock of the machine that requested it.
     pub at: Timestamp,
-    /// Who, and why.
+    /// Who requested the action, and why.
     #[serde(flatten)]
     pub actor: Actor,
-    /// A word, such as `redrive` or `forget`.
+    /// The name of the action, such as `redrive` or `forget`.
     pub action: String,
-    /// More of it, in words.
+    /// A description of the action.
     pub what: String,
-    /// The message, where it was one.
+    /// The key, if the action concerned a single message.
     pub key: Option<DedupKey>,
 }
 
 impl Operator {
-    /// Writes to the audit log, and to the process's log. For tools' own actions, such as a look at a payload.
+    /// Writes an entry to the audit log and to the process's log. Tools use it for their own actions, such as viewing
+    /// a payload.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
     pub async fn record(
         &self,
         actor: &Actor,
@@ -76,7 +77,7 @@ impl Operator {
         key: Option<&DedupKey>,
     ) -> Result<(), StoreError> {
         let (Actor { who, why }, shown) = (actor, key.map(tracing::field::display));
-        tracing::info!(?who, ?why, action, ?what, key = shown, "an operator acts");
+        tracing::info!(?who, ?why, action, ?what, key = shown, "operator action");
         if self.has_queue() {
             let (actor, action, key) = (actor.clone(), action.to_owned(), key.cloned());
             AUDIT_LOG.append(&self.store, &AuditEntry { at: self.now(), actor, action, what, key }).await?;
@@ -85,10 +86,10 @@ impl Operator {
         Ok(())
     }
 
-    /// The last `limit` entries, the newest first. The log keeps 10,000.
+    /// Returns the last `limit` entries, newest first. The log retains 10,000.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
     pub async fn audit(&self, limit: usize) -> Result<Vec<AuditEntry>> {
         Ok(self.audit_for(None, limit).await?)
     }

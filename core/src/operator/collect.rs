@@ -1,4 +1,5 @@
-//! Letters that only a broker has are brought into the store. From there on they are as any other.
+//! Imports dead letters from a broker's dead-letter queue into the store, where they can be listed and redriven like
+//! any other.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -14,32 +15,33 @@ use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::{MessageId, Scope};
 
-/// What reading does to a broker's letters.
+/// Whether reading removes dead letters from the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reading {
-    /// They stay, as in a topic. The store remembers each, so that it comes once, also after it was given back.
+    /// They stay at the broker, as in a Kafka topic. The store remembers each one, so it is imported only once, even
+    /// after a redrive.
     Copies,
-    /// They are acknowledged once the store has them, as in a queue.
+    /// They are acknowledged once they are stored, as in a RabbitMQ queue.
     Moves,
 }
 
-/// What came of one letter.
+/// The result of importing one dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Collected {
-    /// It is durable in the store.
+    /// The dead letter is stored durably.
     Stored,
-    /// It was copied before.
+    /// The dead letter was imported earlier.
     Known,
-    /// It does not say whose it is, and no scope was given. It is not stored.
+    /// The dead letter was not stored, because it names no scope and none was given.
     NoScope,
 }
 
 impl Operator {
-    /// Stores `letters`, as they were read from a broker with [their headers](DeadLetter::headers). One answer for each.
-    /// `scope` is for those that name none.
+    /// Stores `dead_letters` that were read from a broker with [their headers](DeadLetter::headers), and returns one
+    /// result for each. `scope` is used for those that name no scope.
     ///
     /// # Errors
-    /// When the store failed. Some may be stored; give them all again.
+    /// When the store fails. Some may have been stored, and it is safe to pass all of them again.
     pub async fn collect(
         &self,
         dead_letters: &[Delivery],
@@ -70,10 +72,11 @@ impl Operator {
         Ok(if is_new { Collected::Stored } else { Collected::Known })
     }
 
-    /// Removes letters that the store has twice, as when a worker has kept what is collected too. Says how many.
+    /// Removes duplicate dead letters, and returns how many it removed. Duplicates arise when a worker has stored a
+    /// dead letter that is also imported from the broker.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
     pub async fn remove_copies(&self) -> Result<u64> {
         let mut duplicates = BTreeMap::<_, Vec<_>>::new();
         self.walk(&Filter::default(), |found| {
@@ -97,7 +100,8 @@ fn number<T: FromStr>(dead_letter: &Delivery, name: &str) -> Option<T> {
     text(dead_letter, name)?.parse().ok()
 }
 
-/// The message as it first came, and the code of its reason. Its key is of the letter's own headers, never of its new position.
+/// Reconstructs the original message and the code of its reason. The key comes from the dead letter's headers, never
+/// from its position in the dead-letter queue.
 fn read(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(StoredDeadLetter, String)> {
     let time = |name| number(dead_letter, name).map(Timestamp::from_micros);
     let of_header = |name| Scope::stored(text(dead_letter, name)?);
@@ -107,7 +111,7 @@ fn read(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(StoredDeadLett
     let reason = text(dead_letter, "einmal-reason").filter(is_code).unwrap_or(FOREIGN);
     let message_id = text(dead_letter, "einmal-id").and_then(|id| MessageId::new(id).ok());
     let id = text(dead_letter, "einmal-letter-id").filter(|id| MessageId::new(id).is_ok());
-    // In a queue, two with the same bytes are two.
+    // In a queue, two messages with equal bytes are still distinct, so each gets a random ID.
     let of_foreign = || {
         if dead_letter.position().offset().is_some() {
             crate::dead_letter::message_id(dead_letter)

@@ -1,4 +1,4 @@
-//! Dead letters in the store, one by one and grouped by reason.
+//! Lists the dead letters in the store, individually or grouped by reason and error.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -17,88 +17,92 @@ use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::store::queue::{Listed, QueueName, Which};
 
-/// So many groups of one scope and reason are shown, and so many are told apart in all.
+/// The number of groups that are shown for one scope and reason, and the number that are tracked in total.
 const MAX_GROUPS_PER_REASON: usize = 10;
 const MAX_GROUPS: usize = 10_000;
 
-/// How a letter can go back.
+/// How a dead letter can be redriven.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum LetterKind {
-    /// Of an operation that was given up: through the claim of its key.
+    /// An operation that failed permanently. It is redriven through the claim of its key.
     Operation,
-    /// It had no usable id, or another message's: only under an id that the operator gives.
+    /// A message that had no usable ID, or the ID of another message. The operator must assign an ID to redrive it.
     NeedsId,
-    /// The broker or another program gave it up: under the id that its worker finds in it, or that the operator gives.
+    /// A message that the broker or another program dead-lettered. It is redriven under the ID that its worker finds
+    /// in it, or that the operator assigns.
     Foreign,
-    /// A handler sent it, and a relay gave it up: to its destination, under its id.
+    /// An outbox message that a relay could not deliver. It is resent to its destination with the same ID.
     Sent,
-    /// Not at all.
+    /// An entry that can't be decoded, and so can't be redriven.
     Unreadable,
 }
 
 /// A dead letter in the store.
+#[doc(alias = "StoredDeadLetter")]
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Letter {
-    /// Its own id.
+    /// The dead letter's own ID.
     pub id: String,
-    /// How it can go back.
+    /// How it can be redriven.
     pub kind: LetterKind,
-    /// The store's queue that it belongs to.
+    /// The queue in the store that it belongs to.
     pub queue: String,
-    /// Whose it is. Of one that was sent, its destination.
+    /// Its scope. For an outbox message, this is the destination.
     pub scope: String,
-    /// The key that its message names.
+    /// The key that its message carries.
     pub key: Option<DedupKey>,
     /// The [code](crate::DeadLetterReason::code) of its reason.
     pub reason: String,
-    /// The handler's words, or its last error.
+    /// The handler's reason, or the last error.
     pub error: Option<String>,
-    /// The attempts that it was given.
+    /// The number of attempts.
     pub attempts: u32,
-    /// How often it has been given back before.
+    /// How often it has been redriven.
     pub redrives: u32,
-    /// Why it failed before it was last given back.
+    /// Why it had failed before its last redrive.
     pub failed_before: Option<String>,
-    /// Where it came from.
+    /// The position of the original message.
     pub position: Option<String>,
     /// When it was first claimed.
     pub first_at: Option<Timestamp>,
-    /// When it was given up.
+    /// When it was dead-lettered.
     pub at: Timestamp,
-    /// Whether it lies in the archive.
+    /// Whether it is in the archive.
     pub is_archived: bool,
-    /// Payload, key and headers. Not serialized, and left out of a [`Group`]'s example.
+    /// The payload, key and headers. They are not serialized, and are omitted from a [`Group`]'s example.
     #[serde(skip)]
     pub delivery: Option<Delivery>,
 }
 
-/// The letters of one scope with the same reason, and errors that differ in numbers at most.
+/// Dead letters of one scope that have the same reason, and errors that differ only in numbers.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Group {
-    /// For [`Filter::group`]. `None` for the rest of a reason that has many errors.
+    /// The value for [`Filter::group`]. It is `None` for the catch-all group of a reason that has many different
+    /// errors.
     pub id: Option<String>,
-    /// Whose they are.
+    /// The scope of the dead letters.
     pub scope: String,
     /// The code of their reason.
     pub reason: String,
-    /// Their error, with `#` for each word that has a digit. `None` for the rest.
+    /// Their error, with `#` in place of each word that contains a digit. It is `None` for a catch-all group.
     pub error: Option<String>,
-    /// How many.
+    /// The number of dead letters.
     pub count: u64,
-    /// When the first was given up.
+    /// The time of the oldest dead letter.
     pub first_at: Timestamp,
-    /// When the last was.
+    /// The time of the newest dead letter.
     pub last_at: Timestamp,
-    /// One of them.
+    /// One dead letter of the group.
     pub example: Letter,
 }
 
 impl Letter {
-    /// `at` is for one that does not say when it was given up. With it comes what goes back through a claim.
+    /// Decodes a row, and also returns its stored form if it can be redriven through a claim. `at` is the fallback
+    /// for a row without a timestamp.
     pub(super) fn read(queue: &QueueName, listed: &Listed, at: Timestamp) -> (Self, Option<StoredDeadLetter>) {
         let stored = DecodedEntry::read(queue, &listed.body);
         let delivery = stored.as_ref().map(|stored| stored.delivery.clone());
@@ -142,7 +146,7 @@ impl Letter {
         self.error.as_deref().unwrap_or_default().split_inclusive(is_end).map(mask).collect()
     }
 
-    /// The id of its [`Group`].
+    /// Returns the ID of its [`Group`].
     #[must_use]
     pub fn group(&self) -> String {
         let hash = xxh3_64([&*self.scope, &self.reason, &self.pattern()].join("\0").as_bytes());
@@ -157,17 +161,17 @@ impl Group {
     }
 }
 
-/// A letter, and its row.
+/// A dead letter that matched a filter, and the location of its row.
 pub(super) struct Match<'a> {
     pub(super) dead_letter: Letter,
     pub(super) table: &'a QueueName,
     pub(super) number: u64,
-    /// The same letter came before: a crash can store one twice.
+    /// Whether the same dead letter was already visited. A crash can store one twice.
     pub(super) is_duplicate: bool,
 }
 
 impl Operator {
-    /// Shows `visit` each letter that `filter` matches, up to its limit.
+    /// Calls `visit` for each dead letter that matches `filter`, up to the filter's limit.
     pub(super) async fn walk(
         &self,
         filter: &Filter,
@@ -201,28 +205,29 @@ impl Operator {
         Ok(())
     }
 
-    /// The first letters that `filter` matches, with their messages: at most `limit`, and about 64 MiB.
+    /// Returns the first dead letters that match `filter`, with their messages: at most `limit` of them, and about 64
+    /// MiB.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
     pub async fn letters(&self, filter: &Filter, limit: usize) -> Result<Vec<Letter>> {
-        let (mut letters, mut bytes) = (Vec::new(), 0);
+        let (mut found_so_far, mut bytes) = (Vec::new(), 0);
         self.walk(filter, |found| {
-            if letters.len() >= limit || bytes > 64 << 20 {
+            if found_so_far.len() >= limit || bytes > 64 << 20 {
                 return ControlFlow::Break(());
             }
             bytes += found.dead_letter.delivery.as_ref().map_or(0, Delivery::size);
-            letters.extend((!found.is_duplicate).then_some(found.dead_letter));
+            found_so_far.extend((!found.is_duplicate).then_some(found.dead_letter));
             ControlFlow::Continue(())
         })
         .await?;
-        Ok(letters)
+        Ok(found_so_far)
     }
 
-    /// The letters that `filter` matches by reason, the largest group first. It reads them all.
+    /// Groups the dead letters that match `filter` by reason and error, largest group first. This reads all of them.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
     pub async fn groups(&self, filter: &Filter) -> Result<Vec<Group>> {
         let mut groups = Groups::default();
         self.walk(filter, |Match { dead_letter, is_duplicate, .. }| {
@@ -251,7 +256,8 @@ impl Operator {
 struct Groups(BTreeMap<(String, String, Option<String>), Group>);
 
 impl Groups {
-    /// Without room for a new group, it goes to the rest of its reason.
+    /// Adds `group`. If it is new and there is no capacity for it, it is merged into the catch-all group of its
+    /// reason.
     fn add(&mut self, mut group: Group, has_capacity: bool) {
         let mut key = (group.scope.clone(), group.reason.clone(), group.id.clone());
         if !has_capacity && !self.0.contains_key(&key) {

@@ -1,4 +1,4 @@
-//! Single keys: how they stand, and what an operator can decide of them.
+//! Inspects individual keys, and applies an operator's [`Decision`] to them.
 
 use std::time::Duration;
 
@@ -19,44 +19,44 @@ use crate::store::queue::UNTIL_OUTCOME;
 use crate::store::{DedupStoreExt, RecordQuery, State};
 
 const REFUSED_CLAIMED: Decided =
-    Decided::Refused("it is claimed, and its handler may be running; ask again when that has ended");
-const REFUSED_PENDING: Decided = Decided::Refused("it was given up, and its dead letter is not published yet");
-const REFUSED_COMPLETED: Decided = Decided::Refused("it is done; force it to have it run again");
-const REFUSED_FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to have it run again");
+    Decided::Refused("it is claimed, and its handler may be running; try again when it has finished");
+const REFUSED_PENDING: Decided = Decided::Refused("it has failed permanently, and its dead letter is not published yet");
+const REFUSED_COMPLETED: Decided = Decided::Refused("it is completed; use force to run it again");
+const REFUSED_FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to run it again");
 
-/// How a key stands. Times are the store's.
+/// The state of a key. All times are by the store's clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Key {
-    /// Which.
+    /// The scope and message ID.
     #[serde(flatten)]
     pub key: DedupKey,
-    /// In a word.
+    /// A summary of the state.
     pub state: State,
-    /// The store's time when this was read.
+    /// The time at which the record was read.
     pub now: Timestamp,
-    /// The [process](super::Report::process) whose claim it is.
+    /// The [process](super::Report::process) that holds the claim.
     pub owner: Option<String>,
-    /// When that claim ends unless it is renewed.
+    /// When the claim expires unless it is renewed.
     pub lease_until: Option<Timestamp>,
-    /// From when on it may run again.
+    /// The earliest time at which the message may run again.
     pub not_before: Option<Timestamp>,
-    /// The code of the reason for which it was given up.
+    /// The code of the reason why the message failed permanently.
     pub reason: Option<&'static str>,
-    /// The words of that reason.
+    /// The details of that reason.
     pub detail: Option<String>,
-    /// The length of its result.
+    /// The size of the stored result.
     pub result_bytes: Option<u64>,
-    /// Since its generation began.
+    /// The attempts, failures and crashes in the current generation.
     #[serde(flatten)]
     pub counters: Counters,
-    /// As text: it can be beyond what JSON's numbers hold.
+    /// The generation, as text, because it can exceed the range of JSON numbers.
     pub generation: String,
-    /// When its generation began.
+    /// When the generation began.
     pub first_at: Timestamp,
-    /// When it was done or dead-lettered.
+    /// When the message was completed or dead-lettered.
     pub ended_at: Option<Timestamp>,
-    /// When it is forgotten. `None` while it waits in a queue of the store.
+    /// When the record expires. It is `None` while the message waits in one of the store's queues.
     pub expires_at: Option<Timestamp>,
 }
 
@@ -105,44 +105,44 @@ impl Key {
     }
 }
 
-/// A part of a list of keys.
+/// One page of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyPage {
-    /// In any order. There can be none before the end.
+    /// The keys, in no particular order. A page can be empty even if more pages follow.
     pub keys: Vec<Key>,
-    /// For [`RecordQuery::after`]; `None` at the end.
+    /// The value for [`RecordQuery::after`], or `None` on the last page.
     pub next: Option<Bytes>,
 }
 
-/// All that is known of one message.
+/// Everything that the store knows about one message.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct KeyHistory {
-    /// `None` when it never came, or its retention has ended.
+    /// The key's state, or `None` if the message was never seen or its retention has ended.
     pub key: Option<Key>,
-    /// Its dead letters in the store, archived ones too.
+    /// Its dead letters in the store, including archived ones.
     pub letters: Vec<Letter>,
-    /// What operators did with it alone, the newest first.
+    /// The operator actions that concerned only this message, newest first.
     pub audit: Vec<AuditEntry>,
 }
 
-/// What an operator can decide of a key. None is carried out while a claim is live.
+/// A change that an operator can make to a key. No change is made while the key has a live claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Decision {
-    /// Its record is removed: the next delivery is a new operation.
+    /// Removes the record, so that the next delivery is a new operation.
     Forget,
-    /// It runs again if it is delivered within this time, whatever came of it before.
+    /// Lets the message run again if it is delivered within this time, whatever its earlier outcome.
     Force(Duration),
-    /// It is given up: the next delivery does not run, and becomes a dead letter with the reason `parked`.
+    /// Marks the message as failed. The next delivery does not run, and is dead-lettered with the reason `parked`.
     Fail,
-    /// Its back-off or lapsed claim is ended: the next delivery runs at once.
+    /// Ends the backoff or the expired claim, so that the next delivery runs immediately.
     Release,
 }
 
 impl Decision {
-    /// Its word, as in the audit log.
+    /// Returns the name that appears in the audit log.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -153,44 +153,44 @@ impl Decision {
         }
     }
 
-    /// What follows from it, for a question before it.
+    /// Describes the consequence, for a confirmation prompt.
     #[must_use]
     pub const fn effect(self) -> &'static str {
         match self {
-            Self::Forget => "Its next delivery is a new operation, and runs even if it was done before.",
-            Self::Force(_) => "Its next delivery runs again, even if it was done before.",
+            Self::Forget => "Its next delivery is a new operation, and runs even if it was completed before.",
+            Self::Force(_) => "Its next delivery runs again, even if it was completed before.",
             Self::Fail => "Its next delivery does not run, and becomes a dead letter.",
             Self::Release => "Its next delivery runs without waiting.",
         }
     }
 }
 
-/// What came of a [`Decision`].
+/// The result of a [`Decision`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decided {
-    /// It holds.
+    /// The decision was applied.
     Done,
-    /// Nothing is known of the key.
+    /// The store has no record of the key.
     Absent,
     /// Nothing was changed, for this reason.
     Refused(&'static str),
 }
 
 impl Operator {
-    /// How `key` stands; `None` when nothing is known of it.
+    /// Returns the state of `key`, or `None` if the store has no record of it.
     ///
     /// # Errors
-    /// When the store failed; here and below.
+    /// When the store fails.
     pub async fn key(&self, key: &DedupKey) -> Result<Option<Key>> {
         let (record, now) =
             (self.call(self.store.get(key)).await?, self.call(self.store.store_time()).await?);
         Ok(record.map(|record| Key::from_record(key.clone(), &record, now)))
     }
 
-    /// A page of keys. With an id and no scope it finds a message in all scopes, page by page.
+    /// Returns a page of keys. A query with an ID and no scope searches all scopes, page by page.
     ///
     /// # Errors
-    /// Also when the store can't list.
+    /// When the store fails or does not support listing.
     pub async fn keys(&self, query: RecordQuery) -> Result<KeyPage> {
         let (page, now) =
             (self.call(self.store.list_records(query)).await?, self.call(self.store.store_time()).await?);
@@ -200,23 +200,23 @@ impl Operator {
         })
     }
 
-    /// All that is known of `key`. It reads all letters.
+    /// Returns everything that the store knows about `key`. This reads all dead letters.
     ///
     /// # Errors
-    /// See [`key`](Self::key).
+    /// When the store fails.
     pub async fn history(&self, key: &DedupKey) -> Result<KeyHistory> {
         const MAX_ENTRIES: usize = 100;
         let (scope, ids) = (Some(key.scope().as_str().to_owned()), vec![key.id().as_str().to_owned()]);
         let filter = Filter { scope, ids, ..Filter::default() };
-        let mut letters = self.letters(&filter, MAX_ENTRIES).await?;
-        letters.extend(self.letters(&Filter { archived: true, ..filter }, MAX_ENTRIES).await?);
-        Ok(KeyHistory { key: self.key(key).await?, letters, audit: self.audit_for(Some(key), MAX_ENTRIES).await? })
+        let mut dead_letters = self.letters(&filter, MAX_ENTRIES).await?;
+        dead_letters.extend(self.letters(&Filter { archived: true, ..filter }, MAX_ENTRIES).await?);
+        Ok(KeyHistory { key: self.key(key).await?, letters: dead_letters, audit: self.audit_for(Some(key), MAX_ENTRIES).await? })
     }
 
-    /// Carries out `decision`, and writes it to the audit log.
+    /// Applies `decision`, and writes it to the audit log.
     ///
     /// # Errors
-    /// See [`key`](Self::key).
+    /// When the store fails.
     pub async fn decide(&self, key: &DedupKey, decision: Decision, actor: &Actor) -> Result<Decided> {
         let Some(record) = self.call(self.store.get(key)).await? else { return Ok(Decided::Absent) };
         self.record(actor, decision.name(), format!("it was {}", record.phase_name()), Some(key)).await?;
@@ -245,7 +245,7 @@ impl Operator {
         Ok(decided)
     }
 
-    /// Through the claim, so that it can't meet a handler that runs.
+    /// Applies the decision under a claim, so that it can't interfere with a running handler.
     async fn claim_and_release(
         &self,
         key: &DedupKey,
@@ -258,7 +258,7 @@ impl Operator {
         } else {
             record.expires_at.since(now).max(usual.retention)
         };
-        // Its worker's limits are not known here. That worker applies them at its next claim.
+        // The worker's limits are unknown here. The worker applies them at its next claim.
         let rules = Rules {
             retention,
             max_failures: i32::MAX.cast_unsigned(),

@@ -1,4 +1,5 @@
-//! What was done with a letter and must not be done again, after the letter itself has gone. A mark is a completed key.
+//! Markers record that a dead letter was imported or redriven, so that this is not repeated after the dead letter is
+//! gone. A marker is a completed key in an internal scope.
 
 use std::time::Duration;
 
@@ -13,16 +14,17 @@ use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::policy::Policy;
 use crate::store::DedupStoreExt;
 
-// The scopes of marks. Stored formats.
+// The scopes of markers. These are stored formats.
 pub(super) const COLLECTED: &str = "einmal:collected";
 pub(super) const REDRIVEN_WITH_ID: &str = "einmal:redriven";
 
-/// Longer than a broker is likely to keep a letter.
+/// Longer than a broker is likely to retain a dead letter.
 const RETENTION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// A claim that a killed process has left is waited for.
+/// How long a claim that a killed process left behind blocks the marker.
 const LEASE: Duration = Duration::from_secs(10);
 
-/// The letter of a message without an operation has the same id in each group that has failed at it.
+/// Returns the marker's key. It includes the scope, because a dead letter without an operation has the same ID in
+/// every consumer group that failed on the message.
 pub(super) fn marker(kind: &str, dead_letter: &StoredDeadLetter) -> Result<DedupKey, StoreError> {
     let name = format!("{}\0{}", dead_letter.metadata.scope.as_str(), dead_letter.id().unwrap_or_default());
     let id = MessageId::new(format!("{:032x}", xxh3_128(name.as_bytes())));
@@ -30,7 +32,7 @@ pub(super) fn marker(kind: &str, dead_letter: &StoredDeadLetter) -> Result<Dedup
 }
 
 impl Operator {
-    /// Has `work` done and sets the mark, unless that is set. Whether it was done now.
+    /// Runs `work` and sets the marker, unless it is already set. Returns whether the work ran.
     pub(super) async fn once(
         &self,
         key: DedupKey,
@@ -56,7 +58,7 @@ impl Operator {
                 _ => {
                     return Err(StoreError::new(
                         StoreErrorKind::Misuse,
-                        "a scope of Einmal's own is used otherwise",
+                        "another program is using one of Einmal's internal scopes",
                     )
                     .with_key(&request.key));
                 }

@@ -1,4 +1,4 @@
-//! What a store holds, in counts.
+//! A summary of a store's contents: the numbers of records, waiting messages and dead letters.
 
 use std::collections::BTreeMap;
 
@@ -8,43 +8,43 @@ use crate::store::system_tables::{archive_queue, find, is_internal};
 use super::{Operator, Result};
 use crate::store::queue::Counts;
 
-/// What a store holds.
+/// A summary of a store's contents.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Overview {
     /// The kind of store.
     pub store: &'static str,
-    /// Remembered ids; `None` where the store does not count them.
+    /// The number of records, or `None` if the store does not count them.
     pub records: Option<u64>,
-    /// `None` where that can't be told.
+    /// The size on disk, or `None` if the store can't report it.
     pub bytes_on_disk: Option<u64>,
-    /// Those that have messages or dead letters.
+    /// The queues that have messages or dead letters.
     pub queues: Vec<Queue>,
-    /// Letters in the archive.
+    /// The number of archived dead letters.
     pub archived: u64,
 }
 
-/// A queue in the store: of a destination, of jobs, or `consumer:` and the scope of a broker's worker.
+/// A queue in the store. It belongs to an outbox destination, a job queue, or a broker's worker (`consumer:<scope>`).
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Queue {
-    /// Its name.
+    /// The queue's name.
     pub name: String,
-    /// Messages that wait or run.
+    /// The number of messages that are waiting or running.
     pub waiting: u64,
-    /// The age of the oldest of these that is due.
+    /// The age of the oldest message that is due.
     pub oldest_seconds: Option<f64>,
-    /// Dead letters, by reason.
+    /// The number of dead letters for each reason.
     pub dead_letters: BTreeMap<String, u64>,
-    /// Whether a worker or relay takes from it now.
+    /// Whether a worker or relay is currently reading the queue.
     pub is_held: bool,
 }
 
 impl Operator {
-    /// Cheap enough to be asked each second.
+    /// Returns a summary of the store. It is cheap enough to call every second.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
     pub async fn overview(&self) -> Result<Overview> {
         let (stats, counts) = (self.call(self.store.stats()).await?, self.store.all_counts().await?);
         let queue = |counts: &Counts| Queue {

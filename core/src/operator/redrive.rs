@@ -1,7 +1,9 @@
-//! Gives dead letters back through the claim. An operator stores the plan, and a worker of the letters' scope carries it out.
+//! Redrives dead letters through the claim. An operator stores a plan, and a worker of the dead letters' scope
+//! executes it.
 //!
-//! `decide` says what becomes of a letter, `progress` how far a redrive is and how fast it may go, `run` is the worker's side.
-//! The plan is an accepted entry, its progress is that entry's note, and what has ended is a row of the same queue.
+//! `candidate` decides what happens to each dead letter, `progress` tracks the counts and the rate limit, and
+//! `execute` is the worker's side. A plan is stored as an accepted entry, with the progress in its note. When it
+//! ends, it becomes a row in the same queue.
 
 mod candidate;
 mod progress;
@@ -22,15 +24,17 @@ use progress::Progress;
 
 pub use candidate::Preview;
 
-/// How letters are given back.
+/// The options of a redrive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedriveOptions {
-    /// Runs a second, after the first 3 at 1 and the next 20 at 10 a second have come to their outcomes. 1 to 10,000, default
-    /// 100. At most 128 are under way.
+    /// The maximum number of runs per second, from 1 to 10,000. The default is 100. At most 128 runs are in flight.
+    ///
+    /// A redrive ramps up first: 3 runs at 1 per second, then 20 at 10 per second. Each step waits for its outcomes.
     pub rate: u32,
-    /// It stops when more than this part of a step, or of a hundred, fails again. In percent, default 20.
+    /// The redrive halts when more than this percentage of a ramp step, or of 100 later runs, fails again. The
+    /// default is 20.
     pub max_failed: u8,
-    /// The id under which one letter [without an operation](LetterKind::NeedsId) runs.
+    /// The ID to assign to a single dead letter that [has none of its own](LetterKind::NeedsId).
     pub as_id: Option<MessageId>,
 }
 
@@ -41,7 +45,7 @@ impl Default for RedriveOptions {
 }
 
 impl RedriveOptions {
-    /// The kinds of letters that go through a claim.
+    /// Validates the options, and returns the kinds of dead letters that are redriven through a claim.
     fn check(&self, selection: &Selection) -> Result<[LetterKind; 2], InvalidSetting> {
         within("rate", &self.rate, 1..=10_000)?;
         within("max_failed", &self.max_failed, 0..=100)?;
@@ -51,100 +55,102 @@ impl RedriveOptions {
             None => Ok([LetterKind::Operation, LetterKind::Foreign]),
             Some(_) if selection.len() <= 1 && needs_id => Ok(without_id),
             Some(_) => {
-                Err(InvalidSetting::new("as_id", "is for exactly one letter, which has no id of its own"))
+                Err(InvalidSetting::new("as_id", "can be used only with exactly one dead letter that has no ID of its own"))
             }
         }
     }
 }
 
-/// A stored format, as JSON.
+/// The plan of a redrive. Its JSON is a stored format.
 #[derive(Serialize, Deserialize)]
 struct Plan {
     queue: String,
     at: Timestamp,
     actor: Actor,
     options: RedriveOptions,
-    /// Of the letters, each as what it adds to the one before.
+    /// The numbers of the dead letters, delta-encoded.
     numbers: Vec<u64>,
 }
 
-/// What [`Operator::redrive`] has begun.
+/// The result of [`Operator::redrive`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Started {
-    /// The [ids](Redrive::id) of the redrives: one for each queue.
+    /// The [IDs](Redrive::id) of the redrives that were created, one for each queue.
     pub redrives: Vec<String>,
-    /// Letters of a relay, which are back in their queue already.
+    /// The number of outbox messages that are already back in their queue.
     pub resent: u64,
-    /// Letters that need an id or can't be read. They stay.
+    /// The number of dead letters that were skipped, because they need an ID or can't be read.
     pub left: u64,
 }
 
-/// How far a redrive is.
+/// The state of a redrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RedriveState {
-    /// For a worker of its scope, or for an earlier redrive.
+    /// It is waiting for a worker of its scope, or for an earlier redrive to end.
     Waiting,
-    /// A worker is at it.
+    /// A worker is executing it.
     Running,
-    /// It was asked to stop, and its worker has not seen that yet.
+    /// A stop was requested, and the worker has not seen the request yet.
     Stopping,
-    /// Each letter has come to an end.
+    /// Every dead letter has been processed.
     Done,
     /// An operator stopped it.
     Stopped,
-    /// It stopped by itself: too many failed again.
+    /// It stopped automatically, because too many messages failed again.
     Halted,
 }
 
 impl RedriveState {
-    /// Whether nothing more will change.
+    /// Returns whether the state is final.
     #[must_use]
     pub const fn has_ended(self) -> bool {
         matches!(self, Self::Done | Self::Stopped | Self::Halted)
     }
 }
 
-/// What has come of a redrive's letters. They add up to its total.
+/// The dead letters of a redrive, counted by result. The counts add up to its total.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RedriveCounts {
-    /// They ran, and their outcome is stored.
+    /// Messages that ran and have a stored outcome.
     pub done: u32,
-    /// They were done meanwhile, and did not run.
+    /// Messages that had been completed in the meantime, and did not run.
     pub answered: u32,
-    /// They failed again, and are new letters.
+    /// Messages that failed again, and are new dead letters.
     pub failed: u32,
-    /// Their key no longer stands failed by them. They stay.
+    /// Dead letters that were left in place, because their ID is no longer marked as failed by the attempt that
+    /// produced them.
     pub refused: u32,
-    /// Somebody else had taken them away.
+    /// Dead letters that someone else had already removed.
     pub gone: u32,
-    /// They are given back, and have no outcome yet.
+    /// Messages that are in flight: redriven, but without an outcome yet.
+    #[doc(alias = "in_flight")]
     pub under_way: u32,
-    /// They are not touched yet.
+    /// Dead letters that have not been processed yet.
     pub left: u32,
 }
 
-/// A redrive, and how it stands.
+/// A redrive and its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Redrive {
-    /// Eight hexadecimal digits.
+    /// The redrive's ID, which is eight hexadecimal digits.
     pub id: String,
-    /// The store's queue of its letters.
+    /// The queue that holds its dead letters.
     pub queue: String,
-    /// Who asked for it, and why.
+    /// Who requested the redrive, and why.
     #[serde(flatten)]
     pub actor: Actor,
-    /// When.
+    /// When it was requested.
     pub at: Timestamp,
-    /// How far it is.
+    /// Its current state.
     pub state: RedriveState,
-    /// The letters that it is for.
+    /// The number of dead letters that it covers.
     pub total: usize,
-    /// What has come of them.
+    /// The results so far.
     #[serde(flatten)]
     pub counts: RedriveCounts,
     #[serde(skip)]
@@ -155,7 +161,7 @@ fn short(entry: EntryId) -> String {
     entry.to_string().chars().take(8).collect()
 }
 
-/// A plan needs a key to be accepted under, and so to have a note.
+/// Returns the key under which a plan is accepted. Only accepted entries have a note.
 fn key_of(entry: EntryId) -> Result<DedupKey, StoreError> {
     let key =
         Scope::new(REDRIVES_PREFIX).and_then(|scope| Ok(DedupKey::new(scope, MessageId::new(entry.to_string())?)));
@@ -174,11 +180,14 @@ fn sums<T: Copy + Into<u64>>(deltas: &[T]) -> impl Iterator<Item = u64> {
 }
 
 impl Operator {
-    /// Has `selection` given back. That goes on without the caller, and survives every process: see
-    /// [`redrives`](Self::redrives). A letter comes after the messages that followed it, and beside them.
+    /// Starts a redrive of `selection`. It continues without the caller and survives restarts; follow it with
+    /// [`redrives`](Self::redrives).
+    ///
+    /// A redriven message is not ordered: it runs after the messages that originally followed it, and concurrently
+    /// with new ones.
     ///
     /// # Errors
-    /// When the store failed, or the options don't fit.
+    /// When the store fails, or the options are invalid for this selection.
     pub async fn redrive(
         &self,
         selection: &Selection,
@@ -209,10 +218,10 @@ impl Operator {
         Ok(started)
     }
 
-    /// Redrives that are open, and the last ten of each queue that have ended; the newest first.
+    /// Returns the open redrives and the last ten finished ones of each queue, newest first.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
     pub async fn redrives(&self) -> Result<Vec<Redrive>> {
         let mut all: Vec<Redrive> = Vec::new();
         for counts in self
@@ -222,7 +231,7 @@ impl Operator {
             .filter(|counts| counts.queue.as_str().starts_with(REDRIVES_PREFIX))
             .collect::<Vec<_>>()
         {
-            // Those that have ended last: one that ends meanwhile is then found.
+            // Read the finished ones last, so that a redrive that ends in between is still found.
             for row in self.store.rows(counts.queue.clone(), Which::Waiting).all().await? {
                 let Some(noted) = self.call(self.queue()?.note(row.id, Noting::Read)).await? else {
                     continue;
@@ -233,7 +242,7 @@ impl Operator {
                     (false, false) => RedriveState::Waiting,
                 };
                 let mut redrive = read(&row, state, |total| Some(Progress::read(&noted.note)?.counts(total)));
-                // The next worker has only to tidy up.
+                // Only the cleanup is left for the next worker.
                 if let Some(idle) =
                     redrive.as_mut().filter(|of| noted.cancel && !counts.is_held && of.counts.under_way == 0)
                 {
@@ -257,10 +266,11 @@ impl Operator {
         Ok(all)
     }
 
-    /// Has `redrive` give nothing more back. What is under way still runs. `false` when it has ended before.
+    /// Stops `redrive` from redriving more dead letters. Messages in flight still run. Returns `false` if it had
+    /// already ended.
     ///
     /// # Errors
-    /// When the store failed.
+    /// When the store fails.
     pub async fn stop_redrive(&self, redrive: &Redrive, actor: &Actor) -> Result<bool> {
         self.record(actor, "stop", format!("redrive {}", redrive.id), None).await?;
         Ok(self.call(self.queue()?.note(redrive.entry, Noting::Cancel)).await?.is_some())

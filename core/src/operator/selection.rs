@@ -1,4 +1,5 @@
-//! Which letters an action is for. That is fixed before anybody is asked: what arrives later is not touched.
+//! Selects the dead letters for an action. The selection is fixed before the operator confirms, so later arrivals are
+//! not affected.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -13,33 +14,33 @@ use crate::error::InvalidSetting;
 use crate::message::id::DedupKey;
 use crate::store::queue::QueueName;
 
-/// The most letters in one selection.
+/// The maximum number of dead letters in one selection.
 pub const MAX_SELECTION: usize = 1_000_000;
 
-/// Which letters are meant: those that match all that is set.
+/// Conditions on dead letters. A dead letter must match all that are set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// Of this [scope](Letter::scope).
+    /// Matches this [scope](Letter::scope).
     pub scope: Option<String>,
-    /// With this [reason](Letter::reason).
+    /// Matches this [reason](Letter::reason).
     pub reason: Option<String>,
-    /// Whose [error](Letter::error) holds this text, in any letter case.
+    /// Matches if the [error](Letter::error) contains this text, ignoring case.
     pub error: Option<String>,
-    /// Of this [group](super::Group::id).
+    /// Matches this [group](super::Group::id).
     pub group: Option<String>,
-    /// With one of these message ids.
+    /// Matches any of these message IDs.
     pub ids: Vec<String>,
-    /// Whose own [id](Letter::id) begins so.
+    /// Matches if the dead letter's own [ID](Letter::id) starts with this text.
     pub letter: Option<String>,
-    /// With each of these headers, and its value where one is given.
+    /// Matches if all of these headers are present, with the given value if there is one.
     pub headers: Vec<(String, Option<Vec<u8>>)>,
-    /// Given up then or later.
+    /// Matches dead letters from this time on.
     pub since: Option<Timestamp>,
-    /// Given up then or earlier.
+    /// Matches dead letters up to this time, inclusive.
     pub until: Option<Timestamp>,
-    /// Only the first so many.
+    /// Stops after this many matches.
     pub limit: Option<usize>,
-    /// Those in the archive, in place of the others.
+    /// Searches the archive instead of the queues.
     pub archived: bool,
 }
 
@@ -64,14 +65,15 @@ impl Filter {
             && self.group.as_ref().is_none_or(|group| *group == dead_letter.group())
     }
 
-    /// For the audit log. Values of headers can hold what a payload does, and are left out.
+    /// Describes the filter for the audit log. Header values are omitted, because they can be as sensitive as
+    /// payloads.
     fn description(&self) -> String {
         let texts = [
             ("scope", &self.scope),
             ("reason", &self.reason),
             ("error", &self.error),
             ("group", &self.group),
-            ("letter", &self.letter),
+            ("dead letter", &self.letter),
         ];
         let texts = texts.into_iter().filter_map(|(name, text)| Some(format!("{name} {:?}", text.as_ref()?)));
         let ids = self.ids.iter().take(10).map(|id| format!("id {id:?}"));
@@ -80,19 +82,19 @@ impl Filter {
     }
 }
 
-/// Letters, as they were when they were selected.
+/// A fixed set of dead letters, created by [`Operator::select`].
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    /// By the queue that they lie in.
+    /// The selected dead letters of each queue.
     pub(super) parts: BTreeMap<QueueName, Part>,
     pub(super) is_archived: bool,
-    /// Of the first.
+    /// The key of the first dead letter.
     key: Option<DedupKey>,
     filter: String,
     len: usize,
 }
 
-/// Numbers, each list in rising order.
+/// The numbers of one queue's selected dead letters and of their duplicates, each in ascending order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Part {
     pub(super) dead_letters: Vec<(u64, LetterKind)>,
@@ -106,19 +108,20 @@ impl Part {
 }
 
 impl Selection {
-    /// How many letters.
+    /// Returns the number of dead letters.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is none.
+    /// Returns whether the selection is empty.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Equal for the same letters. By this a page finds out that it acts on what it has shown.
+    /// Returns a hash that is equal for equal selections. A web page uses it to check that it acts on the dead
+    /// letters that it displayed.
     #[must_use]
     pub fn digest(&self) -> String {
         let mut hash = Sha256::new();
@@ -129,7 +132,7 @@ impl Selection {
         hex(&hash.finalize())
     }
 
-    /// For the audit log, with the key if it is one message.
+    /// Describes the selection for the audit log, and returns the key if it is a single message.
     pub(super) fn description(&self) -> (String, Option<&DedupKey>) {
         let dead_letters = super::audit::count_dead_letters(self.len);
         let description = if self.filter.is_empty() { dead_letters } else { format!("{dead_letters} with {}", self.filter) };
@@ -138,10 +141,10 @@ impl Selection {
 }
 
 impl Operator {
-    /// The letters that `filter` matches now.
+    /// Selects the dead letters that match `filter` now.
     ///
     /// # Errors
-    /// When the store failed, or they are more than [`MAX_SELECTION`].
+    /// When the store fails, or more than [`MAX_SELECTION`] dead letters match.
     pub async fn select(&self, filter: &Filter) -> Result<Selection> {
         let mut selection =
             Selection { is_archived: filter.archived, filter: filter.description(), ..Selection::default() };
@@ -160,7 +163,7 @@ impl Operator {
         if selection.len > MAX_SELECTION {
             return Err(InvalidSetting::new(
                 "filter",
-                format!("matches more than {MAX_SELECTION} letters: set a limit"),
+                format!("matches more than {MAX_SELECTION} dead letters: set a limit"),
             )
             .into());
         }

@@ -1,7 +1,8 @@
-//! Users' text, for whoever shows it to an operator.
+//! Detects characters in untrusted text that must be escaped before an operator sees them.
 
-/// Whether `c` must be spelled out to be seen: a terminal obeys it, it turns the line around, or it looks like nothing or a space.
-/// Two ids that differ only in these would look alike.
+/// Returns whether `c` is a control character, changes the text direction, is invisible, or looks like a space. Two
+/// IDs that differ only in such characters would look identical.
+#[doc(alias = "is_invisible")]
 #[must_use]
 pub fn is_unseen(c: char) -> bool {
     let is_invisible = matches!(

@@ -1,5 +1,5 @@
-//! What workers say of themselves. They write it into the store only while somebody watches: else a device's flash would
-//! pay for it every second.
+//! Status reports from running workers. Workers write them to the store only while an operator is watching, to spare
+//! the flash memory of edge devices.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -14,11 +14,11 @@ use crate::error::StoreError;
 use crate::message::id::Scope;
 use crate::store::queue::Counts;
 
-/// So often a worker looks whether it is asked for anything.
+/// How often a worker polls the store for operator requests.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// For so long a watcher is answered. It asks again at half of that.
+/// How long workers respond to one request. A watcher renews its request after half of this time.
 const WATCHED_FOR: Duration = Duration::from_secs(30);
-/// A worker whose last report is older is taken to be gone.
+/// A worker whose last report is older than this is considered gone.
 const FRESH: Duration = Duration::from_secs(5);
 
 /// Each row is a request for reports.
@@ -32,45 +32,46 @@ static HOST: LazyLock<String> = LazyLock::new(|| {
     name.unwrap_or_default().trim().to_owned()
 });
 
-/// What a running worker says of itself.
+/// The status that a running worker reports.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Report {
-    /// Tells it from the other workers.
+    /// A random number that distinguishes this worker from others.
     pub worker: u32,
-    /// Its process, as the [owner](super::Key::owner) of a claim names it.
+    /// The worker's process, in the form that a claim's [owner](super::Key::owner) has.
     pub process: String,
-    /// The name of its machine.
+    /// The host name.
     pub host: String,
-    /// Its process's id there.
+    /// The process ID on that host.
     pub pid: u32,
-    /// What it works for.
+    /// The worker's scope.
     pub scope: Scope,
     /// Its [mode](crate::Mode).
     pub mode: String,
     /// Its health issues, including those that only degrade it.
+    #[doc(alias = "issues")]
     pub troubles: Vec<String>,
     /// Whether it is ready in spite of these issues.
     #[serde(default)]
     pub degraded: bool,
-    /// Deliveries that it has answered in about the last second.
+    /// The number of deliveries that it finished in about the last second.
     pub per_second: f64,
-    /// Deliveries that it has taken in and not answered.
+    /// The number of deliveries in flight.
     pub in_flight: u64,
-    /// Of these, those that wait for their next attempt or for a copy.
+    /// The number of those that wait for their next attempt or for a running duplicate.
     pub waiting: u64,
-    /// For how long the oldest of all has been in flight.
+    /// The age of the oldest delivery in flight.
     pub oldest_seconds: Option<f64>,
-    /// Since its start: handlers that ran to their end.
+    /// The number of successful runs since it started.
     pub done: u64,
-    /// Since its start: repeats.
+    /// The number of duplicates since it started.
     pub duplicates: u64,
-    /// Since its start: dead letters.
+    /// The number of dead letters since it started.
     pub dead_lettered: u64,
 }
 
 impl Report {
-    /// Of a worker of this process, which has done nothing.
+    /// Creates an empty report for a worker in this process.
     pub(crate) fn new(scope: Scope) -> Self {
         Self {
             worker: rand::random(),
@@ -93,12 +94,14 @@ impl Report {
 }
 
 impl Operator {
-    /// The workers that run on this store, by scope. Routes of a web server and loops of your own are not among them.
+    /// Returns the status of the workers on this store, sorted by scope. HTTP routes and your own consumer loops are
+    /// not included.
     ///
-    /// It leaves a question in the store, which they answer each second for half a minute. So a first call takes two seconds.
+    /// This stores a request, to which workers respond once a second for 30 seconds. The first call therefore takes
+    /// two seconds.
     ///
     /// # Errors
-    /// When the store failed, or can't be written.
+    /// When the store fails or is read-only.
     pub async fn workers(&self) -> Result<Vec<Report>> {
         if !self.has_queue() {
             return Ok(Vec::new());
@@ -119,7 +122,7 @@ impl Operator {
         Ok(last.into_values().collect())
     }
 
-    /// A worker's side: reports while somebody watches, and tidies up after that.
+    /// Stores `report` if an operator is watching, and otherwise removes old requests and reports.
     pub(crate) async fn report_if_watched(&self, counts: &[Counts], report: &Report) -> Result<(), StoreError> {
         if find(counts, &WATCHERS.queue()).or(find(counts, &REPORTS.queue())).is_none() {
             return Ok(());

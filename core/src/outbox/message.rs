@@ -1,4 +1,4 @@
-//! What is sent, and its form in the store.
+//! [`Message`], the builder for an outbox message, and its stored encoding.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SendError;
 
-/// A message to be [sent](crate::Context::send). `Debug` shows its destination and its size.
+/// A message to [send](crate::Context::send) through the outbox. `Debug` shows only its destination and size.
 #[derive(Clone)]
 #[must_use]
 pub struct Message {
@@ -19,7 +19,7 @@ pub struct Message {
     pub(super) content: Content,
 }
 
-/// What a destination gets. Its serde form is stored, behind [`VERSION`].
+/// The content that a destination receives. It is stored as [`VERSION`] followed by its postcard encoding.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Content {
     pub(crate) ordering_key: Option<Bytes>,
@@ -28,7 +28,7 @@ pub(crate) struct Content {
     pub(crate) address: Option<String>,
     pub(crate) content_type: Option<Cow<'static, str>>,
     pub(crate) headers: Vec<(Cow<'static, str>, Bytes)>,
-    /// Those of a CloudEvent, but for `id` and `specversion`.
+    /// The CloudEvent attributes, except for `id` and `specversion`.
     pub(crate) attributes: Vec<(String, String)>,
     pub(crate) payload: Option<Bytes>,
 }
@@ -36,7 +36,7 @@ pub(crate) struct Content {
 const VERSION: u8 = 1;
 
 impl Message {
-    /// An empty message to a destination that the [`Outbox`](super::Outbox) declares.
+    /// Creates an empty message to a destination that the [`Outbox`](super::Outbox) declares.
     pub fn to(destination: impl Into<Cow<'static, str>>) -> Self {
         let content = Content { payload: Some(Bytes::new()), ..Content::default() };
         Self { destination: destination.into(), name: None, delay: Duration::ZERO, content }
@@ -46,51 +46,54 @@ impl Message {
         Self { destination: destination.into(), name: None, delay, content }
     }
 
-    /// Names it within its operation. Its id is made of the name; without one, of how many unnamed ones were sent before it.
+    /// Names the message within its operation. The message ID is derived from the name, or for an unnamed message
+    /// from the number of unnamed messages sent before it.
     pub fn named(mut self, name: impl Into<Cow<'static, str>>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// It is delivered after those with the same `key` that were stored before it, for the same destination. Without one it
-    /// keeps no order.
+    /// Sets the ordering key. Messages with the same key and destination are delivered in the order in which they
+    /// were stored. Without a key, a message is unordered.
+    #[doc(alias = "ordering_key")]
     pub fn in_order_of(mut self, key: impl AsRef<[u8]>) -> Self {
         self.content.ordering_key = Some(Bytes::copy_from_slice(key.as_ref()));
         self
     }
 
-    /// With `value` as its payload, and the content type `application/json` unless one is set.
+    /// Sets the payload to `value` as JSON, and the content type to `application/json` unless one is set.
     ///
     /// # Errors
-    /// When `value` can't be written as JSON.
+    /// When `value` can't be serialized.
     pub fn json<T: Serialize + ?Sized>(mut self, value: &T) -> Result<Self, SendError> {
         let payload = serde_json::to_vec(value).map_err(|error| SendError::Json(error.classify()))?;
         self.content.content_type.get_or_insert(Cow::Borrowed("application/json"));
         Ok(self.payload(payload))
     }
 
-    /// With these bytes as its payload.
+    /// Sets the payload.
     pub fn payload(mut self, payload: impl Into<Bytes>) -> Self {
         self.content.payload = Some(payload.into());
         self
     }
 
-    /// Without a payload: in Kafka it deletes its key. Other destinations get an empty one.
+    /// Removes the payload. In Kafka this makes the record a tombstone, and other destinations receive an empty
+    /// payload.
     pub fn tombstone(mut self) -> Self {
         self.content.payload = None;
         self
     }
 
-    /// What kind of payload it has.
+    /// Sets the content type of the payload.
     pub fn content_type(mut self, content_type: impl Into<Cow<'static, str>>) -> Self {
         self.content.content_type = Some(content_type.into());
         self
     }
 
-    /// With one more header. A `traceparent` of its own takes the place of the one that would go on.
+    /// Adds a header. A `traceparent` header replaces the one that would be propagated.
     pub fn header(mut self, name: impl Into<Cow<'static, str>>, value: impl AsRef<[u8]>) -> Self {
         let name = name.into();
-        // RabbitMQ has a property for it.
+        // RabbitMQ carries the content type as a property.
         if name.eq_ignore_ascii_case("content-type")
             && let Ok(content_type) = std::str::from_utf8(value.as_ref())
         {
@@ -100,12 +103,13 @@ impl Message {
         self
     }
 
-    /// Makes it a CloudEvent of this `source` and type, in the binary mode of its destination. Its id is the message's.
+    /// Makes the message a CloudEvent with this `source` and type, in the destination's binary mode. The event's ID
+    /// is the message ID.
     pub fn cloud_event(self, source: impl Into<String>, event_type: impl Into<String>) -> Self {
         self.attribute("source", source).attribute("type", event_type)
     }
 
-    /// Sets another attribute of its [CloudEvent](Message::cloud_event), such as `subject` or `time`.
+    /// Sets another [CloudEvent](Message::cloud_event) attribute, such as `subject` or `time`.
     pub fn attribute(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let name = name.into();
         self.content.attributes.retain(|(other, _)| *other != name);
@@ -113,25 +117,25 @@ impl Message {
         self
     }
 
-    /// Where it goes within its destination: the routing key in RabbitMQ, the endpoint of a webhook.
+    /// Sets the address within the destination: the routing key for RabbitMQ, or the endpoint for a webhook.
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.content.address = Some(address.into());
         self
     }
 
-    /// The key of its Kafka record, where that is not its [ordering key](Message::in_order_of).
+    /// Sets the Kafka record key, if it should differ from the [ordering key](Message::in_order_of).
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.content.key = Some(Bytes::copy_from_slice(key.as_ref()));
         self
     }
 
-    /// Its Kafka partition, where its key is not to choose that.
+    /// Sets the Kafka partition, instead of deriving it from the key.
     pub const fn partition(mut self, partition: i32) -> Self {
         self.content.partition = Some(partition);
         self
     }
 
-    /// It is not sent before this time has passed, ten years at most. It takes its place in the order then.
+    /// Delays the message by up to ten years. It joins the order of its key when the delay has passed.
     pub const fn after(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self
@@ -150,7 +154,7 @@ impl fmt::Debug for Message {
 }
 
 impl Content {
-    /// What no destination could take.
+    /// Rejects content that no destination could accept.
     pub(super) fn check(&self) -> Result<(), &'static str> {
         let is_name = |name: &str| (1..=255).contains(&name.len()) && !name.contains(char::is_control);
         let is_attribute = |name: &str| {
@@ -159,23 +163,23 @@ impl Content {
         let has =
             |wanted: &str| self.attributes.iter().any(|(name, value)| name == wanted && !value.is_empty());
         Err(if !self.headers.iter().all(|(name, _)| is_name(name)) {
-            "a header's name has 1 to 255 bytes and no control character"
+            "a header name must have 1 to 255 bytes and no control characters"
         } else if self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("message-id")) {
-            "the header `message-id` is Einmal's: give an id of your own another name"
+            "the header `message-id` is set by Einmal: use another header for your own ID"
         } else if self.content_type.as_deref().is_some_and(|content_type| !is_name(content_type)) {
-            "a content type has 1 to 255 bytes and no control character"
+            "a content type must have 1 to 255 bytes and no control characters"
         } else if !self.attributes.iter().all(|(name, _)| is_attribute(name)) {
-            "the name of a CloudEvent's attribute has only small letters and digits"
+            "a CloudEvent attribute name may contain only a-z and 0-9"
         } else if self
             .attributes
             .iter()
             .any(|(name, _)| ["id", "specversion", "datacontenttype"].contains(&name.as_str()))
         {
-            "a CloudEvent's `id` and `specversion` are Einmal's, and `datacontenttype` is the content type"
+            "a CloudEvent's `id` and `specversion` are set by Einmal, and `datacontenttype` is set with `content_type`"
         } else if !(self.attributes.is_empty() || has("source") && has("type")) {
             "a CloudEvent needs a source and a type: call `cloud_event`"
         } else if self.partition.is_some_and(i32::is_negative) {
-            "a partition is not below 0"
+            "a partition must not be negative"
         } else {
             return Ok(());
         })

@@ -1,4 +1,5 @@
-//! An outbox on its store: whether there is room, and whom to wake.
+//! Monitors an outbox's queues in the store: checks their capacity, wakes their relays, and warns when no relay is
+//! running.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,12 +15,12 @@ use crate::store::system_tables::is_internal;
 use crate::store::DedupStore;
 use crate::store::queue::{Counts, Entry, QueueName};
 
-/// For so long the store's counts are believed; and how long where they say that it is full.
+/// How long the store's counts are cached. The second value applies while the outbox is full.
 const FRESH: Duration = Duration::from_secs(1);
 const FRESH_WHEN_FULL: Duration = Duration::from_millis(100);
-/// For so long a message may wait for a relay to start, before that is said.
+/// How long a message may wait for a relay before a warning is logged.
 const NO_RELAY_AFTER: Duration = Duration::from_secs(10);
-/// The same for a queue that is not this one's, which may only be between two workers.
+/// The same for other queues in the store, which may only be waiting for their next worker.
 const ORPHANED_AFTER: Duration = Duration::from_secs(60);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -29,20 +30,21 @@ pub(crate) struct OutboxMonitor {
     store: Arc<dyn DedupStore>,
     destinations: Vec<Declared>,
     total: Level,
-    /// It is the way into a queue of jobs, and speaks of those.
+    /// Set if this guards a job queue, which changes the wording of errors and warnings.
     is_job_queue: bool,
-    /// Its worker has been told to stop.
+    /// Set when the queue's worker has been told to stop.
     is_stopping: AtomicBool,
-    /// Other queues that nobody holds, and since when; `None` once that has been said.
+    /// Other queues that no worker or relay holds, and since when. The time is `None` once the warning is logged.
     orphans: Mutex<BTreeMap<QueueName, Option<Duration>>>,
     watched: Once,
     clock: Arc<dyn Clock>,
     last_refresh: Mutex<Option<Refresh>>,
-    /// Held by who looks, and by nobody else: a line that has formed at a fair lock would never end under load.
+    /// Taken only when the counts are stale. If every caller took this fair lock, its queue would never drain under
+    /// load.
     refresh_lock: tokio::sync::Mutex<()>,
 }
 
-/// When the store was last looked at, and how that went.
+/// The time and result of the last refresh.
 type Refresh = (Duration, Result<(), StoreError>);
 
 #[derive(Debug)]
@@ -50,11 +52,11 @@ struct Declared {
     queue: QueueName,
     level: Level,
     relay: Arc<Notify>,
-    /// It was said that nobody delivers it.
+    /// Set once the missing relay has been reported.
     is_unattended: AtomicBool,
 }
 
-/// What the store said last, and what this process has stored since.
+/// The fill level that the store last reported, plus what this process has stored since.
 #[derive(Debug)]
 struct Level {
     bound: Bound,
@@ -79,7 +81,7 @@ impl Level {
         self.bytes.fetch_add(entry.body.len() as u64, Ordering::Relaxed);
     }
 
-    /// The bound that is reached, and its unit.
+    /// Returns the limit that is reached, and its unit.
     fn reached(&self) -> Option<(u64, &'static str)> {
         let both =
             [(&self.messages, self.bound.messages, "messages"), (&self.bytes, self.bound.bytes, "bytes")];
@@ -129,7 +131,7 @@ impl OutboxMonitor {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// The messages and bytes that wait in `queue`, as far as is known.
+    /// Returns the estimated number and size of the messages that wait in `queue`.
     pub(crate) fn waiting(&self, queue: &QueueName) -> (u64, u64) {
         let level = self
             .destinations
@@ -159,7 +161,7 @@ impl OutboxMonitor {
         ))
     }
 
-    /// `entries` are durable.
+    /// Records that `entries` are durable, and wakes their relays.
     pub(crate) fn stored(&self, entries: &[Entry]) {
         for entry in entries {
             self.total.add(entry);
@@ -170,7 +172,8 @@ impl OutboxMonitor {
         }
     }
 
-    /// Has the store looked at now and then, for as long as this lives: a missing relay is said also when nothing more is sent.
+    /// Starts a task that refreshes the counts periodically, so that a missing relay is reported even if nothing more
+    /// is sent.
     pub(crate) fn watch(self: &Arc<Self>) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         self.watched.call_once(|| {
@@ -179,14 +182,14 @@ impl OutboxMonitor {
                 loop {
                     clock.sleep(NO_RELAY_AFTER / 2).await;
                     let Some(outbox) = outbox.upgrade() else { return };
-                    // What is wrong is told by the next claim.
+                    // The next claim reports any error.
                     let _ = outbox.refresh().await;
                 }
             });
         });
     }
 
-    /// Whether more work may begin.
+    /// Checks that there is capacity for more work.
     pub(crate) async fn check_capacity(self: &Arc<Self>) -> Result<(), StoreError> {
         self.watch();
         self.refresh().await
@@ -204,7 +207,7 @@ impl OutboxMonitor {
             }
         }
         match &*self.last_refresh() {
-            // A store that is away is met by the claim.
+            // If the store is unavailable, the claim reports that.
             Some((_, Err(error))) if !error.is_retryable() => Err(error.clone()),
             _ => self.full().map_or(Ok(()), Err),
         }
@@ -236,9 +239,9 @@ impl OutboxMonitor {
                 unattended.filter(|_| !was_reported && !self.is_stopping.load(Ordering::Relaxed))
             {
                 let problem = match self.is_job_queue {
-                    true => "accepted work waits, and no worker runs for it: call `run` of its worker",
+                    true => "accepted work is waiting, and no worker is running for it: call `run` on its worker",
                     false => {
-                        "messages wait, and no relay runs for them: start a `Relay` with a destination of this name"
+                        "messages are waiting, and no relay is running for them: start a `Relay` with a destination of this name"
                     }
                 };
                 tracing::warn!(destination = queue.as_str(), waiting, "{problem}");
@@ -249,7 +252,8 @@ impl OutboxMonitor {
         }
     }
 
-    /// What waits under a name that a program has changed is nobody's, and nobody else would say so.
+    /// Warns about queues that nothing reads, for example after a program has renamed its queue. No other component
+    /// would notice them.
     fn warn_of_orphaned_queues(&self, counts: &[Counts]) {
         let (now, mut orphans) =
             (self.clock.monotonic(), self.orphans.lock().unwrap_or_else(PoisonError::into_inner));
@@ -263,7 +267,7 @@ impl OutboxMonitor {
                 tracing::warn!(
                     queue = queue.as_str(),
                     waiting,
-                    "work waits in a queue that no worker or relay runs for: if it was renamed, run one under the old name too"
+                    "work is waiting in a queue that no worker or relay reads: if the queue was renamed, also run one under the old name"
                 );
             }
             orphans.insert(queue.clone(), since);
@@ -272,13 +276,13 @@ impl OutboxMonitor {
 
     fn full(&self) -> Option<StoreError> {
         let (what, who, total) = match self.is_job_queue {
-            true => ("queue", "worker", "this queue's bound"),
+            true => ("queue", "worker", "this queue's `bound`"),
             false => ("outbox", "relay", "`Outbox::total`"),
         };
         let of_one = self.destinations.iter().find_map(|Declared { queue, level, .. }| {
             let (max, unit) = level.reached()?;
             Some(format!(
-                "the {what} is full: {max} {unit} wait for {:?}; run its {who}, or raise its bound",
+                "the {what} is full: {max} {unit} wait for {:?}; run its {who}, or raise its limit",
                 queue.as_str()
             ))
         });

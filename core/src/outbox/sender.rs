@@ -1,4 +1,4 @@
-//! What one run of an operation has sent, until its outcome is stored.
+//! [`Sender`], which buffers the outbox messages of one run until its outcome is stored.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,43 +15,43 @@ use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::store::queue::{Entry, EntryId, MAX_BYTES};
 
-/// The most messages of one run.
+/// The maximum number of messages in one run.
 const MAX_MESSAGES: usize = 10_000;
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// Why a message is not sent. Nothing that was sent before it is affected.
+/// Why a message could not be sent. Messages that were sent before it are not affected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// No outbox is set.
-    #[error("nothing can be sent without an outbox: call `outbox(Outbox::new([…]))` where this is built")]
+    /// No outbox is configured.
+    #[error("nothing can be sent without an outbox: call `outbox(Outbox::new([…]))` on the builder")]
     NoOutbox,
-    /// The outbox does not have this destination.
+    /// The outbox does not declare this destination.
     #[error("the destination {destination:?} is not declared; the outbox has {declared:?}")]
     Undeclared {
-        /// What the message said.
+        /// The message's destination.
         destination: String,
-        /// What there is.
+        /// The destinations that are declared.
         declared: Vec<String>,
     },
-    /// This run has sent a message of the same name, and both would have one id.
-    #[error("this run has sent a message named {0:?} before: give each a name of its own")]
+    /// This run has already sent a message with this name, so both would have the same ID.
+    #[error("this run has already sent a message named {0:?}: give each message its own name")]
     SameName(String),
-    /// Its handler has ended.
+    /// The handler has already ended.
     #[error("the handler has ended, and nothing more can be sent with its outcome: send before it returns")]
     Closed,
-    /// One run sends at most 10,000 messages and 16 MiB.
-    #[error("one run sends at most 10,000 messages and 16 MiB")]
+    /// The run has reached its limit of 10,000 messages or 16 MiB.
+    #[error("one run can send at most 10,000 messages and 16 MiB")]
     TooMuch,
-    /// The payload can't be written as JSON.
-    #[error("the payload can't be written as JSON ({0:?})")]
+    /// The payload can't be serialized as JSON.
+    #[error("the payload can't be serialized as JSON ({0:?})")]
     Json(Category),
-    /// No destination could take it.
+    /// The message is invalid for every destination.
     #[error("the message can't be sent: {0}")]
     Invalid(&'static str),
 }
 
-/// Takes what one run of an operation sends. Cheap to clone.
+/// Collects the outbox messages of one run. It is cheap to clone.
 #[derive(Clone)]
 pub struct Sender(Arc<Inner>);
 
@@ -65,7 +65,7 @@ struct Inner {
 #[derive(Default)]
 struct Draft {
     entries: Vec<Entry>,
-    /// Of all entries but the first: most runs send one.
+    /// The IDs of all entries except the first. Most runs send one message, and then this allocates nothing.
     ids: BTreeSet<EntryId>,
     unnamed: u32,
     bytes: usize,
@@ -78,7 +78,8 @@ impl Sender {
         Self(Arc::new(Inner { outbox, key, generation, draft: Mutex::default() }))
     }
 
-    /// Outside of `Enforce` every copy runs, with a claim or without. Their ids must be the same.
+    /// Creates the sender for a run under `claim`. Outside `Enforce`, duplicates run too and must produce the same
+    /// message IDs, so the generation is ignored.
     pub(crate) fn from_claim(outbox: Option<Arc<OutboxMonitor>>, claim: &Claim, mode: Mode) -> Self {
         Self::new(
             outbox,
@@ -87,7 +88,7 @@ impl Sender {
         )
     }
 
-    /// [Closes](Self::close) it.
+    /// [Closes](Self::close) the sender, and returns its entries if there are any.
     pub(crate) fn sent(&self) -> Option<Arc<[Entry]>> {
         Some(self.close()).filter(|entries| !entries.is_empty()).map(Into::into)
     }
@@ -96,14 +97,14 @@ impl Sender {
         self.0.draft.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is sent from here on continues the trace of `delivery`.
+    /// Propagates the trace context of `delivery` to the messages that are sent from now on.
     #[must_use]
     pub fn continuing(self, delivery: &Delivery) -> Self {
         self.draft().continues = delivery.traceparent().map(|_| delivery.clone());
         self
     }
 
-    /// Adds `message` to the outcome. If that is stored, the message will be delivered; if not, it never was sent.
+    /// Adds `message` to the outbox. It is delivered if the run's outcome is stored, and discarded otherwise.
     ///
     /// # Errors
     /// See [`SendError`].
@@ -118,7 +119,7 @@ impl Sender {
         let Message { name, delay, content, .. } = message;
         content.check().map_err(SendError::Invalid)?;
         if delay > MAX_DELAY {
-            return Err(SendError::Invalid("it waits for ten years at most"));
+            return Err(SendError::Invalid("its delay exceeds ten years"));
         }
         let body = content.encode().ok_or(SendError::TooMuch)?;
 
@@ -140,10 +141,10 @@ impl Sender {
         }
         draft.unnamed += u32::from(name.is_none());
         draft.bytes += body.len();
-        // Stored, and compared between processes: it must never change.
+        // This hash is stored and compared between processes, so it must never change.
         let order = xxh3_64(content.ordering_key.as_deref().unwrap_or(id.as_bytes()));
         if draft.entries.is_empty() {
-            // Most runs send one.
+            // Most runs send one message.
             draft.entries.reserve_exact(1);
         }
         draft.entries.push(Entry { queue, id, order, delay, body });
@@ -163,15 +164,17 @@ impl Sender {
         headers.extend(trace.into_iter().map(|(name, value)| (name.into(), value.into())));
     }
 
-    /// Takes back all that was sent so far, as when the writes that it tells of are undone. More can be sent after it.
+    /// Discards all messages sent so far, for example after the writes that they announce were rolled back. More can
+    /// be sent afterwards.
     pub fn discard(&self) {
         let mut draft = self.draft();
         *draft = Draft { continues: draft.continues.take(), is_closed: draft.is_closed, ..Draft::default() };
     }
 
-    /// Takes out what was sent. Nothing can be sent after this.
+    /// Closes the sender and returns its entries. Nothing can be sent afterwards.
     ///
-    /// For a transaction of your own, which the entries must go into. Einmal calls it for every run that it stores.
+    /// Call this only to attach the entries to your own transaction. Einmal closes the sender of every run that it
+    /// stores.
     #[must_use]
     pub fn close(&self) -> Vec<Entry> {
         let mut draft = self.draft();

@@ -1,4 +1,4 @@
-//! A dead letter in the store: the message, and all that is needed to give it back as it came.
+//! The stored form of a dead letter: the original message, and the metadata that is needed to redrive it unchanged.
 
 use std::time::Duration;
 
@@ -16,27 +16,27 @@ use crate::outbox::Content;
 use crate::outcome::cut;
 use crate::store::queue::{Entry, History, QueueName};
 
-/// The address of a message whose `key` holds an [`Envelope`]. A stored format.
+/// The `address` of a dead letter. Its `key` field holds an [`Envelope`].
 pub(super) const ADDRESS: &str = "einmal:letter";
 
 /// The reason of a dead letter that the broker or another program created.
 pub(crate) const FOREIGN: &str = "foreign";
 
-/// What is known of a letter beside its message.
+/// The metadata of a dead letter. This is a stored format.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Metadata {
-    /// [`DeadLetter::id`]. `None` where it does not say in which generation its key failed.
+    /// The [`DeadLetter::id`], which encodes the generation in which the key failed. `None` if that is unknown.
     pub(crate) id: Option<String>,
     pub(crate) scope: Scope,
-    /// The id that the message names.
+    /// The ID that the message carries.
     pub(crate) message_id: Option<MessageId>,
-    /// That id is its own.
+    /// Whether that ID is the message's own operation. It is not after a conflict, for example.
     pub(crate) is_operation: bool,
     pub(crate) first_at: Option<Timestamp>,
     pub(crate) last_at: Option<Timestamp>,
 }
 
-/// With what a [`Content`] has no place for. A stored format.
+/// The parts of a dead letter that [`Content`] has no field for. This is a stored format.
 #[derive(Serialize, Deserialize)]
 struct Envelope {
     metadata: Metadata,
@@ -44,7 +44,7 @@ struct Envelope {
     in_log: Option<(i32, i64)>,
     record_key: Option<Bytes>,
     sent_at: Option<Timestamp>,
-    /// The places of headers that have no value.
+    /// The indexes of the headers that have no value.
     empty: Vec<usize>,
     original: Option<Bytes>,
 }
@@ -56,7 +56,7 @@ pub(crate) struct StoredDeadLetter {
 }
 
 impl StoredDeadLetter {
-    /// `scope` is for a letter that names none.
+    /// Converts `dead_letter`. `scope` is used if it has no key.
     pub(crate) fn new(dead_letter: &DeadLetter, scope: &Scope) -> Self {
         let metadata = Metadata {
             id: Some(dead_letter.id.clone()),
@@ -69,8 +69,8 @@ impl StoredDeadLetter {
         Self { metadata, delivery: dead_letter.delivery.clone() }
     }
 
-    /// The same in each copy of this letter. In a queue, messages without an operation that have the same bytes have one
-    /// [`DeadLetter::id`], and are told apart by when they were given up.
+    /// Returns an ID that all copies of this dead letter share. Queue messages without an operation get the same
+    /// [`DeadLetter::id`] if their bytes are equal, so those are distinguished by the time at which they failed.
     pub(crate) fn id(&self) -> Option<String> {
         let Metadata { id, message_id, is_operation, last_at, .. } = &self.metadata;
         let id = id.clone()?;
@@ -87,25 +87,26 @@ impl StoredDeadLetter {
         Some(DedupKey::new(self.metadata.scope.clone(), self.metadata.message_id.clone()?))
     }
 
-    /// Of its operation, or else that of the letter.
+    /// Returns the key of the operation, or else a key made from the dead letter's own ID.
     pub(crate) fn key(&self) -> Option<DedupKey> {
         let own_id = || MessageId::new(self.metadata.id.as_ref()?).ok();
         let id = self.metadata.message_id.clone().filter(|_| self.metadata.is_operation).or_else(own_id)?;
         Some(DedupKey::new(self.metadata.scope.clone(), id))
     }
 
-    /// Whether it is the letter that `key` left when it failed in `generation`.
+    /// Returns whether this is the dead letter that `key` produced when it failed in `generation`.
     pub(crate) fn belongs_to(&self, key: &DedupKey, generation: Fence) -> bool {
         self.metadata.id.as_ref().is_none_or(|id| *id == operation_id(key, generation))
     }
 
-    /// How often it has been given back.
+    /// Returns how often the message has been redriven.
     pub(crate) fn redrives(&self) -> u32 {
         let text = self.delivery.header(DeadLetter::REDRIVES).flatten().last();
         text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or_default()
     }
 
-    /// As it is given back under `key`, after it failed of `cause`.
+    /// Returns the message as it is redriven under `key`, with headers that record the redrive count and the earlier
+    /// `cause`.
     pub(crate) fn for_redrive(&self, key: &DedupKey, cause: String) -> Self {
         let added = [
             (DeadLetter::REDRIVES, self.redrives().saturating_add(1).to_string()),
@@ -168,7 +169,7 @@ impl StoredDeadLetter {
     }
 }
 
-/// What a store keeps beside a letter.
+/// Returns the history that is stored next to a dead letter.
 pub(crate) fn history(attempts: u32, description: Option<&str>) -> History {
     History { failures: attempts, postponed: 0, last_error: description.map(|description| cut(description.replace('\0', " "))) }
 }
@@ -178,7 +179,7 @@ mod tests {
     use super::*;
     use crate::outcome::FailReason;
 
-    /// What one version has stored is given back by the next.
+    /// Dead letters that one version has stored must be redriven by the next.
     #[test]
     fn stored_dead_letter_format_is_stable() {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());

@@ -1,8 +1,8 @@
-//! What the users of a store in one process have in common, through however many of its handles.
+//! The state that all users of a store share within one process, across all of its handles.
 //!
-//! `held` knows who holds which key here, `maintenance` takes away what has expired, `forecast` warns before the store is
-//! full, `writes` tracks outcomes that are not stored yet, and a `user` is the store as one
-//! handler, worker or layer calls it.
+//! `key_table` tracks which keys this process holds, and `handle` routes claims through it. `maintenance` purges
+//! expired records, `forecast` warns before the store is full, `writes` tracks outcomes that are not stored yet, and
+//! `origins` detects scopes that are fed from several sources.
 
 mod forecast;
 mod key_table;
@@ -23,10 +23,10 @@ use key_table::Keys;
 use maintenance::Maintenance;
 pub(crate) use handle::User;
 
-/// What this process knows of a store, whichever handle of it is used: who holds which key here, and who keeps the
-/// store tidy.
+/// The per-process state of a store, such as the keys that this process holds and the task that purges expired
+/// records.
 ///
-/// A store makes one when it is opened, shares it among its clones, and gives it out by
+/// A store creates one when it is opened, shares it among its clones, and returns it from
 /// [`DedupStore::local_state`](super::DedupStore::local_state).
 #[derive(Clone, Default)]
 pub struct LocalState(Arc<State>);
@@ -53,14 +53,14 @@ impl LocalState {
         &self.0.origins
     }
 
-    /// By this, who stores entries wakes who takes them.
+    /// Returns the signal through which producers wake the worker or relay that reads `queue`.
     pub(crate) fn arrivals(&self, queue: &QueueName) -> Arc<Notify> {
         let mut arrivals = self.0.arrivals.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(arrivals.entry(queue.clone()).or_default())
     }
 }
 
-/// Shows nobody's keys.
+/// Omits the keys.
 impl fmt::Debug for LocalState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalState").finish_non_exhaustive()

@@ -41,7 +41,7 @@ impl BackupId {
     }
 }
 
-/// What [`Backups::clean_up`] removes of one backup.
+/// Which copies of one backup [`Backups::clean_up`] removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Remove {
     /// Each delivery of the message saves it again, and only the newest copy is needed.

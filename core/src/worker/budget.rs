@@ -1,4 +1,5 @@
-//! How much a worker takes in before it makes its broker wait, and what holds up that which it has.
+//! Backpressure: tracks the deliveries in flight and the reasons why they are blocked, and tells the intake how much
+//! more it may take.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +12,7 @@ use super::quota::Amount;
 use super::{HealthCell, Limits};
 use crate::message::delivery::{Delivery, Position};
 
-/// What is in flight. Intake asks for room before it takes more.
+/// The deliveries in flight, measured against the worker's limits.
 #[derive(Debug)]
 pub(super) struct Budget {
     limits: Limits,
@@ -22,7 +23,7 @@ pub(super) struct Budget {
 
 #[derive(Debug, Default)]
 struct Used {
-    /// Each with when it came.
+    /// The deliveries in flight, each with its arrival time.
     deliveries: Slab<(Duration, Delivery)>,
     bytes: usize,
     holds: BTreeMap<Cause, usize>,
@@ -36,24 +37,24 @@ impl Used {
     }
 }
 
-/// What keeps a delivery from being worked on.
+/// Why a delivery is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
-    /// Its copy, or its back-off.
+    /// It waits for a running duplicate or for its backoff.
     Waiting,
-    /// Until the store is back, nothing more is taken in.
+    /// The store is unavailable. The intake stops until it is back.
     Store,
     DeadLetters,
     LookUps,
-    /// In its lane one message after the other fails.
+    /// Consecutive messages in its lane are failing.
     Failures,
     /// Its handler is run again and again without an attempt being counted.
     Retries,
 }
 
 impl Cause {
-    /// Its name in the health.
-    const fn trouble(self) -> Option<&'static str> {
+    /// Returns the name of the corresponding health issue.
+    const fn issue_name(self) -> Option<&'static str> {
         match self {
             Self::Waiting => None,
             Self::Store => Some("store"),
@@ -70,13 +71,13 @@ impl Cause {
     }
 }
 
-/// Counts a delivery that is held up. A trouble leaves the health with the last of its holds.
+/// Counts a blocked delivery while it lives. A health issue clears when the last hold with its cause is dropped.
 #[derive(Debug)]
 pub(super) struct Hold(Arc<Budget>, Cause);
 
 impl Hold {
     pub(super) fn because(self, reason: String) -> Self {
-        match self.1.trouble() {
+        match self.1.issue_name() {
             Some(name) if self.1.fails_readiness() => self.0.health.trouble(name, reason),
             Some(name) => _ = self.0.health.degrade_quietly(name, reason),
             None => {}
@@ -90,7 +91,7 @@ impl Drop for Hold {
         let mut used = self.0.lock();
         let count = used.holds.entry(self.1).or_default();
         *count = count.saturating_sub(1);
-        if let Some(name) = self.1.trouble().filter(|_| *count == 0) {
+        if let Some(name) = self.1.issue_name().filter(|_| *count == 0) {
             self.0.health.clear(name);
         }
         self.0.wake_intake(used);
@@ -116,7 +117,7 @@ impl Budget {
         self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How much more may be taken in now.
+    /// Returns how much more the intake may take now.
     pub(super) fn capacity(&self) -> Amount {
         let mut used = self.lock();
         let bound = Amount { messages: self.limits.deliveries, bytes: self.limits.bytes };
@@ -130,7 +131,7 @@ impl Budget {
         capacity
     }
 
-    /// Only the intake waits here, so that one waker is enough.
+    /// Waits until there is capacity. Only the intake calls this, so one waker is enough.
     pub(super) async fn wait_for_capacity(&self) {
         while self.capacity().is_used_up() {
             self.freed.notified().await;
@@ -144,7 +145,7 @@ impl Budget {
         }
     }
 
-    /// A place for each.
+    /// Registers `deliveries`, and returns an index for each.
     pub(super) fn take<'a>(
         &self,
         at: Duration,
@@ -165,7 +166,8 @@ impl Budget {
         self.wake_intake(used);
     }
 
-    /// Many places are freed while this lives. The intake is woken after the last: else it would take in one at a time.
+    /// Defers waking the intake while the guard lives. Otherwise it would wake for each freed delivery and take one
+    /// at a time.
     pub(super) fn freeing(&self) -> Freeing<'_> {
         self.lock().freeing = true;
         Freeing(self)
@@ -176,7 +178,7 @@ impl Budget {
         Hold(Arc::clone(self), cause)
     }
 
-    /// The delivery that has been in flight for longest, and since when.
+    /// Returns the arrival time and position of the oldest delivery in flight.
     pub(super) fn oldest(&self) -> Option<(Duration, Position)> {
         let used = self.lock();
         let (at, position) =
@@ -184,7 +186,7 @@ impl Budget {
         Some((at, position.clone()))
     }
 
-    /// Deliveries, bytes, waiting.
+    /// Returns the number of deliveries in flight, their size, and the number that are waiting.
     pub(super) fn gauges(&self) -> (usize, usize, usize) {
         let used = self.lock();
         (used.deliveries.len(), used.bytes, used.held_by(Cause::Waiting))

@@ -1,4 +1,5 @@
-//! What every adapter's worker is built of: an adapter adds its broker.
+//! [`WorkerBuilder`], the builder that all adapters share, and the [`Adapter`] trait through which they add their
+//! broker.
 
 use crate::error::InvalidSetting;
 use crate::handler::{BatchHandler, BatchTxHandler, Context, Failure, Handler, Recovered, Run, TxHandler};
@@ -16,34 +17,36 @@ use crate::store::transactional::TransactionalStore;
 
 use super::{Worker, WorkerConfig};
 
-/// A broker's side of a [`WorkerBuilder`]: the settings of its consumer.
+/// The broker-specific part of a [`WorkerBuilder`], usually the consumer's configuration.
 pub trait Adapter: Sized {
-    /// Where its dead letters go. The default is where they go unless another place is named.
+    /// The setting that selects the dead-letter destination. Its `Default` is used unless the user sets another.
     type Letters: Default;
-    /// What is built.
+    /// The worker that is built.
     type Worker;
-    /// Why it can't be.
+    /// The error of building it.
     type Error: From<InvalidSetting>;
 
-    /// Who must not repeat the work unless another scope is set: the consumer group, or the queue.
+    /// Returns the default scope, such as the consumer group or the queue.
     fn scope(&self) -> &str;
 
-    /// Whether its messages can come from more than one topic or queue. Nothing depends on this any more: the worker
-    /// observes the [origins](crate::Origin) of its deliveries.
+    /// Unused. It remains for adapters written against earlier versions; the worker now observes the
+    /// [origins](crate::Origin) of its deliveries.
+    #[doc(hidden)]
     fn reads_several(&self) -> bool {
         false
     }
 
-    /// Whether its messages come from outside the store, and so can be delivered to a process that has another.
+    /// Returns whether messages come from outside the store, so that a redelivery can reach a process with a
+    /// different store.
     fn has_broker(&self) -> bool {
         true
     }
 
-    /// Checks what was chosen against its own settings, adds where dead letters go, and joins the consumer to the
-    /// worker that `worker` makes of these settings.
+    /// Validates `chosen` against the adapter's own settings and adds the dead-letter destination. It then calls
+    /// `worker` with the final settings, and connects the result to the consumer.
     ///
     /// # Errors
-    /// When settings are out of bounds or contradict each other.
+    /// When settings are out of range or contradict each other.
     fn join(
         self,
         chosen: Chosen<Self::Letters>,
@@ -51,17 +54,17 @@ pub trait Adapter: Sized {
     ) -> Result<Self::Worker, Self::Error>;
 }
 
-/// What was chosen in a [`WorkerBuilder`], for its adapter.
+/// The options that the user set on a [`WorkerBuilder`], as they are passed to the [`Adapter`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Chosen<L> {
-    /// With scope and policy.
+    /// The settings, including scope and policy.
     pub settings: Settings,
-    /// Times and limits of the handler.
+    /// The handler's policy.
     pub policy: Policy,
-    /// What is processed in order, and how much at once.
+    /// The ordering and concurrency settings.
     pub worker: WorkerConfig,
-    /// Where dead letters go; `None` leaves what is given up owed and unsettled.
+    /// The dead-letter destination. With `None`, a message that fails permanently stays unsettled.
     pub letters: Option<L>,
 }
 
@@ -75,7 +78,7 @@ pub struct WorkerBuilder<A: Adapter> {
 }
 
 impl<A: Adapter> WorkerBuilder<A> {
-    /// For an adapter: a worker of `adapter`, which works as `worker` says unless another way is chosen.
+    /// For adapters: creates a builder with `worker` as the default configuration.
     pub fn new(adapter: A, worker: WorkerConfig) -> Self {
         let chosen = Chosen {
             settings: Settings::default(),
@@ -86,63 +89,65 @@ impl<A: Adapter> WorkerBuilder<A> {
         Self { adapter, scope: None, chosen }
     }
 
-    /// Who must not repeat the work: by default the consumer group, or the queue.
+    /// Sets the scope within which a message ID is handled once. The default is the consumer group or the queue.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = Some(scope);
         self
     }
 
-    /// Where message ids are found: by default in the places of [`Identify::default`], which are headers, and
-    /// the payload of a structured CloudEvent. Never a record's key, nor its position.
+    /// Sets where message IDs are found. [`Identify::default`] reads well-known headers and the payload of a
+    /// structured CloudEvent. It never uses the record key or the offset.
     pub fn identify(mut self, identify: Identify) -> Self {
         self.chosen.settings = self.chosen.settings.identify(identify);
         self
     }
 
-    /// What must be equal in a true repeat.
+    /// Sets which parts of a message must match for it to count as a duplicate.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.chosen.settings = self.chosen.settings.fingerprint(fingerprint);
         self
     }
 
-    /// What becomes of records without a value.
+    /// Sets what happens to records without a value.
     pub fn tombstones(mut self, tombstones: Tombstones) -> Self {
         self.chosen.settings = self.chosen.settings.tombstones(tombstones);
         self
     }
 
-    /// Times and limits of the handler.
+    /// Sets the handler's timeouts, retries and limits.
     pub fn policy(mut self, policy: Policy) -> Self {
         self.chosen.policy = policy;
         self
     }
 
-    /// What is processed in order, and how much at once.
+    /// Sets the ordering and concurrency.
     pub fn worker(mut self, worker: WorkerConfig) -> Self {
         self.chosen.worker = worker;
         self
     }
 
-    /// Where dead letters go. `None` leaves what is given up owed and unsettled.
-    pub fn dead_letters(mut self, letters: Option<A::Letters>) -> Self {
-        self.chosen.letters = letters;
+    /// Sets the dead-letter destination. With `None`, a message that fails permanently stays unsettled, with its dead
+    /// letter pending.
+    pub fn dead_letters(mut self, destination: Option<A::Letters>) -> Self {
+        self.chosen.letters = destination;
         self
     }
 
-    /// Keeps each dead letter in the store too, with its payload, where [operators](crate::operator) find it. With
-    /// `dead_letters(None)`, only there.
+    /// Also stores each dead letter in the store, with its payload, where [operators](crate::operator) can find it.
+    /// With `dead_letters(None)`, it goes only to the store.
     pub fn keep_letters(mut self) -> Self {
         self.chosen.settings = self.chosen.settings.keep_letters();
         self
     }
 
-    /// Where the handler may [send](crate::Context::send) to. A [`Relay`](crate::relay::Relay) delivers it.
+    /// Declares the destinations that the handler may [send](crate::Context::send) to. A
+    /// [`Relay`](crate::relay::Relay) delivers the messages.
     pub fn outbox(mut self, outbox: Outbox) -> Self {
         self.chosen.settings = self.chosen.settings.outbox(outbox);
         self
     }
 
-    /// Says what became of a run that was cut off: see [`Settings::recover`].
+    /// Sets a function that finds out whether an interrupted run had its effect. See [`Settings::recover`].
     pub fn recover<F, Fut>(mut self, recover: F) -> Self
     where
         F: Fn(Context) -> Fut + Send + Sync + 'static,
@@ -152,32 +157,31 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
-    /// Shows each span of a message to `hook`, which can continue the producer's trace: see
-    /// [`Settings::on_span`].
+    /// Passes each span of a message to `hook`, which can continue the producer's trace. See [`Settings::on_span`].
     pub fn on_span(mut self, hook: impl Fn(&tracing::Span, &Delivery) + Send + Sync + 'static) -> Self {
         self.chosen.settings = self.chosen.settings.on_span(hook);
         self
     }
 
-    /// How far the answers of the store are obeyed: a [`Mode`](crate::Mode), or a [`ModeSwitch`] that can be
-    /// set while the worker runs. By default [`Enforce`](crate::Mode::Enforce).
+    /// Sets whether deduplication is enforced, only observed, or off. Pass a [`Mode`](crate::Mode), or a
+    /// [`ModeSwitch`] to change it at run time. The default is [`Enforce`](crate::Mode::Enforce).
     pub fn mode(mut self, mode: impl Into<ModeSwitch>) -> Self {
         self.chosen.settings = self.chosen.settings.mode(mode);
         self
     }
 
-    /// A worker that runs `handler` and remembers in `store`.
+    /// Builds a worker that runs `handler` and records its outcomes in `store`.
     ///
     /// # Errors
-    /// When settings are out of bounds, contradict each other or don't fit the store.
+    /// When settings are out of range, contradict each other, or are not supported by the store.
     pub fn build<S: DedupStore, H: Handler>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
         self.join(|settings| Idempotent::new(store, handler, settings))
     }
 
-    /// A worker that runs `handler` in the transaction of its outcome.
+    /// Builds a worker that runs `handler` in the transaction of its outcome.
     ///
     /// # Errors
-    /// As for [`build`](WorkerBuilder::build).
+    /// The same as for [`build`](WorkerBuilder::build).
     pub fn build_in_tx<S, H>(self, store: S, handler: H) -> Result<A::Worker, A::Error>
     where
         S: TransactionalStore,
@@ -186,10 +190,10 @@ impl<A: Adapter> WorkerBuilder<A> {
         self.join(|settings| Idempotent::in_tx(store, handler, settings))
     }
 
-    /// A worker that gives `handler` many messages at once.
+    /// Builds a worker that passes batches of messages to `handler`.
     ///
     /// # Errors
-    /// As for [`build`](WorkerBuilder::build).
+    /// The same as for [`build`](WorkerBuilder::build).
     pub fn build_batch<S: DedupStore, H: BatchHandler>(
         self,
         store: S,
@@ -198,10 +202,10 @@ impl<A: Adapter> WorkerBuilder<A> {
         self.join(|settings| Idempotent::batch(store, handler, settings))
     }
 
-    /// A worker that gives `handler` many messages at once, in the transaction of their outcomes.
+    /// Builds a worker that passes batches of messages to `handler`, in the transaction of their outcomes.
     ///
     /// # Errors
-    /// As for [`build`](WorkerBuilder::build).
+    /// The same as for [`build`](WorkerBuilder::build).
     pub fn build_batch_in_tx<S, H>(self, store: S, handler: H) -> Result<A::Worker, A::Error>
     where
         S: TransactionalStore,
@@ -210,7 +214,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         self.join(|settings| Idempotent::batch_in_tx(store, handler, settings))
     }
 
-    /// For an adapter that runs handlers of its own kind.
+    /// For adapters that have their own kind of handler.
     #[doc(hidden)]
     pub fn build_run<S: DedupStore, H: Run>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
         self.join(|settings| Idempotent::from_parts(std::sync::Arc::new(store), handler, settings))
@@ -227,7 +231,7 @@ impl<A: Adapter> WorkerBuilder<A> {
             None => Scope::new(adapter.scope()).map_err(|error| {
                 InvalidSetting::new(
                     "scope",
-                    format!("must be set, for the consumer's name can't be one: {error}"),
+                    format!("must be set, because the consumer's name is not a valid scope: {error}"),
                 )
             })?,
         };
@@ -237,8 +241,8 @@ impl<A: Adapter> WorkerBuilder<A> {
             let idempotent = idempotent(settings)?;
             if has_broker && !idempotent.store().capabilities().shared {
                 tracing::warn!(
-                    "the store is this process's alone, and does not follow a message that is delivered to another \
-                     one: there it can run once more. Run one worker process, or take a shared store"
+                    "the store is local to this process, so a message that is redelivered to another process can run again \
+                     there; run only one worker process, or use a shared store"
                 );
             }
             Worker::new(&idempotent, config)

@@ -1,4 +1,4 @@
-//! Sources and acks without their types. So the worker is compiled once, here, and not again in each program for each source.
+//! Type-erased sources and acks, so that the worker is compiled once in this crate instead of once per source type.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl<A: Ack> AnyAck for A {
 pub(super) trait AnySource: Send {
     fn next(&mut self) -> BoxFuture<'_, Option<Arrived>>;
 
-    /// `None` where it would have to wait.
+    /// Like `next`, but returns `None` instead of waiting.
     fn try_next(&mut self) -> Option<Option<Arrived>>;
 }
 

@@ -1,4 +1,4 @@
-//! What goes on beside the messages: gauges, and a look at the store and at what does not move.
+//! The worker's periodic task: it updates gauges and health, and checks for stalls and fatal store errors.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use crate::outbox::OutboxMonitor;
 
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Goes on until it is dropped.
+/// Runs until it is dropped.
 pub(super) async fn run_housekeeping(shared: &Shared) {
     let mut gauges = HealthGauges::new(&shared.health, shared.flow.client.scope_label.clone());
     let mut watchdog = Watchdog::new(shared);
     loop {
-        // Also where no message comes.
+        // These must run even if no message arrives.
         shared.flow.client.store.start_maintenance();
         shared.flow.outbox.iter().for_each(OutboxMonitor::watch);
         shared.flow.clock.sleep(EVERY).await;

@@ -1,4 +1,4 @@
-//! A delivery on its way through the worker.
+//! [`InFlight`], a delivery that the worker has received and not settled yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::flow::Message;
 use crate::cancellation::Stop;
 use crate::unwind::caught_at;
 
-/// A message, the right to settle it, and its place in the budget. Dropped without an answer it counts as unsettled.
+/// A message with its ack and its share of the budget. If it is dropped without being settled, it is counted as
+/// unsettled.
 pub(super) struct InFlight {
     pub(super) message: Message,
     pub(super) wait_state: Option<Box<WaitState>>,
@@ -31,7 +32,7 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    /// Takes in what has arrived.
+    /// Registers the deliveries that have arrived.
     pub(super) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<Arrived>) -> Vec<Self> {
         let received_at = shared.flow.clock.monotonic();
         let indexes = shared.budget.take(received_at, arrived.iter().map(|incoming| &incoming.message.delivery));
@@ -43,7 +44,7 @@ impl InFlight {
         arrived.drain(..).zip(indexes).map(item).collect()
     }
 
-    /// Finds out what it is, unless that is known.
+    /// Determines the key and fingerprint, unless they are already known.
     pub(super) async fn identify(&mut self) -> Result<(), Unsettled> {
         let (flow, closing) = (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
         flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
@@ -62,7 +63,8 @@ impl InFlight {
         BatchMember { claimed, delivery: &self.message.delivery, stop: self.stop() }
     }
 
-    /// As the first of `have` messages: waits for more to have `arrived`, if a batch is to be filled. Whether it has waited.
+    /// Lingers for more messages, if this is the first of `have` messages in a batch that is not full. Returns
+    /// whether it waited.
     pub(super) async fn wait_for_batch(&mut self, have: usize, arrived: &Notify) -> bool {
         let (flow, closing) = (&self.shared.flow, self.closing());
         let Some((max, wait)) = self.shared.batch(flow.mode.get()) else { return false };
@@ -79,7 +81,7 @@ impl InFlight {
         }
     }
 
-    /// Asked for when nothing more should be started for this delivery.
+    /// Returns the signal that no more work may start for this delivery.
     pub(super) fn closing(&self) -> Stop<'_> {
         Stop(&self.assignment.closing, Some(&self.shared.closing))
     }
@@ -88,28 +90,29 @@ impl InFlight {
         self.closing().is_requested()
     }
 
-    /// Asked for when what runs for this delivery must end.
+    /// Returns the signal that running work for this delivery must end.
     pub(super) fn cancellation(&self) -> Stop<'_> {
         Stop(&self.assignment.lost, Some(&self.shared.cancelled))
     }
 
-    /// What stops a handler that is about to start.
+    /// Returns the signal that stops a handler which is about to start.
     pub(super) fn stop(&self) -> Stop<'_> {
         if self.is_closing() { self.closing() } else { self.cancellation() }
     }
 
-    /// Settles it with its broker, unless it is another's by now. What `settled` says is durable.
+    /// Settles the delivery with its broker, unless the assignment was lost. The outcome must be durable.
     pub(super) fn settle(mut self, settled: &Settled) {
         self.wait_state = None;
         let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
-        // An ack that is lost means another delivery, which the outcome answers.
+        // A lost ack only causes a redelivery, which gets the stored outcome.
         let _ = caught_at(self.message.delivery.position(), || ack.settle(settled));
         let Shared { flow, counters, .. } = &*self.shared;
         counters.settle_seconds.record(flow.clock.monotonic().saturating_sub(self.received_at));
         counters.record_result(FinalResult::from_settled(settled));
     }
 
-    /// Gives it back to its broker, if that takes it, to come again after about `delay`. Whether it is gone.
+    /// Requeues the delivery at its broker, to be redelivered after about `delay`. Returns whether the broker
+    /// accepted that.
     pub(super) async fn return_later(&mut self, reason: Later, delay: Duration) -> bool {
         let Some(ack) = self.ack.as_mut().filter(|_| !self.assignment.closing.is_cancelled()) else {
             return false;

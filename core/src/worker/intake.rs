@@ -1,4 +1,5 @@
-//! Takes deliveries from the source while there is room, and sorts them into lanes.
+//! Receives deliveries from the source while there is capacity, and routes each to its lane or to the unordered
+//! dispatcher.
 
 use std::sync::Arc;
 
@@ -12,12 +13,13 @@ use super::tasks::Spawner;
 use super::unordered::Unordered;
 use super::{Lanes, Shared, lane};
 
-/// The most that are taken in at once.
+/// The most deliveries that are received in one round.
 const MAX_BATCH: usize = 64;
 
-/// Ends with the source. Nothing is lost when it is dropped.
+/// Runs until the source ends. No delivery is lost if the future is dropped.
 ///
-/// What is `redriven` comes first, for its redrive bounds it. It keeps no order: in a lane it would hold up the broker's messages.
+/// Redriven messages have priority, because their redrive limits their rate. They are unordered, because in a lane
+/// they would block the broker's messages.
 pub(super) async fn run_intake(
     shared: &Arc<Shared>,
     source: &mut dyn AnySource,
@@ -40,7 +42,8 @@ pub(super) async fn run_intake(
             next = source.next() => Some(next),
         };
         let mut capacity = shared.budget.capacity();
-        // And what is there already. The bound on bytes is passed by at most one, whose size nobody knows before.
+        // Also take what is ready without waiting. Sizes are unknown in advance, so one delivery can exceed the byte
+        // limit.
         while let Some(Some(incoming)) = next {
             capacity = capacity - Amount::of_one(incoming.message.delivery.size());
             arrived.push(incoming);
@@ -59,7 +62,7 @@ pub(super) async fn run_intake(
         if has_ended {
             return;
         }
-        // A source that is always ready must leave its thread to the others too.
+        // Yield, so that a source that is always ready does not starve other tasks.
         if is_full { tokio::task::yield_now().await } else { tokio::task::coop::consume_budget().await }
     }
 }

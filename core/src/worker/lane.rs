@@ -1,9 +1,9 @@
-//! Deliveries that are processed in order.
-//!
-//! A lane claims a run of messages from its head and stops at the first that must wait: it holds no claim
-//! behind one that waits, so that two lanes with copies of each other's messages can't block each other, and
-//! few behind slow ones. It runs one handler after the other; an outcome may be on its way to the disk while
+//! A lane processes its deliveries in order, one handler at a time. An outcome can be in flight to the store while
 //! the next handler runs.
+//!
+//! A lane claims a batch from its head, and stops at the first message that must wait. Holding no claims behind a
+//! waiting message prevents a deadlock between two lanes that contain duplicates of each other's messages. Behind
+//! slow messages, it holds only a few claims.
 
 mod batch_size;
 mod failure_streak;
@@ -30,7 +30,7 @@ use crate::flow::{self, Caller, Handled, Lease, AttemptError, Order, RunPermit, 
 use crate::message::delivery::Position;
 use crate::mode::Mode;
 
-/// Processes a lane until nothing waits for it.
+/// Processes a lane until it is empty.
 pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, InFlight>>, id: LaneId) {
     let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |(max, _)| max);
     let arrived = queues.arrived(&id);
@@ -66,18 +66,19 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
     }
 }
 
-/// Its methods return why the window's head must wait. They end early when the pipeline is broken.
+/// The state of one lane. Methods that return a `Disposition` say why the head must wait. They return early if a
+/// write in the pipeline has failed.
 struct Lane<'a> {
     shared: &'a Shared,
-    /// Taken from the lane's queue and not answered, in order.
+    /// The deliveries that were taken from the lane's queue and are not finished, in order.
     window: VecDeque<InFlight>,
-    /// The claims of the current batch whose messages have not had their turn yet.
+    /// The claims of the current batch whose messages have not been handled yet.
     claims: std::vec::IntoIter<Claimed>,
-    /// The most that are claimed at once, and the most outcomes on their way.
+    /// The maximum size of a claim batch, and the maximum number of outcomes in flight.
     depth: usize,
     batch_size: BatchSize,
     pipeline: Pipeline<'a>,
-    /// Of what is in the pipeline.
+    /// The mode in which the outcomes in the pipeline were claimed.
     mode: Mode,
     streak: FailureStreak,
 }
@@ -92,12 +93,12 @@ impl Drop for Lane<'_> {
 }
 
 impl Lane<'_> {
-    /// Claims a batch from the window's head, and runs it.
+    /// Claims a batch from the head of the window, and runs it.
     async fn advance(&mut self) -> Option<Disposition> {
         let Shared { flow, slots, .. } = self.shared;
-        // What is done sets out now, so that the next claims are made while it is on its way.
+        // Start writing finished outcomes now, so that the write overlaps with the next claim.
         let _ = self.pipeline.step().now_or_never();
-        // The broker delivers these to whoever has their partition next.
+        // The broker redelivers these to the next owner of their partition.
         self.window.retain(|item| !item.is_closing());
         if let Some(waits) = self.identify().await {
             return Some(waits);
@@ -111,7 +112,8 @@ impl Lane<'_> {
         };
         let (mode, key) =
             (flow.mode.get(), self.window.front().filter(|head| !head.is_closing())?.message.key());
-        // What was claimed in another mode ends first. An observed repeat waits for its outcome, to be counted as one.
+        // Finish the work of another mode first. An observed duplicate waits for the outcome, so that it is counted
+        // as a duplicate.
         if mode != self.mode || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.holds(key))) {
             drop((slot, permit));
             self.pipeline.drain_to(0).await;
@@ -133,7 +135,7 @@ impl Lane<'_> {
         self.claims = claims.into_iter();
         let waits = self.run(any_ran).await;
         let mut claims = std::mem::take(&mut self.claims);
-        // A batch handler can have gone on behind a failure. What it has done must not run again.
+        // A batch handler may have continued after a failure. The messages that it completed must not run again.
         let mut at = self.window.len().saturating_sub(unclaimed + claims.len());
         for claimed in claims.as_mut_slice() {
             match batch::take_done(claimed) {
@@ -141,19 +143,19 @@ impl Lane<'_> {
                 None => at += 1,
             }
         }
-        // In one call, and before the lane waits.
+        // Release the unused claims in one call, before the lane waits.
         self.pipeline.during(Lease::release_all(claims.flatten().collect())).await;
         waits
     }
 
-    /// Finds out what the next messages are. Look-ups go on side by side, and what is done is stored meanwhile.
+    /// Identifies the next messages. Lookups run concurrently, and finished outcomes are stored meanwhile.
     async fn identify(&mut self) -> Option<Disposition> {
         let (flow, count) = (&self.shared.flow, self.batch_size.now());
         if self.window.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
             return None;
         }
         let mut next = self.window.iter_mut().take(count).map(InFlight::identify);
-        // What has no answer by then is asked again, at the latest as the head: it must not hold up this one.
+        // Slow lookups must not delay the head. They are retried later, at the latest when their message is the head.
         let all = join(next.next()?, timeout(&*flow.clock, SHORT_TIMEOUT, join_all(next)));
         tokio::select! {
             biased;
@@ -162,14 +164,15 @@ impl Lane<'_> {
         }
     }
 
-    /// Runs one after the other, for as long as a batch may take. `any_ran`: outcomes were on their way during its claim.
+    /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` is true if outcomes were
+    /// in flight during the claim.
     async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut done) = (flow.clock.monotonic(), 0);
         loop {
             match self.claims.as_slice().first()? {
                 Err(Unclaimed::Behind) if done > 0 => return None,
-                // It may be a copy of what is on its way to the disk.
+                // It may be a duplicate of an outcome that is still in flight.
                 Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
                 Err(Unclaimed::Duplicate(outcome)) if outcome.get().is_none() => {
                     if let Some(duplicate) = self.pipeline.push_duplicate(self.window.pop_front()?, Arc::clone(outcome))
@@ -196,7 +199,7 @@ impl Lane<'_> {
                 return Some(waits);
             }
             done += 1;
-            // What took long is stored before anything else begins.
+            // After slow handlers, store their outcomes before starting anything else.
             if self.mode.is_enforced()
                 && !in_batches
                 && !self.batch_size.has_time(flow.clock.monotonic().saturating_sub(began), done)
@@ -245,7 +248,8 @@ impl Lane<'_> {
         None
     }
 
-    /// Waits for the head, which holds its lane. What could not be stored is put back first, to be processed again in order.
+    /// Waits for the head, which blocks its lane. Deliveries whose outcomes were not stored are put back first, so
+    /// that they are processed again in order.
     async fn wait(&mut self, mut waits: Option<Disposition>) {
         self.pipeline.drain_to(0).await;
         for (item, reason) in self.pipeline.take_failed().await.into_iter().rev() {
@@ -262,7 +266,7 @@ impl Lane<'_> {
     }
 }
 
-/// The messages around the head, at `position`.
+/// Connects the flow of the head, which is at `position`, to the rest of its lane.
 struct LaneCaller<'a, 'b> {
     shared: &'a Shared,
     pipeline: &'a mut Pipeline<'b>,

@@ -1,4 +1,4 @@
-//! A worker together with the adapter's member of a group, or consumer of a queue.
+//! Runs a worker together with an adapter's consumer, and shuts the two down in the right order.
 
 use std::sync::Arc;
 
@@ -13,19 +13,20 @@ use crate::error::{StoreError, no_answer};
 use crate::message::id::{DedupKey, MessageId};
 use crate::flow::placeholder_claim;
 
-/// What brings the deliveries: it is told when there should be no more of them, and when all are settled.
+/// An adapter's consumer, such as a member of a Kafka consumer group. The worker tells it when to stop delivering and
+/// when to close.
 #[async_trait]
 pub trait Member: Send {
-    /// Why it could not go on, or did not close.
+    /// The error of a consumer that has failed or could not close.
     type Error: std::error::Error;
 
-    /// Delivers nothing more. What is out can still be settled.
+    /// Stops delivering. Deliveries in flight can still be settled.
     fn stop_intake(&self);
 
-    /// Tells the broker what is settled, and leaves it.
+    /// Flushes the settlements to the broker, and disconnects.
     ///
     /// # Errors
-    /// When it has failed for good, or did not close in time.
+    /// When the consumer has failed permanently, or did not close in time.
     async fn close(self) -> Result<(), Self::Error>;
 }
 
@@ -58,14 +59,14 @@ impl Worker {
         }
     }
 
-    /// Processes what `member` delivers through `source` until `shutdown` is cancelled or the source ends, and then
-    /// closes it.
+    /// Processes the deliveries that `member` provides through `source`, until `shutdown` is cancelled or the source
+    /// ends. It then closes the member.
     ///
     /// # Errors
-    /// Those of [`run`](Worker::run), or else those of the member.
+    /// Returns the error of [`run`](Worker::run), or else that of the member.
     ///
     /// # Cancel safety
-    /// As for [`run`](Worker::run).
+    /// The same as for [`run`](Worker::run).
     pub async fn run_member<S, M, E>(
         self: &Arc<Self>,
         source: S,
@@ -78,8 +79,8 @@ impl Worker {
         E: From<WorkerError> + From<M::Error>,
     {
         let (worker, stop) = (Arc::clone(self), shutdown.clone());
-        // A task of its own: in place it would be the caller's thread, often one that runs nothing else, that is
-        // woken for every message.
+        // Spawn a task. Otherwise every message would wake the caller's thread, which is often the main thread
+        // outside the runtime's pool.
         let mut work = AbortOnDropHandle::new(tokio::spawn(async move { worker.run(source, stop).await }));
         let worked = tokio::select! {
             worked = &mut work => worked,

@@ -1,4 +1,4 @@
-//! Which deliveries are processed in order.
+//! [`Lanes`], the setting that decides which deliveries are processed in order.
 
 use std::sync::Arc;
 
@@ -6,15 +6,15 @@ use bytes::Bytes;
 
 use crate::message::delivery::{Delivery, Position};
 
-/// What is processed in order.
+/// Which deliveries are processed in order. Deliveries in the same lane run one after another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lanes {
-    /// Each partition (or queue) on its own: all of its messages, one after the other. The default.
+    /// One lane for each partition or queue. This is the default.
     #[default]
     Partition,
-    /// The messages of each record key. Messages without a key need no order.
+    /// One lane for each record key. Messages without a key are unordered.
     Key,
-    /// Nothing: all messages at once.
+    /// No ordering: all messages can run concurrently.
     None,
 }
 
@@ -22,7 +22,7 @@ pub enum Lanes {
 pub(crate) struct LaneId(Arc<str>, Option<i32>, Option<Bytes>);
 
 impl Lanes {
-    /// The lane of `delivery`; `None` when it needs no order.
+    /// Returns the lane of `delivery`, or `None` if it is unordered.
     pub(crate) fn lane_id(self, delivery: &Delivery) -> Option<LaneId> {
         let position: &Position = delivery.position();
         let lane = |key| LaneId(Arc::clone(position.source()), position.partition(), key);

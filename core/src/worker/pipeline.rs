@@ -1,4 +1,4 @@
-//! Messages whose handlers are done, on their way through the writer. Each is settled once its outcome is durable.
+//! Passes finished messages to the writer, and settles each one once its outcome is durable.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,9 +16,9 @@ use crate::store::queue::Attached;
 
 pub(super) struct Done {
     completion: Completion,
-    /// `None` for one that is only observed, and settled already.
+    /// `None` for an observed message, which is settled already.
     item: Option<InFlight>,
-    /// Repeats of it in its lane, and where they find its outcome.
+    /// Its duplicates in the same lane, each with the cell that receives the outcome.
     duplicates: Vec<(InFlight, Arc<OnceLock<Outcome>>)>,
 }
 
@@ -52,12 +52,13 @@ impl From<Done> for Finished {
     }
 }
 
-/// Its async methods are cancel-safe. If the pipeline itself is dropped, its outcomes are stored in the background.
+/// The outcomes in flight to the store. Its async methods are cancel-safe. If the pipeline is dropped, its outcomes
+/// are stored in the background.
 pub(super) struct Pipeline<'a> {
     shared: &'a Shared,
     writer: Writer<'a, Done>,
     order: Order,
-    /// Refused or not known, in their order.
+    /// The outcomes that were refused or whose result is unknown, in order.
     failed: Vec<(Done, Unsettled)>,
     blocked_by: Option<Hold>,
 }
@@ -75,7 +76,7 @@ impl<'a> Pipeline<'a> {
         self.writer.push(done);
     }
 
-    /// `duplicate` is settled with its original. It comes back if that is not here.
+    /// Arranges for `duplicate` to be settled with its original. Returns it if the original is not in the pipeline.
     pub(super) fn push_duplicate(&mut self, duplicate: InFlight, outcome: Arc<OnceLock<Outcome>>) -> Option<InFlight> {
         let Some(original) = duplicate.message.key().and_then(|key| self.writer.entry_of(key)) else {
             return Some(duplicate);
@@ -84,7 +85,7 @@ impl<'a> Pipeline<'a> {
         None
     }
 
-    /// How many are not decided yet.
+    /// Returns the number of undecided outcomes.
     pub(super) fn len(&self) -> usize {
         self.writer.entries().len()
     }
@@ -97,7 +98,7 @@ impl<'a> Pipeline<'a> {
         !self.failed.is_empty()
     }
 
-    /// One call of the store.
+    /// Makes one call to the store.
     pub(super) async fn step(&mut self) {
         let mut freeing = None;
         let ended = |done: Done, result| match result {
@@ -118,7 +119,7 @@ impl<'a> Pipeline<'a> {
             .map(|error| self.shared.budget.hold(Cause::Store).because(format!("the store failed: {error}")));
     }
 
-    /// Stores until at most `max` are left. Whether none has failed.
+    /// Writes until at most `max` outcomes are left. Returns `false` if a write has failed.
     pub(super) async fn drain_to(&mut self, max: usize) -> bool {
         while self.len() > max {
             self.step().await;
@@ -126,14 +127,14 @@ impl<'a> Pipeline<'a> {
         !self.is_broken()
     }
 
-    /// Stores, and ends only when one has failed: for doing something else meanwhile.
+    /// Keeps writing, and completes only if a write fails. Use it in `select!` alongside other work.
     pub(super) async fn broken(&mut self) {
         if self.drain_to(0).await {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Stores while another `call` is made: that could need a connection which the write under way has.
+    /// Keeps writing while `call` runs, because `call` may need the connection that the current write holds.
     pub(super) async fn during<T>(&mut self, call: impl Future<Output = T>) -> T {
         let mut call = std::pin::pin!(call);
         tokio::select! {

@@ -1,34 +1,34 @@
-//! For adapters: how much of a common bound one partition or queue may take: as much as is left for the others.
+//! For adapters: shares one buffer limit fairly among partitions or queues. Each may take as much as remains free.
 //!
-//! One alone takes half of the bound by that, two take a third each, and so on: whoever comes next finds room, and
-//! no partition that stands still takes it all. (The literature has it as "dynamic thresholds", of Choudhury and
-//! Hahne, for the buffers of a switch.)
+//! One partition can thus take half of the limit, two can take a third each, and so on. A new partition always finds
+//! capacity, and a stalled one can't take it all. This is the "dynamic thresholds" scheme of Choudhury and Hahne for
+//! switch buffers.
 
 use std::ops::{Add, Sub};
 
-/// Messages and their bytes. Sums and differences saturate.
+/// A number of messages and their size. Addition and subtraction saturate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
-    /// How many.
+    /// The number of messages.
     pub messages: usize,
-    /// Their [sizes](crate::Delivery::size) together.
+    /// Their total [size](crate::Delivery::size).
     pub bytes: usize,
 }
 
 impl Amount {
-    /// One message.
+    /// Returns the amount of one message of `bytes`.
     #[must_use]
     pub const fn of_one(bytes: usize) -> Self {
         Self { messages: 1, bytes }
     }
 
-    /// As much again.
+    /// Returns double the amount.
     #[must_use]
     pub const fn twice(self) -> Self {
         Self { messages: self.messages.saturating_mul(2), bytes: self.bytes.saturating_mul(2) }
     }
 
-    /// Of room: whether there is none for another message.
+    /// Returns whether this remaining capacity is too small for another message.
     #[must_use]
     pub const fn is_used_up(self) -> bool {
         self.messages == 0 || self.bytes == 0
@@ -55,7 +55,7 @@ impl Sub for Amount {
     }
 }
 
-/// What all partitions together may have and have of something.
+/// A limit that all partitions share, and their total usage.
 #[derive(Clone, Copy, Debug)]
 pub struct Quota {
     bound: Amount,
@@ -63,24 +63,25 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// With nothing used.
+    /// Creates a quota with nothing used.
     #[must_use]
     pub const fn new(bound: Amount) -> Self {
         Self { bound, used: Amount { messages: 0, bytes: 0 } }
     }
 
-    /// What all have together.
+    /// Returns the total usage.
     #[must_use]
     pub const fn used(&self) -> Amount {
         self.used
     }
 
-    /// A partition that had `before` has `now`.
+    /// Records that a partition's usage has changed from `before` to `now`.
     pub fn changed(&mut self, before: Amount, now: Amount) {
         self.used = self.used - before + now;
     }
 
-    /// Whether one that has `mine` may take one more, of whatever size. `is_only_one` there is nobody to leave room for.
+    /// Returns whether a partition that uses `mine` may take another message of any size. If it is the only
+    /// partition, it may use the whole limit.
     #[must_use]
     pub fn may_take(&self, mine: Amount, is_only_one: bool) -> bool {
         if is_only_one { self.used.is_below(self.bound) } else { mine.is_below(self.bound - self.used) }
@@ -126,7 +127,7 @@ mod tests {
         let large = Amount::of_one(600);
         quota.changed(Amount::default(), large);
         assert!(!quota.may_take(large, false) && quota.may_take(large, true));
-        assert!(quota.may_take(Amount::default(), false), "another has room");
+        assert!(quota.may_take(Amount::default(), false), "another partition still has capacity");
         quota.changed(large, large.twice());
         assert!(!quota.may_take(Amount::default(), false) && !quota.may_take(large.twice(), true));
         quota.changed(large.twice(), Amount::default());

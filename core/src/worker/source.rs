@@ -1,4 +1,5 @@
-//! What an adapter hands to the worker, and how the worker hands it back.
+//! The interface between an adapter and the worker: a [`Source`] yields deliveries, and an [`Ack`] settles each of
+//! them.
 
 use std::time::Duration;
 
@@ -8,15 +9,15 @@ use tokio_util::sync::CancellationToken;
 use crate::flow::disposition::Settled;
 use crate::message::delivery::Delivery;
 
-/// The right to settle one delivery with its broker. Used up by settling, so that nothing is settled twice;
-/// dropped, the delivery is unsettled and will be delivered again.
+/// Settles one delivery with its broker. Settling consumes the ack, so nothing is settled twice. If the ack is
+/// dropped, the delivery stays unsettled and is redelivered.
 #[async_trait]
 pub trait Ack: Send + 'static {
-    /// Settles the delivery: its outcome is durable. Best effort and without waiting: an ack that is lost
-    /// means another delivery, which the stored outcome answers.
+    /// Settles the delivery, whose outcome is durable. This is best effort and must not block. A lost ack only causes
+    /// a redelivery, which gets the stored outcome.
     fn settle(self);
 
-    /// The same, told what became of it: for a broker whose producers wait for a reply.
+    /// Like [`settle`](Self::settle), with the result. Implement it for a broker whose producers wait for a reply.
     fn settle_as(self, settled: &Settled)
     where
         Self: Sized,
@@ -25,56 +26,56 @@ pub trait Ack: Send + 'static {
         self.settle();
     }
 
-    /// Gives the delivery back to its broker, which delivers it again after about `delay`: `true` once the broker
-    /// has confirmed that, and the delivery is settled by it. Asked of deliveries that need no order and would
-    /// otherwise wait in memory for long.
+    /// Requeues the delivery, so that the broker redelivers it after about `delay`. The worker calls this for
+    /// unordered deliveries that would otherwise wait in memory for a long time.
     ///
-    /// `false`, the default, where a broker can't do that, or has not confirmed it: the delivery stays with the
-    /// worker.
+    /// Returns `true` once the broker has confirmed the requeue, which settles this delivery. With `false`, the
+    /// delivery stays with the worker. The default implementation returns `false`.
+    #[doc(alias = "requeue")]
     async fn return_later(&mut self, delay: Duration) -> bool {
         let _ = delay;
         false
     }
 
-    /// The same after an attempt that has just failed, for a broker that counts failures. Copies, and deliveries that
-    /// came too early, are not given back by this.
+    /// Like [`return_later`](Self::return_later), after an attempt has just failed. Implement it for a broker that
+    /// counts failures. It is not called for duplicates or for deliveries that arrive too early.
     async fn return_failed(&mut self, delay: Duration) -> bool {
         self.return_later(delay).await
     }
 }
 
-/// The span for which an adapter may deliver from a partition or queue, and settle what it delivered.
+/// The period during which an adapter owns a partition or queue, and can settle its deliveries.
 ///
-/// Cloning gives another handle of the same span.
+/// Clones refer to the same assignment.
 #[derive(Clone, Debug, Default)]
 pub struct Assignment {
-    /// Cancelled when nothing more should be started: what runs may end and be settled.
+    /// Cancelled when no more work should start. Running handlers may finish and be settled.
     pub closing: CancellationToken,
-    /// Cancelled when nothing can be settled any more: what runs is cancelled.
+    /// Cancelled when nothing can be settled any more. Running handlers are cancelled.
     pub lost: CancellationToken,
 }
 
-/// A delivery with the right to settle it.
+/// A delivery together with its ack.
 #[derive(Debug)]
 pub struct Incoming<A> {
     /// The message.
     pub delivery: Delivery,
-    /// The span in which it can be settled.
+    /// The assignment under which the delivery can be settled.
     pub assignment: Assignment,
-    /// The right to settle it.
+    /// The ack that settles the delivery.
     pub ack: A,
 }
 
-/// Where a worker gets its deliveries from.
+/// A stream of deliveries for a worker.
 #[async_trait]
 pub trait Source: Send {
-    /// The right to settle one delivery.
+    /// The type that settles one delivery.
     type Ack: Ack;
 
-    /// The next delivery; `None` when there will be none any more.
+    /// Returns the next delivery, or `None` when the source has ended.
     ///
-    /// The worker stops asking while it is at a bound, or while its store fails: a source must then hold
-    /// back its broker without giving up its membership.
+    /// The worker stops calling this while it is at a limit or its store is unavailable. The source must then pause
+    /// its broker without losing its group membership.
     ///
     /// # Cancel safety
     /// No delivery may be lost when the future is dropped.

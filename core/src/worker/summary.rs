@@ -1,4 +1,4 @@
-//! One final answer a delivery, so that the counters add up.
+//! Counts deliveries by result. Each delivery has exactly one final result, so the counters add up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use crate::metric::Metric;
 use crate::names;
 use crate::outcome::FailReason;
 
-/// The final answers that a delivery can come to.
+/// The final result of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FinalResult {
     RanOk,
@@ -65,46 +65,46 @@ impl FinalResult {
     }
 }
 
-/// What a worker has answered since it was made. `received` is the sum of all the other numbers, without
-/// those of `observed`.
+/// The deliveries of a worker since it was created, counted by result. `received` is the sum of all other fields
+/// except `observed`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
-    /// Deliveries taken in.
+    /// All deliveries received.
     pub received: u64,
-    /// Taken in and not answered yet.
+    /// Deliveries that have no final result yet.
     pub in_flight: u64,
-    /// The handler ran to its end and the outcome is stored; in the mode `Observe`, the handler of any copy.
+    /// The handler succeeded and the outcome is stored. In `Observe` mode, this includes the runs of duplicates.
     pub ran_ok: u64,
-    /// The handler ran, and the operation was given up after it.
+    /// The handler failed, and the message was dead-lettered after that run.
     pub ran_failed: u64,
-    /// The handler did not want it.
+    /// The handler ignored the message.
     pub ignored: u64,
-    /// Answered by a stored outcome.
+    /// A stored outcome was replayed.
     pub duplicate: u64,
-    /// Same id, other content: dead-lettered.
+    /// The message was dead-lettered because its ID was used with different content.
     pub conflict: u64,
-    /// Put aside at the handler's wish.
+    /// The handler parked the message.
     pub parked: u64,
-    /// Given up before: dead-lettered, not run.
+    /// The message was dead-lettered without a run, because it had failed earlier.
     pub dead_lettered_without_run: u64,
-    /// No usable id, or a tombstone: dead-lettered.
+    /// The message was dead-lettered because it has no usable ID or is a tombstone.
     pub rejected_before_claim: u64,
-    /// Given back to the broker for later: a copy of it is handled in another process.
+    /// The delivery was requeued because a duplicate is running in another process.
     pub in_progress: u64,
-    /// Given back to the broker for later: it waits for its next attempt.
+    /// The delivery was requeued to wait for its next attempt.
     pub not_yet: u64,
-    /// Handled and settled without the store: in the mode `Off`, or in `Observe` without a usable id. And
-    /// tombstones that were passed over.
+    /// The delivery was handled and settled without the store: in `Off`, or in `Observe` without a usable ID. Skipped
+    /// tombstones are counted here too.
     pub passed: u64,
-    /// Left to be delivered again: store error, lost lease, shutdown, revoked.
+    /// The delivery was left for redelivery after a store error, a lost lease, a shutdown or a revocation.
     pub unsettled: u64,
-    /// What the mode `Observe` saw, here and wherever else the same [`Idempotent`](crate::Idempotent) works.
-    /// No part of the sum.
+    /// The counters of `Observe` mode, across all users of the same [`Idempotent`](crate::Idempotent). They are not
+    /// part of the sum.
     pub observed: Observed,
 }
 
-/// What a [`Summary`] is read from, each with its metric.
+/// The live counters behind a [`Summary`], each with its metric.
 #[derive(Debug)]
 pub(super) struct Counters {
     received: (AtomicU64, Metric),
@@ -137,7 +137,8 @@ impl Counters {
     }
 
     pub(super) fn summary(&self, observed: Observed) -> Summary {
-        // The answers first: a delivery that is received meanwhile is then in flight, never missing.
+        // Read the results first, so that a delivery received in between appears as in flight instead of going
+        // missing.
         let results = self.results.each_ref().map(|(kind, count, _)| (*kind, count.load(Ordering::Relaxed)));
         let received = self.received.0.load(Ordering::Relaxed);
         let of = |result| results.iter().find(|(kind, _)| *kind == result).map_or(0, |(_, count)| *count);

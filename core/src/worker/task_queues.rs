@@ -1,4 +1,4 @@
-//! Queues that each have a task for as long as there is something in them.
+//! A map of FIFO queues, each of which is served by one task for as long as it is not empty.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
@@ -22,7 +22,7 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts each item behind the others of its queue. Returns the queues whose tasks must be started.
+    /// Appends each item to its queue. Returns the keys of new queues, for which the caller must spawn a task.
     pub(super) fn push(&self, items: impl IntoIterator<Item = (K, T)>) -> Vec<K> {
         let (mut queues, mut new) = (self.lock(), Vec::new());
         for (key, item) in items {
@@ -44,12 +44,12 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
         }
     }
 
-    /// Notified when the queue is no longer empty.
+    /// Returns a handle that is notified when the queue stops being empty.
     pub(super) fn arrived(&self, key: &K) -> Arc<Notify> {
         self.lock().get(key).map(|queue| Arc::clone(&queue.arrived)).unwrap_or_default()
     }
 
-    /// Takes the queue away if it is empty. Its task must then take nothing more.
+    /// Removes the queue if it is empty, and returns whether it did. Its task must then end.
     pub(super) fn end(&self, key: &K) -> bool {
         let mut queues = self.lock();
         let is_empty = queues.get(key).is_none_or(|queue| queue.items.is_empty());

@@ -1,4 +1,4 @@
-//! The tasks of a worker. Each can start more, and all end with the worker's run.
+//! The set of a worker's tasks. Each task can spawn more, and all of them end when the worker's run does.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use crate::cancellation::Signal;
 
-/// Dropped, it stops them all.
+/// The owner of the set. Dropping it aborts all tasks.
 pub(super) struct Tasks(Spawner);
 
 #[derive(Clone)]
@@ -27,10 +27,10 @@ impl Spawner {
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let set = Arc::clone(&self.0);
-        // In a box: the runtime moves a new task's future about a dozen times, and these are large.
+        // Boxed, because these futures are large and the runtime moves a new task about a dozen times.
         let task = std::panic::AssertUnwindSafe(Box::pin(task)).catch_unwind().map(move |ended| {
             if let Err(panic) = ended {
-                // Under the lock: from here on only `join` takes out what has ended.
+                // Raise the signal under the lock, so that from here on only `join` removes finished tasks.
                 let running = set.running.lock();
                 set.panicked.raise();
                 drop(running);
@@ -38,7 +38,7 @@ impl Spawner {
             }
         });
         if let Some(running) = &mut *self.lock() {
-            // Taken out here, so that nobody has to be woken when a task ends well.
+            // Remove finished tasks here, so that a task that ends normally wakes nothing.
             while !self.0.panicked.is_raised() && running.try_join_next().is_some() {}
             running.spawn(task);
         }
@@ -61,7 +61,7 @@ impl Tasks {
         self.0.0.panicked.raised().await;
     }
 
-    /// Ends when all have, or with the first that panicked.
+    /// Waits until all tasks have ended, or returns the first panic.
     pub(super) async fn join(&self) -> Option<JoinError> {
         let next = || {
             poll_fn(|context| {
@@ -75,7 +75,7 @@ impl Tasks {
         }
     }
 
-    /// Stops them, and waits for that.
+    /// Aborts all tasks and waits for them to end.
     pub(super) async fn shutdown(self) {
         let tasks = self.0.lock().take();
         tasks.unwrap_or_default().shutdown().await;

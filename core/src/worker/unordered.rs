@@ -1,5 +1,5 @@
-//! Deliveries that need no order. As many as there are free slots are claimed in one call, and run side by side. All
-//! that are done are stored in one call.
+//! Processes unordered deliveries concurrently. One call claims a message for every free slot, and one call stores
+//! all finished outcomes.
 
 mod batch;
 
@@ -22,24 +22,26 @@ use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::Disposition;
 use crate::flow::{self, Completion, Handled, Order, RunPermit};
 
-/// The most in one call.
+/// The maximum number of keys in one call.
 const MAX_CLAIM_BATCH: usize = 256;
 const MAX_WRITE_BATCH: usize = 1024;
-/// So often what waits for a slot is looked through: a partition that is given up waits for its deliveries.
+/// How often deliveries that wait for a slot are checked for a closing assignment. A partition that is being revoked
+/// waits for its deliveries.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
-/// For so long a free slot waits for others, where claims are dear.
+/// How long a free slot waits for more free slots, on stores where each claim call is expensive.
 const SLOTS_WAIT: Duration = Duration::from_millis(4);
-/// After so long a task leaves its thread to the others, before it runs the next handler.
+/// After this time, a task yields before it runs the next handler.
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
 pub(super) struct Unordered {
     shared: Arc<Shared>,
     tasks: Spawner,
-    /// Waiting for a slot. Each is identified, or cheap to identify.
+    /// The deliveries that wait for a slot. Each is identified already, or cheap to identify.
     ready: TaskQueues<usize, InFlight>,
-    /// Lanes wait for the same slots. Then each message has a queue of its own: all in one would get one turn between them.
+    /// Set if lanes wait for the same slots. Each message then gets its own queue, because a shared queue would get
+    /// only one lane's share of the slots.
     competes_with_lanes: bool,
-    /// Waiting for the writer.
+    /// The outcomes that wait for the writer.
     done: TaskQueues<(), Done>,
 }
 
@@ -65,7 +67,7 @@ impl Unordered {
         self.enqueue(items);
     }
 
-    /// On a task of its own `item` waits, if it must, and is identified. Then it is ready.
+    /// Spawns a task in which `item` waits if it has to, is identified, and is then queued for a slot.
     fn prepare(self: &Arc<Self>, mut item: InFlight, mut waits: Option<Disposition>) {
         let (this, mut duplicate) = (Arc::clone(self), local_claim(&self.shared, &item.message));
         self.tasks.spawn(async move {
@@ -93,7 +95,7 @@ impl Unordered {
         }
     }
 
-    /// Makes batches of what is ready, as slots are free.
+    /// Forms batches of ready deliveries as slots become free.
     async fn dispatch(self: Arc<Self>, queue: usize) {
         let (mut ready, mut sweep_at) = (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_EVERY);
         loop {
@@ -117,7 +119,7 @@ impl Unordered {
                 slots.merge(more);
             }
             let items = ready.drain(..slots.num_permits().min(ready.len())).collect();
-            // The last needs no task of its own. Each would add to the time of a message that comes alone.
+            // Run the last batch in this task. Spawning would add latency for a message that arrives by itself.
             if ready.is_empty() && self.ready.end(&queue) {
                 return self.run_concurrently(items, slots, permit).await;
             }
@@ -125,7 +127,7 @@ impl Unordered {
         }
     }
 
-    /// Waits until a batch handler's batch is full, or its time is over.
+    /// Waits until a batch handler's batch is full or its linger time has passed.
     async fn fill(&self, queue: usize, ready: &mut VecDeque<InFlight>) {
         while self.shared.batch.is_some() {
             self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
@@ -136,13 +138,15 @@ impl Unordered {
         }
     }
 
-    /// Under load slots are freed one by one, and each would cost the server a commit for its claim.
+    /// Waits briefly for more slots. Under load they are freed one at a time, and each would cost the server a commit
+    /// for its claim.
     async fn wait_for_slots(&self, ready: usize) {
         let more = u32::try_from(ready.saturating_sub(1).min(self.shared.handlers / 2)).unwrap_or_default();
         drop(timeout(&*self.shared.flow.clock, SLOTS_WAIT, self.shared.slots.acquire_many(more)).await);
     }
 
-    /// Waits for a slot, and drops meanwhile what is not wanted any more. `None` when nothing is ready.
+    /// Waits for a slot, and meanwhile drops deliveries whose assignment is closing. Returns `None` if no delivery is
+    /// ready.
     async fn slot(
         &self,
         queue: usize,
@@ -180,7 +184,7 @@ impl Unordered {
         claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some((permit, subjects.len()))).await
     }
 
-    /// Gives them to a batch handler, or to a shared transaction.
+    /// Passes `items` to a batch handler or a shared transaction.
     async fn run_as_batch(
         self: Arc<Self>,
         mut items: Vec<InFlight>,
@@ -198,7 +202,7 @@ impl Unordered {
                     None => left.push((item, claimed)),
                 }
             }
-            // What takes no time waits for no handler.
+            // Messages that need no handler are finished first, so that they don't wait for one.
             for (mut item, claimed) in std::mem::take(&mut left) {
                 if let Err(
                     Unclaimed::Behind
@@ -236,7 +240,7 @@ impl Unordered {
         self.run(Arc::new(Batch::new(items, claims, slots))).await;
     }
 
-    /// Runs messages of `batch` until none is left to start.
+    /// Runs messages of `batch` until all have been started.
     async fn run(self: Arc<Self>, batch: Arc<Batch>) {
         (0..batch.join()).for_each(|_| self.help(Arc::clone(&batch)));
         let clock = &self.shared.flow.clock;
@@ -244,12 +248,13 @@ impl Unordered {
         while let Some((mut item, claimed, slot)) = batch.next() {
             woke_another |= slot.freed_others;
             if claimed.is_ok() && std::mem::take(&mut woke_another) {
-                // Tokio keeps the task that a thread woke last for that thread, also while a handler blocks it. This one takes
-                // the place of the writer, the dispatcher or the intake, which all others depend on.
+                // Tokio's LIFO slot pins the most recently woken task to this thread, even while a handler blocks it.
+                // This empty task displaces the writer, the dispatcher or the intake from that slot, because all
+                // other tasks depend on them.
                 tokio::spawn(async {});
             }
             match self.handle(&mut item, claimed, Some(slot)).await {
-                // This task has nothing else to do, and can be the writer's.
+                // This task has nothing else to do, so it can become the writer.
                 Handled::Done(completion) if batch.is_empty() => {
                     if self.needs_writer(item, completion) {
                         self.store().await;
@@ -272,7 +277,7 @@ impl Unordered {
     async fn handle(&self, item: &mut InFlight, mut claimed: Claimed, mut slot: Option<Slot<'_>>) -> Handled {
         let Shared { flow, handler, .. } = &*self.shared;
         if let (Err(Unclaimed::Behind), Some(_)) = (&claimed, &slot) {
-            // A copy of it was on its way, in this batch or another.
+            // A duplicate of this message was being claimed, in this batch or another.
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;
         }
@@ -281,7 +286,7 @@ impl Unordered {
         flow::handle(flow, &**handler, &item.message, claimed, stop, &mut slot).await
     }
 
-    /// Whether it may have woken another task.
+    /// Passes on the result of `item`. Returns whether that may have woken another task.
     fn end(self: &Arc<Self>, item: InFlight, handled: Handled) -> bool {
         match handled {
             Handled::Done(completion) => {
@@ -296,12 +301,12 @@ impl Unordered {
         true
     }
 
-    /// Leaves it for the writer. Whether none runs.
+    /// Queues the completion for the writer. Returns whether a writer task must be started.
     fn needs_writer(&self, item: InFlight, completion: Completion) -> bool {
         !self.done.push([((), Done::new(completion, Some(item)))]).is_empty()
     }
 
-    /// Stores and settles until nothing is left.
+    /// The writer task: stores outcomes and settles their deliveries until none is left.
     async fn store(self: Arc<Self>) {
         let mut pipeline = Pipeline::new(&self.shared, Order::Any);
         while pipeline.len() > 0 || !self.done.end(&()) {

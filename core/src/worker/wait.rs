@@ -1,4 +1,5 @@
-//! What a delivery does that can't be answered now: it waits, holding no slot and no claim.
+//! Handles deliveries that can't be finished yet. They wait with backoff, holding neither a slot nor a claim, and
+//! report why in the health.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -17,21 +18,21 @@ use crate::names;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_secs(1);
-/// Where a server is away.
+/// The maximum delay while a server is unavailable.
 const OUTAGE_MAX_DELAY: Duration = Duration::from_secs(10);
 /// After this many runs in a row that did not count as attempts, a delivery is reported in the health.
 const UNCOUNTED_LIMIT: u32 = 3;
 
-/// How a delivery has waited so far. Its holds stay while it is tried again.
+/// The waiting history of one delivery. Its holds stay in place while it is retried.
 #[derive(Debug, Default)]
 pub(super) struct WaitState {
     rounds: u32,
     duplicate_wait: Duration,
     timed_out: bool,
-    /// Its handler was allowed to start since it last waited.
+    /// Whether its handler was allowed to start since it last waited.
     has_run: bool,
     uncounted_runs: u32,
-    /// Why its last try failed, if that was an error.
+    /// The error of its last try, if any.
     last_error: Option<String>,
     retries: Option<Hold>,
     store: Option<Hold>,
@@ -40,12 +41,13 @@ pub(super) struct WaitState {
     waiting: Option<Hold>,
 }
 
-/// A copy in this process says when it is done. To be asked without delay: afterwards it looks like one elsewhere.
+/// Returns a token that is cancelled when this process releases the message's key. Call it right after the claim;
+/// once the key is released, the duplicate seems to have run elsewhere.
 pub(super) fn local_claim(shared: &Shared, message: &Message) -> Option<CancellationToken> {
     shared.flow.client.store.released(message.key()?)
 }
 
-/// Settles `item`, or waits as `disposition` says. It comes back if it is to be processed again.
+/// Settles `item`, or waits as `disposition` requires. Returns the item if it must be processed again.
 pub(super) async fn settle_or_wait(
     shared: &Shared,
     mut item: InFlight,
@@ -71,7 +73,7 @@ pub(super) async fn settle_or_wait(
                     wait_state.pause(shared, MAX_DELAY).min(retry_after.max(INITIAL_DELAY)),
                     wait_state.duplicate_wait >= flow.policy.max_wait(),
                 ),
-                // No back-off, and yet no spinning.
+                // There is no stored backoff in this mode, but a busy loop must be avoided.
                 Later::FailedUncharged => {
                     wait_state.uncounted_run(
                         shared,
@@ -90,7 +92,7 @@ pub(super) async fn settle_or_wait(
                 flow.client.activity.setback(reason);
                 is_scheduled = false;
             }
-            // A long wait is left to a broker that takes it. A lane holds its head.
+            // A long wait is left to the broker if it can requeue. A lane keeps its head, to preserve the order.
             if is_long && order == Order::Any && item.return_later(why, retry_after).await {
                 return None;
             }
@@ -126,7 +128,8 @@ impl WaitState {
         }
     }
 
-    /// The store has answered. Nothing holds up a handler any more, however long it takes; a letter has yet to be confirmed.
+    /// Records a granted claim. If the handler is to run, nothing blocks the delivery any more. A pending dead letter
+    /// still awaits confirmation.
     pub(super) fn claimed(&mut self, stage: &Stage) {
         self.store = None;
         if *stage == Stage::Run {
@@ -154,12 +157,12 @@ impl WaitState {
                 name(message)
             )),
             None => (self.duplicate_wait > policy.max_run() + policy.rules().lease).then(|| {
-                format!("{} has been claimed or locked in the store for longer than `max_run`", name(message))
+                format!("{} has been claimed or locked in the store for longer than the handler's time limit", name(message))
             }),
         }
     }
 
-    /// Growing, with jitter: what waits together must not come back together.
+    /// Returns the next delay. It grows exponentially, with jitter to spread out deliveries that wait together.
     fn pause(&mut self, shared: &Shared, max: Duration) -> Duration {
         let ceiling = INITIAL_DELAY.saturating_mul(1 << self.rounds.min(10)).min(max);
         self.rounds = self.rounds.saturating_add(1);
@@ -170,13 +173,13 @@ impl WaitState {
         self.duplicate_wait += time;
         if self.duplicate_wait >= shared.flow.policy.max_wait() && !std::mem::replace(&mut self.timed_out, true) {
             let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
-            tracing::warn!(key, %position, "a copy still runs after the longest wait");
+            tracing::warn!(key, %position, "a duplicate is still running after `max_wait`");
             metrics::counter!(names::WAIT_TIMED_OUT, "scope" => shared.flow.client.scope_label.clone())
                 .increment(1);
         }
     }
 
-    /// How long until what went wrong may have passed; `None` when it is not tried again.
+    /// Reports the error and returns the delay before the retry, or `None` if the delivery is not retried.
     fn unsettled(&mut self, shared: &Shared, message: &Message, unsettled: Unsettled) -> Option<Duration> {
         let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
         let hold = |cause| shared.budget.hold(cause);
@@ -218,14 +221,14 @@ impl WaitState {
                 OUTAGE_MAX_DELAY
             }
             Unsettled::NoIdNow(not_now) => {
-                tracing::warn!(%position, %not_now, "the look-up of the message's id has no answer; the message waits");
-                let reason = format!("the look-up of a message id has no answer: {not_now}");
+                tracing::warn!(%position, %not_now, "the message ID lookup is unavailable; the message waits");
+                let reason = format!("the message ID lookup is unavailable: {not_now}");
                 self.look_up = Some(hold(Cause::LookUps).because(reason));
                 OUTAGE_MAX_DELAY
             }
             other => {
-                tracing::warn!(key, %position, problem = %other, "not settled; it is processed again");
-                // Most often it is the store that could not be reached: that shows with the next claim.
+                tracing::warn!(key, %position, problem = %other, "the message was not settled, and will be processed again");
+                // Usually the store was unreachable, which the next claim will report.
                 self.store = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_))
                     .then(|| hold(Cause::Store));
                 if self.uncounted_runs < UNCOUNTED_LIMIT { MAX_DELAY } else { OUTAGE_MAX_DELAY }

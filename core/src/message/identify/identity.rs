@@ -1,4 +1,4 @@
-//! What a delivery is: found once, before it is claimed, and from then on with it.
+//! Resolves the identity of a delivery, which is its dedup key and fingerprint. This happens once, before the claim.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,22 +10,22 @@ use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
 use crate::message::payload;
 
-/// Which operation a delivery belongs to, and with what content.
+/// The operation that a delivery belongs to, and the fingerprint of its content.
 ///
-/// Whoever comes later is given this, and does not ask the message again: a function that answers differently the
-/// second time would settle one message by another's outcome.
+/// Later steps use this value and never identify the message again. An ID function that returned something else the
+/// second time would settle one message with the outcome of another.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) key: DedupKey,
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// What older records have, where `fingerprint` is of a newer rule.
+    /// The fingerprint that older records have, if `fingerprint` was computed by a newer rule.
     pub(crate) content: Option<Fingerprint>,
 }
 
-/// The identity of a delivery, or why it has none. Either is final.
+/// The identity of a delivery, or the reason why it has none. Both are final.
 pub(crate) type Identified = Result<Identity, NoId>;
 
-/// Finds identities.
+/// The settings of one flow that determine identities.
 #[derive(Debug)]
 pub(crate) struct Identifier {
     pub(crate) scope: Scope,
@@ -71,7 +71,7 @@ impl Identifier {
         }))
     }
 
-    /// For the fingerprints that read JSON. Those of bytes include the mark.
+    /// Strips the byte order mark for fingerprints that parse JSON. Fingerprints of raw bytes include the mark.
     fn without_mark_if_strict(&self, delivery: &Delivery) -> Option<Delivery> {
         let reads_json = matches!(
             self.fingerprint,
@@ -83,7 +83,7 @@ impl Identifier {
         Some(delivery.clone().with_payload(Some(bytes.slice_ref(payload::without_mark(bytes)))))
     }
 
-    /// At most once a minute.
+    /// Logs a warning, at most once a minute.
     fn warn_of_overlooked_payload(&self, key: &DedupKey, delivery: &Delivery, problem: &str) {
         let now = self.clock.monotonic().as_secs();
         let next = |from| (now >= from).then_some(now + 60);
@@ -98,7 +98,7 @@ impl Identifier {
         }
     }
 
-    /// Whether an answer can have to be waited for.
+    /// Returns whether finding an ID may have to wait for an asynchronous lookup.
     pub(crate) fn has_async_lookup(&self) -> bool {
         self.identify
             .sources
@@ -106,14 +106,15 @@ impl Identifier {
             .any(|source| matches!(source, IdSource::Lookup(_) | IdSource::Decoded(..)))
     }
 
-    /// Whether `delivery` costs too little to be worth another thread: it is small, and no code of the user's is asked.
+    /// Returns whether identifying `delivery` is too cheap to be worth a separate task: it is small, and no user code
+    /// is called.
     pub(crate) fn is_cheap(&self, delivery: &Delivery) -> bool {
         delivery.size() <= 2048
             && !matches!(self.fingerprint, FingerprintPolicy::Custom(_))
             && !self.identify.sources.iter().any(IdSource::is_function)
     }
 
-    /// Whether a message is settled without anything else.
+    /// Returns whether a message with this problem is a tombstone that is settled without further processing.
     pub(crate) fn passes_over(&self, no_id: &NoId) -> bool {
         *no_id == NoId::Tombstone && self.tombstones == Tombstones::PassOver
     }

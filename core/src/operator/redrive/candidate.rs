@@ -1,4 +1,5 @@
-//! What becomes of a letter that is given back. A dry run and the real one ask the same function.
+//! Decides whether a dead letter may be redriven, and under which key. The preview and the real redrive use the same
+//! rules.
 
 use serde::Serialize;
 
@@ -14,50 +15,54 @@ use crate::store::system_tables::{Rows, encoding_error};
 use crate::operator::{Letter, LetterKind, Operator, Result, Selection, all};
 use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName, Which};
 
-/// What a redrive would do now. The numbers add up to the selection's.
+/// What a redrive would do now. The counts add up to the size of the selection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Preview {
-    /// Their keys stand failed by them: they run.
+    /// Dead letters that would run, because their ID is still marked as failed by the attempt that produced them.
     pub run: u64,
-    /// Their keys are not known any more, so nobody can tell whether they were done meanwhile: they run.
+    /// Dead letters that would run although their record has expired, so it is unknown whether they were completed in
+    /// the meantime.
     pub run_as_new: u64,
-    /// They were done meanwhile: they are removed, and do not run.
+    /// Dead letters that would be removed without a run, because their message was completed in the meantime.
     pub answered: u64,
-    /// They were given back or forced before, and their keys are open or have failed anew: they stay.
+    /// Dead letters that would stay, because they were already redriven or forced, and their key is open or has
+    /// failed again.
     pub refused: u64,
-    /// The broker or another program gave them up. Their worker looks for their ids: they run unless they are done.
+    /// Dead letters from the broker or another program. Their worker determines their IDs, and runs them unless they
+    /// are completed.
     pub foreign: u64,
-    /// They have no id of their own: they stay.
+    /// Dead letters that would stay, because they have no ID of their own.
     pub needs_id: u64,
-    /// They can't be read: they stay.
+    /// Dead letters that would stay, because they can't be read.
     pub unreadable: u64,
-    /// A relay gave them up: they are sent again.
+    /// Outbox messages that would be resent.
     pub resent: u64,
-    /// Somebody has taken them away since they were selected.
+    /// Dead letters that were removed after they were selected.
     pub gone: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// With the generation in which it failed, where its key stands failed.
+    /// The message may run. If its key is marked as failed, this holds the generation in which it failed.
     Run(Option<Fence>),
     AlreadyCompleted,
     Refused,
 }
 
-/// Whose key a letter goes back under.
+/// Where the key for a redrive comes from.
 enum KeySource {
-    /// Its operation's.
+    /// It is the key of the operation that failed.
     Own,
-    /// The operator's. The mark says that it has had one.
+    /// The operator assigned it. The value is the marker that prevents assigning another.
     Given(DedupKey),
-    /// The one that its worker has found in it.
+    /// The worker found it in the message.
     Found(Option<Fingerprint>),
+    /// There is no usable key, so the redrive is refused.
     Nothing,
 }
 
-/// A letter that is to go back under a key.
+/// A dead letter together with the key under which it would be redriven.
 pub(super) struct Candidate {
     pub(super) key: DedupKey,
     key_source: KeySource,
@@ -65,13 +70,13 @@ pub(super) struct Candidate {
     cause: String,
 }
 
-/// Reads the letters of one queue.
+/// Reads the dead letters of one queue as candidates.
 pub(super) struct Candidates<'a> {
     operator: &'a Operator,
     queue: QueueName,
     rows: Rows<'a>,
     as_id: Option<MessageId>,
-    /// Only a worker has one.
+    /// Available only in a worker.
     identifier: Option<&'a Identifier>,
 }
 
@@ -86,7 +91,7 @@ impl<'a> Candidates<'a> {
         Self { operator, queue: queue.clone(), rows, as_id, identifier }
     }
 
-    /// `None` when the letter `number` is gone. Numbers must be asked for in rising order.
+    /// Returns the dead letter `number`, or `None` if it is gone. Numbers must be requested in ascending order.
     pub(super) async fn read(&mut self, number: u64) -> Result<Option<Candidate>, StoreError> {
         let Some(row) = self.rows.seek(number).await? else { return Ok(None) };
         let (_, Some(stored)) = Letter::read(&self.queue, &row, Default::default()) else { return Ok(None) };
@@ -94,7 +99,8 @@ impl<'a> Candidates<'a> {
         }
 }
 
-/// A foreign letter does not say where it first stood. An id that is made of that would be a new one, and run again.
+/// Finds the identity of a foreign dead letter. Its original position is unknown, so IDs that depend on the position
+/// are not computed: they would be new, and the message would run again.
 async fn identify(identifier: Option<&Identifier>, dead_letter: &StoredDeadLetter) -> Result<Option<Identity>, StoreError> {
     let needs_position =
         |of: &Identifier| of.identify.is_per_topic() || of.identify.missing() == MissingIdPolicy::Position;
@@ -148,7 +154,7 @@ impl Candidate {
         let record = match (&self.key_source, record) {
             (KeySource::Nothing, _) => return Verdict::Refused,
             (_, None) => return Verdict::Run(None),
-            // What is known under it is another message.
+            // The assigned ID already belongs to another message.
             (KeySource::Given(_), _) => return Verdict::Refused,
             (_, Some(record)) if differs(record.fingerprint) => return Verdict::Refused,
             (_, Some(record)) => record,
@@ -158,7 +164,8 @@ impl Candidate {
             (KeySource::Own, Phase::Failed(_)) if self.stored.belongs_to(&self.key, record.generation) => {
                 Verdict::Run(Some(record.generation))
             }
-            // The broker gave it up between two attempts, or in one. `accept` does not take a claim that is live.
+            // The broker dead-lettered it during an attempt or between two. `accept` refuses the key if its claim is
+            // live.
             (KeySource::Found(_), Phase::Released { .. } | Phase::InProgress { .. }) if !record.is_accepted() => {
                 Verdict::Run(None)
             }
@@ -170,7 +177,7 @@ impl Candidate {
         if let KeySource::Found(fingerprint) = self.key_source { fingerprint } else { None }
     }
 
-    /// What is to be set once it is accepted.
+    /// Returns the marker to set once the message is accepted.
     pub(super) fn marker(&self) -> Option<DedupKey> {
         if let KeySource::Given(marker) = &self.key_source { Some(marker.clone()) } else { None }
     }
@@ -194,21 +201,21 @@ impl Operator {
         all(calls).await
     }
 
-    /// What [`redrive`](Self::redrive) would do. It writes nothing.
+    /// Returns what [`redrive`](Self::redrive) would do, without writing anything.
     ///
     /// # Errors
-    /// When the store failed, or the options don't fit.
+    /// When the store fails, or the options are invalid for this selection.
     pub async fn preview(&self, selection: &Selection, options: &RedriveOptions) -> Result<Preview> {
         let (claimed, mut preview) = (options.check(selection)?, Preview::default());
         for (queue, part) in &selection.parts {
-            let (mut letters, mut left) =
+            let (mut candidates, mut left) =
                 (Candidates::new(self, queue, options, None), part.dead_letters.iter().peekable());
             while left.peek().is_some() {
                 let (mut batch, mut bytes) = (Vec::new(), 0);
                 while let Some(&(number, kind)) = left.next_if(|_| batch.len() < 512 && bytes < MAX_BYTES) {
                     let count = match kind {
                         LetterKind::Foreign if options.as_id.is_none() => &mut preview.foreign,
-                        _ if claimed.contains(&kind) => match letters.read(number).await? {
+                        _ if claimed.contains(&kind) => match candidates.read(number).await? {
                             Some(dead_letter) => {
                                 bytes += dead_letter.size();
                                 batch.push(dead_letter);

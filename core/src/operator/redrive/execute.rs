@@ -1,7 +1,8 @@
-//! A worker carries out a redrive, in rounds: judge, note, accept, remove.
+//! Executes a redrive in a worker. Each round examines dead letters, saves the progress, enqueues the messages, and
+//! removes finished dead letters.
 //!
-//! That no letter runs twice is the doing of `accept` and its condition. The note comes first so that each letter is counted
-//! once, wherever a process dies. A letter stays until its run has an outcome.
+//! The condition in `accept` ensures that no message runs twice. The progress is saved first, so that each dead
+//! letter is counted once wherever a process dies. A dead letter is removed only when its run has an outcome.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,19 +19,20 @@ use crate::operator::Operator;
 use crate::store::system_tables::{redrive_queue, encoding_error};
 use crate::store::queue::{self, AcceptAnswer, History, MAX_BYTES, Noting, QueueName, Shard, Take, Taken};
 
-// Why a redrive has ended. A stored format.
+// The reasons why a redrive has ended. These are stored formats.
 pub(super) const DONE: &str = "done";
 pub(super) const HALTED: &str = "halted";
 const STOPPED: &str = "stopped";
 
-/// After so long another worker goes on with the redrive of one that has died.
+/// After this time, another worker takes over the redrive of a worker that has died.
 const LEASE: Duration = Duration::from_secs(6);
-/// The pause after a round: the first where letters were looked at, and longer while it only waits.
+/// The pause after a round that examined dead letters, and after a round that only waited for outcomes.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
+/// The number of finished redrives that are retained for each queue.
 const HISTORY_LEN: u64 = 10;
 
 impl Operator {
-    /// Carries out the redrives of the worker that has this `identifier`, one after the other. Ends when there is none for this `holder`.
+    /// Executes the redrives of `queue`, one after another. Returns when none is left for this `holder`.
     pub(crate) async fn execute_redrives(&self, queue: &QueueName, identifier: &Identifier, holder: Token) -> Result<(), StoreError> {
         let plans = redrive_queue(queue);
         loop {
@@ -58,7 +60,7 @@ impl Operator {
         }
     }
 
-    /// Leaves the redrives of `queue` to the next worker.
+    /// Releases the redrives of `queue` to the next worker.
     pub(crate) async fn release_redrives(&self, queue: &QueueName, holder: Token) -> Result<(), StoreError> {
         self.call(self.queue()?.release(holder, &redrive_queue(queue), None)).await
     }
@@ -68,7 +70,8 @@ impl Operator {
         Ok(held.iter().flat_map(|holding| &holding.leases).map(|lease| lease.shard).collect())
     }
 
-    /// Why it has ended, and its counts. `None` when it is another worker's by now.
+    /// Executes one redrive, and returns why it ended and its counts. Returns `None` if another worker has taken it
+    /// over.
     async fn run(
         &self,
         plans: &QueueName,
@@ -79,7 +82,7 @@ impl Operator {
         let noted = self.call(self.queue()?.note(taken.id, Noting::Read)).await?.unwrap_or_default();
         let read = serde_json::from_slice::<Plan>(&taken.body).ok().zip(Progress::read(&noted.note));
         let Some((queue, (plan, progress))) = read.and_then(|read| Some((read.0.queue()?, read))) else {
-            tracing::error!(redrive = short(taken.id), "a redrive can't be read; its letters stay");
+            tracing::error!(redrive = short(taken.id), "a redrive can't be read; its dead letters are left in place");
             return Ok(Some((STOPPED, None)));
         };
         let (candidates, numbers) =
@@ -104,7 +107,8 @@ impl Operator {
             if !is_stopped {
                 run.examine_next(now).await?;
             }
-            // Just before the note: who has lost the redrive must not set its progress back.
+            // Check the lease just before saving, so that a worker that has lost the redrive does not overwrite newer
+            // progress.
             if held_at.is_none_or(|at| self.store.clock.monotonic() > at + LEASE / 4) {
                 held_at = Some(self.store.clock.monotonic());
                 if !self.hold(plans, holder).await?.contains(&taken.place.shard) {
@@ -132,7 +136,7 @@ impl Operator {
                     continue;
                 }
             };
-            // What is still under way is in its queue, and becomes a new letter if it fails.
+            // Messages still in flight are in their queue, and become new dead letters if they fail.
             run.progress.ended = run.progress.open.clone();
             run.remove_ended().await?;
             return Ok(Some((reason, serde_json::to_string(&counts).ok())));
@@ -146,14 +150,14 @@ struct Execution<'a> {
     plan: Plan,
     numbers: Vec<u64>,
     candidates: Candidates<'a>,
-    /// Of the one letter that is given an id.
+    /// The marker of the single dead letter that is assigned an ID.
     marker: Option<DedupKey>,
     progress: Progress,
-    /// Of the letters that are open and accepted.
+    /// The keys of the open dead letters that are accepted.
     keys: BTreeMap<u32, DedupKey>,
-    /// Those that are open, and to be accepted.
+    /// The open dead letters that have yet to be accepted.
     new: Vec<(u32, queue::AcceptRequest)>,
-    /// When the rate allows the next run.
+    /// The time at which the rate limit allows the next run.
     next_at: Duration,
 }
 
@@ -165,7 +169,7 @@ impl Execution<'_> {
         Ok(dead_letter)
     }
 
-    /// Goes on where the note ends.
+    /// Resumes from the saved progress.
     async fn resume(&mut self) -> Result<(), StoreError> {
         self.remove_ended().await?;
         for index in std::mem::take(&mut self.progress.open) {
@@ -196,7 +200,8 @@ impl Execution<'_> {
                 Some(Record { phase: Phase::Completed(_), .. }) => false,
                 Some(Record { phase: Phase::Failed(_), .. }) => true,
                 Some(record) if record.is_accepted() => continue,
-                // Its handler has ignored it, if its entry has left. Else a broker's copy has been at its key.
+                // If the entry still exists, a duplicate from the broker has touched the key. Otherwise the handler
+                // ignored the message.
                 _ if operator.call(operator.queue()?.note(entry_id(&key), Noting::Read)).await?.is_some() => {
                     continue;
                 }
@@ -210,7 +215,7 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Looks at as many letters as could run now.
+    /// Examines as many dead letters as may run now.
     async fn examine_next(&mut self, now: Duration) -> Result<(), StoreError> {
         let (first, mut bytes) = (self.progress.next, 0);
         self.next_at = self.next_at.max(now.saturating_sub(PAUSE.1));
@@ -283,7 +288,7 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Its key has changed since it was judged.
+    /// Counts a dead letter as refused, because its key has changed since it was examined.
     fn refuse(&mut self, index: u32) {
         self.progress.open.retain(|open| *open != index);
         self.progress.refused += 1;
@@ -299,7 +304,8 @@ impl Execution<'_> {
     }
 }
 
-/// Whether a key is open without an entry, as a forced one is. Its letter can be all that is left of the message.
+/// Returns whether a key is open without a queue entry, as after `force`. The dead letter may then be the only copy
+/// of the message.
 fn is_open_without_entry(record: &Record) -> bool {
     !record.is_accepted() && !matches!(record.phase, Phase::Completed(_) | Phase::Failed(_))
 }

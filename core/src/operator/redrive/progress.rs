@@ -1,28 +1,28 @@
-//! How far a redrive is, and how fast it may go on. Letters are named by their places in its plan.
+//! Tracks the progress of a redrive and limits its rate. Dead letters are identified by their index in the plan.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{RedriveCounts, RedriveOptions, deltas, sums};
 
-/// So many letters are under way at most, and so many are looked at in one round. With more, a note could not name them.
+/// The most dead letters that are in flight, or examined in one round. More would not fit into the note.
 pub(super) const WINDOW: usize = 128;
 
-/// The first steps: so many runs, at so many a second. Each has all its outcomes before the next begins.
+/// The ramp-up steps, as the number of runs and their rate per second. Each step waits for all its outcomes.
 const RAMP: [(u32, u32); 2] = [(3, 1), (20, 10)];
-/// After these, outcomes are judged by the hundred.
+/// After the ramp-up, the failure rate is evaluated for each group of this many outcomes.
 const STEP: u32 = 100;
 
-/// A stored format.
+/// The progress of a redrive. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
-    /// The first letter that is not looked at.
+    /// The first dead letter that has not been examined.
     pub(super) next: u32,
-    /// Those before this that are open are known to be accepted.
+    /// Open dead letters below this index are known to be accepted.
     pub(super) accepted: u32,
-    /// Given back, or about to be. In rising order.
+    /// The dead letters that are redriven or about to be, in ascending order.
     pub(super) open: Vec<u32>,
-    /// Counted, and perhaps not removed yet.
+    /// The dead letters that are counted, but may not have been removed yet.
     pub(super) ended: Vec<u32>,
     pub(super) done: u32,
     pub(super) answered: u32,
@@ -53,7 +53,8 @@ impl Progress {
         RedriveCounts { done, answered, failed, refused, gone, under_way: count(self.open.len()), left }
     }
 
-    /// The step that the next outcome belongs to: its size, the outcomes that it lacks, and its rate if it is of the ramp.
+    /// Describes the step of the next outcome: its size, the number of outcomes that it still needs, and its rate if
+    /// it is a ramp step.
     fn step(&self) -> (u32, u32, Option<u32>) {
         let mut outcomes = self.done + self.failed;
         for (size, rate) in RAMP {
@@ -65,7 +66,7 @@ impl Progress {
         (STEP, STEP - outcomes % STEP, None)
     }
 
-    /// How many more runs may begin before the next outcome, and how many a second.
+    /// Returns how many more runs may start before the next outcome, and the rate per second.
     pub(super) fn allowed(&self, options: &RedriveOptions) -> (usize, u32) {
         let (max, rate) = match self.step() {
             _ if self.is_halted => (0, 1),
@@ -118,14 +119,14 @@ mod tests {
         assert_eq!([halts(0, 1), halts(0, 2)], [false, true]);
         assert_eq!([halts(3, 4), halts(3, 5)], [false, true]);
         assert_eq!([halts(1023, 20), halts(1023, 21)], [false, true]);
-        assert_eq!(after([true, true]).allowed(&RedriveOptions::default()).0, 0, "and begins nothing more");
-        assert!(!after((0..10_000).map(|at| at % 10 == 0)).is_halted, "a tenth that fails is borne");
+        assert_eq!(after([true, true]).allowed(&RedriveOptions::default()).0, 0, "a halted redrive starts no more runs");
+        assert!(!after((0..10_000).map(|at| at % 10 == 0)).is_halted, "a failure rate of 10 % is tolerated");
     }
 
     #[test]
     fn largest_progress_fits_in_a_note() {
         let max = count(MAX_SELECTION);
-        // As many steps of three bytes as there is room for, and then such of two.
+        // The worst case: as many three-byte deltas as possible, followed by two-byte ones.
         let sparse: Vec<u32> =
             (1..=count(WINDOW)).map(|at| at.min(60) * 16_384 + at.saturating_sub(60) * 128).collect();
         let ended = sparse.iter().copied().chain(max - count(WINDOW)..max).collect();

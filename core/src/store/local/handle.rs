@@ -1,4 +1,5 @@
-//! The store as one handler, worker or layer calls it.
+//! The handle through which a flow, relay or job queue uses its store. It coordinates claims with the rest of the
+//! process.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -18,12 +19,13 @@ use crate::policy::Policy;
 use crate::store::{DedupStore, missing_answer};
 use crate::health::HealthCell;
 
-/// A user of a store. Claims go through it, and are told what this process knows; all else is the store's.
+/// Wraps a store for one user. Claims consult this process's key table first, and all other calls go to the store
+/// directly.
 #[derive(Debug)]
 pub(crate) struct User {
     store: Arc<dyn DedupStore>,
     local: LocalState,
-    /// Nobody outside of this process claims keys, and nobody in it behind its back.
+    /// Whether every claim goes through this process's key table.
     is_exclusive: bool,
     pub(super) retention: Duration,
     pub(super) clock: Arc<dyn Clock>,
@@ -54,7 +56,7 @@ impl User {
         user
     }
 
-    /// The store itself.
+    /// Returns the underlying store.
     pub(crate) fn inner(&self) -> Arc<dyn DedupStore> {
         Arc::clone(&self.store)
     }
@@ -63,7 +65,7 @@ impl User {
         &self.local.0.writes
     }
 
-    /// Whether the upkeep has not reached the store for several seconds.
+    /// Returns whether the maintenance task has failed to reach the store for several seconds.
     pub(crate) fn is_unavailable(&self) -> bool {
         self.health().has_issue(super::maintenance::UNAVAILABLE)
     }
@@ -72,23 +74,25 @@ impl User {
         self.local.health()
     }
 
-    /// Whether a key stays its holder's, however long the store is away.
+    /// Returns whether a claim stays safe during a store outage of any length, because no other process can take it
+    /// over.
     pub(crate) const fn is_exclusive(&self) -> bool {
         self.is_exclusive
     }
 
-    /// Whether it is sure that `other` has another store.
+    /// Returns whether `other` certainly uses a different store.
     pub(crate) fn is_different_store(&self, other: &Self) -> bool {
         let can_tell = |user: &Self| user.store.local_state().is_some();
         let are_shared = self.capabilities().shared && other.capabilities().shared;
         can_tell(self) && can_tell(other) && !are_shared && !Arc::ptr_eq(&self.local.0, &other.local.0)
     }
 
-    /// Claims the keys of one group, or keys without any. Who gets one holds it here until it [lets go](User::unlock).
+    /// Claims the keys of one ordered group, or unordered keys. A granted key stays locked in this process until
+    /// [`unlock`](Self::unlock) is called.
     ///
-    /// A key that somebody else here holds or asks for is answered `Behind`, as is the rest of its group. Only the first of
-    /// a group, and a key that comes alone, is waited for and answered as the store would. A repeat within a group is
-    /// answered by what its original got, and does not stop the group.
+    /// If another task here holds or is claiming a key, the response is `Behind` for that key and the rest of its
+    /// group. The first key of a group, and a single key, instead wait for that claim and get the response that the
+    /// store would give. A duplicate within a group gets its response from the original, and does not stop the group.
     pub(crate) async fn claim_many(
         &self,
         mut requests: Vec<ClaimRequest>,
@@ -107,7 +111,7 @@ impl User {
         responses
     }
 
-    /// Takes the rights to ask the store, and leaves the requests that it can be asked.
+    /// Reserves the keys, and removes the requests that must not be sent to the store.
     fn reserve(&self, requests: &mut Vec<ClaimRequest>) -> Result<Reserved<'_>, Contended> {
         let mut table = self.local.0.keys.lock();
         let head = requests.first().filter(|first| first.group.is_some() || requests.len() == 1);
@@ -139,12 +143,13 @@ impl User {
         self.local.0.keys.lock().unlock(key);
     }
 
-    /// Ends when this process lets go of `key`, through whichever handle it is held; `None` when it does not hold it.
+    /// Returns a token that is cancelled when this process releases `key`, through any handle. It is `None` if the
+    /// key is not held.
     pub(crate) fn released(&self, key: &DedupKey) -> Option<CancellationToken> {
         self.local.0.keys.lock().released(key)
     }
 
-    /// Sees to it that what has expired is taken away, for as long as the store is used.
+    /// Starts the task that purges expired records, unless it is already running.
     pub(crate) fn start_maintenance(&self) {
         self.local.0.maintenance.begin(&self.local);
     }
@@ -153,22 +158,23 @@ impl User {
         &self.local
     }
 
-    /// Why expired records can't be taken away, if that failed the last time.
+    /// Returns the error of the last purge, if it failed.
     pub(crate) fn maintenance_error(&self) -> Option<StoreError> {
         self.local.0.maintenance.failed()
     }
 }
 
-/// Claims on their way. Those without an answer are remembered, for the store may have made them.
+/// The reservations of claims in flight. If this is dropped without responses, they are remembered as unconfirmed,
+/// because the store may have granted them.
 struct Reserved<'a> {
     user: &'a User,
     reservations: Vec<Reservation>,
 }
 
-/// Whether the store is asked for a key.
+/// Whether a request is sent to the store.
 enum Reservation {
     Own(DedupKey),
-    /// It repeats an earlier request of its group.
+    /// The request duplicates an earlier one in its group.
     DuplicateOf(usize),
     None,
 }

@@ -1,4 +1,4 @@
-//! Who holds which key in this process, and which claims of it were never answered.
+//! Tracks which keys this process holds or is claiming, and which of its claims got no response.
 
 use std::collections::hash_map::Entry;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use crate::claim::{ClaimAnswer, ClaimRequest, Token};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, KeyMap};
 
-/// The most unanswered claims that are remembered, and for how long: until their messages have come again.
+/// How many unconfirmed claims are remembered, and for how long. That should be until their messages are redelivered.
 const MAX_UNCONFIRMED: usize = 10_000;
 const UNCONFIRMED_TTL: Duration = Duration::from_secs(3600);
 
@@ -23,14 +23,15 @@ pub(super) struct Table {
     unconfirmed: KeyMap<Unconfirmed>,
 }
 
-/// Who has a key, or asks for it.
+/// The task that holds a key or is claiming it.
 struct Holder {
     token: Token,
     fingerprint: Option<Fingerprint>,
     lease: Duration,
-    /// The store has given it the key.
+    /// Whether the store has granted the claim.
     holds: bool,
-    /// Cancelled when that changes: what others wait for who want the key. There are none as a rule.
+    /// Cancelled when the claim is granted or ends. It is created only if another task waits for the key, which is
+    /// rare.
     changed: Option<CancellationToken>,
 }
 
@@ -45,7 +46,7 @@ impl Holder {
         self.changed.get_or_insert_default().clone()
     }
 
-    /// What a store answers to a copy while the lease lives.
+    /// Returns the response that a store gives to a duplicate while the lease is live.
     fn response(&self, request: &ClaimRequest) -> ClaimAnswer {
         match (&self.fingerprint, &request.fingerprint) {
             (Some(held), Some(requested)) if held.conflicts_with(requested) => ClaimAnswer::Conflict,
@@ -54,29 +55,29 @@ impl Holder {
     }
 }
 
-/// A claim that the store may have made, with nobody to hold it.
+/// A claim that the store may have granted, but whose response never arrived.
 struct Unconfirmed {
     token: Token,
     since: Duration,
 }
 
-/// Why the store is not asked for a key.
+/// Why a claim is not sent to the store.
 pub(super) enum Contended {
-    /// It is held here.
+    /// This process holds the key.
     Held(Box<ClaimAnswer>),
-    /// Another has asked for it. Look again when this ends.
+    /// Another task is claiming the key. Try again when the token is cancelled.
     Reserved(CancellationToken),
 }
 
 impl Keys {
     pub(super) fn lock(&self) -> MutexGuard<'_, Table> {
-        // Nothing panics between two changes that belong together.
+        // No code can panic between two related changes, so a poisoned table is still consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Table {
-    /// Why [`reserve`](Table::reserve) would say no.
+    /// Returns why [`reserve`](Table::reserve) would fail, if it would.
     pub(super) fn conflict(&mut self, request: &ClaimRequest) -> Option<Contended> {
         let holder = self.holders.get_mut(&request.key)?;
         Some(if holder.holds {
@@ -86,12 +87,12 @@ impl Table {
         })
     }
 
-    /// Takes the right to ask the store for a key. It is asked under the token of the key's unanswered claim, if there is
-    /// one: that is then found again, and nobody waits for its lease to end.
+    /// Reserves the right to claim a key at the store. If an earlier claim of the key is unconfirmed, its token is
+    /// reused. The store then recognizes that claim, and nothing has to wait for its lease to expire.
     ///
-    /// The store is not asked for a key that is held here, whatever it would say. It may have been away for longer than
-    /// the lease, and would give the key away while its outcome is still on the way. Nor are two claims of a key sent at
-    /// once: one that was held up by the network could arrive when the other's lease is over.
+    /// A key that this process holds is never claimed again. After an outage longer than the lease, the store would
+    /// grant it while its outcome is still in flight. Two claims of one key are never sent concurrently either,
+    /// because a delayed one could arrive after the other's lease has expired.
     pub(super) fn reserve(&mut self, request: &mut ClaimRequest, now: impl FnOnce() -> Duration) -> bool {
         let Entry::Vacant(free) = self.holders.entry(request.key.clone()) else { return false };
         if !self.unconfirmed.is_empty()
@@ -105,7 +106,7 @@ impl Table {
         true
     }
 
-    /// Who has asked for `key` has got it.
+    /// Records that the store has granted the claim of `key`.
     pub(super) fn hold(&mut self, key: &DedupKey) {
         if let Some(holder) = self.holders.get_mut(key) {
             holder.holds = true;
@@ -113,25 +114,25 @@ impl Table {
         }
     }
 
-    /// Who has asked for `key` has not got it, or lets go of it.
+    /// Removes the reservation of `key`, because its claim was not granted or has ended.
     pub(super) fn unlock(&mut self, key: &DedupKey) {
         if let Some(mut holder) = self.holders.remove(key) {
             holder.change();
         }
     }
 
-    /// Who has asked for `key` has had no answer.
+    /// Records that the claim of `key` got no response.
     pub(super) fn unconfirmed(&mut self, key: &DedupKey, now: Duration) {
         let Some(mut holder) = self.holders.remove(key) else { return };
         if self.unconfirmed.len() >= MAX_UNCONFIRMED {
-            // Who is forgotten waits for a lease at the worst.
+            // At worst, a message whose claim is forgotten waits for one lease.
             self.unconfirmed.clear();
         }
         self.unconfirmed.insert(key.clone(), Unconfirmed { token: holder.token, since: now });
         holder.change();
     }
 
-    /// Ends when this process lets go of `key`; `None` when it does not hold it.
+    /// Returns a token that is cancelled when this process releases `key`, or `None` if it does not hold the key.
     pub(super) fn released(&mut self, key: &DedupKey) -> Option<CancellationToken> {
         self.holders.get_mut(key).filter(|holder| holder.holds).map(Holder::changed)
     }

@@ -1,4 +1,5 @@
-//! Taking away what has expired: once for each store in a process, from its first use to the end of its last user.
+//! The background task that purges expired records and updates the store's gauges and health. Each store has one per
+//! process, from its first use until its last user is dropped.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -13,12 +14,12 @@ use crate::health::HealthGauges;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const BETWEEN_BATCHES: Duration = Duration::from_millis(20);
-/// Small, for a claim that comes meanwhile can wait for one: of a thousand it took twice as long in one of a hundred
-/// cases.
+/// A concurrent claim can wait for one batch, so batches are small. With 1,000, the 99th percentile of claim latency
+/// doubled.
 const BATCH: usize = 250;
-/// Batches of one round, so that a mountain of expired records does not starve the gauges.
+/// The number of batches in one round, so that a large backlog of expired records does not starve the gauges.
 const BATCHES: usize = 100;
-/// The longest that a store is waited for.
+/// The timeout of each call to the store.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A purge that has failed for this long is a health issue. A shorter failure is a store outage like any other.
 const PURGE_ISSUE_AFTER: Duration = Duration::from_secs(5);
@@ -34,7 +35,7 @@ pub(super) struct Maintenance {
 
 #[derive(Default)]
 struct MaintenanceState {
-    /// Not held: the store is closed when the last of them has ended.
+    /// Weak references, so that the store closes when its last user is dropped.
     users: Vec<Weak<User>>,
     failed: Option<StoreError>,
 }
@@ -60,12 +61,12 @@ impl Maintenance {
         }
         let task = MaintenanceTask(local.clone());
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(start_maintenance(task));
+            runtime.spawn(run(task));
         }
     }
 }
 
-/// The right to be the one that does it. Gone with its runtime, or with the last user, the next call starts another.
+/// Marks the task as running. If the task ends with its runtime or its last user, the next call starts another.
 struct MaintenanceTask(LocalState);
 
 impl Drop for MaintenanceTask {
@@ -76,7 +77,7 @@ impl Drop for MaintenanceTask {
 }
 
 impl MaintenanceTask {
-    /// A user that is still there, if possible one that uses its store.
+    /// Returns a live user of the store, preferably one whose mode is not `Off`.
     fn user(&self) -> Option<Arc<User>> {
         let users: Vec<_> = self.0.0.maintenance.lock().users.iter().filter_map(Weak::upgrade).collect();
         users.iter().find(|user| user.mode.get().uses_store()).or(users.first()).cloned()
@@ -89,7 +90,7 @@ impl MaintenanceTask {
 
     /// Purges a round of expired records.
     async fn purge(&self, clock: &dyn Clock) -> Result<(), StoreError> {
-        // Looked for at each call: nobody is kept alive between them.
+        // Look the user up for each call, so that the task does not keep it alive in between.
         let user = || self.user().filter(|user| user.mode.get().uses_store());
         for _ in 0..BATCHES {
             let Some(user) = user() else { return Ok(()) };
@@ -125,7 +126,7 @@ impl MaintenanceTask {
     }
 }
 
-async fn start_maintenance(task: MaintenanceTask) {
+async fn run(task: MaintenanceTask) {
     let health = task.0.health();
     let (mut gauges, mut forecast, mut failing_since) =
         (HealthGauges::new(health, "store"), Forecast::default(), None);
@@ -140,7 +141,7 @@ async fn start_maintenance(task: MaintenanceTask) {
             let now = clock.monotonic();
             let since = *failing_since.get_or_insert_with(|| {
                 // This is often the first sign of an outage.
-                tracing::warn!(%error, "expired records could not be purged: the store is away or fails");
+                tracing::warn!(%error, "expired records could not be purged: the store is unavailable or failing");
                 now
             });
             if now.saturating_sub(since) >= PURGE_ISSUE_AFTER {

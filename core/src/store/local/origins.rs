@@ -37,8 +37,8 @@ pub(crate) struct Tracker {
     clock: Arc<dyn Clock>,
     mode: ModeSwitch,
     retention: Duration,
-    /// The user has said that equal IDs mean the same operation. Its feeds are still recorded, for users of the scope who
-    /// have not.
+    /// The user has declared that equal IDs mean the same operation. The feeds are still recorded, for other users of
+    /// the scope who have not declared that.
     is_shared: bool,
     state: RwLock<TrackerState>,
 }
@@ -48,7 +48,7 @@ struct TrackerState {
     interval_end: Duration,
     /// The hashes of the feeds that were seen in this interval.
     seen: HashSet<u64>,
-    /// With the time at which their last keys expire.
+    /// The feeds, each with the time at which its last keys expire.
     feeds: HashMap<Arc<Feed>, Duration>,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Arrival<'a> {
     pub(crate) scope: &'a Scope,
     pub(crate) position: &'a Position,
     pub(crate) origin: Option<&'a Origin>,
-    /// Its ID contains the name of its topic or queue.
+    /// Whether its ID contains the name of its topic or queue.
     pub(crate) id_has_source: bool,
 }
 
@@ -109,7 +109,7 @@ impl Tracker {
         }
     }
 
-    /// All that an ordinary message costs.
+    /// Returns whether the arrival must be recorded. This is the only cost for an ordinary message.
     fn is_new(&self, arrival: &Arrival<'_>) -> bool {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let is_unseen = state.seen.len() < MAX_FEEDS && !state.seen.contains(&arrival.hash());

@@ -1,4 +1,4 @@
-//! What a queue holds, for bounds, gauges and people.
+//! The types for inspecting a queue: its statistics, and pages of its entries and dead letters.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,27 +10,27 @@ use serde::{Deserialize, Serialize};
 use super::{EntryId, History, QueueName};
 use crate::names;
 
-/// Of one queue.
+/// The statistics of one queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
-    /// Which.
+    /// The queue's name.
     pub queue: QueueName,
-    /// Entries that are ready, aside or delayed.
+    /// The number of entries that are ready, blocked or delayed.
     pub waiting: u64,
-    /// The bytes of their bodies.
+    /// The total size of their bodies.
     pub bytes: u64,
-    /// The age of the oldest that is ready or aside.
+    /// The age of the oldest entry that is ready or blocked.
     pub oldest: Option<Duration>,
-    /// Dead letters, by reason. No count is 0.
+    /// The number of dead letters for each reason. No count is 0.
     pub dead: BTreeMap<String, u64>,
-    /// The bytes of their bodies.
+    /// The total size of the dead letters' bodies.
     pub dead_bytes: u64,
-    /// Whether somebody works on it, whose lease has not ended.
+    /// Whether a worker or relay has a live lease on the queue.
     pub is_held: bool,
 }
 
 impl Counts {
-    /// Of an empty queue.
+    /// Returns the statistics of an empty queue.
     #[must_use]
     pub const fn empty(queue: QueueName) -> Self {
         Self {
@@ -52,7 +52,7 @@ impl Counts {
         all
     }
 
-    /// Sets the gauges.
+    /// Exports the statistics as gauges.
     #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
     pub(crate) fn show(&self) {
         let gauge = |name, value| metrics::gauge!(name, "destination" => self.queue.label()).set(value);
@@ -62,49 +62,49 @@ impl Counts {
         gauge(names::QUEUE_DEAD, self.dead_letters() as f64);
     }
 
-    /// Dead letters of all reasons.
+    /// Returns the total number of dead letters.
     #[must_use]
     pub fn dead_letters(&self) -> u64 {
         self.dead.values().sum()
     }
 }
 
-/// What is listed.
+/// Selects which list of a queue to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Which {
-    /// Entries that are ready, aside or delayed.
+    /// The entries that are ready, blocked or delayed.
     Waiting,
-    /// Dead letters.
+    /// The dead letters.
     Dead,
 }
 
-/// A part of a list.
+/// One page of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// There can be fewer than the limit, or none, before the end.
+    /// The entries. A page can be short or empty even if more pages follow.
     pub entries: Vec<Listed>,
-    /// Where the next page begins; `None` at the end.
+    /// The start of the next page, or `None` on the last page.
     pub next: Option<Bytes>,
 }
 
 /// An entry or a dead letter in a list.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
-    /// By this a dead letter is resent or discarded. It is the number that it had in its queue.
+    /// The entry's sequence number in its queue. Use it to resend or discard a dead letter.
     pub number: u64,
-    /// Its id.
+    /// The entry's ID.
     pub id: EntryId,
-    /// The message: see [`Outgoing::of_listed`](crate::relay::Outgoing::of_listed).
+    /// The encoded message. Decode it with [`Outgoing::of_listed`](crate::relay::Outgoing::of_listed).
     pub body: Bytes,
-    /// As in [`Taken::age`](super::Taken::age); zero while it is delayed.
+    /// The age, as in [`Taken::age`](super::Taken::age). It is zero while the entry is delayed.
     pub age: Duration,
-    /// What has gone wrong.
+    /// The failures so far.
     pub history: History,
-    /// Why it is a dead letter.
+    /// The reason, if this is a dead letter.
     pub reason: Option<String>,
 }
 
-/// Shows no body.
+/// Omits the body.
 impl fmt::Debug for Listed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("Listed");

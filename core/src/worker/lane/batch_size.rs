@@ -1,14 +1,14 @@
-//! How many messages a lane claims at once.
+//! Adapts the number of messages that a lane claims in one call to the speed of its handler.
 //!
-//! What is left of a run after its time is given back once the message that runs is done, and not meanwhile: a store that
-//! hangs at that moment would keep the claims until their leases end.
+//! When a batch runs out of time, its unused claims are released after the running handler has finished. They are not
+//! released concurrently, because a store that hung at that moment would keep them until their leases expire.
 
 use std::time::Duration;
 
-/// So long a run of messages may take: copies elsewhere wait for what is claimed and has not started.
+/// How long a batch may take. Duplicates elsewhere have to wait for messages that are claimed but have not started.
 const TARGET_DURATION: Duration = Duration::from_secs(1);
 
-/// As many as take no longer than [`TARGET_DURATION`], judged by the runs before.
+/// The number of messages that fit into [`TARGET_DURATION`], estimated from earlier batches.
 #[derive(Debug)]
 pub(super) struct BatchSize {
     now: usize,
@@ -16,7 +16,7 @@ pub(super) struct BatchSize {
 }
 
 impl BatchSize {
-    /// Begins with `max`.
+    /// Starts at `max`.
     pub(super) const fn new(max: usize) -> Self {
         Self { now: max, max }
     }
@@ -25,7 +25,7 @@ impl BatchSize {
         self.now
     }
 
-    /// Whether a run that is through with `done` messages, and `took` so long, may go on.
+    /// Records that `done` messages of the batch `took` this long, and returns whether the batch may continue.
     pub(super) fn has_time(&mut self, took: Duration, done: usize) -> bool {
         if took >= TARGET_DURATION {
             self.now = done;

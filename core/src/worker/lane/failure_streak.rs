@@ -1,5 +1,5 @@
-//! Messages of one lane that fail one after the other. Each holds the lane for all of its back-offs: a thousand of them
-//! for hours, while no single one is in flight for long.
+//! Detects consecutive failing messages in a lane. Each blocks the lane for all of its backoffs, so a thousand of
+//! them can block it for hours although none is in flight for long.
 
 use std::time::Duration;
 
@@ -13,27 +13,27 @@ use crate::worker::budget::{Cause, Hold};
 
 #[derive(Default)]
 pub(super) struct FailureStreak {
-    /// Messages that have used up their attempts since a handler was last done.
+    /// The messages that have exhausted their attempts since a handler last succeeded.
     exhausted: u32,
-    /// While the health says so.
+    /// Holds the health issue while it is reported.
     issue: Option<Hold>,
 }
 
 impl FailureStreak {
-    /// The message at `position` has failed. One alone is no trouble of the worker's.
+    /// Records a failure of the message at `position`. A single failing message is not a health issue.
     pub(super) fn failed(&mut self, shared: &Shared, position: &Position) {
         if self.exhausted == 0 {
             return;
         }
         let reason = format!(
-            "{} in a row failed, up to {position}, and each holds back the messages behind it until it is given up: \
+            "{} in a row failed, up to {position}, and each blocks the messages behind it until it is dead-lettered: \
              `Lanes::Key` lets other keys pass, and the policy's `fail_fast` shortens the waits",
             self.exhausted.saturating_add(1)
         );
         self.issue = Some(shared.budget.hold(Cause::Failures).because(reason));
     }
 
-    /// What is left of a `backoff` by now.
+    /// Applies the policy's `fail_fast` cap to `backoff`.
     pub(super) fn shorten(&self, backoff: Duration, policy: &Policy) -> Duration {
         match policy.fail_fast() {
             Some((after, max)) if self.exhausted >= after => backoff.min(max),
@@ -47,7 +47,7 @@ impl FailureStreak {
                 self.exhausted = self.exhausted.saturating_add(1);
             }
             Settled::Ran { .. } | Settled::Passed { .. } => *self = Self::default(),
-            // The lane moves, but nothing says that its handler works again.
+            // The lane is moving, but nothing shows that its handler works again.
             _ => self.issue = None,
         }
     }

@@ -1,7 +1,8 @@
-//! Messages that were claimed together, and the tasks that share them.
+//! Distributes messages that were claimed together among tasks.
 //!
-//! A task takes one after the other, so that handlers which end at once need no task each. Before it begins, it starts
-//! helpers, which do the same: so no message waits for another's handler, whether that awaits, computes or blocks.
+//! A task takes one message after another, so handlers that return immediately don't need a task each. Before it
+//! starts, it spawns helper tasks that do the same. As a result, no message waits for another message's handler,
+//! whether that handler awaits, computes or blocks.
 
 use std::iter::Zip;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,15 +18,16 @@ pub(super) struct Batch(Mutex<BatchState>);
 
 struct BatchState {
     left: Zip<IntoIter<InFlight>, IntoIter<Claimed>>,
-    /// Tasks that are started and have not joined yet.
+    /// The number of tasks that are spawned but have not called `join` yet.
     coming: usize,
     slots: OwnedSemaphorePermit,
-    /// How many of these are in use.
+    /// The number of slots in use.
     running: usize,
 }
 
 impl BatchState {
-    /// Only once all have started. Freed one by one, each would become a batch of its own. Whether any were.
+    /// Frees unused slots once all messages have started, and returns whether there were any. If slots were freed one
+    /// at a time, each would become a batch of its own.
     fn free_slots(&mut self) -> bool {
         let unused = self.slots.num_permits().saturating_sub(self.running);
         self.left.len() == 0 && unused > 0 && self.slots.split(unused).is_some()
@@ -41,10 +43,10 @@ impl Batch {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A task begins. How many helpers it must start.
+    /// Registers a task that is starting, and returns how many helper tasks it must spawn.
     ///
-    /// Two at a time, and one more for each thread than there are messages: Tokio keeps the task that a thread started last
-    /// for that thread, also while it blocks.
+    /// Helpers are spawned two at a time, up to one per message plus one per thread. The surplus is needed because
+    /// Tokio pins the most recently spawned task to its thread, even while that thread blocks.
     pub(super) fn join(&self) -> usize {
         let threads = tokio::runtime::Handle::current().metrics().num_workers();
         let mut state = self.lock();
@@ -68,7 +70,7 @@ impl Batch {
 /// The slot of one handler.
 pub(super) struct Slot<'a> {
     batch: &'a Batch,
-    /// Other slots were freed as it was taken.
+    /// Whether other slots were freed when this one was taken.
     pub(super) freed_others: bool,
 }
 
@@ -81,7 +83,7 @@ impl Drop for Slot<'_> {
 }
 
 impl Caller for Option<Slot<'_>> {
-    /// A slot is for running: it is free again while the outcome is on its way to the disk.
+    /// Frees the slot, which is only needed while the handler runs and not while the outcome is written.
     async fn before_write(&mut self, _: Option<&mut AttemptError>) -> bool {
         *self = None;
         true

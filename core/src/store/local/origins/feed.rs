@@ -1,4 +1,4 @@
-//! One origin that feeds one scope, and the warning about several of them.
+//! [`Feed`], a pair of a scope and one of its origins, and the warning for a scope that has several feeds.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Arrival;
 
-/// A warning names no more origins than this.
+/// The maximum number of origins that a warning names.
 const MAX_NAMED: usize = 4;
 
 /// One origin that feeds one scope. Its JSON is a stored format.
@@ -18,11 +18,11 @@ pub(super) struct Feed {
     source: String,
     is_log: bool,
     id_has_source: bool,
-    /// Of its [`Origin`](crate::Origin), if it has one.
+    /// The kind of its [`Origin`](crate::Origin), if it has one.
     kind: Option<String>,
     locations: Vec<String>,
     separated_by: Option<String>,
-    /// For how long its keys can be in the store after it was recorded.
+    /// How long its keys can stay in the store after the feed was recorded.
     pub(super) lifetime: Duration,
 }
 
@@ -55,7 +55,7 @@ impl Feed {
         }
     }
 
-    /// The warning, if one of `others` in its key space has another origin.
+    /// Returns the warning if one of `others`, which share this feed's key space, has a different origin.
     pub(super) fn describe_mix<'a>(&'a self, others: impl Iterator<Item = &'a Self>) -> Option<String> {
         let mut named = vec![self];
         for other in others {
@@ -92,7 +92,7 @@ impl Feed {
         self.source == other.source && self.is_log == other.is_log
     }
 
-    /// What is unknown on either side is no difference.
+    /// Returns whether the origins differ. Details that either side does not know are not compared.
     fn differs_from(&self, other: &Self) -> bool {
         let kinds_differ =
             self.kind.as_ref().zip(other.kind.as_ref()).is_some_and(|(own, other)| own != other);

@@ -1,4 +1,4 @@
-//! The feeds of a store that this process knows of: its own, and those that it has read from the store.
+//! The feeds of a store that this process knows about: its own, and those that it has read from the store.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,9 +7,9 @@ use std::time::Duration;
 use super::feed::{Feed, KeySpace};
 
 const MAX_KEY_SPACES: usize = 4096;
-/// Of one key space. Two are enough to know that it is mixed.
+/// The limit for one key space. Two feeds are enough to detect mixed origins.
 const MAX_LOCAL_FEEDS: usize = 16;
-/// Each is logged once.
+/// The number of distinct warnings that are remembered, so that each is logged only once.
 const MAX_WARNINGS: usize = 256;
 
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub(crate) struct Registry(Mutex<RegistryState>);
 
 #[derive(Default)]
 struct RegistryState {
-    /// Only those that this process feeds.
+    /// The key spaces that this process writes to.
     key_spaces: HashMap<KeySpace, Vec<Known>>,
     unwritten: HashSet<Arc<Feed>>,
     must_read: bool,
@@ -31,11 +31,11 @@ struct Known {
     expires: Duration,
     /// When this process last decided to write it to the store; `None` for a feed of other processes.
     recorded_at: Option<Duration>,
-    /// It feeds this process, which has not joined its origins deliberately.
+    /// Set if it feeds this process, and the user has not declared the origins as shared.
     warns: bool,
 }
 
-/// What is to be exchanged with the store next.
+/// The next writes to and read from the store.
 pub(super) struct Exchange {
     pub(super) write: Vec<Arc<Feed>>,
     pub(super) read: bool,
@@ -86,7 +86,7 @@ impl Registry {
         warnings.into_iter().for_each(|warning| state.warn(warning));
     }
 
-    /// The warning about `feeds`, if one of them shares its key space with another origin.
+    /// Returns a warning if one of `feeds` shares its key space with another origin.
     pub(super) fn describe_mix<'a>(
         &self,
         feeds: impl Iterator<Item = &'a Feed>,
@@ -96,7 +96,7 @@ impl Registry {
         feeds.filter_map(|feed| feed.describe_mix(live(state.key_spaces.get(&feed.key_space())?, now))).min()
     }
 
-    /// `None` ends the exchange.
+    /// Takes the pending work. `None` means that the exchange task must end.
     pub(super) fn next_exchange(&self) -> Option<Exchange> {
         let mut state = self.lock();
         let next =
@@ -105,14 +105,14 @@ impl Registry {
         state.is_exchanging.then_some(next)
     }
 
-    /// The exchange has failed, and is to be repeated.
+    /// Requeues the work of a failed exchange.
     pub(super) fn put_back(&self, failed: Exchange) {
         let mut state = self.lock();
         state.unwritten.extend(failed.write);
         state.must_read |= failed.read;
     }
 
-    /// The task of the exchange has ended before it was done. The next feed starts another.
+    /// Records that the exchange task was dropped before it finished. The next new feed starts another.
     pub(super) fn abandon_exchange(&self) {
         self.lock().is_exchanging = false;
     }

@@ -1,4 +1,4 @@
-//! Exchanges feeds with other processes, and with later runs of this one, through one of the operators' tables.
+//! Exchanges feeds with other processes, and with later runs of this one, through a system table.
 //!
 //! A process writes before it reads, so of two that start together at least one sees the other.
 
@@ -36,7 +36,7 @@ pub(super) fn exchange_in_background(store: &Arc<User>, clock: &Arc<dyn Clock>) 
     }
 }
 
-/// `None` when the store is no longer used. The task must not keep an embedded store open while it waits.
+/// Returns `None` when the store is no longer used. The task must not keep an embedded store open while it waits.
 async fn exchange_all(local: &LocalState, store: &Weak<User>, clock: &Arc<dyn Clock>) -> Option<()> {
     while let Some(mut next) = local.origins().next_exchange() {
         let Some(timed) = store.upgrade().map(|store| TimedStore::new(store.inner(), Arc::clone(clock), ADMIN_TIMEOUT))
@@ -75,7 +75,7 @@ async fn exchange(
         return Ok(None);
     }
     let (mut newest, mut obsolete) = (HashMap::new(), Vec::new());
-    // Rows come by their numbers, so every process keeps the same one of equal rows.
+    // Rows are ordered by number, so all processes retain the same one of several equal rows.
     for row in ORIGINS.read(store).await? {
         let Some(feed) = row.value else { continue };
         match feed.lifetime.checked_sub(row.age) {
@@ -85,7 +85,7 @@ async fn exchange(
             None => obsolete.push(row.number),
         }
     }
-    // What is left is removed after the next read.
+    // If this fails, the rows are removed after the next read.
     let _ = ORIGINS.remove(store, &obsolete).await;
     Ok(Some(newest.into_iter().map(|(feed, (_, remaining))| (feed, remaining)).collect()))
 }
