@@ -3,7 +3,7 @@
 //!
 //! [`state`] contains the state machine that defines how these requests change a key's [`Record`].
 
-mod record;
+pub(crate) mod record;
 pub mod state;
 
 use std::fmt;
@@ -17,6 +17,7 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::outcome::{FailReason, Failed, Outcome};
 
+pub(crate) use record::UNTIL_OUTCOME;
 pub use record::{Counters, Ended, EndedBy, Phase, Record};
 
 /// Identifies one claim. Every claim has a new random token, which is reused only to retry a request whose response

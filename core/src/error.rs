@@ -10,9 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::message::id::{DedupKey, Scope};
-
-pub use chain::ErrorChain;
+pub use chain::{ErrorChain, MAX_REASON_LEN};
 
 /// The class of a store error, which tells the caller what to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -55,17 +53,9 @@ impl StoreError {
         Self { kind, message: message.into(), at: None, source: None, omits_advice: false }
     }
 
-    /// Adds the key that the error concerns.
-    #[must_use]
-    pub fn with_key(mut self, key: &DedupKey) -> Self {
-        self.at = Some(key.to_string());
-        self
-    }
-
-    /// Adds the scope that the error concerns.
-    #[must_use]
-    pub fn with_scope(mut self, scope: &Scope) -> Self {
-        self.at = Some(scope.to_string());
+    /// Adds the key or scope that the error concerns.
+    pub(crate) fn concerning(mut self, subject: &impl fmt::Display) -> Self {
+        self.at = Some(subject.to_string());
         self
     }
 

@@ -124,6 +124,7 @@ pub mod operator;
 // Runtime
 pub mod jobs;
 pub mod relay;
+mod released_names;
 pub mod worker;
 
 /// For adapters: the functions that Einmal uses to read a payload as JSON.
@@ -136,7 +137,7 @@ pub mod json {
 pub use clock::{Clock, SystemClock, Timestamp};
 pub use connect::{Password, Tls};
 pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
-pub use error::{ErrorChain, InvalidSetting, StoreError, StoreErrorKind};
+pub use error::{ErrorChain, InvalidSetting, MAX_REASON_LEN, StoreError, StoreErrorKind};
 pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
 pub use handler::{
@@ -152,7 +153,7 @@ pub use message::identify::{
 };
 pub use message::origin::Origin;
 pub use mode::{Mode, ModeSwitch};
-pub use outcome::{FailReason, Failed, MAX_REASON_LEN, Outcome, StoredResult};
+pub use outcome::{FailReason, Failed, Outcome, StoredResult};
 pub use policy::{Backoff, OnLate, OnUnknown, Policy, PolicyBuilder};
 pub use settings::Settings;
 #[cfg(any(feature = "sled", feature = "fjall"))]

@@ -6,9 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::Timestamp;
-
-/// The maximum length of a stored failure message, in bytes. Longer messages are truncated.
-pub const MAX_REASON_LEN: usize = 512;
+use crate::error::MAX_REASON_LEN;
 
 /// These reasons are stored as messages instead of new [`FailReason`] variants, so that older workers can read them.
 /// The texts are part of the stored format.

@@ -20,6 +20,7 @@ mod member;
 mod operator_agent;
 mod pipeline;
 mod task_queues;
+#[doc(hidden)]
 pub mod quota;
 mod source;
 mod summary;
@@ -54,6 +55,7 @@ use operator_agent::OperatorAgent;
 use summary::Counters;
 use tasks::Tasks;
 
+#[doc(hidden)]
 pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 pub use crate::health::{Health, HealthCell};
@@ -143,9 +145,9 @@ struct Shared {
     handler: Arc<dyn Run>,
     budget: Arc<Budget>,
     slots: Arc<Semaphore>,
-    /// The total number of slots.
     /// The handler's batch size and linger time; `None` if it takes one message at a time.
     batch: Option<(usize, Duration)>,
+    /// The total number of slots.
     handlers: usize,
     counters: Counters,
     health: HealthCell,

@@ -1,11 +1,19 @@
 //! [`Record`]: the state that a store persists for each key.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Fence, Stage, Token};
 use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 use crate::outcome::{FailReason, Failed, Outcome};
+
+/// The retention of an accepted key until it has an outcome: 200 years.
+///
+/// The worker that processes the entry also claims the key with this retention, and passes the real retention only
+/// when it stores the outcome. This way records need no additional field, and older workers can still read them.
+pub const UNTIL_OUTCOME: Duration = Duration::from_secs(200 * 365 * 24 * 3600);
 
 /// The stored state of a key. Durable stores write its serde form, so fields and variants may only be appended, and
 /// the store must then use a new version byte.
@@ -133,7 +141,7 @@ impl Record {
     /// Returns whether the key was [accepted](crate::store::queue::accept) and is waiting for its outcome.
     #[must_use]
     pub fn is_accepted(&self) -> bool {
-        self.expires_at.since(self.first_at) >= crate::store::queue::UNTIL_OUTCOME
+        self.expires_at.since(self.first_at) >= UNTIL_OUTCOME
     }
 
     /// Returns whether the record has expired and counts as absent. A record with a live claim never expires.

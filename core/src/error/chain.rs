@@ -4,7 +4,8 @@
 use std::error::Error;
 use std::fmt;
 
-use crate::outcome::MAX_REASON_LEN;
+/// The maximum length of a stored failure message, in bytes. Longer messages are truncated.
+pub const MAX_REASON_LEN: usize = 512;
 
 /// A `source()` chain can be cyclic.
 const MAX_DEPTH: usize = 256;

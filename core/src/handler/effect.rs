@@ -15,6 +15,7 @@ use crate::store::transactional::{TransactionalStore, TxAnswer};
 
 /// The output of successful work that is about to be stored: its result, and its transaction and outbox messages if
 /// it has any.
+#[doc(hidden)]
 pub struct Effect {
     pub(crate) reply: Reply,
     pub(crate) commit: Option<Box<dyn Commit>>,

@@ -89,6 +89,7 @@ struct Parts {
 
 /// For adapters: the serialized [original](Delivery::original) in a stored dead letter. See
 /// [`Settings::originals`](crate::Settings::originals).
+#[doc(hidden)]
 #[derive(Clone)]
 pub struct KeptOriginal(pub Bytes);
 

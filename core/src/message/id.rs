@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock};
 use sha2::{Digest, Sha256};
 
 pub(crate) use self::map::KeyMap;
-use crate::error::InvalidSetting;
+use crate::error::{InvalidSetting, StoreError};
 
 /// The maximum length of a scope or a message ID, in bytes.
 pub const MAX_LEN: usize = 255;
@@ -327,6 +327,20 @@ impl fmt::Display for DedupKey {
 impl fmt::Debug for DedupKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "DedupKey({self})")
+    }
+}
+
+impl StoreError {
+    /// Adds the key that the error concerns.
+    #[must_use]
+    pub fn with_key(self, key: &DedupKey) -> Self {
+        self.concerning(key)
+    }
+
+    /// Adds the scope that the error concerns.
+    #[must_use]
+    pub fn with_scope(self, scope: &Scope) -> Self {
+        self.concerning(scope)
     }
 }
 

@@ -51,8 +51,10 @@ impl<D: Destination + ?Sized> Destination for Arc<D> {
 pub struct DeliveryPolicy {
     /// The timeout of one delivery, after which the destination counts as down. A shard's lease is three times as
     /// long, which is how long messages wait after a relay has crashed. 100 ms to 10 min, default 10 s.
+    #[doc(alias = "timeout")]
     pub time_limit: Duration,
     /// The maximum number of concurrent deliveries. 1 to 10,000, default 1,024.
+    #[doc(alias = "concurrency")]
     pub at_once: usize,
     /// The number of failed attempts at which a message is dead-lettered. At least 1, default 5.
     pub max_attempts: u32,
@@ -185,7 +187,6 @@ impl Outgoing {
     }
 
     /// Decodes the message of a listed dead letter or waiting entry, like [`decode`](Self::decode).
-    #[doc(alias = "from_listed")]
     #[must_use]
     pub fn of_listed(listed: &Listed) -> Option<Self> {
         Self::decode(listed.id, &listed.body)

@@ -29,7 +29,8 @@ use bytes::Bytes;
 use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 
-pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, Noting, Progress, UNTIL_OUTCOME, accept};
+pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, Noting, Progress, accept};
+pub use crate::claim::record::UNTIL_OUTCOME;
 pub use entry::{Attached, Entry, EntryId, History, MAX_BYTES, QueueName};
 pub use inspect::{Counts, Listed, Page, Which};
 pub use take::{Holding, MAX_RUN, Place, Shard, ShardLease, Take, Taken, Takings, Verdict};
@@ -167,8 +168,8 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<(), StoreError>;
 
     /// Returns the statistics of every queue that has entries or dead letters, sorted by name. This call must be
-    /// cheap enough to make every second. It SHOULD omit [Einmal's internal queue of
-    /// origins](Counts::without_internal).
+    /// cheap enough to make every second. It SHOULD pass its result through
+    /// [`Counts::without_internal`], which hides Einmal's internal queues.
     ///
     /// # Errors
     /// Returns an error if the store failed.

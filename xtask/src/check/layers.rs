@@ -18,12 +18,12 @@ use lexer::Token;
 
 /// The layers of `core` with their top-level modules, lowest first. ARCHITECTURE.md describes them.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("base", &["clock", "error", "stop", "metric", "names", "health"]),
-    ("model", &["message", "claim", "outcome", "policy", "mode", "dead_letter", "connect", "unwind"]),
+    ("base", &["activity", "cancellation", "clock", "error", "health", "metric", "names"]),
+    ("model", &["claim", "connect", "dead_letter", "message", "mode", "outcome", "policy", "unwind"]),
     ("storage", &["store"]),
-    ("processing", &["handler", "outbox", "flow", "idempotent", "settings", "origins"]),
-    ("runtime", &["worker", "relay"]),
-    ("features", &["jobs", "operator"]),
+    ("processing", &["flow", "handler", "idempotent", "outbox", "queue_format", "settings"]),
+    ("operations", &["operator"]),
+    ("runtime", &["jobs", "relay", "released_names", "worker"]),
 ];
 
 pub(super) fn run(root: &Path) -> Result<()> {

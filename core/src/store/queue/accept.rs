@@ -2,23 +2,16 @@
 //! defines the progress note of an accepted entry.
 
 use std::fmt;
-use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Entry;
 use crate::claim::state::Change;
-use crate::claim::{Counters, Fence, Phase, Record, Stage};
+use crate::claim::{UNTIL_OUTCOME, Counters, Fence, Phase, Record, Stage};
 use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
-
-/// The retention of an accepted key until it has an outcome: 200 years.
-///
-/// The worker that processes the entry also claims the key with this retention, and passes the real retention only
-/// when it stores the outcome. This way records need no additional field, and older workers can still read them.
-pub const UNTIL_OUTCOME: Duration = Duration::from_secs(200 * 365 * 24 * 3600);
 
 /// The maximum length of a progress note, in bytes.
 pub const MAX_NOTE: usize = 1024;
