@@ -159,7 +159,7 @@ impl DeadLetter {
     }
 
     /// Returns the reason's explanation, followed by the handler's last error.
-    pub(crate) fn words(&self) -> Option<String> {
+    pub(crate) fn error_message(&self) -> Option<String> {
         let mut parts = self.reason.detail().into_iter().chain(self.last_error.as_deref());
         let first = ErrorChain::from_display(parts.next()?);
         Some(parts.map(str::to_owned).fold(first, ErrorChain::then).shortened())

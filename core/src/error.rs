@@ -146,7 +146,7 @@ impl Error for StoreError {
 }
 
 /// Returns the error for a call that timed out. The call may still have been applied.
-pub(crate) fn no_answer(limit: Duration) -> StoreError {
+pub(crate) fn timeout_error(limit: Duration) -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, format!("the store did not respond within {limit:?}"))
 }
 

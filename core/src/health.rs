@@ -146,7 +146,7 @@ impl HealthCell {
     }
 
     /// Records the result of a call to a store's queue under the issue `name`. Only a fatal error is returned.
-    pub(crate) fn saw_store<T>(
+    pub(crate) fn track_store_call<T>(
         &self,
         name: &str,
         result: Result<T, StoreError>,

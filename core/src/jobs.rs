@@ -40,7 +40,7 @@ use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::message::origin::Origin;
 use crate::outbox::{FillLevel, Message, OutboxMonitor};
-use crate::store::local::User;
+use crate::store::local::StoreHandle;
 use crate::store::local::origins::{Arrival, Tracker};
 use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName};
 use crate::store::timed::TimedStore;
@@ -96,7 +96,7 @@ pub struct Jobs {
 struct Shared {
     store: TimedStore,
     /// The same store, with this process's key table and maintenance task.
-    local: Arc<User>,
+    local: Arc<StoreHandle>,
     queue: QueueName,
     /// Checks the queue's capacity, and wakes the worker when a job is stored.
     monitor: Arc<OutboxMonitor>,
@@ -134,7 +134,7 @@ impl Jobs {
     /// If the future is dropped, the job may or may not be stored. It is safe to repeat the call.
     pub async fn enqueue(&self, job: Job) -> Result<Enqueued, JobError> {
         let id = job.id.clone();
-        Ok(match self.enqueue_all([job]).await?.pop().ok_or_else(crate::store::missing_answer)? {
+        Ok(match self.enqueue_all([job]).await?.pop().ok_or_else(crate::store::missing_response)? {
             // Read the full status, which includes a cancellation request.
             Enqueued::Known(open @ Status::Open { .. }) => {
                 Enqueued::Known(self.status(&id).await?.unwrap_or(open))
@@ -234,7 +234,7 @@ impl Shared {
         let entries: Vec<_> = requests.iter().map(|request| request.entry.clone()).collect();
         let responses = self.store.call(self.store.queue_store()?.accept(requests)).await?;
         if responses.len() != entries.len() {
-            return Err(crate::store::missing_answer());
+            return Err(crate::store::missing_response());
         }
         let stored =
             entries.iter().zip(&responses).filter(|(_, response)| matches!(response, AcceptAnswer::Accepted(_)));

@@ -137,8 +137,8 @@ impl FailReason {
     #[must_use]
     pub fn cut(self) -> Self {
         match self {
-            Self::Rejected(message) => Self::Rejected(cut(message)),
-            Self::Parked(message) => Self::Parked(cut(message)),
+            Self::Rejected(message) => Self::Rejected(truncate_reason(message)),
+            Self::Parked(message) => Self::Parked(truncate_reason(message)),
             other => other,
         }
     }
@@ -154,7 +154,7 @@ impl fmt::Display for FailReason {
 }
 
 /// Truncates `message` to [`MAX_REASON_LEN`] bytes, at a character boundary.
-pub(crate) fn cut(mut message: String) -> String {
+pub(crate) fn truncate_reason(mut message: String) -> String {
     if message.len() > MAX_REASON_LEN {
         let boundary = (0..=MAX_REASON_LEN).rev().find(|index| message.is_char_boundary(*index));
         message.truncate(boundary.unwrap_or_default());

@@ -51,11 +51,11 @@ use tracing::Span;
 
 use crate::claim::Token;
 use crate::clock::{Clock, SystemClock, jittered, timeout};
-use crate::error::{InvalidSetting, StoreError, no_answer};
+use crate::error::{InvalidSetting, StoreError, timeout_error};
 use crate::mode::ModeSwitch;
 use crate::policy::Policy;
 use crate::store::DedupStore;
-use crate::store::local::User;
+use crate::store::local::StoreHandle;
 use crate::store::queue::{Holding, QueueName, QueueStore};
 use crate::health::{HealthCell, HealthGauges};
 pub use destination::{Blame, DeliveryPolicy, Destination, Outgoing, Undelivered};
@@ -127,7 +127,7 @@ impl RelayBuilder {
     /// policy is out of range.
     pub fn build(self) -> Result<Relay, InvalidSetting> {
         let Self { store, destinations, clock, health, on_span } = self;
-        crate::store::queue_of(&*store, "a relay")?;
+        crate::store::require_queue(&*store, "a relay")?;
         if destinations.is_empty() {
             return Err(InvalidSetting::new("destination", "must be set: a relay needs at least one"));
         }
@@ -188,9 +188,9 @@ type LeaseUpdate = Option<(Duration, Holding)>;
 impl RelayContext {
     /// Starts the store's background maintenance if its server expires the records. For such a store, maintenance
     /// checks the server, which a relay depends on too. It runs until the returned handle is dropped.
-    fn watch_server(&self) -> Option<Arc<User>> {
+    fn watch_server(&self) -> Option<Arc<StoreHandle>> {
         (!self.store.capabilities().counts_keys).then(|| {
-            let user = User::new(
+            let user = StoreHandle::new(
                 Arc::clone(&self.store),
                 &Policy::default(),
                 Arc::clone(&self.clock),
@@ -202,7 +202,7 @@ impl RelayContext {
     }
 
     fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
-        self.store.queue().ok_or_else(crate::store::no_queue)
+        self.store.queue().ok_or_else(crate::store::no_queue_error)
     }
 
     async fn call<T>(
@@ -210,13 +210,13 @@ impl RelayContext {
         limit: Duration,
         call: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        timeout(&*self.clock, limit, call).await.unwrap_or_else(|| Err(no_answer(limit)))
+        timeout(&*self.clock, limit, call).await.unwrap_or_else(|| Err(timeout_error(limit)))
     }
 
     /// Raises or clears the health issue `name` according to the result of a store call. Only a fatal error is
     /// returned. Other errors become `Ok(None)`.
     fn track_health<T>(&self, name: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        self.health.saw_store(name, result)
+        self.health.track_store_call(name, result)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::store::local::origins::Tracker;
 use crate::outbox::{OutboxMonitor, Outbox};
 use crate::policy::{OnLate, OnUnknown, Policy};
 use crate::store::DedupStore;
-use crate::store::local::User;
+use crate::store::local::StoreHandle;
 use crate::store::queue::QueueName;
 
 /// The configuration of an [`Idempotent`](crate::Idempotent) handler, apart from its store.
@@ -224,7 +224,7 @@ impl Settings {
             tracing::warn!(%scope, %mode, "duplicates are not suppressed in this mode");
         }
         if self.stores_dead_letters {
-            crate::store::queue_of(&*store, "keep_letters")?;
+            crate::store::require_queue(&*store, "keep_letters")?;
         }
         let (queue, routes) = match self.job_queue {
             Some(queue) => (queue, Routes::for_jobs(self.dead_letters, self.stores_dead_letters)),
@@ -234,7 +234,7 @@ impl Settings {
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
         let open = |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
         let outbox = self.outbox.map(open).transpose()?;
-        let store = User::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
+        let store = StoreHandle::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let client = StoreClient { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };
         let Self { identify, fingerprint, tombstones, .. } = self;

@@ -309,15 +309,15 @@ impl<S: DedupStore + ?Sized> DedupStoreExt for S {}
 
 /// Unwraps the response to a batch of one item.
 pub(crate) fn only<T>(responses: Vec<Result<T, StoreError>>) -> Result<T, StoreError> {
-    responses.into_iter().next().unwrap_or_else(|| Err(missing_answer()))
+    responses.into_iter().next().unwrap_or_else(|| Err(missing_response()))
 }
 
-pub(crate) fn missing_answer() -> StoreError {
+pub(crate) fn missing_response() -> StoreError {
     StoreError::new(StoreErrorKind::Misuse, "the store returned fewer responses than the batch has items")
 }
 
 /// Returns the queue of `store`, or an error that says that the setting `field` needs a queue.
-pub(crate) fn queue_of<'a>(
+pub(crate) fn require_queue<'a>(
     store: &'a dyn DedupStore,
     field: &'static str,
 ) -> Result<&'a dyn QueueStore, InvalidSetting> {
@@ -326,7 +326,7 @@ pub(crate) fn queue_of<'a>(
     store.queue().ok_or_else(|| InvalidSetting::new(field, problem()))
 }
 
-pub(crate) fn no_queue() -> StoreError {
+pub(crate) fn no_queue_error() -> StoreError {
     StoreError::new(StoreErrorKind::Misuse, "this store has no queue")
 }
 

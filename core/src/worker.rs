@@ -49,7 +49,7 @@ use crate::mode::Mode;
 use crate::health::HealthGauges;
 use crate::cancellation::Signal;
 use crate::store::DedupStore;
-use crate::store::local::User;
+use crate::store::local::StoreHandle;
 use budget::Budget;
 use operator_agent::OperatorAgent;
 use summary::Counters;
@@ -214,7 +214,7 @@ impl Worker {
         self
     }
 
-    pub(crate) fn store(&self) -> &User {
+    pub(crate) fn store(&self) -> &StoreHandle {
         &self.shared.flow.client.store
     }
 

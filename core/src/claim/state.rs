@@ -74,7 +74,7 @@ pub fn claim(
         }
         Phase::InProgress { started, alone, .. } => {
             let mut record = with_fingerprint();
-            charge_interruption(&mut record, *started, *alone);
+            count_interruption(&mut record, *started, *alone);
             let stage = next_stage(&record, request);
             (record, stage)
         }
@@ -103,7 +103,7 @@ fn new_record(request: &ClaimRequest, now: Timestamp, fence: Fence) -> Record {
     }
 }
 
-pub(crate) const fn charge_interruption(record: &mut Record, started: bool, alone: bool) {
+pub(crate) const fn count_interruption(record: &mut Record, started: bool, alone: bool) {
     if started {
         record.counters.interruptions = record.counters.interruptions.saturating_add(1);
         if alone {

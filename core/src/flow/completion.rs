@@ -68,7 +68,7 @@ impl Completion {
             return Ok(());
         };
         let push =
-            async { flow.client.store.queue().ok_or_else(crate::store::no_queue)?.push(sent.to_vec()).await };
+            async { flow.client.store.queue().ok_or_else(crate::store::no_queue_error)?.push(sent.to_vec()).await };
         Box::pin(flow.client.call(push, flow.client.call_timeout())).await.map_err(Unsettled::Store)?;
         stored(flow, &sent);
         Ok(())

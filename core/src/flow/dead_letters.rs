@@ -192,10 +192,10 @@ async fn send_to_store(flow: &Flow, mut dead_letter: DeadLetter) -> Result<(), D
     let entry = StoredDeadLetter::new(&dead_letter, &flow.identifier.scope).entry(&flow.queue);
     let entry = entry.ok_or_else(|| DeadLetterError::new("it can't be encoded for the store"))?;
     let reason = dead_letter.reason.code().to_owned();
-    let history = history(dead_letter.attempts, dead_letter.words().as_deref());
+    let history = history(dead_letter.attempts, dead_letter.error_message().as_deref());
     let client = &flow.client;
     let write =
-        async { client.store.queue().ok_or_else(crate::store::no_queue)?.bury(entry, reason, history).await };
+        async { client.store.queue().ok_or_else(crate::store::no_queue_error)?.bury(entry, reason, history).await };
     let written = client.call(write, client.call_timeout()).await;
     written.map_err(|error| DeadLetterError::new(error.to_string()).with_source(error))
 }

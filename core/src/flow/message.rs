@@ -67,7 +67,7 @@ impl Message {
     }
 
     /// Returns `true` on the first call only, so that `Observe` counts a delivery once however often it is retried.
-    pub(super) fn first_observed(&self) -> bool {
+    pub(super) fn mark_observed(&self) -> bool {
         !self.observed.swap(true, Ordering::Relaxed)
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
 /// Applies `mode` to the result of a claim.
 pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Claimed) -> Claimed {
     let no_id = subject.message().and_then(Message::no_id);
-    if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.passes_over(no_id)) {
+    if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id)) {
         return claimed;
     }
     let position = subject.position();
@@ -63,7 +63,7 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
             if error.kind() == StoreErrorKind::Undecodable { Observation::DeadLetter } else { Observation::Unknown }
         }
     };
-    if mode == Mode::Observe && subject.message().is_none_or(Message::first_observed) {
+    if mode == Mode::Observe && subject.message().is_none_or(Message::mark_observed) {
         flow.observer.count(seen);
     }
     match subject.key() {
@@ -148,6 +148,6 @@ pub(crate) fn without_key(flow: &Flow, position: Option<Position>) -> Lease {
         Some(position) => Sha256::digest(position.to_string()).to_vec(),
         None => Token::random().as_bytes().to_vec(),
     };
-    let id = MessageId::stand_in(&crate::dead_letter::hex(&name));
+    let id = MessageId::internal(&crate::dead_letter::hex(&name));
     Lease::unclaimed(flow, DedupKey::new(flow.identifier.scope.clone(), id), position, Mode::Off)
 }

@@ -7,18 +7,18 @@ use crate::activity::{Activity, STALL_AFTER, Wait, Waiting};
 use super::disposition::Unsettled;
 use crate::claim::{ClaimAnswer, ClaimRequest, Record, Refusal, SettleAnswer, SettleRequest};
 use crate::clock::{Clock, timeout};
-use crate::error::{StoreError, no_answer};
+use crate::error::{StoreError, timeout_error};
 use crate::message::id::DedupKey;
 use crate::names;
-use crate::store::local::User;
-use crate::store::missing_answer;
+use crate::store::local::StoreHandle;
+use crate::store::missing_response;
 use crate::store::queue::Attached;
 
 pub(super) type Responses<T> = Vec<Result<T, StoreError>>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct StoreClient {
-    pub(crate) store: Arc<User>,
+    pub(crate) store: Arc<StoreHandle>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) activity: Arc<Activity>,
     pub(crate) lease: Duration,
@@ -55,7 +55,7 @@ impl StoreClient {
             return self.write(requests, limit).await;
         }
         let (count, _waiting) = (requests.len(), self.waiting(limit));
-        let Some(queue) = self.store.queue() else { return vec![Err(crate::store::no_queue()); count] };
+        let Some(queue) = self.store.queue() else { return vec![Err(crate::store::no_queue_error()); count] };
         let responses = timeout(
             &*self.clock,
             limit,
@@ -78,7 +78,7 @@ impl StoreClient {
     ) -> Result<T, StoreError> {
         let _waiting = self.waiting(limit);
         let response = timeout(&*self.clock, limit, call).await;
-        response.unwrap_or_else(|| Err(no_answer(limit))).inspect_err(|error| self.count(error))
+        response.unwrap_or_else(|| Err(timeout_error(limit))).inspect_err(|error| self.count(error))
     }
 
     /// A call with a shorter timeout reports a stall by failing.
@@ -89,7 +89,7 @@ impl StoreClient {
     /// Returns exactly `count` responses, with an error in place of each missing one.
     fn pad_responses<T>(&self, responses: Option<Responses<T>>, count: usize, limit: Duration) -> Responses<T> {
         let (in_time, mut responses) = (responses.is_some(), responses.unwrap_or_default());
-        responses.resize_with(count, || Err(if in_time { missing_answer() } else { no_answer(limit) }));
+        responses.resize_with(count, || Err(if in_time { missing_response() } else { timeout_error(limit) }));
         if let Some(error) = responses.iter().find_map(|response| response.as_ref().err()) {
             self.count(error);
         }

@@ -69,7 +69,7 @@ async fn without_key(flow: &Flow, message: &Message) -> Disposition {
     let reason = match message.no_id() {
         // The ID lookup has not finished, and is retried.
         None => return Disposition::Later { why: Later::NotYet, retry_after: Duration::ZERO },
-        Some(no_id) if flow.identifier.passes_over(no_id) => {
+        Some(no_id) if flow.identifier.is_skipped_tombstone(no_id) => {
             return Disposition::Settle(Settled::Passed { result: None });
         }
         Some(NoId::Tombstone) => DeadLetterReason::Tombstone,

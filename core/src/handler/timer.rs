@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::claim::Claim;
 use crate::clock::{Clock, SystemClock, timeout};
-use crate::error::{StoreError, no_answer};
+use crate::error::{StoreError, timeout_error};
 use crate::activity::{Activity, Wait};
 use crate::store::transactional::TransactionalStore;
 
@@ -53,7 +53,7 @@ impl<'a> AttemptTimer<'a> {
         let deadline = self.limit.max(claim.rules.lease);
         let begun = timeout(self.clock, deadline, store.begin_for(claim, self.limit)).await;
         *self.from() = Some(self.clock.monotonic());
-        begun.unwrap_or_else(|| Err(no_answer(deadline)))
+        begun.unwrap_or_else(|| Err(timeout_error(deadline)))
     }
 
     async fn expired(&self) {

@@ -13,7 +13,7 @@ use crate::outbox::{Bound, FillLevel, Outbox, OutboxMonitor};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 use crate::policy::Policy;
 use crate::store::DedupStore;
-use crate::store::local::User;
+use crate::store::local::StoreHandle;
 use crate::store::queue::QueueName;
 
 /// Builds [`Jobs`].
@@ -96,7 +96,7 @@ impl JobsBuilder {
     pub fn build(self) -> Result<Jobs, InvalidSetting> {
         let Self { store, prefix, name, bound, has_reserve, clock, is_shared_across_origins, tracks_origins } =
             self;
-        crate::store::queue_of(&*store, "a job queue or accept mode")?;
+        crate::store::require_queue(&*store, "a job queue or accept mode")?;
         within("bound.messages", &bound.messages, 1..=u64::MAX)?;
         within("bound.bytes", &bound.bytes, 1..=u64::MAX)?;
         let named = Scope::with_prefix(&prefix, &name).ok();
@@ -114,7 +114,7 @@ impl JobsBuilder {
             Outbox::new([queue.as_str()]).destination(queue.as_str(), times(1 + u64::from(has_reserve)));
         outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(times(2)) };
         let monitor = Arc::new(OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.for_jobs());
-        let store = User::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
+        let store = StoreHandle::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
         let origins = tracks_origins.then(|| {
             // The retention is a setting of the queue's worker, which may run in another process.
             let (mode, retention) = (ModeSwitch::default(), Policy::default().rules().retention);

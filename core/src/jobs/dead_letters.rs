@@ -38,7 +38,7 @@ impl DeadLetters for Jobs {
         }
         let (store, entry) = (&self.shared.store, stored.entry(&self.shared.queue));
         let entry = entry.ok_or_else(|| failed(JobError::Invalid("it can't be encoded")))?;
-        let history = history(dead_letter.attempts, dead_letter.words().as_deref());
+        let history = history(dead_letter.attempts, dead_letter.error_message().as_deref());
         let reason = dead_letter.reason.code().to_owned();
         let write = async { store.queue_store()?.bury(entry, reason, history).await };
         store.call(write).await.map_err(|error| failed(error.into()))

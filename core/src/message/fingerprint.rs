@@ -145,7 +145,7 @@ impl Fingerprint {
         Some(Self { version: Self::ENVELOPE, digest })
     }
 
-    pub(crate) const fn is_of_envelope(self) -> bool {
+    pub(crate) const fn is_envelope_version(self) -> bool {
         self.version == Self::ENVELOPE
     }
 
@@ -317,7 +317,7 @@ impl FingerprintPolicy {
 
     /// Extends the fingerprint of `content` for a record whose ID is its position. Returns `None` if the record has
     /// no timestamp.
-    pub(crate) fn of_record(&self, content: Option<Fingerprint>, record: &Delivery) -> Option<Fingerprint> {
+    pub(crate) fn for_record(&self, content: Option<Fingerprint>, record: &Delivery) -> Option<Fingerprint> {
         let sent_at = record.sent_at()?;
         let for_record = |content| Fingerprint::for_record(content, record, sent_at);
         Some(match content.is_some_and(|content| content.rounded_version() != content.version) {

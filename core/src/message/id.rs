@@ -152,7 +152,7 @@ impl MessageId {
 
     /// Creates an ID for internal use. It starts with a control character, so it cannot collide with the ID of a real
     /// message.
-    pub(crate) fn stand_in(name: &str) -> Self {
+    pub(crate) fn internal(name: &str) -> Self {
         Self(format!("\u{1}{name}").into())
     }
 

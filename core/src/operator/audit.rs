@@ -7,7 +7,7 @@ use super::{Operator, Result};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
-use crate::outcome::cut;
+use crate::outcome::truncate_reason;
 
 /// The number of entries that are retained.
 const MAX_ENTRIES: u64 = 10_000;
@@ -32,7 +32,7 @@ pub struct Actor {
 impl Actor {
     /// Creates an actor. Both texts are truncated to 512 bytes.
     pub fn new(who: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { who: cut(who.into()), why: cut(why.into()) }
+        Self { who: truncate_reason(who.into()), why: truncate_reason(why.into()) }
     }
 }
 

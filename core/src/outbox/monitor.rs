@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
-use crate::error::{InvalidSetting, StoreError, StoreErrorKind, no_answer, within};
+use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
 use crate::store::system_tables::is_internal;
 use crate::store::DedupStore;
 use crate::store::queue::{Counts, Entry, QueueName};
@@ -97,7 +97,7 @@ impl OutboxMonitor {
         store: Arc<dyn DedupStore>,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, InvalidSetting> {
-        crate::store::queue_of(&*store, "outbox")?;
+        crate::store::require_queue(&*store, "outbox")?;
         if outbox.destinations.is_empty() {
             return Err(InvalidSetting::new("outbox", "needs at least one destination"));
         }
@@ -199,10 +199,10 @@ impl OutboxMonitor {
         if self.is_stale() {
             let _only = self.refresh_lock.lock().await;
             if self.is_stale() {
-                let queue = self.store.queue().ok_or_else(crate::store::no_queue)?;
+                let queue = self.store.queue().ok_or_else(crate::store::no_queue_error)?;
                 let counts = timeout(&*self.clock, REFRESH_TIMEOUT, queue.look()).await;
                 let seen =
-                    counts.unwrap_or_else(|| Err(no_answer(REFRESH_TIMEOUT))).map(|counts| self.update(&counts));
+                    counts.unwrap_or_else(|| Err(timeout_error(REFRESH_TIMEOUT))).map(|counts| self.update(&counts));
                 *self.last_refresh() = Some((self.clock.monotonic(), seen));
             }
         }

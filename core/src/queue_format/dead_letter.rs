@@ -13,7 +13,7 @@ use crate::dead_letter::{DeadLetter, DeadLetterReason, operation_id};
 use crate::message::delivery::{Delivery, KeptOriginal, Position};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::outbox::Content;
-use crate::outcome::cut;
+use crate::outcome::truncate_reason;
 use crate::store::queue::{Entry, History, QueueName};
 
 /// The `address` of a dead letter. Its `key` field holds an [`Envelope`].
@@ -171,7 +171,7 @@ impl StoredDeadLetter {
 
 /// Returns the history that is stored next to a dead letter.
 pub(crate) fn history(attempts: u32, description: Option<&str>) -> History {
-    History { failures: attempts, postponed: 0, last_error: description.map(|description| cut(description.replace('\0', " "))) }
+    History { failures: attempts, postponed: 0, last_error: description.map(|description| truncate_reason(description.replace('\0', " "))) }
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ impl Counters {
     /// `stalled_after`.
     pub(super) fn record_stats(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
         let (queue, oldest) = (&self.queue, counts.oldest.unwrap_or_default());
-        counts.show();
+        counts.export_gauges();
         let issue = self.stalled_issue();
         if stalled_after.is_some_and(|limit| oldest > limit) {
             health.trouble(

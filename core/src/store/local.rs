@@ -7,7 +7,7 @@
 mod forecast;
 mod key_table;
 mod maintenance;
-mod handle; pub(crate) mod origins;
+mod store_handle; pub(crate) mod origins;
 pub(crate) mod writes;
 
 use std::collections::HashMap;
@@ -21,7 +21,7 @@ use crate::store::queue::QueueName;
 use crate::health::HealthCell;
 use key_table::Keys;
 use maintenance::Maintenance;
-pub(crate) use handle::User;
+pub(crate) use store_handle::StoreHandle;
 
 /// The per-process state of a store, such as the keys that this process holds and the task that purges expired
 /// records.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::DedupStore;
 use super::queue::QueueStore;
 use crate::clock::{Clock, timeout};
-use crate::error::{StoreError, no_answer};
+use crate::error::{StoreError, timeout_error};
 
 /// The timeout for administrative calls, which can read large pages.
 pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ impl TimedStore {
 
     /// Returns the store's queue, or an error if the store has none.
     pub(crate) fn queue_store(&self) -> Result<&dyn QueueStore, StoreError> {
-        self.store.queue().ok_or_else(super::no_queue)
+        self.store.queue().ok_or_else(super::no_queue_error)
     }
 
     /// Awaits `call`, and reports a timeout as an unavailable store.
@@ -36,7 +36,7 @@ impl TimedStore {
         &self,
         call: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        timeout(&*self.clock, self.timeout, call).await.unwrap_or_else(|| Err(no_answer(self.timeout)))
+        timeout(&*self.clock, self.timeout, call).await.unwrap_or_else(|| Err(timeout_error(self.timeout)))
     }
 }
 

@@ -88,7 +88,7 @@ pub trait TransactionalStore: DedupStore {
     /// # Errors
     /// Returns an error if the transaction is no longer usable. The default implementation always returns an error.
     async fn attach(&self, _tx: &mut Self::Tx, _attached: Attached) -> Result<(), StoreError> {
-        Err(super::no_queue())
+        Err(super::no_queue_error())
     }
 
     /// Returns whether the store implements [`commit_many`](Self::commit_many), which is required to process a batch

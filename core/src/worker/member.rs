@@ -9,7 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Source, Summary, Worker, WorkerError};
 use crate::claim::{Fence, SettleRequest, Verb};
 use crate::clock::timeout;
-use crate::error::{StoreError, no_answer};
+use crate::error::{StoreError, timeout_error};
 use crate::message::id::{DedupKey, MessageId};
 use crate::flow::placeholder_claim;
 
@@ -43,11 +43,11 @@ impl Worker {
         if !flow.mode.get().is_enforced() {
             return Ok(());
         }
-        let key = DedupKey::new(flow.identifier.scope.clone(), MessageId::stand_in("einmal-store-check"));
+        let key = DedupKey::new(flow.identifier.scope.clone(), MessageId::internal("einmal-store-check"));
         let claim = placeholder_claim(flow, key, Fence::new(1));
         let limit = claim.rules.lease / 3;
         let start = self.store().settle_many(vec![SettleRequest { claim, verb: Verb::Started, group: None }]);
-        let results = timeout(&*flow.clock, limit, start).await.ok_or_else(|| no_answer(limit))?;
+        let results = timeout(&*flow.clock, limit, start).await.ok_or_else(|| timeout_error(limit))?;
         match results.into_iter().find_map(Result::err) {
             Some(error) if error.is_fatal() => {
                 self.fail(error.clone());

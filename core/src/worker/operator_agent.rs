@@ -98,8 +98,8 @@ impl<'a> OperatorAgent<'a> {
                 let (has_redrive, has_entries) = (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
                 self.pending.send_replace(Pending { has_redrive, has_entries });
                 match find(&all, &flow.queue) {
-                    Some(counts) => counts.show(),
-                    None if had_counts => Counts::empty(flow.queue.clone()).show(),
+                    Some(counts) => counts.export_gauges(),
+                    None if had_counts => Counts::empty(flow.queue.clone()).export_gauges(),
                     None => {}
                 }
                 had_counts = find(&all, &flow.queue).is_some();

@@ -155,7 +155,7 @@ impl<'a> QueueSource<'a> {
                 let (surplus, retained): (Vec<_>, Vec<_>) =
                     holding.leases.into_iter().partition(|lease| lease.surplus);
                 *lock(&self.shards) = retained.iter().map(|lease| lease.shard).collect();
-                holding.counts.show();
+                holding.counts.export_gauges();
                 self.fill_level.update(queue, (holding.counts.waiting, holding.counts.bytes));
                 if holding.due {
                     self.arrivals.notify_one();
@@ -241,7 +241,7 @@ impl<'a> QueueSource<'a> {
 
     /// Records the result of a call in the health. Only a fatal error is returned.
     fn track<T>(&self, call: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        self.health.saw_store(&self.issue(call), result)
+        self.health.track_store_call(&self.issue(call), result)
     }
 
     fn issue(&self, call: &str) -> String {

@@ -55,16 +55,16 @@ impl Identifier {
         Ok(found.map(|found| {
             on_found(found.is_position || self.identify.per_topic);
             let key = DedupKey::new(self.scope.clone(), found.id);
-            if let Some(problem) = &found.overlooked {
-                self.warn_of_overlooked_payload(&key, delivery, problem);
+            if let Some(problem) = &found.skipped_payload {
+                self.warn_of_skipped_payload(&key, delivery, problem);
             }
             let is_internal = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
             let unwrapped = found.unwrapped.or_else(|| self.without_mark_if_strict(delivery));
             let read = unwrapped.as_ref().filter(|_| !is_internal).unwrap_or(delivery);
             let content = self.fingerprint.of(read);
-            let older = content.is_some_and(Fingerprint::is_of_envelope);
+            let older = content.is_some_and(Fingerprint::is_envelope_version);
             let older = older.then(|| FingerprintPolicy::RawPayload.of(read)).flatten();
-            match found.is_position.then(|| self.fingerprint.of_record(content, read)).flatten() {
+            match found.is_position.then(|| self.fingerprint.for_record(content, read)).flatten() {
                 None => Identity { key, fingerprint: content, content: older },
                 fingerprint => Identity { key, fingerprint, content: older.or(content) },
             }
@@ -84,7 +84,7 @@ impl Identifier {
     }
 
     /// Logs a warning, at most once a minute.
-    fn warn_of_overlooked_payload(&self, key: &DedupKey, delivery: &Delivery, problem: &str) {
+    fn warn_of_skipped_payload(&self, key: &DedupKey, delivery: &Delivery, problem: &str) {
         let now = self.clock.monotonic().as_secs();
         let next = |from| (now >= from).then_some(now + 60);
         if self.warn_from.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
@@ -115,7 +115,7 @@ impl Identifier {
     }
 
     /// Returns whether a message with this problem is a tombstone that is settled without further processing.
-    pub(crate) fn passes_over(&self, no_id: &NoId) -> bool {
+    pub(crate) fn is_skipped_tombstone(&self, no_id: &NoId) -> bool {
         *no_id == NoId::Tombstone && self.tombstones == Tombstones::PassOver
     }
 }

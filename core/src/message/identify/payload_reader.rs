@@ -17,14 +17,14 @@ const WRAPPED: &str = "its JSON is behind a byte order mark or inside a form";
 pub(super) struct PayloadReader {
     is_strict: bool,
     /// Why the payload was skipped. The text completes the sentence "the payload can't be read: ".
-    pub(super) overlooked: Option<String>,
+    pub(super) skipped_payload: Option<String>,
     /// Whether strict mode found a value that the first pass of earlier versions would have missed.
     pub(super) has_unwrapped: bool,
 }
 
 impl PayloadReader {
     pub(super) const fn new(is_strict: bool) -> Self {
-        Self { is_strict, overlooked: None, has_unwrapped: false }
+        Self { is_strict, skipped_payload: None, has_unwrapped: false }
     }
 
     /// Parses the payload and applies `pick` to it. A missing or blank payload is not recorded as skipped.
@@ -43,8 +43,8 @@ impl PayloadReader {
                 self.has_unwrapped = true;
                 return found;
             }
-            Ok(Some(_)) => self.overlooked = Some(WRAPPED.to_owned()),
-            Err(problem) => self.overlooked = Some(problem),
+            Ok(Some(_)) => self.skipped_payload = Some(WRAPPED.to_owned()),
+            Err(problem) => self.skipped_payload = Some(problem),
         }
         None
     }
@@ -62,7 +62,7 @@ impl PayloadReader {
         };
         match self.find(delivery, pick) {
             Some(Err(IdError::Unreadable(problem))) => {
-                self.overlooked = Some(problem);
+                self.skipped_payload = Some(problem);
                 Ok(None)
             }
             found => found.transpose(),

@@ -26,7 +26,7 @@ pub(super) struct FoundId {
     /// The unwrapped delivery, if the ID was found in the second pass.
     pub(super) unwrapped: Option<Delivery>,
     /// Why the payload, which might have given a different ID, was skipped.
-    pub(super) overlooked: Option<String>,
+    pub(super) skipped_payload: Option<String>,
     /// Whether the ID came from the payload, in which case the payload was not skipped after all.
     is_from_payload: bool,
 }
@@ -39,8 +39,8 @@ impl Identify {
     ) -> Result<Result<FoundId, NoId>, NotNow> {
         let mut reader = PayloadReader::new(self.strict_json);
         Ok(self.search(original, missing, &mut reader).await?.and_then(|mut found| {
-            found.overlooked = found.overlooked.or(reader.overlooked.filter(|_| !found.is_from_payload));
-            match found.overlooked {
+            found.skipped_payload = found.skipped_payload.or(reader.skipped_payload.filter(|_| !found.is_from_payload));
+            match found.skipped_payload {
                 Some(problem) if self.strict_json => {
                     Err(NoId::Unreadable { looked_in: self.looked_in(), problem })
                 }
@@ -86,7 +86,7 @@ impl Identify {
                 id,
                 is_position: true,
                 unwrapped: None,
-                overlooked: None,
+                skipped_payload: None,
                 is_from_payload: false,
             }));
         }
@@ -130,7 +130,7 @@ impl Identify {
         let id = qualify::with_retry_count(id, source, delivery, &mut reader)?;
         let id = if self.per_topic && !is_position { qualify::with_topic(&id, delivery)? } else { id };
         let is_from_payload = matches!(source, IdSource::JsonPointer(_) | IdSource::Decoded(..));
-        Ok(Some(FoundId { id, is_position, unwrapped: None, overlooked: reader.overlooked, is_from_payload }))
+        Ok(Some(FoundId { id, is_position, unwrapped: None, skipped_payload: reader.skipped_payload, is_from_payload }))
     }
 
     fn looked_in(&self) -> String {

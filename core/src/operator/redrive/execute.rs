@@ -267,7 +267,7 @@ impl Execution<'_> {
         if !requests.is_empty() {
             let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;
             if responses.len() != open.len() {
-                return Err(crate::store::missing_answer());
+                return Err(crate::store::missing_response());
             }
             for ((index, key), response) in open.into_iter().zip(responses) {
                 match response {

@@ -121,7 +121,7 @@ pub(super) fn user_key(tree: &str, key: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Rebuilds a full key from the suffix in [`KeyKind::User`].
+/// Rebuilds a full key from the suffix in [`KeyKind::StoreHandle`].
 pub(super) fn user_key_from_suffix(tree_and_key: &[u8]) -> Vec<u8> {
     prefixed(USER, tree_and_key)
 }
@@ -142,7 +142,7 @@ pub(crate) enum KeyKind<'a> {
     Chunk(&'a [u8]),
     Expiry,
     Count(&'a [u8]),
-    User(&'a [u8]),
+    StoreHandle(&'a [u8]),
     Appended(&'a [u8]),
     /// A row of a [queue](ordered).
     Queue(&'a [u8]),
@@ -158,7 +158,7 @@ pub(crate) fn kind(key: &[u8]) -> KeyKind<'_> {
         [CHUNK, rest @ ..] => KeyKind::Chunk(rest),
         [EXPIRY, ..] => KeyKind::Expiry,
         [COUNT, rest @ ..] => KeyKind::Count(rest),
-        [USER, rest @ ..] => KeyKind::User(rest),
+        [USER, rest @ ..] => KeyKind::StoreHandle(rest),
         [APPENDED, rest @ ..] => KeyKind::Appended(rest),
         [ordered::PREFIX, rest @ ..] => KeyKind::Queue(rest),
         _ => KeyKind::Unknown,

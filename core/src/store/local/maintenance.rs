@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use super::forecast::Forecast;
-use super::{LocalState, User};
+use super::{LocalState, StoreHandle};
 use crate::clock::{Clock, timeout};
-use crate::error::{StoreError, StoreErrorKind, no_answer};
+use crate::error::{StoreError, StoreErrorKind, timeout_error};
 use crate::names;
 use crate::health::HealthGauges;
 
@@ -36,7 +36,7 @@ pub(super) struct Maintenance {
 #[derive(Default)]
 struct MaintenanceState {
     /// Weak references, so that the store closes when its last user is dropped.
-    users: Vec<Weak<User>>,
+    users: Vec<Weak<StoreHandle>>,
     failed: Option<StoreError>,
 }
 
@@ -45,7 +45,7 @@ impl Maintenance {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn join(&self, user: &Arc<User>) {
+    pub(super) fn join(&self, user: &Arc<StoreHandle>) {
         let users = &mut self.lock().users;
         users.retain(|user| user.strong_count() > 0);
         users.push(Arc::downgrade(user));
@@ -78,7 +78,7 @@ impl Drop for MaintenanceTask {
 
 impl MaintenanceTask {
     /// Returns a live user of the store, preferably one whose mode is not `Off`.
-    fn user(&self) -> Option<Arc<User>> {
+    fn user(&self) -> Option<Arc<StoreHandle>> {
         let users: Vec<_> = self.0.0.maintenance.lock().users.iter().filter_map(Weak::upgrade).collect();
         users.iter().find(|user| user.mode.get().uses_store()).or(users.first()).cloned()
     }
@@ -96,7 +96,7 @@ impl MaintenanceTask {
             let Some(user) = user() else { return Ok(()) };
             let purged = timeout(clock, CALL_TIMEOUT, user.purge_expired(BATCH)).await;
             drop(user);
-            let purged = purged.unwrap_or_else(|| Err(no_answer(CALL_TIMEOUT)))?;
+            let purged = purged.unwrap_or_else(|| Err(timeout_error(CALL_TIMEOUT)))?;
             metrics::counter!(names::PURGED).increment(purged.removed);
             if !purged.more {
                 break;

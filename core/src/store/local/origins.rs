@@ -22,7 +22,7 @@ use crate::message::delivery::{Delivery, Position};
 use crate::message::id::Scope;
 use crate::message::origin::Origin;
 use crate::mode::ModeSwitch;
-use crate::store::local::User;
+use crate::store::local::StoreHandle;
 use crate::health::HealthCell;
 
 const HEALTH_ISSUE: &str = "mixed_origins";
@@ -33,7 +33,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(600);
 /// Observes the origins of one flow or job queue.
 #[derive(Debug)]
 pub(crate) struct Tracker {
-    store: Arc<User>,
+    store: Arc<StoreHandle>,
     clock: Arc<dyn Clock>,
     mode: ModeSwitch,
     retention: Duration,
@@ -72,7 +72,7 @@ impl Arrival<'_> {
 
 impl Tracker {
     pub(crate) fn new(
-        store: Arc<User>,
+        store: Arc<StoreHandle>,
         clock: Arc<dyn Clock>,
         mode: ModeSwitch,
         retention: Duration,

@@ -89,7 +89,7 @@ pub fn accept(
         }
         Phase::InProgress { stage: Stage::Run, started, alone, .. } if is_abandoned => {
             let mut record = resume(Phase::Released { not_before: now }, old.counters);
-            crate::claim::state::charge_interruption(&mut record, started, alone);
+            crate::claim::state::count_interruption(&mut record, started, alone);
             record
         }
         _ => return (Change::Keep, AcceptAnswer::Known(Box::new(old.clone()))),

@@ -54,7 +54,7 @@ impl Counts {
 
     /// Exports the statistics as gauges.
     #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    pub(crate) fn show(&self) {
+    pub(crate) fn export_gauges(&self) {
         let gauge = |name, value| metrics::gauge!(name, "destination" => self.queue.label()).set(value);
         gauge(names::QUEUE_WAITING, self.waiting as f64);
         gauge(names::QUEUE_BYTES, self.bytes as f64);

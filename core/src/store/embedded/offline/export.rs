@@ -87,7 +87,7 @@ impl<E: Engine> EmbeddedStore<E> {
                         writer.frame(format::RECORD, key, &value)?;
                     }
                     KeyKind::Chunk(chunk) => writer.frame(format::CHUNK, chunk, &value)?,
-                    KeyKind::User(key) => {
+                    KeyKind::StoreHandle(key) => {
                         totals.user_entries += 1;
                         writer.frame(format::USER, key, &value)?;
                     }

@@ -155,7 +155,7 @@ impl Verifier {
                 }
                 _ => self.add_finding("the record count of a scope cannot be decoded".to_owned()),
             },
-            KeyKind::User(_) => self.report.user_entries += 1,
+            KeyKind::StoreHandle(_) => self.report.user_entries += 1,
             KeyKind::Appended(_) | KeyKind::Queue(_) | KeyKind::Metadata => {}
             KeyKind::Unknown => self.add_finding("an entry is of an unknown kind".to_owned()),
         }

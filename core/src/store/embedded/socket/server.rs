@@ -21,7 +21,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::shared_state::closed;
 use crate::store::embedded::{EmbeddedStore, Engine, thread};
 use crate::store::system_tables::with_internal_queues;
-use crate::store::{DedupStore, no_queue};
+use crate::store::{DedupStore, no_queue_error};
 
 /// Enough for three clients at full concurrency. Each connection costs the worker a thread and a file descriptor.
 pub(super) const MAX_CONNECTIONS: usize = 96;
@@ -171,7 +171,7 @@ fn greet(connection: &mut DeadlineStream<'_>, welcome: &Welcome) -> io::Result<(
 
 /// Executes `request` and returns the encoded response frame.
 async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreError> {
-    let queue = store.queue().ok_or_else(no_queue)?;
+    let queue = store.queue().ok_or_else(no_queue_error)?;
     match request {
         Request::Get(key) => single_response(store.get(&key).await?),
         Request::ListRecords(query) => single_response(store.list_records(query).await?),

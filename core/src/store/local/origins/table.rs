@@ -12,12 +12,12 @@ use crate::clock::Clock;
 use crate::error::StoreError;
 use crate::store::system_tables::Table;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
-use crate::store::local::{LocalState, User};
+use crate::store::local::{LocalState, StoreHandle};
 
 const ORIGINS: Table<Feed> = Table::new("origins");
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-pub(super) fn exchange_in_background(store: &Arc<User>, clock: &Arc<dyn Clock>) {
+pub(super) fn exchange_in_background(store: &Arc<StoreHandle>, clock: &Arc<dyn Clock>) {
     let (capabilities, local) = (store.capabilities(), store.local().clone());
     let is_private = !capabilities.durable && !capabilities.shared && store.local_state().is_some();
     if is_private || store.queue().is_none() {
@@ -37,7 +37,7 @@ pub(super) fn exchange_in_background(store: &Arc<User>, clock: &Arc<dyn Clock>) 
 }
 
 /// Returns `None` when the store is no longer used. The task must not keep an embedded store open while it waits.
-async fn exchange_all(local: &LocalState, store: &Weak<User>, clock: &Arc<dyn Clock>) -> Option<()> {
+async fn exchange_all(local: &LocalState, store: &Weak<StoreHandle>, clock: &Arc<dyn Clock>) -> Option<()> {
     while let Some(mut next) = local.origins().next_exchange() {
         let Some(timed) = store.upgrade().map(|store| TimedStore::new(store.inner(), Arc::clone(clock), ADMIN_TIMEOUT))
         else {

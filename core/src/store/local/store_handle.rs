@@ -16,13 +16,13 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::mode::ModeSwitch;
 use crate::policy::Policy;
-use crate::store::{DedupStore, missing_answer};
+use crate::store::{DedupStore, missing_response};
 use crate::health::HealthCell;
 
 /// Wraps a store for one user. Claims consult this process's key table first, and all other calls go to the store
 /// directly.
 #[derive(Debug)]
-pub(crate) struct User {
+pub(crate) struct StoreHandle {
     store: Arc<dyn DedupStore>,
     local: LocalState,
     /// Whether every claim goes through this process's key table.
@@ -32,7 +32,7 @@ pub(crate) struct User {
     pub(super) mode: ModeSwitch,
 }
 
-impl Deref for User {
+impl Deref for StoreHandle {
     type Target = dyn DedupStore;
 
     fn deref(&self) -> &Self::Target {
@@ -40,7 +40,7 @@ impl Deref for User {
     }
 }
 
-impl User {
+impl StoreHandle {
     pub(crate) fn new(
         store: Arc<dyn DedupStore>,
         policy: &Policy,
@@ -167,7 +167,7 @@ impl User {
 /// The reservations of claims in flight. If this is dropped without responses, they are remembered as unconfirmed,
 /// because the store may have granted them.
 struct Reserved<'a> {
-    user: &'a User,
+    user: &'a StoreHandle,
     reservations: Vec<Reservation>,
 }
 
@@ -196,7 +196,7 @@ impl Reserved<'_> {
                     };
                     responses.insert(at, response);
                 }
-                (_, None) => responses.push(Err(missing_answer())),
+                (_, None) => responses.push(Err(missing_response())),
                 _ => {}
             }
         }
