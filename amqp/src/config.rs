@@ -99,18 +99,24 @@ impl AmqpConfig {
         &self.queue
     }
 
-    /// Checks that a handler that runs for `max_run` finishes before the broker requeues its message.
+    /// Checks that a handler that runs for `time_limit` finishes before the broker requeues its message.
     ///
     /// # Errors
-    /// Fails if `max_run` reaches the [`consumer_timeout`](AmqpConfigBuilder::consumer_timeout).
-    pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
+    /// Fails if `time_limit` reaches the [`consumer_timeout`](AmqpConfigBuilder::consumer_timeout).
+    pub fn check_time_limit(&self, time_limit: Duration) -> Result<(), InvalidSetting> {
         let limit = self.limits.consumer_timeout;
-        if max_run < limit {
+        if time_limit < limit {
             return Ok(());
         }
         let problem =
-            format!("must stay below the broker's consumer_timeout of {limit:?}, and is {max_run:?}");
-        Err(InvalidSetting::new("max_run", problem))
+            format!("must stay below the broker's consumer_timeout of {limit:?}, and is {time_limit:?}");
+        Err(InvalidSetting::new("time_limit", problem))
+    }
+
+    /// The released name of [`check_time_limit`](Self::check_time_limit).
+    #[doc(hidden)]
+    pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
+        self.check_time_limit(max_run).map_err(|error| error.renamed("max_run"))
     }
 }
 
@@ -202,7 +208,7 @@ impl AmqpConfigBuilder {
     /// Declares the broker's `consumer_timeout`, after which it requeues unacknowledged messages. Set this if you
     /// changed it on the broker.
     ///
-    /// The default is the broker's default of 30 min, and the range is 1 s to 365 days. A handler's `max_run` must
+    /// The default is the broker's default of 30 min, and the range is 1 s to 365 days. A handler's `time_limit` must
     /// stay below it.
     pub const fn consumer_timeout(mut self, timeout: Duration) -> Self {
         self.limits.consumer_timeout = timeout;
@@ -327,9 +333,9 @@ mod tests {
         }
         assert!(problem(AmqpConfig::builder("amqp://localhost", "q".repeat(221))).contains("at most 220"));
         let config = good().consumer_timeout(SECOND * 60).build().unwrap();
-        assert!(config.check_max_run(SECOND * 59).is_ok());
-        let error = config.check_max_run(SECOND * 60).unwrap_err().to_string();
-        assert_eq!(error, "max_run must stay below the broker's consumer_timeout of 60s, and is 60s");
+        assert!(config.check_time_limit(SECOND * 59).is_ok());
+        let error = config.check_time_limit(SECOND * 60).unwrap_err().to_string();
+        assert_eq!(error, "time_limit must stay below the broker's consumer_timeout of 60s, and is 60s");
     }
 
     #[test]

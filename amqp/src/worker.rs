@@ -112,7 +112,7 @@ impl Adapter for AmqpConfig {
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<AmqpWorker, InvalidSetting> {
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
-        self.check_max_run(policy.max_run())?;
+        self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
         let (expected, in_order) =
             (Some(Expectations::from_policy(&policy)), worker_config.lanes != Lanes::None);

@@ -89,7 +89,7 @@ impl DeadLetter {
     /// Creates the dead letter for an operation that failed permanently. Its ID is derived from the key and the
     /// generation.
     #[must_use]
-    pub fn of_operation(
+    pub fn from_operation(
         delivery: Delivery,
         key: DedupKey,
         generation: Fence,
@@ -112,7 +112,7 @@ impl DeadLetter {
     /// Creates the dead letter for a message that has no operation of its own. Its ID is derived from the message's
     /// position, and also from its payload if the position has no offset.
     #[must_use]
-    pub fn of_message(delivery: Delivery, reason: DeadLetterReason, at: Timestamp) -> Self {
+    pub fn from_message(delivery: Delivery, reason: DeadLetterReason, at: Timestamp) -> Self {
         let id = message_id(&delivery);
         Self { id, delivery, key: None, reason, last_error: None, attempts: 0, first_at: None, last_at: at }
     }
@@ -281,13 +281,13 @@ mod tests {
 
     fn of_message(position: Position, payload: Option<&'static str>, at: Timestamp) -> String {
         let delivery = Delivery::new(position, payload.map(Bytes::from));
-        DeadLetter::of_message(delivery, DeadLetterReason::Conflict, at).id
+        DeadLetter::from_message(delivery, DeadLetterReason::Conflict, at).id
     }
 
     fn of_operation(id: &str, generation: u64, offset: i64, at: Timestamp) -> String {
         let delivery = Delivery::new(Position::in_log("topic", 0, offset), None);
         let key = DedupKey::new(Scope::new("orders").unwrap(), MessageId::new(id).unwrap());
-        DeadLetter::of_operation(delivery, key, Fence::new(generation), FailReason::Attempts, at).id
+        DeadLetter::from_operation(delivery, key, Fence::new(generation), FailReason::Attempts, at).id
     }
 
     #[test]

@@ -3,9 +3,9 @@
 mod batch;
 mod context;
 mod effect;
-mod timer;
 mod recover;
 mod run;
+mod timer;
 
 use std::error::Error;
 use std::fmt;
@@ -24,11 +24,11 @@ pub use context::Context;
 pub(crate) use context::HeldClaim;
 pub(crate) use effect::Commit;
 pub use effect::Effect;
-pub(crate) use timer::AttemptTimer;
 pub(crate) use recover::Recover;
 pub use recover::Recovered;
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
+pub(crate) use timer::AttemptTimer;
 
 /// Handles one message. Any async function that takes a [`Context`] is a handler.
 ///
@@ -100,7 +100,10 @@ impl Reply {
     pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self, Failure> {
         match serde_json::to_vec(value) {
             Ok(bytes) => Ok(Self::bytes(bytes)),
-            Err(error) => Err(Failure::reject(format!("the result can't be serialized as JSON ({:?})", error.classify()))),
+            Err(error) => Err(Failure::reject(format!(
+                "the result can't be serialized as JSON ({:?})",
+                error.classify()
+            ))),
         }
     }
 }

@@ -74,7 +74,7 @@ impl HealthCell {
     /// [cleared](HealthCell::clear). For any other issue, use [`degrade`](HealthCell::degrade).
     ///
     /// `name` becomes a metric label, so it must not contain message IDs or other unbounded values.
-    pub fn trouble(&self, name: impl Into<String>, reason: impl Into<String>) {
+    pub fn fail_readiness(&self, name: impl Into<String>, reason: impl Into<String>) {
         let issue = Issue { severity: Severity::NotReady, reason: reason.into() };
         self.change(|state| state.issues.insert(name.into(), issue));
     }
@@ -110,7 +110,7 @@ impl HealthCell {
 
     /// The names of the issues that currently fail readiness.
     #[must_use]
-    pub fn troubles(&self) -> Vec<String> {
+    pub fn readiness_issues(&self) -> Vec<String> {
         let not_ready = self.issues().into_iter().filter(|(_, issue)| issue.severity == Severity::NotReady);
         not_ready.map(|(name, _)| name).collect()
     }
@@ -161,7 +161,7 @@ impl HealthCell {
                 if !self.has_issue(name) {
                     tracing::warn!(%error, "the store failed; its queue waits for it");
                 }
-                self.trouble(name, format!("the queue's store failed: {error}"));
+                self.fail_readiness(name, format!("the queue's store failed: {error}"));
                 Ok(None)
             }
         }
@@ -237,8 +237,10 @@ mod tests {
         let health = HealthCell::default();
         health.degrade("purge", "purging fails");
         assert_eq!(health.read(), Health { live: true, ready: true, reasons: vec!["purging fails".into()] });
-        assert!(health.read().is_degraded() && health.has_issue("purge") && health.troubles().is_empty());
-        health.trouble("store", "the store fails");
+        assert!(
+            health.read().is_degraded() && health.has_issue("purge") && health.readiness_issues().is_empty()
+        );
+        health.fail_readiness("store", "the store fails");
         assert_eq!(health.read().reasons, ["the store fails", "purging fails"]);
         assert!(!health.read().ready && !health.read().is_degraded());
         ["store", "purge"].into_iter().for_each(|name| health.clear(name));
@@ -250,8 +252,8 @@ mod tests {
         let (worker, store) = (HealthCell::default(), HealthCell::default());
         worker.include(&store);
         worker.include(&store);
-        store.trouble("eviction", "the server evicts keys");
-        assert_eq!(worker.troubles(), ["eviction"]);
+        store.fail_readiness("eviction", "the server evicts keys");
+        assert_eq!(worker.readiness_issues(), ["eviction"]);
         store.clear("eviction");
         assert!(worker.read().ready);
     }

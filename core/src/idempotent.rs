@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::cancellation::Stop;
 use crate::error::InvalidSetting;
 use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::{Disposition, Unsettled};
@@ -16,7 +17,6 @@ use crate::flow::{self, Flow, Handled, Message, Observed, RunPermit};
 use crate::handler::{BatchHandler, BatchTxHandler, Batched, BatchedInTx, Handler, InTx, Run, TxHandler};
 use crate::message::delivery::Delivery;
 use crate::settings::Settings;
-use crate::cancellation::Stop;
 use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
 

@@ -236,8 +236,10 @@ impl Shared {
         if responses.len() != entries.len() {
             return Err(crate::store::missing_response());
         }
-        let stored =
-            entries.iter().zip(&responses).filter(|(_, response)| matches!(response, AcceptAnswer::Accepted(_)));
+        let stored = entries
+            .iter()
+            .zip(&responses)
+            .filter(|(_, response)| matches!(response, AcceptAnswer::Accepted(_)));
         stored.for_each(|(entry, _)| self.monitor.stored(std::slice::from_ref(entry)));
         Ok(responses)
     }

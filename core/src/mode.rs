@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 /// | The handler | The message |
 /// |---|---|
 /// | returns `Ok` or `Failure::ignore` | is settled |
-/// | returns another [`Failure`](crate::Failure), panics or exceeds `max_run` | stays unsettled and is retried, without a limit, backoff or dead letter. The worker pauses for up to a second between attempts, or for the `retry_after` that the handler requested |
+/// | returns another [`Failure`](crate::Failure), panics or exceeds `time_limit` | stays unsettled and is retried, without a limit, backoff or dead letter. The worker pauses for up to a second between attempts, or for the `retry_after` that the handler requested |
 ///
 /// A message that the handler rejects, parks or always fails on therefore blocks its lane, as it would without
 /// Einmal. It does so until the handler ignores it or the mode is switched to `Enforce`.

@@ -29,8 +29,8 @@
 mod archive;
 mod audit;
 mod collect;
-mod keys;
 mod dead_letters;
+mod keys;
 mod markers;
 mod overview;
 pub(crate) mod redrive;
@@ -51,8 +51,8 @@ use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
 pub use audit::{Actor, AuditEntry};
 pub use collect::{Collected, Reading};
-pub use keys::{Decided, Decision, Key, KeyHistory, KeyPage};
 pub use dead_letters::{Group, Letter, LetterKind};
+pub use keys::{Decided, Decision, Key, KeyHistory, KeyPage};
 pub use overview::{Overview, Queue};
 pub use redrive::{Preview, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started};
 pub use selection::{Filter, MAX_SELECTION, Selection};
@@ -123,10 +123,7 @@ impl Operator {
         self.store.queue_store()
     }
 
-    async fn call<T>(
-        &self,
-        call: impl Future<Output = Result<T, StoreError>>,
-    ) -> Result<T, StoreError> {
+    async fn call<T>(&self, call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
         self.store.call(call).await
     }
 

@@ -73,7 +73,9 @@ pub enum OnLate {
 pub struct Policy {
     rules: Rules,
     is_retention_set: IsSet,
-    max_run: Duration,
+    /// Set if the user called `max_run` or `max_failures`, so that errors use those names too.
+    uses_old_names: IsSet,
+    time_limit: Duration,
     backoff: Backoff,
     max_wait: Duration,
     pipeline: usize,
@@ -108,7 +110,8 @@ impl Default for Policy {
                 max_result: 8 * 1024,
             },
             is_retention_set: IsSet(false),
-            max_run: Duration::from_secs(300),
+            uses_old_names: IsSet(false),
+            time_limit: Duration::from_secs(300),
             backoff,
             max_wait: Duration::from_secs(5),
             pipeline: 64,
@@ -138,6 +141,17 @@ impl Policy {
         self
     }
 
+    /// For adapters: makes `error` name a setting of this policy as the user spelled it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn name_as_set(&self, error: InvalidSetting) -> InvalidSetting {
+        match error.field() {
+            "time_limit" if self.uses_old_names.0 => error.renamed("max_run"),
+            "max_attempts" if self.uses_old_names.0 => error.renamed("max_failures"),
+            _ => error,
+        }
+    }
+
     /// Returns the rules that are sent to the store with each claim.
     #[must_use]
     pub const fn rules(&self) -> Rules {
@@ -146,8 +160,8 @@ impl Policy {
 
     /// Returns how long a handler may run.
     #[must_use]
-    pub const fn max_run(&self) -> Duration {
-        self.max_run
+    pub const fn time_limit(&self) -> Duration {
+        self.time_limit
     }
 
     /// Returns the backoff between attempts.
@@ -239,8 +253,9 @@ impl PolicyBuilder {
     }
 
     /// Sets the number of failed attempts after which a message is dead-lettered, from 1 to 1,000. The default is 5.
-    pub const fn max_failures(mut self, failures: u32) -> Self {
-        self.0.rules.max_failures = failures;
+    #[doc(alias("retries", "max_failures"))]
+    pub const fn max_attempts(mut self, attempts: u32) -> Self {
+        self.0.rules.max_failures = attempts;
         self
     }
 
@@ -252,8 +267,9 @@ impl PolicyBuilder {
 
     /// Sets how long a handler may run before it is cancelled, from 1 ms to 12 h. The default is 5 min. Exceeding the
     /// limit counts as a failed attempt. It must be shorter than the broker's own deadline.
-    pub const fn max_run(mut self, max_run: Duration) -> Self {
-        self.0.max_run = max_run;
+    #[doc(alias("timeout", "max_run"))]
+    pub const fn time_limit(mut self, time_limit: Duration) -> Self {
+        self.0.time_limit = time_limit;
         self
     }
 
@@ -339,12 +355,21 @@ impl PolicyBuilder {
     /// # Errors
     /// Names the first setting that is out of range, and its range.
     pub fn build(self) -> Result<Policy, InvalidSetting> {
-        let Policy { rules, max_run, backoff, max_wait, pipeline, .. } = &self.0;
+        self.validate().map_err(|error| self.0.name_as_set(error))
+    }
+
+    pub(crate) const fn with_old_names(mut self) -> Self {
+        self.0.uses_old_names = IsSet(true);
+        self
+    }
+
+    fn validate(self) -> Result<Policy, InvalidSetting> {
+        let Policy { rules, time_limit, backoff, max_wait, pipeline, .. } = &self.0;
         within("lease", &rules.lease, SECOND..=12 * HOUR)?;
         within("retention", &rules.retention, rules.lease..=10 * YEAR)?;
-        within("max_failures", &rules.max_failures, 1..=1000)?;
+        within("max_attempts", &rules.max_failures, 1..=1000)?;
         within("max_crashes", &rules.max_crashes, 1..=1000)?;
-        within("max_run", max_run, Duration::from_millis(1)..=12 * HOUR)?;
+        within("time_limit", time_limit, Duration::from_millis(1)..=12 * HOUR)?;
         within("backoff.initial", &backoff.initial, Duration::ZERO..=24 * HOUR)?;
         within("backoff.factor", &backoff.factor, 1.0..=100.0)?;
         within("backoff.max", &backoff.max, backoff.initial..=24 * HOUR)?;
@@ -385,15 +410,23 @@ mod tests {
     fn invalid_setting_error_names_the_field() {
         let field = |builder: PolicyBuilder| builder.build().unwrap_err().field();
         assert_eq!(field(Policy::builder().retention(Duration::ZERO)), "retention");
-        assert_eq!(field(Policy::builder().max_failures(0)), "max_failures");
+        assert_eq!(field(Policy::builder().max_attempts(0)), "max_attempts");
         assert_eq!(field(Policy::builder().max_crashes(0)), "max_crashes");
-        assert_eq!(field(Policy::builder().max_run(Duration::ZERO)), "max_run");
+        assert_eq!(field(Policy::builder().time_limit(Duration::ZERO)), "time_limit");
         assert_eq!(field(Policy::builder().pipeline(0)), "pipeline");
         assert_eq!(field(Policy::builder().fail_fast(0, SECOND)), "fail_fast");
         let backoff = |factor| Backoff { factor, ..Backoff::default() };
         assert_eq!(field(Policy::builder().backoff(backoff(f64::NAN))), "backoff.factor");
         assert_eq!(field(Policy::builder().backoff(backoff(0.5))), "backoff.factor");
         assert!(Policy::builder().build().is_ok());
+    }
+
+    #[test]
+    fn old_setter_names_work_and_appear_in_their_errors() {
+        let old = Policy::builder().max_run(SECOND).max_failures(2).build().unwrap();
+        assert_eq!(old, Policy::builder().time_limit(SECOND).max_attempts(2).build().unwrap());
+        assert_eq!(Policy::builder().max_run(Duration::ZERO).build().unwrap_err().field(), "max_run");
+        assert_eq!(Policy::builder().max_failures(0).build().unwrap_err().field(), "max_failures");
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::activity::Activity;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
-use crate::activity::Activity;
 use crate::flow::{Flow, Leases, Observer, Originals, Publisher, Routes, Spans, StoreClient};
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::message::delivery::Delivery;
@@ -15,13 +15,13 @@ use crate::message::identify::{Identifier, Identify, Tombstones};
 use crate::metric::Metric;
 use crate::mode::ModeSwitch;
 use crate::names;
-use crate::store::system_tables::consumer_queue;
-use crate::store::local::origins::Tracker;
-use crate::outbox::{OutboxMonitor, Outbox};
+use crate::outbox::{Outbox, OutboxMonitor};
 use crate::policy::{OnLate, OnUnknown, Policy};
 use crate::store::DedupStore;
 use crate::store::local::StoreHandle;
+use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
+use crate::store::system_tables::consumer_queue;
 
 /// The configuration of an [`Idempotent`](crate::Idempotent) handler, apart from its store.
 #[derive(Clone, Debug)]
@@ -114,7 +114,7 @@ impl Settings {
 
     /// Also stores each dead letter in the store, with its payload, where [operators](crate::operator) can find it.
     /// Without a [dead-letter queue](Self::dead_letters), it goes only to the store. The store must have a queue.
-    pub const fn keep_letters(mut self) -> Self {
+    pub const fn store_dead_letters(mut self) -> Self {
         self.stores_dead_letters = true;
         self
     }
@@ -217,18 +217,23 @@ impl Settings {
             return Err(InvalidSetting::new("on_late", "is `Recover`, but there is no `recover` function"));
         }
         let Some(scope) = self.scope else {
-            return Err(InvalidSetting::new("scope", "must be set: it names the consumer within which each message ID is handled once"));
+            return Err(InvalidSetting::new(
+                "scope",
+                "must be set: it names the consumer within which each message ID is handled once",
+            ));
         };
         let mode = self.mode.get();
         if !mode.is_enforced() {
             tracing::warn!(%scope, %mode, "duplicates are not suppressed in this mode");
         }
         if self.stores_dead_letters {
-            crate::store::require_queue(&*store, "keep_letters")?;
+            crate::store::require_queue(&*store, "store_dead_letters")?;
         }
         let (queue, routes) = match self.job_queue {
             Some(queue) => (queue, Routes::for_jobs(self.dead_letters, self.stores_dead_letters)),
-            None => (consumer_queue(&scope), Routes::for_consumer(self.dead_letters, self.stores_dead_letters)),
+            None => {
+                (consumer_queue(&scope), Routes::for_consumer(self.dead_letters, self.stores_dead_letters))
+            }
         };
         let scope_label: Arc<str> = scope.to_string().into();
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);

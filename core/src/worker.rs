@@ -10,20 +10,20 @@ mod backups;
 mod budget;
 mod builder;
 mod erased;
-pub(crate) mod queue_source;
 mod housekeeping;
-mod intake;
 mod in_flight;
+mod intake;
 mod lane;
-mod ordering;
 mod member;
 mod operator_agent;
+mod ordering;
 mod pipeline;
-mod task_queues;
+pub(crate) mod queue_source;
 #[doc(hidden)]
 pub mod quota;
 mod source;
 mod summary;
+mod task_queues;
 mod tasks;
 mod unordered;
 mod wait;
@@ -38,29 +38,30 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
-use self::erased::{AnySource, Arrived}; use tokio::sync::mpsc::{Receiver, Sender};
+use self::erased::{AnySource, Arrived};
+use crate::cancellation::Signal;
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
 use crate::flow::Flow;
 use crate::flow::disposition::Unsettled;
 use crate::handler::Run;
+use crate::health::HealthGauges;
 use crate::idempotent::Idempotent;
 use crate::mode::Mode;
-use crate::health::HealthGauges;
-use crate::cancellation::Signal;
 use crate::store::DedupStore;
 use crate::store::local::StoreHandle;
 use budget::Budget;
 use operator_agent::OperatorAgent;
 use summary::Counters;
 use tasks::Tasks;
+use tokio::sync::mpsc::{Receiver, Sender};
 
+pub use crate::health::{Health, HealthCell};
 #[doc(hidden)]
 pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
-pub use crate::health::{Health, HealthCell};
-pub use ordering::Lanes;
 pub use member::Member;
+pub use ordering::Lanes;
 pub use source::{Ack, Assignment, Incoming, Source};
 pub use summary::Summary;
 
@@ -257,15 +258,15 @@ impl Worker {
         self.run_boxed(&mut source, Some((sender, redriven)), shutdown).await
     }
 
-/// Like [`run`](Self::run), for a source that reads the worker's own queue. Redriven messages arrive through that
-/// source too.
-pub(crate) async fn run_queue(
-    &self,
-    mut source: Receiver<Arrived>,
-    shutdown: CancellationToken,
-) -> Result<Summary, WorkerError> {
-    self.run_boxed(&mut source, None, shutdown).await
-}
+    /// Like [`run`](Self::run), for a source that reads the worker's own queue. Redriven messages arrive through that
+    /// source too.
+    pub(crate) async fn run_queue(
+        &self,
+        mut source: Receiver<Arrived>,
+        shutdown: CancellationToken,
+    ) -> Result<Summary, WorkerError> {
+        self.run_boxed(&mut source, None, shutdown).await
+    }
 
     /// Boxes the future so that it is compiled once in this crate, instead of in every crate that awaits it.
     fn run_boxed<'a>(
@@ -337,7 +338,10 @@ pub(crate) async fn run_queue(
             panicked = finished => return panicked,
             () = budget => self.summary().in_flight,
         };
-        tracing::warn!(running = over, "the drain period has ended; cancelling the handlers that are still running");
+        tracing::warn!(
+            running = over,
+            "the drain period has ended; cancelling the handlers that are still running"
+        );
         shared.cancelled.raise();
         timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.join()).await.flatten()
     }

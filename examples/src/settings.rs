@@ -96,7 +96,7 @@ impl WorkerArgs {
     pub fn policy(&self) -> Result<Policy, InvalidSetting> {
         let backoff = Backoff { initial: self.backoff, ..Backoff::default() };
         let policy = Policy::builder().retention(self.retention).lease(self.lease);
-        policy.max_failures(self.attempts).backoff(backoff).build()
+        policy.max_attempts(self.attempts).backoff(backoff).build()
     }
 
     pub fn book(&self, ledger: Option<Ledger>) -> Book {

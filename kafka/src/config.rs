@@ -156,22 +156,28 @@ impl KafkaConfig {
         check::without_group(&self.client)
     }
 
-    /// Checks that a handler that runs for `max_run` finishes before the group reassigns its partition.
+    /// Checks that a handler that runs for `time_limit` finishes before the group reassigns its partition.
     ///
     /// # Errors
-    /// Fails if `max_run` plus the drain timeout reaches `max.poll.interval.ms`.
-    pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
+    /// Fails if `time_limit` plus the drain timeout reaches `max.poll.interval.ms`.
+    pub fn check_time_limit(&self, time_limit: Duration) -> Result<(), InvalidSetting> {
         let (drain, limit) = (self.limits.drain, self.max_poll_interval);
-        if max_run.saturating_add(drain) < limit {
+        if time_limit.saturating_add(drain) < limit {
             return Ok(());
         }
         Err(InvalidSetting::new(
-            "max_run",
+            "time_limit",
             format!(
                 "plus the drain timeout of {drain:?} must stay below max.poll.interval.ms of {limit:?}, but is \
-                 {max_run:?}"
+                 {time_limit:?}"
             ),
         ))
+    }
+
+    /// The released name of [`check_time_limit`](Self::check_time_limit).
+    #[doc(hidden)]
+    pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
+        self.check_time_limit(max_run).map_err(|error| error.renamed("max_run"))
     }
 }
 

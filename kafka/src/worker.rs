@@ -98,7 +98,7 @@ impl KafkaWorker {
 ///
 /// The default scope is the consumer group. Dead-letter topics are not consumed, even if a pattern matches them.
 /// Without a dead-letter topic, a message that fails permanently blocks its partition's offset, unless [the store
-/// retains dead letters](WorkerBuilder::keep_letters).
+/// retains dead letters](WorkerBuilder::store_dead_letters).
 pub type KafkaWorkerBuilder = WorkerBuilder<KafkaConfig>;
 
 impl Adapter for KafkaConfig {
@@ -118,7 +118,7 @@ impl Adapter for KafkaConfig {
         let Chosen {
             mut settings, policy, letters: dead_letters, worker: WorkerConfig { limits, .. }, ..
         } = chosen;
-        self.check_max_run(policy.max_run())?;
+        self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         if let Some(topic) = &dead_letters {
             topic.check(self.topics())?;
             let published =

@@ -32,7 +32,7 @@ const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct TimeLimits {
     /// The idle timeout. A transaction that is idle for longer than its lease may have lost its claim.
     pub(crate) idle: u128,
-    /// The statement timeout. It is also capped by `max_run`, because nobody waits for the result after that, and not
+    /// The statement timeout. It is also capped by `time_limit`, because nobody waits for the result after that, and not
     /// every client can cancel a statement.
     pub(crate) statement: u128,
     /// The lock timeout, unless the user has set `lock_timeout`. It fires before the other two, because those count
@@ -43,9 +43,9 @@ pub(crate) struct TimeLimits {
 }
 
 impl TimeLimits {
-    pub(crate) fn new(claim: &Claim, max_run: Duration) -> Self {
+    pub(crate) fn new(claim: &Claim, time_limit: Duration) -> Self {
         let idle = claim.rules.lease.as_millis().clamp(1, MAX_TIMEOUT_MILLIS);
-        let run = max_run.max(MIN_STATEMENT_TIMEOUT).as_millis();
+        let run = time_limit.max(MIN_STATEMENT_TIMEOUT).as_millis();
         let paused_idle = (idle + run).min(MAX_TIMEOUT_MILLIS);
         Self { idle, statement: idle.min(run), lock: (idle - idle / 10).min(run / 2), paused_idle }
     }

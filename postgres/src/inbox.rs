@@ -194,8 +194,8 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         self.begin_for(claim, Duration::MAX).await
     }
 
-    async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<P::Tx, StoreError> {
-        self.begin_for_handler(TimeLimits::new(claim, max_run), claim.counters.failures > 0).await
+    async fn begin_for(&self, claim: &Claim, time_limit: Duration) -> Result<P::Tx, StoreError> {
+        self.begin_for_handler(TimeLimits::new(claim, time_limit), claim.counters.failures > 0).await
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {

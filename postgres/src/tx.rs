@@ -41,7 +41,7 @@ use crate::store::{PostgresStore, StoreInner};
 /// The server ends a transaction that is idle for longer than the lease, and a statement that runs for longer than
 /// the lease. Both count as a failed attempt, because they would recur on every run. Do any other slow work before
 /// the first statement, or set a longer lease. Until the first statement, or the first call of
-/// [`client`](PostgresTx::client), only `max_run` applies.
+/// [`client`](PostgresTx::client), only `time_limit` applies.
 ///
 /// # Errors
 /// Return the errors of these methods with `?`. If the server or another transaction is at fault, as with a deadlock
@@ -224,10 +224,10 @@ impl TransactionalStore for PostgresStore {
         self.begin_for(claim, Duration::MAX).await
     }
 
-    async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<PostgresTx, StoreError> {
+    async fn begin_for(&self, claim: &Claim, time_limit: Duration) -> Result<PostgresTx, StoreError> {
         let store = Arc::clone(&self.inner);
         let is_suspect = store.suspects.has(&claim.key);
-        let client = begin(&store, claim, TimeLimits::new(claim, max_run), is_suspect)
+        let client = begin(&store, claim, TimeLimits::new(claim, time_limit), is_suspect)
             .await
             .map_err(|failure| failure.error)?;
         let client = cancel_on_drop(client, store.keeps_sessions());

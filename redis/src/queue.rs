@@ -278,7 +278,9 @@ impl QueueStore for RedisStore {
     }
 
     async fn look(&self) -> StoreResult<Vec<Counts>> {
-        self.run_script(&STATS, Vec::new(), false, ReplyReader::all_counts).await.map(Counts::without_internal)
+        self.run_script(&STATS, Vec::new(), false, ReplyReader::all_counts)
+            .await
+            .map(Counts::without_internal)
     }
 
     async fn list(

@@ -95,7 +95,7 @@ async fn logs_identify_the_message_and_never_show_its_content() {
         let store = store(&clock);
         dead_letters.fail_next(1);
         let slow = Backoff { initial: SECOND, factor: 2.0, max: 10 * SECOND };
-        let policy = policy().max_run(60 * SECOND).backoff(slow).build().unwrap();
+        let policy = policy().time_limit(60 * SECOND).backoff(slow).build().unwrap();
         let settings = settings(&clock, &dead_letters).policy(policy);
         let mut running = start(store.clone(), scripted_handler(&gates), settings, config(lanes));
         let ids =
@@ -297,7 +297,7 @@ async fn debug_output_shows_no_message_content() {
     let duplicate = idempotent.process(&message(), &cancel).await;
     let outcome =
         Outcome { result: StoredResult::Kept(Bytes::from("PAYLOAD-SECRET")), at: Timestamp::MIN, attempt: 1 };
-    let dead_letter = DeadLetter::of_message(message(), DeadLetterReason::Conflict, Timestamp::MIN);
+    let dead_letter = DeadLetter::from_message(message(), DeadLetterReason::Conflict, Timestamp::MIN);
     let failed = DeadLetterReason::Failed(FailReason::Attempts);
     let incoming = Incoming { delivery: message(), assignment: Assignment::default(), ack: () };
     let mut shown = format!("{ran:?} {duplicate:?} {outcome:?} {dead_letter:?} {failed:?} {incoming:?}");

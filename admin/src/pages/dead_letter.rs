@@ -31,7 +31,7 @@ pub(crate) async fn reveal(context: RequestContext) -> PageResult {
 }
 
 async fn find(context: &RequestContext) -> Result<Letter, Problem> {
-    let dead_letter = context.operator().letters(&filter::read(context)?, 1).await?.pop();
+    let dead_letter = context.operator().dead_letters(&filter::read(context)?, 1).await?.pop();
     dead_letter.ok_or_else(|| {
         Problem::missing("This dead letter was not found. It may have been redriven or archived.")
     })

@@ -21,8 +21,11 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let groups = context.operator().groups(&filter).await?;
     let total: u64 = groups.iter().map(|group| group.count).sum();
     let is_narrowed = filter != Filter { archived: filter.archived, ..Filter::default() };
-    let dead_letters =
-        if is_narrowed { context.operator().letters(&filter, MAX_DEAD_LETTERS).await? } else { Vec::new() };
+    let dead_letters = if is_narrowed {
+        context.operator().dead_letters(&filter, MAX_DEAD_LETTERS).await?
+    } else {
+        Vec::new()
+    };
     let suffix = if total == 1 { String::new() } else { format!(" all {}", number(total)) };
     let title = if filter.archived { "Archive" } else { "Dead letters" };
     let body = html! {

@@ -24,8 +24,10 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     }
     // Search dead letters too, because they outlive their keys.
     let filter = Filter { ids: vec![id.as_str().to_owned()], ..Filter::default() };
-    let mut found = context.operator().letters(&filter, MAX_DEAD_LETTERS).await?;
-    found.extend(context.operator().letters(&Filter { archived: true, ..filter }, MAX_DEAD_LETTERS).await?);
+    let mut found = context.operator().dead_letters(&filter, MAX_DEAD_LETTERS).await?;
+    found.extend(
+        context.operator().dead_letters(&Filter { archived: true, ..filter }, MAX_DEAD_LETTERS).await?,
+    );
     let (keys, more) =
         keys::search_keys(&context, RecordQuery { id: Some(id), ..RecordQuery::default() }, "search").await?;
 

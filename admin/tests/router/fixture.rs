@@ -84,7 +84,7 @@ impl Fixture {
 
     pub(crate) async fn ids(&self, archived: bool) -> Vec<String> {
         let dead_letters =
-            self.operator.letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
+            self.operator.dead_letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
         dead_letters.into_iter().map(|dead_letter| dead_letter.id).collect()
     }
 

@@ -35,7 +35,7 @@ const MAX_PROBES: usize = 30;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expectations {
     attempts: u32,
-    max_run: Duration,
+    time_limit: Duration,
     /// The maximum total backoff of one message.
     total_backoff: Duration,
 }
@@ -44,7 +44,11 @@ impl Expectations {
     pub(crate) fn from_policy(policy: &Policy) -> Self {
         let rules = policy.rules();
         let total_backoff = (1..rules.max_failures).map(|failures| policy.backoff().ceiling(failures)).sum();
-        Self { attempts: rules.max_failures.max(rules.max_crashes), max_run: policy.max_run(), total_backoff }
+        Self {
+            attempts: rules.max_failures.max(rules.max_crashes),
+            time_limit: policy.time_limit(),
+            total_backoff,
+        }
     }
 
     /// Returns a warning if an ordered message's retries can outlast the broker's consumer `timeout`.
@@ -80,11 +84,11 @@ impl Expectations {
             ));
         }
         let timeout = number("x-consumer-timeout").map(Duration::from_millis);
-        if let Some(timeout) = timeout.filter(|timeout| *timeout <= self.max_run) {
+        if let Some(timeout) = timeout.filter(|timeout| *timeout <= self.time_limit) {
             warnings.push(format!(
                 "the queue requeues a message after {timeout:?}, but a handler may run for {:?}. Raise \
-                 x-consumer-timeout, or give the worker's policy a shorter max_run",
-                self.max_run
+                 x-consumer-timeout, or give the worker's policy a shorter time_limit",
+                self.time_limit
             ));
         }
         warnings
@@ -343,7 +347,7 @@ mod tests {
 
     #[test]
     fn arguments_that_can_lose_messages_produce_a_warning() {
-        let policy = Policy::builder().max_run(Duration::from_secs(60)).build().unwrap();
+        let policy = Policy::builder().time_limit(Duration::from_secs(60)).build().unwrap();
         let warnings = |arguments: &[(&str, &str)]| {
             let arguments = arguments.iter().map(|(name, value)| (name.to_string(), value.to_string()));
             Expectations::from_policy(&policy).check_arguments(&arguments.collect())

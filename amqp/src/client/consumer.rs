@@ -204,7 +204,7 @@ impl Member for AmqpConsumer {
 /// Consumes on one channel after another, until shutdown or a permanent failure.
 async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
     let queue = || Arc::clone(&state.config.queue);
-    state.health.trouble(CONSUMER, format!("not consuming {:?} yet", state.config.queue()));
+    state.health.fail_readiness(CONSUMER, format!("not consuming {:?} yet", state.config.queue()));
     let mut failures = 0;
     loop {
         let began = Instant::now();
@@ -236,7 +236,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             let report = |error: &PublishError| {
                 let problem = format!("the client can't read a message, which blocks the queue: {error}");
                 tracing::warn!(queue = state.config.queue(), "{problem}");
-                state.health.trouble(UNREADABLE, problem);
+                state.health.fail_readiness(UNREADABLE, problem);
             };
             let (broker, dead_letters, stop) =
                 (&state.broker, state.dead_letters.as_ref(), &state.stopping.intake);
@@ -259,7 +259,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             }
         }
         tracing::warn!(queue = state.config.queue(), trouble = %cause, ?wait, "not consuming the queue; reconnecting");
-        state.health.trouble(CONSUMER, format!("not consuming {:?}: {cause}", state.config.queue()));
+        state.health.fail_readiness(CONSUMER, format!("not consuming {:?}: {cause}", state.config.queue()));
         metrics::counter!(names::RECONNECTS, "queue" => queue()).increment(1);
         tokio::select! {
             () = tokio::time::sleep(wait) => {}

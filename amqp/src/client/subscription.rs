@@ -117,7 +117,7 @@ impl ConsumerState {
                     if !was_down {
                         tracing::warn!(queue, %error, "not consuming until the store is available");
                     }
-                    self.health.trouble(
+                    self.health.fail_readiness(
                         CONSUMER,
                         format!("not consuming {queue:?} while the store is unavailable: {error}"),
                     );

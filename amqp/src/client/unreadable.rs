@@ -218,7 +218,7 @@ async fn publish(
     let lengths = [exchange, routing_key].map(|name| name.len().to_be_bytes());
     let raw = [lengths.as_flattened(), exchange, routing_key, &properties.join(), body].concat();
     let delivery = Delivery::new(Position::in_queue(Arc::clone(queue)), Some(Bytes::from(raw)));
-    let dead_letter = DeadLetter::of_message(delivery, DeadLetterReason::Unreadable, SystemClock.wall());
+    let dead_letter = DeadLetter::from_message(delivery, DeadLetterReason::Unreadable, SystemClock.wall());
     let headers = dead_letter.headers();
     let mut extra_headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
     extra_headers.extend([(EXCHANGE, &**exchange), (ROUTING_KEY, &**routing_key)]);

@@ -70,7 +70,7 @@ pub enum Phase {
 /// The counts of a key's unsuccessful attempts. They survive releases and restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Retryable errors, panics, and attempts that exceeded `max_run`.
+    /// Retryable errors, panics, and attempts that exceeded `time_limit`.
     pub failures: u32,
     /// Claims whose lease expired after the handler had started.
     pub interruptions: u32,

@@ -7,14 +7,14 @@ use tracing::Instrument;
 use super::batch::BatchRole;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, RunPermit, late_messages, recover};
+use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
 use crate::clock::jittered;
 use crate::error::ErrorChain;
 use crate::handler::{AttemptTimer, Context, Effect, Failure, FailureKind, Run};
-use crate::policy::OnLate;
 use crate::message::delivery::Delivery;
 use crate::outcome::{CANCELLED, FailReason};
-use crate::cancellation::Stop;
+use crate::policy::OnLate;
 use crate::store::only;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
@@ -76,7 +76,8 @@ pub(super) async fn attempt(
 
 /// Waits for a permit, and only then tells the store that the handler is starting.
 async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
-    let permit = if lease.runs_in_isolation() { RunPermit::exclusive().await } else { RunPermit::shared().await };
+    let permit =
+        if lease.runs_in_isolation() { RunPermit::exclusive().await } else { RunPermit::shared().await };
     if lease.must_announce() {
         let responses =
             flow.client.write(vec![lease.request(Verb::Started, None)], flow.client.call_timeout()).await;
@@ -95,12 +96,12 @@ pub(super) async fn run(
     stop: Stop<'_>,
 ) -> Attempt {
     lease.set_effect_possible(true);
-    let (claim, max_run) = (lease.claim(), flow.policy.max_run());
+    let (claim, time_limit) = (lease.claim(), flow.policy.time_limit());
     let context = lease.context(flow, delivery);
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
     let began = flow.clock.monotonic();
-    let limit = AttemptTimer::new(&*flow.clock, max_run, began).reporting_to(&flow.client.activity);
+    let limit = AttemptTimer::new(&*flow.clock, time_limit, began).reporting_to(&flow.client.activity);
     let run = Caught::new(handler.run_within(context.clone(), claim, &limit)).instrument(span.clone());
     flow.runs.add(1);
     let ended = tokio::select! {
@@ -124,8 +125,8 @@ pub(super) async fn run(
             retry(flow, claim, None, Some(error))
         }
         None => {
-            tracing::error!(?max_run, "the handler exceeded its time limit and was cancelled");
-            retry(flow, claim, None, Some(format!("the handler exceeded its time limit of {max_run:?}")))
+            tracing::error!(?time_limit, "the handler exceeded its time limit and was cancelled");
+            retry(flow, claim, None, Some(format!("the handler exceeded its time limit of {time_limit:?}")))
         }
     };
     lease.set_effect_possible(!has_returned);
@@ -200,9 +201,14 @@ pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> AttemptErr
     }
 }
 
-pub(super) fn retry(flow: &Flow, claim: &Claim, requested_delay: Option<Duration>, error: Option<String>) -> AttemptError {
+pub(super) fn retry(
+    flow: &Flow,
+    claim: &Claim,
+    requested_delay: Option<Duration>,
+    error: Option<String>,
+) -> AttemptError {
     let failures = claim.counters.failures.saturating_add(1);
-    let delay =
-        requested_delay.unwrap_or_else(|| jittered(&*flow.clock, flow.policy.backoff().ceiling(failures), 0.0..1.0));
+    let delay = requested_delay
+        .unwrap_or_else(|| jittered(&*flow.clock, flow.policy.backoff().ceiling(failures), 0.0..1.0));
     AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, error }
 }

@@ -19,11 +19,11 @@ use super::claim::{Claimed, Unclaimed};
 use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
 use super::{AttemptError, CommitResult, Completion, Flow, Lease, Order, RunPermit, late_messages, recover};
+use crate::cancellation::Stop;
 use crate::error::StoreErrorKind;
 use crate::handler::{AttemptTimer, Batch, Commit, Context, Effects, Failure, Reply, Run};
-use crate::policy::OnLate;
 use crate::message::delivery::Delivery;
-use crate::cancellation::Stop;
+use crate::policy::OnLate;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// How a claim takes part in batches.
@@ -70,7 +70,12 @@ pub(crate) fn take_done(claimed: &mut Claimed) -> Option<Completion> {
 }
 
 /// Runs the first of `members` together with as many others as possible, until it is no longer [open](is_open).
-pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<BatchMember<'_>>, order: Order) {
+pub(crate) async fn run(
+    flow: &Arc<Flow>,
+    handler: &dyn Run,
+    mut members: Vec<BatchMember<'_>>,
+    order: Order,
+) {
     // A waiting message must not hold a permit. An isolated run would wait for that permit, and block all other
     // handlers.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
@@ -87,8 +92,9 @@ pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<Ba
         if batch.len() < 2 {
             return members.iter_mut().take(1).for_each(|first| first.set(BatchRole::Single));
         }
-        let is_half =
-            batch.last().is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
+        let is_half = batch
+            .last()
+            .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         let began = flow.clock.monotonic();
         let batch_result = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
             Ended::Ran(ran) => record_results(flow, &mut batch, ran).await,
@@ -105,7 +111,7 @@ pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<Ba
             tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and is retried in halves");
             // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
             // deadline.
-            let hangs = is_half && flow.clock.monotonic() >= began + flow.policy.max_run();
+            let hangs = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
             for (index, member) in (1..).zip(batch) {
                 member.set(if hangs || index == messages / 2 || index == messages {
                     BatchRole::Last
@@ -120,7 +126,11 @@ pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<Ba
 /// Marks late messages to run by themselves, so that the ordinary path applies `on_late` to them.
 fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
     for member in members.iter_mut().filter(|member| is_open(member.claimed)) {
-        if member.claimed.as_ref().is_ok_and(|lease| late_messages::policy_for(flow, lease, member.delivery).is_some()) {
+        if member
+            .claimed
+            .as_ref()
+            .is_ok_and(|lease| late_messages::policy_for(flow, lease, member.delivery).is_some())
+        {
             member.set(BatchRole::Single);
         }
     }
@@ -143,7 +153,11 @@ async fn prepare(flow: &Flow, members: &mut [BatchMember<'_>]) {
 
 /// Returns the batch that starts with the first of `members`. A message that has failed before is left out, because
 /// it could fail every batch that it joins.
-fn form_batch<'m, 'a>(flow: &Flow, members: &'m mut [BatchMember<'a>], order: Order) -> Vec<&'m mut BatchMember<'a>> {
+fn form_batch<'m, 'a>(
+    flow: &Flow,
+    members: &'m mut [BatchMember<'a>],
+    order: Order,
+) -> Vec<&'m mut BatchMember<'a>> {
     let mut batch = Vec::new();
     for member in members {
         match &*member.claimed {
@@ -201,17 +215,17 @@ async fn run_handler(
         stops.push(stopped(lease, member.stop));
     }
     let Some(first) = contexts.first().map(Context::claim) else { return Ended::Interrupted(None) };
-    let (abort_guard, clock, max_run) = (AbortGuard(&contexts), &*flow.clock, flow.policy.max_run());
+    let (abort_guard, clock, time_limit) = (AbortGuard(&contexts), &*flow.clock, flow.policy.time_limit());
     let run = async {
         let _permit = match permit {
             Some(permit) => permit,
             None => RunPermit::shared().await,
         };
         let (began, in_order) = (clock.monotonic(), order == Order::Strict);
-        let max_run = &AttemptTimer::new(clock, max_run, began).reporting_to(&flow.client.activity);
+        let time_limit = &AttemptTimer::new(clock, time_limit, began).reporting_to(&flow.client.activity);
         let _running = flow.client.activity.progressing();
-        let batch = Batch { first, contexts: &contexts, spans: &spans, in_order, clock, max_run };
-        let ended = max_run.run(Caught::new(handler.run_batch(batch)).instrument(span)).await;
+        let batch = Batch { first, contexts: &contexts, spans: &spans, in_order, clock, time_limit };
+        let ended = time_limit.run(Caught::new(handler.run_batch(batch)).instrument(span)).await;
         flow.handler_seconds.record(clock.monotonic().saturating_sub(began));
         let ran = if let Some(Ok(Ok(effects))) = &ended { effects.results.len() } else { contexts.len() };
         flow.runs.add(ran as u64);
@@ -233,7 +247,7 @@ async fn run_handler(
             drop_caught(panic);
             Ended::Interrupted(Some(cause))
         }
-        None => Ended::Interrupted(Some(format!("the handler exceeded its time limit of {max_run:?}"))),
+        None => Ended::Interrupted(Some(format!("the handler exceeded its time limit of {time_limit:?}"))),
     }
 }
 
@@ -244,7 +258,11 @@ fn cause(failure: Failure) -> String {
 }
 
 /// Leaves each result in its lease, and commits the transaction if there is one.
-async fn record_results(flow: &Arc<Flow>, batch: &mut [&mut BatchMember<'_>], ran: Ran) -> Result<(), String> {
+async fn record_results(
+    flow: &Arc<Flow>,
+    batch: &mut [&mut BatchMember<'_>],
+    ran: Ran,
+) -> Result<(), String> {
     let Ran { effects: Effects { results, tx, is_rolled_back }, contexts, spans } = ran;
     for (((member, result), context), span) in batch.iter_mut().zip(results).zip(contexts).zip(spans) {
         let Ok(lease) = member.claimed else { continue };
@@ -278,7 +296,11 @@ async fn record_results(flow: &Arc<Flow>, batch: &mut [&mut BatchMember<'_>], ra
     }
 }
 
-async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], mut tx: Box<dyn Commit>) -> Result<(), String> {
+async fn commit(
+    flow: &Flow,
+    batch: &mut [&mut BatchMember<'_>],
+    mut tx: Box<dyn Commit>,
+) -> Result<(), String> {
     let mut done: Vec<_> =
         batch.iter_mut().filter_map(|member| Some((take_done(member.claimed)?, member))).collect();
     let requests =
@@ -299,7 +321,9 @@ async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], mut tx: Box<dyn
     }
     let error = match committed {
         Ok(CommitResult::Committed) => return Ok(()),
-        Ok(CommitResult::Conflict) => return Err("a claim, or data that the transaction had read, has changed".to_owned()),
+        Ok(CommitResult::Conflict) => {
+            return Err("a claim, or data that the transaction had read, has changed".to_owned());
+        }
         Err(Unsettled::OutcomeUnknown(error)) => error,
         Err(_) => None,
     };

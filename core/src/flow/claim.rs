@@ -7,7 +7,6 @@ use super::disposition::{Later, Settled};
 use super::{Flow, Lease, Message, Order, RunPermit, modes};
 use crate::claim::{ClaimAnswer, ClaimRequest, Phase, Rules, Stage, Token};
 use crate::error::StoreError;
-use crate::store::queued_entry::QueuedEntry;
 use crate::message::delivery::Position;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identity;
@@ -15,6 +14,7 @@ use crate::mode::Mode;
 use crate::names;
 use crate::outcome::{Failed, Outcome};
 use crate::store::queue::UNTIL_OUTCOME;
+use crate::store::queued_entry::QueuedEntry;
 
 /// The result of claiming one key.
 pub(crate) type Claimed = Result<Lease, Unclaimed>;
@@ -182,7 +182,8 @@ fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
             && let Some(original) =
                 earlier.iter_mut().flatten().rfind(|lease| Some(&lease.claim().key) == subject.key())
         {
-            *duplicate = Err(Unclaimed::Duplicate(Arc::clone(original.shared_outcome.get_or_insert_default())));
+            *duplicate =
+                Err(Unclaimed::Duplicate(Arc::clone(original.shared_outcome.get_or_insert_default())));
         }
     }
 }

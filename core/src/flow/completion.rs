@@ -67,8 +67,9 @@ impl Completion {
         let Some(sent) = self.sent.take_if(|_| self.tx.is_none() && !self.lease.is_enforced()) else {
             return Ok(());
         };
-        let push =
-            async { flow.client.store.queue().ok_or_else(crate::store::no_queue_error)?.push(sent.to_vec()).await };
+        let push = async {
+            flow.client.store.queue().ok_or_else(crate::store::no_queue_error)?.push(sent.to_vec()).await
+        };
         Box::pin(flow.client.call(push, flow.client.call_timeout())).await.map_err(Unsettled::Store)?;
         stored(flow, &sent);
         Ok(())
@@ -104,7 +105,8 @@ impl Completion {
     pub(crate) async fn write(self, flow: &Arc<Flow>, until: WaitLimit<'_>) -> Result<Settled, Unsettled> {
         let this =
             scopeguard::guard(self, |this| background::store(flow, Order::Any, [Finished::Completion(this)]));
-        let single = SingleWrite { lease: &this.lease, write: this.verb().into(), sent: this.sent.as_ref(), until };
+        let single =
+            SingleWrite { lease: &this.lease, write: this.verb().into(), sent: this.sent.as_ref(), until };
         match writer::write(flow, single).await {
             Ok(_) => Ok(ScopeGuard::into_inner(this).finish(flow)),
             Err(undecided) if undecided.is_undecided() => Err(undecided),
@@ -122,7 +124,11 @@ impl Completion {
     ///
     /// The same commit can announce the start of the `next` handler in the lane, which saves that handler a commit of
     /// its own.
-    pub(crate) async fn commit(&mut self, flow: &Flow, next: Option<&mut Lease>) -> Result<CommitResult, Unsettled> {
+    pub(crate) async fn commit(
+        &mut self,
+        flow: &Flow,
+        next: Option<&mut Lease>,
+    ) -> Result<CommitResult, Unsettled> {
         let Some(mut tx) = self.tx.take() else {
             return self.send_without_outcome(flow).await.map(|()| CommitResult::Committed);
         };
@@ -233,7 +239,9 @@ fn conflict(flow: &Flow) -> CommitResult {
 /// Reads the record to find out whether a commit that reported `error` was applied anyway.
 async fn check_committed(flow: &Flow, claim: &Claim, error: StoreError) -> Result<CommitResult, Unsettled> {
     match flow.client.get(&claim.key).await.map(|record| record?.ended) {
-        Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => Ok(CommitResult::Committed),
+        Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => {
+            Ok(CommitResult::Committed)
+        }
         _ => Err(Unsettled::OutcomeUnknown(Some(error))),
     }
 }

@@ -115,8 +115,13 @@ pub(super) async fn publish_failed_operation(
     ran: bool,
 ) -> Result<Settled, Unsettled> {
     let Claim { key, generation, counters, first_at, .. } = lease.claim();
-    let mut dead_letter =
-        DeadLetter::of_operation(delivery.clone(), key.clone(), *generation, reason.clone(), flow.clock.wall());
+    let mut dead_letter = DeadLetter::from_operation(
+        delivery.clone(),
+        key.clone(),
+        *generation,
+        reason.clone(),
+        flow.clock.wall(),
+    );
     let operation = (key.clone(), *generation);
     dead_letter.last_error = flow.dead_letters.last_errors().get(&operation).cloned();
     // The claim's counters include neither the current run nor a run that rejected or parked the message.
@@ -140,8 +145,12 @@ pub(super) async fn publish_failed_operation(
 
 /// Publishes a dead letter for a message that could not be claimed, without writing a record. If the message has a key, that key
 /// belongs to another message or its record is unreadable, so the dead letter carries it only for diagnosis.
-pub(super) async fn publish_unclaimed(flow: &Flow, message: &Message, reason: DeadLetterReason) -> Disposition {
-    let dead_letter = DeadLetter::of_message(message.delivery.clone(), reason.clone(), flow.clock.wall());
+pub(super) async fn publish_unclaimed(
+    flow: &Flow,
+    message: &Message,
+    reason: DeadLetterReason,
+) -> Disposition {
+    let dead_letter = DeadLetter::from_message(message.delivery.clone(), reason.clone(), flow.clock.wall());
     let route = flow.dead_letters.routes.select(message.queued().is_some());
     match publish(flow, route, dead_letter.naming(message.key().cloned())).await {
         Ok(()) => Disposition::Settle(Settled::DeadLettered { reason, ran: false }),
@@ -194,8 +203,9 @@ async fn send_to_store(flow: &Flow, mut dead_letter: DeadLetter) -> Result<(), D
     let reason = dead_letter.reason.code().to_owned();
     let history = history(dead_letter.attempts, dead_letter.error_message().as_deref());
     let client = &flow.client;
-    let write =
-        async { client.store.queue().ok_or_else(crate::store::no_queue_error)?.bury(entry, reason, history).await };
+    let write = async {
+        client.store.queue().ok_or_else(crate::store::no_queue_error)?.bury(entry, reason, history).await
+    };
     let written = client.call(write, client.call_timeout()).await;
     written.map_err(|error| DeadLetterError::new(error.to_string()).with_source(error))
 }

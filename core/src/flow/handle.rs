@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::activity::Wait;
-use super::unclaimed::dispose;
 use super::attempt::attempt;
 use super::claim::Claimed;
 use super::disposition::{Disposition, Unsettled};
+use super::unclaimed::dispose;
 use super::{AttemptError, CommitResult, Completion, Flow, Lease, Message, SHORT_TIMEOUT, failure};
+use crate::activity::Wait;
+use crate::cancellation::Stop;
 use crate::clock::{jittered, timeout};
 use crate::handler::Run;
 use crate::message::identify::NotNow;
 use crate::mode::Mode;
-use crate::cancellation::Stop;
 
 /// Up to this many consecutive conflicts are treated as ordinary contention.
 const CONTENTION_CONFLICTS: u32 = 24;

@@ -5,9 +5,9 @@
 
 use super::{Flow, Lease};
 use crate::clock::Timestamp;
-use crate::policy::OnLate;
 use crate::message::delivery::Delivery;
 use crate::names;
+use crate::policy::OnLate;
 
 /// September 2001. An earlier timestamp was left at 0 or uses too large a unit, and is ignored.
 const EARLIEST: Timestamp = Timestamp::from_micros(1_000_000_000_000_000);

@@ -52,7 +52,11 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
         (Err(Unclaimed::Completed(_) | Unclaimed::Failed(_)), _) => Observation::Duplicate,
         (Err(Unclaimed::Conflict), _) => {
             let key = subject.key().map(tracing::field::display);
-            tracing::warn!(key, position = at, "the message ID was already used for a message with different content, but the message runs in this mode");
+            tracing::warn!(
+                key,
+                position = at,
+                "the message ID was already used for a message with different content, but the message runs in this mode"
+            );
             Observation::Conflict
         }
         (Err(Unclaimed::Wait(Later::NotYet, _)), _) => Observation::NotYet,
@@ -60,7 +64,11 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
         (Err(Unclaimed::NotAsked), _) => Observation::Unknown,
         (Err(Unclaimed::Error(error)), _) => {
             bypass_store(flow, error);
-            if error.kind() == StoreErrorKind::Undecodable { Observation::DeadLetter } else { Observation::Unknown }
+            if error.kind() == StoreErrorKind::Undecodable {
+                Observation::DeadLetter
+            } else {
+                Observation::Unknown
+            }
         }
     };
     if mode == Mode::Observe && subject.message().is_none_or(Message::mark_observed) {
@@ -135,7 +143,9 @@ pub(super) fn attempt_error(flow: &Flow, lease: &Lease, attempt_error: AttemptEr
 /// Stops calling a failed store for a while, so that messages don't wait for it and the log does not fill up.
 fn bypass_store(flow: &Flow, error: &StoreError) {
     let now = flow.clock.monotonic();
-    if (error.kind() == StoreErrorKind::Unavailable || error.is_fatal()) && !flow.observer.is_store_bypassed(now) {
+    if (error.kind() == StoreErrorKind::Unavailable || error.is_fatal())
+        && !flow.observer.is_store_bypassed(now)
+    {
         tracing::warn!(%error, "the store failed; messages run without it");
         flow.observer.bypass_store(now.saturating_add(BYPASS_FOR));
     }

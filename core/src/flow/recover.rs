@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use super::attempt::{Attempt, AbortGuard, failed, retry, run, stopped};
+use super::attempt::{AbortGuard, Attempt, failed, retry, run, stopped};
 use super::disposition::Unsettled;
-use super::{Flow, Lease, AttemptError, late_messages};
+use super::{AttemptError, Flow, Lease, late_messages};
+use crate::cancellation::Stop;
 use crate::claim::{Failing, SettleAnswer, Verb};
 use crate::clock::timeout;
 use crate::handler::{Context, Recovered, Reply, Run};
-use crate::policy::{OnLate, OnUnknown};
 use crate::message::delivery::Delivery;
 use crate::outcome::FailReason;
-use crate::cancellation::Stop;
+use crate::policy::{OnLate, OnUnknown};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// A job gives up its permit after this time. Jobs can run for hours, and an isolated job, or one that waits for
@@ -69,7 +69,8 @@ async fn run_with_recovery(
     stop: Stop<'_>,
 ) -> Attempt {
     let parks = flow.policy.on_unknown() == OnUnknown::Park;
-    let needs_recovery = was_interrupted(lease) || late_messages::policy_for(flow, lease, delivery) == Some(OnLate::Recover);
+    let needs_recovery =
+        was_interrupted(lease) || late_messages::policy_for(flow, lease, delivery) == Some(OnLate::Recover);
     let before = if needs_recovery { call(flow, lease, delivery, stop).await? } else { Recovered::NotDone };
     let is_unknown = match before {
         Recovered::Done((reply, context)) => return Ok((reply.into(), context)),
@@ -79,7 +80,11 @@ async fn run_with_recovery(
     };
     if is_cancelled(flow, lease).await.map_err(AttemptError::Stopped)? {
         // "Cancelled" would promise that nothing has happened.
-        return Err(permanent_failure(if is_unknown { FailReason::interrupted() } else { FailReason::cancelled() }));
+        return Err(permanent_failure(if is_unknown {
+            FailReason::interrupted()
+        } else {
+            FailReason::cancelled()
+        }));
     }
     sync_starts(flow, &[lease]).await.map_err(AttemptError::Stopped)?;
     lease.set_effect_possible(false);
@@ -115,11 +120,12 @@ async fn call(
 ) -> Result<Recovered<(Reply, Context)>, AttemptError> {
     let Some(recover) = &flow.recover else { return Ok(Recovered::Unknown) };
     let (claim, context) = (lease.claim(), lease.context(flow, delivery));
-    let (abort_guard, span) = (AbortGuard(std::slice::from_ref(&context)), flow.spans.attempt(claim, delivery));
+    let (abort_guard, span) =
+        (AbortGuard(std::slice::from_ref(&context)), flow.spans.attempt(claim, delivery));
     let requested_delay = Caught::new(recover.call(context.clone())).instrument(span.clone());
     let response = tokio::select! {
         biased;
-        response = timeout(&*flow.clock, flow.policy.max_run(), requested_delay) => response,
+        response = timeout(&*flow.clock, flow.policy.time_limit(), requested_delay) => response,
         stopped = stopped(lease, stop) => return Err(stopped),
     };
     let _in_span = span.enter();
@@ -147,7 +153,11 @@ async fn call(
         AttemptError::Failed { failing: Failing::Retry { .. }, error, .. }
             if claim.counters.failures + 1 >= claim.rules.max_failures =>
         {
-            AttemptError::Failed { failing: Failing::ForGood(unknown_outcome_reason(lease)), requested_delay: None, error }
+            AttemptError::Failed {
+                failing: Failing::ForGood(unknown_outcome_reason(lease)),
+                requested_delay: None,
+                error,
+            }
         }
         // The store has not counted this interruption, so the claim must expire for `recover` to be called again.
         AttemptError::Failed { failing: Failing::Retry { .. }, .. }

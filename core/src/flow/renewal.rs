@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use slab::Slab;
 
-use crate::claim::{Refusal, SettleAnswer, SettleRequest, Verb};
 use super::store_client::StoreClient;
+use crate::claim::{Refusal, SettleAnswer, SettleRequest, Verb};
 use crate::handler::HeldClaim;
 use crate::mode::Mode;
 use crate::names;
@@ -70,7 +70,9 @@ impl Leases {
     /// Returns the time left. The last tenth of a lease is a safety margin.
     fn remaining_since(&self, counted_from: Duration) -> Option<Duration> {
         let StoreClient { clock, lease, .. } = &self.client;
-        (counted_from + *lease - *lease / 10).checked_sub(clock.monotonic()).filter(|remaining| !remaining.is_zero())
+        (counted_from + *lease - *lease / 10)
+            .checked_sub(clock.monotonic())
+            .filter(|remaining| !remaining.is_zero())
     }
 
     /// Returns the polling interval. A renewal is due after a third of the lease.
@@ -109,7 +111,8 @@ impl Leases {
         for ((index, held), response) in due.iter().zip(responses) {
             let mut table = self.lock();
             // The index may have been reused for another claim by now.
-            let is_current = |entry: &&mut Entry| Arc::ptr_eq(&entry.held, held) && entry.counted_from.is_some();
+            let is_current =
+                |entry: &&mut Entry| Arc::ptr_eq(&entry.held, held) && entry.counted_from.is_some();
             let Some(entry) = table.entries.get_mut(*index).filter(is_current) else { continue };
             match response {
                 Ok(SettleAnswer::Applied(_)) => entry.counted_from = Some(sent_at),

@@ -62,7 +62,12 @@ impl Spans {
     }
 
     /// Creates the span for publishing a dead letter.
-    pub(crate) fn dead_letter(&self, scope: &Scope, key: Option<&DedupKey>, dead_letter: &DeadLetter) -> Span {
+    pub(crate) fn dead_letter(
+        &self,
+        scope: &Scope,
+        key: Option<&DedupKey>,
+        dead_letter: &DeadLetter,
+    ) -> Span {
         let span = error_span!(
             "einmal.dead_letter",
             %scope,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::activity::{Activity, STALL_AFTER, Wait, Waiting};
 use super::disposition::Unsettled;
+use crate::activity::{Activity, STALL_AFTER, Wait, Waiting};
 use crate::claim::{ClaimAnswer, ClaimRequest, Record, Refusal, SettleAnswer, SettleRequest};
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, timeout_error};
@@ -38,7 +38,11 @@ impl StoreClient {
         self.pad_responses(timeout(&*self.clock, limit, self.store.claim_many(requests)).await, count, limit)
     }
 
-    pub(super) async fn write(&self, requests: Vec<SettleRequest>, limit: Duration) -> Responses<SettleAnswer> {
+    pub(super) async fn write(
+        &self,
+        requests: Vec<SettleRequest>,
+        limit: Duration,
+    ) -> Responses<SettleAnswer> {
         let (count, _waiting) = (requests.len(), self.waiting(limit));
         self.pad_responses(timeout(&*self.clock, limit, self.store.settle_many(requests)).await, count, limit)
     }
@@ -87,7 +91,12 @@ impl StoreClient {
     }
 
     /// Returns exactly `count` responses, with an error in place of each missing one.
-    fn pad_responses<T>(&self, responses: Option<Responses<T>>, count: usize, limit: Duration) -> Responses<T> {
+    fn pad_responses<T>(
+        &self,
+        responses: Option<Responses<T>>,
+        count: usize,
+        limit: Duration,
+    ) -> Responses<T> {
         let (in_time, mut responses) = (responses.is_some(), responses.unwrap_or_default());
         responses.resize_with(count, || Err(if in_time { missing_response() } else { timeout_error(limit) }));
         if let Some(error) = responses.iter().find_map(|response| response.as_ref().err()) {

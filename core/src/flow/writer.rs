@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use super::store_client::Responses;
 use super::disposition::Unsettled;
+use super::store_client::Responses;
 use super::{Flow, Lease, Order, Write, modes};
+use crate::cancellation::Stop;
 use crate::claim::{Refusal, SettleAnswer, Standing, Verb};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
-use crate::cancellation::Stop;
 use crate::store::local::writes::Retrying;
 use crate::store::queue::{self, Attached};
 
@@ -144,7 +144,8 @@ impl<'a, E: Entry> Writer<'a, E> {
         let Self { flow, order, entries, call, max_batch, back_off, failing } = self;
         let (flow, is_strict) = (*flow, *order == Order::Strict);
         let passed = entries.front().map(|first| first.until().passed(flow, first.lease()))?;
-        let in_flight = call.get_or_insert_with(|| send(flow, entries.iter().take(*max_batch), *order, *back_off));
+        let in_flight =
+            call.get_or_insert_with(|| send(flow, entries.iter().take(*max_batch), *order, *back_off));
         let (responses, timed_out) = tokio::select! {
             biased;
             responses = in_flight => responses,
@@ -199,8 +200,11 @@ impl<'a, E: Entry> Writer<'a, E> {
             entries.rotate_left(sent.min(entries.len()));
         }
         // One outcome that the store keeps failing must not slow down the others.
-        let grown =
-            if entries.len() < before { RETRY_INITIAL } else { (*back_off * 2).clamp(RETRY_INITIAL, RETRY_MAX) };
+        let grown = if entries.len() < before {
+            RETRY_INITIAL
+        } else {
+            (*back_off * 2).clamp(RETRY_INITIAL, RETRY_MAX)
+        };
         *back_off = if blocked_by.is_some() { grown } else { Duration::ZERO };
         *failing = blocked_by.clone().map(|error| flow.client.store.writes().retrying(error));
         blocked_by
@@ -235,8 +239,13 @@ fn unknown_result(entry: &impl Entry, error: Option<StoreError>) -> Unsettled {
 }
 
 /// Writes a single transition, and waits at most until the lease expires.
-pub(super) async fn write_one(flow: &Flow, lease: &mut Lease, transition: impl Into<Write>) -> Result<Standing, Unsettled> {
-    let single = SingleWrite { lease, write: transition.into(), sent: None, until: WaitLimit::lease_ends(flow) };
+pub(super) async fn write_one(
+    flow: &Flow,
+    lease: &mut Lease,
+    transition: impl Into<Write>,
+) -> Result<Standing, Unsettled> {
+    let single =
+        SingleWrite { lease, write: transition.into(), sent: None, until: WaitLimit::lease_ends(flow) };
     let written = write(flow, single).await;
     if !written.as_ref().is_err_and(Unsettled::is_undecided) {
         lease.unstored = None;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::run::Running;
-use super::{Batch, Context, Effect, Effects, Failure, InTx, AttemptTimer, Reply, Run};
+use super::{AttemptTimer, Batch, Context, Effect, Effects, Failure, InTx, Reply, Run};
 use crate::claim::Claim;
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
@@ -88,9 +88,14 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
         self.run_within(context, claim, &AttemptTimer::none()).await
     }
 
-    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, max_run: &'a AttemptTimer<'a>) -> Running<'a> {
+    fn run_within<'a>(
+        &'a self,
+        context: Context,
+        claim: &'a Claim,
+        time_limit: &'a AttemptTimer<'a>,
+    ) -> Running<'a> {
         Box::pin(async move {
-            let mut tx = max_run.begin(&*self.0.store, claim).await?;
+            let mut tx = time_limit.begin(&*self.0.store, claim).await?;
             let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(only);
             Ok(Effect::in_tx(
                 reply.map_err(|failure| self.0.failure(claim, failure))?,

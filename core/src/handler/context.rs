@@ -9,15 +9,15 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use super::Failure;
+use crate::cancellation::Signal;
 use crate::claim::{Claim, Fence};
 use crate::error::{InvalidSetting, StoreError};
-use crate::store::queued_entry::QueuedEntry;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::outbox::{Message, OutboxMonitor, SendError, Sender};
-use crate::cancellation::Signal;
 use crate::store::queue::EntryId;
+use crate::store::queued_entry::QueuedEntry;
 
 /// The state of a claim that its lease shares with the contexts of its runs.
 #[derive(Debug)]
@@ -55,7 +55,12 @@ impl fmt::Debug for Inner {
 }
 
 impl Context {
-    pub(crate) fn new(delivery: Delivery, held: Arc<HeldClaim>, outbox: Option<Arc<OutboxMonitor>>, mode: Mode) -> Self {
+    pub(crate) fn new(
+        delivery: Delivery,
+        held: Arc<HeldClaim>,
+        outbox: Option<Arc<OutboxMonitor>>,
+        mode: Mode,
+    ) -> Self {
         let (cancelled, after, sender) = Default::default();
         Self(Arc::new(Inner { delivery, held, cancelled, after, outbox, mode, sender }))
     }

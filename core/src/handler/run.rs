@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tracing::{Instrument, Span};
 
 use super::effect::{Commit, Pending};
-use super::{Answers, Context, Effect, Failure, Handler, AttemptTimer, TxHandler};
+use super::{Answers, AttemptTimer, Context, Effect, Failure, Handler, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
 use crate::error::{ErrorChain, StoreError, StoreErrorKind};
@@ -63,7 +63,7 @@ pub struct Batch<'a> {
     pub(crate) spans: &'a [Span],
     pub(crate) in_order: bool,
     pub(crate) clock: &'a dyn Clock,
-    pub(crate) max_run: &'a AttemptTimer<'a>,
+    pub(crate) time_limit: &'a AttemptTimer<'a>,
 }
 
 /// The output of one run of a batch.
@@ -99,7 +99,7 @@ pub struct InTx<S, H> {
 impl<S: TransactionalStore, H> InTx<S, H> {
     /// Begins the batch's transaction. Bisecting would not help if this fails, so every message gets the error.
     pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<S::Tx, Effects> {
-        let begun = batch.max_run.begin(&*self.store, batch.first).await;
+        let begun = batch.time_limit.begin(&*self.store, batch.first).await;
         begun
             .map_err(|error| Effects::new(batch.contexts.iter().map(|_| Err(error.clone().into())).collect()))
     }
@@ -139,9 +139,14 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
         self.run_within(context, claim, &AttemptTimer::none()).await
     }
 
-    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, max_run: &'a AttemptTimer<'a>) -> Running<'a> {
+    fn run_within<'a>(
+        &'a self,
+        context: Context,
+        claim: &'a Claim,
+        time_limit: &'a AttemptTimer<'a>,
+    ) -> Running<'a> {
         Box::pin(async move {
-            let mut tx = max_run.begin(&*self.store, claim).await?;
+            let mut tx = time_limit.begin(&*self.store, claim).await?;
             let reply = self
                 .handler
                 .handle(context, &mut tx)

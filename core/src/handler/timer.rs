@@ -3,10 +3,10 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use crate::activity::{Activity, Wait};
 use crate::claim::Claim;
 use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, timeout_error};
-use crate::activity::{Activity, Wait};
 use crate::store::transactional::TransactionalStore;
 
 /// Measures a run from when it gets its transaction, because waiting for a connection is not the message's fault.

@@ -246,7 +246,10 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                 Err(Unclaimed::Wait(Later::NotYet, retry_after)) => Answer::NotYet { retry_after },
                 Err(Unclaimed::Wait(_, retry_after)) => Answer::InProgress { retry_after },
                 Err(
-                    Unclaimed::Behind | Unclaimed::NotAsked | Unclaimed::Duplicate(_) | Unclaimed::Committed(_),
+                    Unclaimed::Behind
+                    | Unclaimed::NotAsked
+                    | Unclaimed::Duplicate(_)
+                    | Unclaimed::Committed(_),
                 ) => Answer::InProgress { retry_after: Duration::ZERO },
             });
         };
@@ -288,7 +291,11 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                     // The work is not complete without its outbox messages.
                     let error =
                         if completion.has_sent() { RunError::NotCommitted } else { RunError::Unsettled };
-                    return completion.write(flow, WaitLimit::lease_ends(flow)).await.map(drop).map_err(error);
+                    return completion
+                        .write(flow, WaitLimit::lease_ends(flow))
+                        .await
+                        .map(drop)
+                        .map_err(error);
                 }
                 sent => sent.map(|()| CommitResult::Committed),
             },

@@ -8,13 +8,13 @@ use crate::error::{InvalidSetting, within};
 use crate::message::delivery::Position;
 use crate::message::id::{MAX_LEN, Scope};
 use crate::mode::ModeSwitch;
-use crate::store::local::origins::Tracker;
 use crate::outbox::{Bound, FillLevel, Outbox, OutboxMonitor};
-use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::StoreHandle;
+use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
+use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
 /// Builds [`Jobs`].
 #[derive(Debug)]
@@ -113,7 +113,8 @@ impl JobsBuilder {
         let mut outbox =
             Outbox::new([queue.as_str()]).destination(queue.as_str(), times(1 + u64::from(has_reserve)));
         outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(times(2)) };
-        let monitor = Arc::new(OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.for_jobs());
+        let monitor =
+            Arc::new(OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.for_jobs());
         let store = StoreHandle::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
         let origins = tracks_origins.then(|| {
             // The retention is a setting of the queue's worker, which may run in another process.

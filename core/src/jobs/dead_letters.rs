@@ -53,7 +53,8 @@ impl Jobs {
     pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadJob>, JobError> {
         let (store, queue, mut after) = (&self.shared.store, &self.shared.queue, None::<Bytes>);
         let decode = |row: Listed| {
-            let (delivery, keyed) = DecodedEntry::read(queue, &row.body).map(|job| (job.delivery, job.keyed)).unzip();
+            let (delivery, keyed) =
+                DecodedEntry::read(queue, &row.body).map(|job| (job.delivery, job.keyed)).unzip();
             let (reason, history) = (row.reason.clone().unwrap_or_default(), row.history.clone());
             DeadJob { key: keyed.flatten().map(|(key, _)| key), delivery, reason, history, row }
         };
@@ -78,7 +79,8 @@ impl Jobs {
     /// When the store fails or the queue is full.
     pub async fn redrive(&self, job: &DeadJob) -> Result<bool, JobError> {
         let shared = &*self.shared;
-        let stored = DecodedEntry::read(&shared.queue, &job.row.body).and_then(DecodedEntry::into_dead_letter);
+        let stored =
+            DecodedEntry::read(&shared.queue, &job.row.body).and_then(DecodedEntry::into_dead_letter);
         let (Some(mut stored), Some(key), Some(delivery)) = (stored, &job.key, &job.delivery) else {
             return Ok(false);
         };

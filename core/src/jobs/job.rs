@@ -8,13 +8,13 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::JobError;
-use crate::queue_format::{JOB_ADDRESS, entry_id};
 use crate::clock::Clock;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::origin::Origin;
 use crate::outbox::{Content, MAX_DELAY};
+use crate::queue_format::{JOB_ADDRESS, entry_id};
 use crate::store::queue::{Entry, QueueName};
 
 /// The maximum size of a job in bytes, including its headers.
@@ -64,7 +64,7 @@ impl Job {
     }
 
     /// Creates a job with the payload and headers of `delivery`.
-    pub fn of_delivery(id: impl Into<String>, delivery: &Delivery) -> Self {
+    pub fn from_delivery(id: impl Into<String>, delivery: &Delivery) -> Self {
         let headers = delivery.headers().iter();
         let headers =
             headers.map(|(name, value)| (name.as_ref().to_owned(), value.clone().unwrap_or_default()));

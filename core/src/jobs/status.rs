@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::queue_format::entry_id;
 use super::{JobError, Jobs};
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outcome::{FailReason, Failed, Outcome};
+use crate::queue_format::entry_id;
 use crate::store::queue::{Noting, Progress};
 
 /// While waiting for a job that runs elsewhere, the polling interval doubles from the first value to the second.
@@ -147,7 +147,8 @@ mod tests {
     /// A caller that sees "failed" might pay again under a new ID.
     #[test]
     fn crash_loop_is_reported_as_interrupted_not_failed() {
-        let from_phase = |reason| Status::from_phase(Phase::Failed(Failed { reason, at: Timestamp::MIN, attempts: 7 }));
+        let from_phase =
+            |reason| Status::from_phase(Phase::Failed(Failed { reason, at: Timestamp::MIN, attempts: 7 }));
         assert_eq!(from_phase(FailReason::CrashLoop), Status::Interrupted);
         assert!(matches!(from_phase(FailReason::Attempts), Status::Failed(_)));
     }

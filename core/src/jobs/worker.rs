@@ -11,7 +11,8 @@ use crate::message::delivery::Delivery;
 use crate::mode::Mode;
 use crate::settings::Settings;
 use crate::worker::{
-    Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError, queue_source,
+    Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
+    queue_source,
 };
 
 /// Builds a [`JobWorker`]. Jobs are unordered and carry their own keys, so the settings for lanes, scope, IDs and
@@ -82,12 +83,7 @@ impl Adapter for Jobs {
                 "must be the store that holds the job queue: pass a clone of it",
             ));
         }
-        Ok(JobWorker {
-            worker,
-            jobs: self,
-            prepare: std::convert::identity,
-            ended: CancellationToken::new(),
-        })
+        Ok(JobWorker { worker, jobs: self, prepare: std::convert::identity, ended: CancellationToken::new() })
     }
 }
 

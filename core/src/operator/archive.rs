@@ -7,13 +7,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::store::system_tables::{archive_queue, encoding_error};
 use super::{Actor, Letter, Operator, Result, Selection, all};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
-use crate::queue_format::StoredDeadLetter;
 use crate::outbox::Content;
+use crate::queue_format::StoredDeadLetter;
 use crate::store::queue::{Entry, Listed, MAX_BYTES, QueueName, Which};
+use crate::store::system_tables::{archive_queue, encoding_error};
 
 /// The number of dead letters that are moved in one step.
 const BATCH: usize = 256;
@@ -105,7 +105,8 @@ impl Operator {
     ) -> Result<u64, StoreError> {
         let mut moved = 0;
         for (from, part) in &selection.parts {
-            let (mut rows, mut left) = (self.store.rows(from.clone(), Which::Dead), part.dead_letters.iter().peekable());
+            let (mut rows, mut left) =
+                (self.store.rows(from.clone(), Which::Dead), part.dead_letters.iter().peekable());
             while left.peek().is_some() {
                 let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
                 while let Some((number, _)) = left.next_if(|_| numbers.len() < BATCH && bytes < MAX_BYTES) {

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::system_tables::Table;
 use super::{Operator, Result};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outcome::truncate_reason;
+use crate::store::system_tables::Table;
 
 /// The number of entries that are retained.
 const MAX_ENTRIES: u64 = 10_000;

@@ -6,14 +6,14 @@ use std::ops::ControlFlow;
 use std::str::FromStr;
 
 use super::markers::{COLLECTED, marker};
-use crate::store::system_tables::{consumer_queue, encoding_error};
 use super::{Filter, Operator, Result, all};
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, hex};
 use crate::error::StoreError;
-use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::{MessageId, Scope};
+use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
+use crate::store::system_tables::{consumer_queue, encoding_error};
 
 /// Whether reading removes dead letters from the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,8 @@ impl Operator {
         reading: Reading,
     ) -> Result<Vec<Collected>> {
         self.queue()?;
-        let calls: Vec<_> = dead_letters.iter().map(|dead_letter| self.collect_one(dead_letter, scope, reading)).collect();
+        let calls: Vec<_> =
+            dead_letters.iter().map(|dead_letter| self.collect_one(dead_letter, scope, reading)).collect();
         Ok(all(calls).await?)
     }
 
@@ -80,7 +81,10 @@ impl Operator {
     pub async fn remove_copies(&self) -> Result<u64> {
         let mut duplicates = BTreeMap::<_, Vec<_>>::new();
         self.walk(&Filter::default(), |found| {
-            duplicates.entry(found.table.clone()).or_default().extend(found.is_duplicate.then_some(found.number));
+            duplicates
+                .entry(found.table.clone())
+                .or_default()
+                .extend(found.is_duplicate.then_some(found.number));
             ControlFlow::Continue(())
         })
         .await?;
@@ -133,11 +137,15 @@ fn read(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(StoredDeadLett
         .zip(number(dead_letter, "einmal-partition").zip(number(dead_letter, "einmal-offset")));
     let position = match in_log {
         Some((topic, (partition, offset))) => Position::in_log(topic, partition, offset),
-        None => text(dead_letter, "einmal-queue").map_or_else(|| dead_letter.position().clone(), Position::in_queue),
+        None => text(dead_letter, "einmal-queue")
+            .map_or_else(|| dead_letter.position().clone(), Position::in_queue),
     };
     let mut headers = dead_letter.headers().to_vec();
     headers.retain(|(name, _)| !name.starts_with(DeadLetter::HEADER_PREFIX));
-    let delivery =
-        dead_letter.clone().with_position(position).with_headers(headers).with_sent_at(time("einmal-sent-at"));
+    let delivery = dead_letter
+        .clone()
+        .with_position(position)
+        .with_headers(headers)
+        .with_sent_at(time("einmal-sent-at"));
     Some((StoredDeadLetter { metadata, delivery }, reason.to_owned()))
 }

@@ -7,15 +7,15 @@ use std::ops::ControlFlow;
 use serde::Serialize;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::store::system_tables::{archive_queue, is_internal};
 use super::{Filter, Operator, Result, archive};
 use crate::clock::Timestamp;
 use crate::dead_letter::DeadLetter;
 use crate::error::StoreError;
-use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
+use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter};
 use crate::store::queue::{Listed, QueueName, Which};
+use crate::store::system_tables::{archive_queue, is_internal};
 
 /// The number of groups that are shown for one scope and reason, and the number that are tracked in total.
 const MAX_GROUPS_PER_REASON: usize = 10;
@@ -103,7 +103,11 @@ pub struct Group {
 impl Letter {
     /// Decodes a row, and also returns its stored form if it can be redriven through a claim. `at` is the fallback
     /// for a row without a timestamp.
-    pub(super) fn read(queue: &QueueName, listed: &Listed, at: Timestamp) -> (Self, Option<StoredDeadLetter>) {
+    pub(super) fn read(
+        queue: &QueueName,
+        listed: &Listed,
+        at: Timestamp,
+    ) -> (Self, Option<StoredDeadLetter>) {
         let stored = DecodedEntry::read(queue, &listed.body);
         let delivery = stored.as_ref().map(|stored| stored.delivery.clone());
         let stored = stored.and_then(DecodedEntry::into_dead_letter);
@@ -194,8 +198,8 @@ impl Operator {
                     continue;
                 }
                 let has_id = stored.as_ref().is_some_and(|stored| stored.metadata.id.is_some());
-                let is_duplicate =
-                    has_id && !seen.insert(xxh3_128([&*dead_letter.queue, &dead_letter.id].concat().as_bytes()));
+                let is_duplicate = has_id
+                    && !seen.insert(xxh3_128([&*dead_letter.queue, &dead_letter.id].concat().as_bytes()));
                 left -= usize::from(!is_duplicate);
                 if visit(Match { dead_letter, table: &table, number: row.number, is_duplicate }).is_break() {
                     return Ok(());
@@ -210,7 +214,7 @@ impl Operator {
     ///
     /// # Errors
     /// When the store fails.
-    pub async fn letters(&self, filter: &Filter, limit: usize) -> Result<Vec<Letter>> {
+    pub async fn dead_letters(&self, filter: &Filter, limit: usize) -> Result<Vec<Letter>> {
         let (mut found_so_far, mut bytes) = (Vec::new(), 0);
         self.walk(filter, |found| {
             if found_so_far.len() >= limit || bytes > 64 << 20 {
@@ -232,9 +236,13 @@ impl Operator {
         let mut groups = Groups::default();
         self.walk(filter, |Match { dead_letter, is_duplicate, .. }| {
             if !is_duplicate {
-                let (id, error, at) = (Some(dead_letter.group()), Some(dead_letter.pattern()), dead_letter.at);
-                let (scope, reason, example) =
-                    (dead_letter.scope.clone(), dead_letter.reason.clone(), Letter { delivery: None, ..dead_letter });
+                let (id, error, at) =
+                    (Some(dead_letter.group()), Some(dead_letter.pattern()), dead_letter.at);
+                let (scope, reason, example) = (
+                    dead_letter.scope.clone(),
+                    dead_letter.reason.clone(),
+                    Letter { delivery: None, ..dead_letter },
+                );
                 let group = Group { id, scope, reason, error, count: 1, first_at: at, last_at: at, example };
                 groups.add(group, groups.0.len() < MAX_GROUPS);
             }

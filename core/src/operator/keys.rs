@@ -20,7 +20,8 @@ use crate::store::{DedupStoreExt, RecordQuery, State};
 
 const REFUSED_CLAIMED: Decided =
     Decided::Refused("it is claimed, and its handler may be running; try again when it has finished");
-const REFUSED_PENDING: Decided = Decided::Refused("it has failed permanently, and its dead letter is not published yet");
+const REFUSED_PENDING: Decided =
+    Decided::Refused("it has failed permanently, and its dead letter is not published yet");
 const REFUSED_COMPLETED: Decided = Decided::Refused("it is completed; use force to run it again");
 const REFUSED_FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to run it again");
 
@@ -208,9 +209,13 @@ impl Operator {
         const MAX_ENTRIES: usize = 100;
         let (scope, ids) = (Some(key.scope().as_str().to_owned()), vec![key.id().as_str().to_owned()]);
         let filter = Filter { scope, ids, ..Filter::default() };
-        let mut dead_letters = self.letters(&filter, MAX_ENTRIES).await?;
-        dead_letters.extend(self.letters(&Filter { archived: true, ..filter }, MAX_ENTRIES).await?);
-        Ok(KeyHistory { key: self.key(key).await?, letters: dead_letters, audit: self.audit_for(Some(key), MAX_ENTRIES).await? })
+        let mut dead_letters = self.dead_letters(&filter, MAX_ENTRIES).await?;
+        dead_letters.extend(self.dead_letters(&Filter { archived: true, ..filter }, MAX_ENTRIES).await?);
+        Ok(KeyHistory {
+            key: self.key(key).await?,
+            letters: dead_letters,
+            audit: self.audit_for(Some(key), MAX_ENTRIES).await?,
+        })
     }
 
     /// Applies `decision`, and writes it to the audit log.

@@ -6,13 +6,13 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Operator;
-use crate::store::system_tables::encoding_error;
 use crate::claim::{ClaimAnswer, ClaimRequest, Rules, Token};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::queue_format::StoredDeadLetter;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::policy::Policy;
+use crate::queue_format::StoredDeadLetter;
 use crate::store::DedupStoreExt;
+use crate::store::system_tables::encoding_error;
 
 // The scopes of markers. These are stored formats.
 pub(super) const COLLECTED: &str = "einmal:collected";

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::store::system_tables::{archive_queue, find, is_internal};
 use super::{Operator, Result};
 use crate::store::queue::Counts;
+use crate::store::system_tables::{archive_queue, find, is_internal};
 
 /// A summary of a store's contents.
 #[derive(Clone, Debug, PartialEq, Serialize)]

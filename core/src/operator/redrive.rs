@@ -6,20 +6,20 @@
 //! ends, it becomes a row in the same queue.
 
 mod candidate;
-mod progress;
 mod execute;
+mod progress;
 mod single;
 
 use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::system_tables::{REDRIVES_PREFIX, encoding_error, new_row, redrive_queue};
 use super::{Actor, LetterKind, Operator, Result, Selection};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError, within};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::queue::{AcceptRequest, EntryId, Listed, Noting, QueueName, Which};
+use crate::store::system_tables::{REDRIVES_PREFIX, encoding_error, new_row, redrive_queue};
 use progress::Progress;
 
 pub use candidate::Preview;
@@ -54,9 +54,10 @@ impl RedriveOptions {
         match self.as_id {
             None => Ok([LetterKind::Operation, LetterKind::Foreign]),
             Some(_) if selection.len() <= 1 && needs_id => Ok(without_id),
-            Some(_) => {
-                Err(InvalidSetting::new("as_id", "can be used only with exactly one dead letter that has no ID of its own"))
-            }
+            Some(_) => Err(InvalidSetting::new(
+                "as_id",
+                "can be used only with exactly one dead letter that has no ID of its own",
+            )),
         }
     }
 }
@@ -163,8 +164,8 @@ fn short(entry: EntryId) -> String {
 
 /// Returns the key under which a plan is accepted. Only accepted entries have a note.
 fn key_of(entry: EntryId) -> Result<DedupKey, StoreError> {
-    let key =
-        Scope::new(REDRIVES_PREFIX).and_then(|scope| Ok(DedupKey::new(scope, MessageId::new(entry.to_string())?)));
+    let key = Scope::new(REDRIVES_PREFIX)
+        .and_then(|scope| Ok(DedupKey::new(scope, MessageId::new(entry.to_string())?)));
     key.map_err(|_| encoding_error())
 }
 
@@ -210,7 +211,10 @@ impl Operator {
             let (actor, options) = (actor.clone(), options.clone());
             let plan =
                 Plan { queue: queue.to_string(), at: self.now(), actor, options, numbers: deltas(&claimed) };
-            let entry = new_row(redrive_queue(queue), serde_json::to_vec(&plan).map_err(|_| encoding_error())?.into());
+            let entry = new_row(
+                redrive_queue(queue),
+                serde_json::to_vec(&plan).map_err(|_| encoding_error())?.into(),
+            );
             started.redrives.push(short(entry.id));
             let request = AcceptRequest { key: key_of(entry.id)?, fingerprint: None, failed_in: None, entry };
             self.call(self.queue()?.accept(vec![request])).await?;
@@ -225,7 +229,8 @@ impl Operator {
     pub async fn redrives(&self) -> Result<Vec<Redrive>> {
         let mut all: Vec<Redrive> = Vec::new();
         for counts in self
-            .store.all_counts()
+            .store
+            .all_counts()
             .await?
             .into_iter()
             .filter(|counts| counts.queue.as_str().starts_with(REDRIVES_PREFIX))

@@ -51,7 +51,10 @@ impl Filter {
             values.any(|value| wanted.is_none() || value.map(AsRef::as_ref) == wanted.as_deref())
         };
         let has_text = |text: &String| {
-            dead_letter.error.as_ref().is_some_and(|error| error.to_lowercase().contains(&text.to_lowercase()))
+            dead_letter
+                .error
+                .as_ref()
+                .is_some_and(|error| error.to_lowercase().contains(&text.to_lowercase()))
         };
         let id = dead_letter.key.as_ref().map_or(&*dead_letter.id, |key| key.id().as_str());
         self.scope.as_ref().is_none_or(|scope| *scope == dead_letter.scope)
@@ -103,7 +106,11 @@ pub(super) struct Part {
 
 impl Part {
     pub(super) fn numbers_of_kind(&self, wanted: &[LetterKind]) -> Vec<u64> {
-        self.dead_letters.iter().filter(|(_, kind)| wanted.contains(kind)).map(|(number, _)| *number).collect()
+        self.dead_letters
+            .iter()
+            .filter(|(_, kind)| wanted.contains(kind))
+            .map(|(number, _)| *number)
+            .collect()
     }
 }
 
@@ -135,7 +142,11 @@ impl Selection {
     /// Describes the selection for the audit log, and returns the key if it is a single message.
     pub(super) fn description(&self) -> (String, Option<&DedupKey>) {
         let dead_letters = super::audit::count_dead_letters(self.len);
-        let description = if self.filter.is_empty() { dead_letters } else { format!("{dead_letters} with {}", self.filter) };
+        let description = if self.filter.is_empty() {
+            dead_letters
+        } else {
+            format!("{dead_letters} with {}", self.filter)
+        };
         (description, self.key.as_ref().filter(|_| self.len == 1))
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::system_tables::{Table, find};
 use super::{Operator, Result};
 use crate::claim::Token;
 use crate::error::StoreError;
 use crate::message::id::Scope;
 use crate::store::queue::Counts;
+use crate::store::system_tables::{Table, find};
 
 /// How often a worker polls the store for operator requests.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -123,7 +123,11 @@ impl Operator {
     }
 
     /// Stores `report` if an operator is watching, and otherwise removes old requests and reports.
-    pub(crate) async fn report_if_watched(&self, counts: &[Counts], report: &Report) -> Result<(), StoreError> {
+    pub(crate) async fn report_if_watched(
+        &self,
+        counts: &[Counts],
+        report: &Report,
+    ) -> Result<(), StoreError> {
         if find(counts, &WATCHERS.queue()).or(find(counts, &REPORTS.queue())).is_none() {
             return Ok(());
         }

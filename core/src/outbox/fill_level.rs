@@ -25,7 +25,8 @@ impl FillLevel {
 
     #[allow(clippy::cast_precision_loss, reason = "it is a ratio")]
     pub(crate) fn update(&self, queue: &QueueName, (waiting, bytes): (u64, u64)) {
-        let filled = (waiting as f64 / self.limit.messages as f64).max(bytes as f64 / self.limit.bytes as f64);
+        let filled =
+            (waiting as f64 / self.limit.messages as f64).max(bytes as f64 / self.limit.bytes as f64);
         metrics::gauge!(names::QUEUE_FILLED, "destination" => queue.label()).set(filled);
         if filled < RECOVERED_AT {
             self.has_warned.store(false, Ordering::Relaxed);

@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
-use crate::store::system_tables::is_internal;
 use crate::store::DedupStore;
 use crate::store::queue::{Counts, Entry, QueueName};
+use crate::store::system_tables::is_internal;
 
 /// How long the store's counts are cached. The second value applies while the outbox is full.
 const FRESH: Duration = Duration::from_secs(1);
@@ -201,8 +201,9 @@ impl OutboxMonitor {
             if self.is_stale() {
                 let queue = self.store.queue().ok_or_else(crate::store::no_queue_error)?;
                 let counts = timeout(&*self.clock, REFRESH_TIMEOUT, queue.look()).await;
-                let seen =
-                    counts.unwrap_or_else(|| Err(timeout_error(REFRESH_TIMEOUT))).map(|counts| self.update(&counts));
+                let seen = counts
+                    .unwrap_or_else(|| Err(timeout_error(REFRESH_TIMEOUT)))
+                    .map(|counts| self.update(&counts));
                 *self.last_refresh() = Some((self.clock.monotonic(), seen));
             }
         }
@@ -239,7 +240,9 @@ impl OutboxMonitor {
                 unattended.filter(|_| !was_reported && !self.is_stopping.load(Ordering::Relaxed))
             {
                 let problem = match self.is_job_queue {
-                    true => "accepted work is waiting, and no worker is running for it: call `run` on its worker",
+                    true => {
+                        "accepted work is waiting, and no worker is running for it: call `run` on its worker"
+                    }
                     false => {
                         "messages are waiting, and no relay is running for them: start a `Relay` with a destination of this name"
                     }
@@ -306,8 +309,12 @@ mod tests {
 
     #[tokio::test]
     async fn fresh_counts_are_read_without_taking_the_lock() {
-        let open = OutboxMonitor::new(Outbox::new(["mail"]), Arc::new(MemoryStore::default()), Arc::new(SystemClock))
-            .unwrap();
+        let open = OutboxMonitor::new(
+            Outbox::new(["mail"]),
+            Arc::new(MemoryStore::default()),
+            Arc::new(SystemClock),
+        )
+        .unwrap();
         *open.last_refresh() = Some((SystemClock.monotonic() + Duration::from_secs(3600), Ok(())));
         let _held = open.refresh_lock.lock().await;
         assert!(matches!(open.refresh().now_or_never(), Some(Ok(()))));

@@ -62,7 +62,8 @@ impl StoredDeadLetter {
             id: Some(dead_letter.id.clone()),
             scope: dead_letter.key.as_ref().map_or(scope, DedupKey::scope).clone(),
             message_id: dead_letter.key.as_ref().map(|key| key.id().clone()),
-            is_operation: dead_letter.key.is_some() && matches!(dead_letter.reason, DeadLetterReason::Failed(_)),
+            is_operation: dead_letter.key.is_some()
+                && matches!(dead_letter.reason, DeadLetterReason::Failed(_)),
             first_at: dead_letter.first_at,
             last_at: Some(dead_letter.last_at),
         };
@@ -115,8 +116,12 @@ impl StoredDeadLetter {
         let mut headers = self.delivery.headers().to_vec();
         headers.retain(|(name, _)| !added.iter().any(|(ours, _)| name.eq_ignore_ascii_case(ours)));
         headers.extend(added.map(|(name, value)| (name.into(), Some(value.into()))));
-        let metadata =
-            Metadata { id: None, message_id: Some(key.id().clone()), is_operation: true, ..self.metadata.clone() };
+        let metadata = Metadata {
+            id: None,
+            message_id: Some(key.id().clone()),
+            is_operation: true,
+            ..self.metadata.clone()
+        };
         Self { metadata, delivery: self.delivery.clone().with_headers(headers) }
     }
 
@@ -171,7 +176,11 @@ impl StoredDeadLetter {
 
 /// Returns the history that is stored next to a dead letter.
 pub(crate) fn history(attempts: u32, description: Option<&str>) -> History {
-    History { failures: attempts, postponed: 0, last_error: description.map(|description| truncate_reason(description.replace('\0', " "))) }
+    History {
+        failures: attempts,
+        postponed: 0,
+        last_error: description.map(|description| truncate_reason(description.replace('\0', " "))),
+    }
 }
 
 #[cfg(test)]
@@ -190,12 +199,15 @@ mod tests {
             .with_original(KeptOriginal("o".into()));
         let at = Timestamp::from_micros(4);
         let mut dead_letter =
-            DeadLetter::of_operation(delivery, key.clone(), Fence::new(7), FailReason::Attempts, at);
+            DeadLetter::from_operation(delivery, key.clone(), Fence::new(7), FailReason::Attempts, at);
         assert!(StoredDeadLetter::new(&dead_letter, key.scope()).belongs_to(&key, Fence::new(7)));
         assert!(!StoredDeadLetter::new(&dead_letter, key.scope()).belongs_to(&key, Fence::new(8)));
 
         dead_letter.id = "L".to_owned();
-        let body = StoredDeadLetter::new(&dead_letter, key.scope()).entry(&QueueName::new("q").unwrap()).unwrap().body;
+        let body = StoredDeadLetter::new(&dead_letter, key.scope())
+            .entry(&QueueName::new("q").unwrap())
+            .unwrap()
+            .body;
         let golden = b"\x01\0\x01\x1b\x01\x01L\x01s\x01\x01k\x01\0\x01\x04\x01t\x01\x02\x04\x01\x01r\x01\x03\x01\0\x01\x01o\
                        \0\x01\reinmal:letter\0\x02\x01a\0\x01b\0\0\x01\x02hi";
         assert_eq!(body, &golden[..]);

@@ -188,7 +188,7 @@ impl Outgoing {
 
     /// Decodes the message of a listed dead letter or waiting entry, like [`decode`](Self::decode).
     #[must_use]
-    pub fn of_listed(listed: &Listed) -> Option<Self> {
+    pub fn from_listed(listed: &Listed) -> Option<Self> {
         Self::decode(listed.id, &listed.body)
     }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::Undelivered;
 use crate::clock::{Clock, jittered};
+use crate::health::HealthCell;
 use crate::policy::Backoff;
 use crate::store::queue::QueueName;
-use crate::health::HealthCell;
 
 const PROBE_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(10) };

@@ -4,10 +4,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::Blame;
+use crate::health::HealthCell;
 use crate::metric::Metric;
 use crate::names;
 use crate::store::queue::{Counts, QueueName};
-use crate::health::HealthCell;
 
 /// The delivery counts and queue statistics of one destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Counters {
         counts.export_gauges();
         let issue = self.stalled_issue();
         if stalled_after.is_some_and(|limit| oldest > limit) {
-            health.trouble(
+            health.fail_readiness(
                 issue,
                 format!(
                     "a message for the destination {:?} has waited for {} s",

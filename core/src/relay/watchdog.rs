@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::activity::STALL_AFTER;
-use crate::store::queue::{EntryId, History, QueueName};
 use crate::health::HealthCell;
+use crate::store::queue::{EntryId, History, QueueName};
 
 /// A message is reported after this many deliveries that did not count as attempts.
 const UNCOUNTED_LIMIT: u32 = 3;

@@ -7,7 +7,8 @@
 mod forecast;
 mod key_table;
 mod maintenance;
-mod store_handle; pub(crate) mod origins;
+pub(crate) mod origins;
+mod store_handle;
 pub(crate) mod writes;
 
 use std::collections::HashMap;
@@ -16,11 +17,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-use origins::Registry;
-use crate::store::queue::QueueName;
 use crate::health::HealthCell;
+use crate::store::queue::QueueName;
 use key_table::Keys;
 use maintenance::Maintenance;
+use origins::Registry;
 pub(crate) use store_handle::StoreHandle;
 
 /// The per-process state of a store, such as the keys that this process holds and the task that purges expired

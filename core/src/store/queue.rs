@@ -29,8 +29,8 @@ use bytes::Bytes;
 use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 
-pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, Noting, Progress, accept};
 pub use crate::claim::record::UNTIL_OUTCOME;
+pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, Noting, Progress, accept};
 pub use entry::{Attached, Entry, EntryId, History, MAX_BYTES, QueueName};
 pub use inspect::{Counts, Listed, Page, Which};
 pub use take::{Holding, MAX_RUN, Place, Shard, ShardLease, Take, Taken, Takings, Verdict};

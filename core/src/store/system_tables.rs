@@ -123,7 +123,8 @@ impl<T: Serialize + DeserializeOwned + Sync> Table<T> {
 
     /// Reads all rows, oldest first.
     pub(crate) async fn read(&self, store: &TimedStore) -> Result<Vec<Row<T>>, StoreError> {
-        let decode = |Listed { number, age, body, .. }| Row { number, age, value: serde_json::from_slice(&body).ok() };
+        let decode =
+            |Listed { number, age, body, .. }| Row { number, age, value: serde_json::from_slice(&body).ok() };
         Ok(store.rows(self.queue(), Which::Dead).all().await?.into_iter().map(decode).collect())
     }
 

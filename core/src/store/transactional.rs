@@ -42,7 +42,7 @@ pub trait TransactionalStore: DedupStore {
     /// Returns an error if the store failed. Nothing was written.
     async fn begin(&self, claim: &Claim) -> Result<Self::Tx, StoreError>;
 
-    /// Begins a transaction for a handler that will be cancelled after `max_run`. A database server can use this
+    /// Begins a transaction for a handler that will be cancelled after `time_limit`. A database server can use this
     /// limit to abort statements that the cancelled handler leaves running. The default calls [`begin`](Self::begin).
     ///
     /// # Errors

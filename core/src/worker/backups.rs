@@ -11,11 +11,11 @@ use xxhash_rust::xxh3::Xxh3;
 use super::Worker;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Flow;
-use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
 use crate::message::delivery::Delivery;
 use crate::message::id::Scope;
-use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
+use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
 use crate::store::queue::{EntryId, Which};
+use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
 /// Identifies the backup of a message, in every process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

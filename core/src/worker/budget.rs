@@ -78,7 +78,7 @@ pub(super) struct Hold(Arc<Budget>, Cause);
 impl Hold {
     pub(super) fn because(self, reason: String) -> Self {
         match self.1.issue_name() {
-            Some(name) if self.1.fails_readiness() => self.0.health.trouble(name, reason),
+            Some(name) if self.1.fails_readiness() => self.0.health.fail_readiness(name, reason),
             Some(name) => _ = self.0.health.degrade_quietly(name, reason),
             None => {}
         }

@@ -135,8 +135,8 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Also stores each dead letter in the store, with its payload, where [operators](crate::operator) can find it.
     /// With `dead_letters(None)`, it goes only to the store.
-    pub fn keep_letters(mut self) -> Self {
-        self.chosen.settings = self.chosen.settings.keep_letters();
+    pub fn store_dead_letters(mut self) -> Self {
+        self.chosen.settings = self.chosen.settings.store_dead_letters();
         self
     }
 

@@ -10,13 +10,13 @@ use super::erased::{AnyAck, Arrived};
 use super::source::Assignment;
 use super::summary::FinalResult;
 use super::wait::WaitState;
-use crate::flow;
 use crate::activity::Wait;
+use crate::cancellation::Stop;
+use crate::flow;
+use crate::flow::Message;
 use crate::flow::batch::BatchMember;
 use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Later, Settled, Unsettled};
-use crate::flow::Message;
-use crate::cancellation::Stop;
 use crate::unwind::caught_at;
 
 /// A message with its ack and its share of the budget. If it is dropped without being settled, it is counted as
@@ -35,7 +35,8 @@ impl InFlight {
     /// Registers the deliveries that have arrived.
     pub(super) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<Arrived>) -> Vec<Self> {
         let received_at = shared.flow.clock.monotonic();
-        let indexes = shared.budget.take(received_at, arrived.iter().map(|incoming| &incoming.message.delivery));
+        let indexes =
+            shared.budget.take(received_at, arrived.iter().map(|incoming| &incoming.message.delivery));
         shared.counters.received(arrived.len() as u64);
         let item = |(Arrived { message, assignment, ack }, budget_index)| {
             let shared = Arc::clone(shared);

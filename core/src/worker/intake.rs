@@ -7,8 +7,8 @@ use tokio::sync::mpsc;
 
 use super::erased::{AnySource, Arrived};
 use super::in_flight::InFlight;
-use super::task_queues::TaskQueues;
 use super::quota::Amount;
+use super::task_queues::TaskQueues;
 use super::tasks::Spawner;
 use super::unordered::Unordered;
 use super::{Lanes, Shared, lane};
@@ -28,8 +28,10 @@ pub(super) async fn run_intake(
     tasks: Spawner,
 ) {
     let redrive_dispatcher = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
-    let (queues, unordered) =
-        (Arc::new(TaskQueues::new()), Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None));
+    let (queues, unordered) = (
+        Arc::new(TaskQueues::new()),
+        Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None),
+    );
     let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
     loop {
         shared.budget.wait_for_capacity().await;

@@ -26,7 +26,7 @@ use crate::claim::Failing;
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::{Disposition, Later};
-use crate::flow::{self, Caller, Handled, Lease, AttemptError, Order, RunPermit, SHORT_TIMEOUT, batch};
+use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, RunPermit, SHORT_TIMEOUT, batch};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
 
@@ -175,7 +175,8 @@ impl Lane<'_> {
                 // It may be a duplicate of an outcome that is still in flight.
                 Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
                 Err(Unclaimed::Duplicate(outcome)) if outcome.get().is_none() => {
-                    if let Some(duplicate) = self.pipeline.push_duplicate(self.window.pop_front()?, Arc::clone(outcome))
+                    if let Some(duplicate) =
+                        self.pipeline.push_duplicate(self.window.pop_front()?, Arc::clone(outcome))
                     {
                         self.window.push_front(duplicate);
                         return None;
@@ -226,9 +227,7 @@ impl Lane<'_> {
         };
         let handled = match batch::take_done(&mut claimed) {
             Some(completion) => Handled::Done(completion),
-            None => {
-                flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut caller).await
-            }
+            None => flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut caller).await,
         };
         match handled {
             Handled::Done(mut completion) => {
@@ -292,7 +291,8 @@ impl Caller for LaneCaller<'_, '_> {
         if !self.mode.is_enforced() {
             return true;
         }
-        if let Some(AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, .. }) = failure {
+        if let Some(AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, .. }) = failure
+        {
             self.streak.failed(self.shared, self.position);
             *delay = requested_delay.unwrap_or_else(|| self.streak.shorten(*delay, &self.shared.flow.policy));
         }

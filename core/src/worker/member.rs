@@ -10,8 +10,8 @@ use super::{Source, Summary, Worker, WorkerError};
 use crate::claim::{Fence, SettleRequest, Verb};
 use crate::clock::timeout;
 use crate::error::{StoreError, timeout_error};
-use crate::message::id::{DedupKey, MessageId};
 use crate::flow::placeholder_claim;
+use crate::message::id::{DedupKey, MessageId};
 
 /// An adapter's consumer, such as a member of a Kafka consumer group. The worker tells it when to stop delivering and
 /// when to close.

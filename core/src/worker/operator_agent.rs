@@ -92,10 +92,12 @@ impl<'a> OperatorAgent<'a> {
             self.update_report(&mut report, &mut last);
             let poll = async {
                 let mode = flow.mode.get();
-                let all = if mode.uses_store() { self.operator.store.all_counts().await? } else { Vec::new() };
+                let all =
+                    if mode.uses_store() { self.operator.store.all_counts().await? } else { Vec::new() };
                 let has_waiting =
                     |queue| mode.is_enforced() && find(&all, queue).is_some_and(|counts| counts.waiting > 0);
-                let (has_redrive, has_entries) = (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
+                let (has_redrive, has_entries) =
+                    (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
                 self.pending.send_replace(Pending { has_redrive, has_entries });
                 match find(&all, &flow.queue) {
                     Some(counts) => counts.export_gauges(),
@@ -123,8 +125,8 @@ impl<'a> OperatorAgent<'a> {
         let (now, summary) = (flow.clock.monotonic(), counters.summary(Default::default()));
         let finished = summary.received - summary.in_flight;
         let (then, before) = std::mem::replace(last, (now, finished));
-        report.per_second =
-            finished.saturating_sub(before) as f64 / now.saturating_sub(then).max(POLL_INTERVAL).as_secs_f64();
+        report.per_second = finished.saturating_sub(before) as f64
+            / now.saturating_sub(then).max(POLL_INTERVAL).as_secs_f64();
         let health = health.read();
         (report.mode, report.degraded, report.troubles) =
             (flow.mode.get().to_string(), health.is_degraded(), health.reasons);

@@ -70,14 +70,19 @@ impl<'a> Pipeline<'a> {
 
     pub(super) fn push(&mut self, done: Done) {
         // It must not pass the outcomes ahead of it, which are about to move to the background.
-        if self.order == Order::Strict && self.failed.last().is_some_and(|(_, reason)| reason.is_undecided()) {
+        if self.order == Order::Strict && self.failed.last().is_some_and(|(_, reason)| reason.is_undecided())
+        {
             return self.failed.push((done, Unsettled::OutcomeUnknown(None)));
         }
         self.writer.push(done);
     }
 
     /// Arranges for `duplicate` to be settled with its original. Returns it if the original is not in the pipeline.
-    pub(super) fn push_duplicate(&mut self, duplicate: InFlight, outcome: Arc<OnceLock<Outcome>>) -> Option<InFlight> {
+    pub(super) fn push_duplicate(
+        &mut self,
+        duplicate: InFlight,
+        outcome: Arc<OnceLock<Outcome>>,
+    ) -> Option<InFlight> {
         let Some(original) = duplicate.message.key().and_then(|key| self.writer.entry_of(key)) else {
             return Some(duplicate);
         };
@@ -157,7 +162,9 @@ impl<'a> Pipeline<'a> {
                 leases.push(completion.lease);
             }
             items.extend(item.map(|item| (item, reason)));
-            items.extend(duplicates.into_iter().map(|(duplicate, _)| (duplicate, Unsettled::Refused(Refusal::Behind))));
+            items.extend(
+                duplicates.into_iter().map(|(duplicate, _)| (duplicate, Unsettled::Refused(Refusal::Behind))),
+            );
         }
         background::store(&self.shared.flow, self.order, undecided);
         Lease::release_all(leases).await;
@@ -167,7 +174,8 @@ impl<'a> Pipeline<'a> {
 
 impl Drop for Pipeline<'_> {
     fn drop(&mut self) {
-        let undecided = self.failed.drain(..).filter(|(_, reason)| reason.is_undecided()).map(|(done, _)| done);
+        let undecided =
+            self.failed.drain(..).filter(|(_, reason)| reason.is_undecided()).map(|(done, _)| done);
         let unstored = undecided.chain(self.writer.take_entries()).map(Finished::from);
         background::store(&self.shared.flow, self.order, unstored);
     }

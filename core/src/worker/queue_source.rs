@@ -83,7 +83,8 @@ impl Worker {
         fill_level: &'a FillLevel,
         prepare: fn(Delivery) -> Delivery,
     ) -> QueueSource<'a> {
-        let source = QueueSource::new(&self.shared.flow, &self.shared.health, store, fill_level, Token::random());
+        let source =
+            QueueSource::new(&self.shared.flow, &self.shared.health, store, fill_level, Token::random());
         QueueSource { scope, prepare, ..source }
     }
 }

@@ -57,7 +57,13 @@ impl Drop for Unordered {
 impl Unordered {
     pub(super) fn new(shared: Arc<Shared>, tasks: Spawner, competes_with_lanes: bool) -> Arc<Self> {
         let competes_with_lanes = competes_with_lanes && shared.batch.is_none();
-        Arc::new(Self { shared, tasks, competes_with_lanes, ready: TaskQueues::new(), done: TaskQueues::new() })
+        Arc::new(Self {
+            shared,
+            tasks,
+            competes_with_lanes,
+            ready: TaskQueues::new(),
+            done: TaskQueues::new(),
+        })
     }
 
     pub(super) fn receive(self: &Arc<Self>, mut items: Vec<InFlight>) {
@@ -154,9 +160,8 @@ impl Unordered {
         sweep_at: &mut Duration,
     ) -> Option<(OwnedSemaphorePermit, RunPermit)> {
         let Shared { flow, slots, .. } = &*self.shared;
-        let mut slot = pin!(async {
-            Some((Arc::clone(slots).acquire_owned().await.ok()?, RunPermit::shared().await))
-        });
+        let mut slot =
+            pin!(async { Some((Arc::clone(slots).acquire_owned().await.ok()?, RunPermit::shared().await)) });
         loop {
             self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
             let now = flow.clock.monotonic();

@@ -11,9 +11,9 @@ use super::budget::{Cause, Hold};
 use super::in_flight::InFlight;
 use crate::claim::Stage;
 use crate::clock::jittered;
+use crate::flow::Message;
 use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
-use crate::flow::Message;
 use crate::names;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
@@ -156,8 +156,11 @@ impl WaitState {
                 "{} is still claimed or locked in the store, possibly by this worker's own unfinished write, after: {error}",
                 name(message)
             )),
-            None => (self.duplicate_wait > policy.max_run() + policy.rules().lease).then(|| {
-                format!("{} has been claimed or locked in the store for longer than the handler's time limit", name(message))
+            None => (self.duplicate_wait > policy.time_limit() + policy.rules().lease).then(|| {
+                format!(
+                    "{} has been claimed or locked in the store for longer than the handler's time limit",
+                    name(message)
+                )
             }),
         }
     }
@@ -171,7 +174,9 @@ impl WaitState {
 
     fn record_duplicate_wait(&mut self, shared: &Shared, message: &Message, time: Duration) {
         self.duplicate_wait += time;
-        if self.duplicate_wait >= shared.flow.policy.max_wait() && !std::mem::replace(&mut self.timed_out, true) {
+        if self.duplicate_wait >= shared.flow.policy.max_wait()
+            && !std::mem::replace(&mut self.timed_out, true)
+        {
             let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
             tracing::warn!(key, %position, "a duplicate is still running after `max_wait`");
             metrics::counter!(names::WAIT_TIMED_OUT, "scope" => shared.flow.client.scope_label.clone())

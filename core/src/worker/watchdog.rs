@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::Shared;
-use crate::flow::RunPermit;
 use crate::activity::STALL_AFTER;
+use crate::flow::RunPermit;
 
 const STALLED: &str = "stalled";
 const NO_PROGRESS: &str = "no progress";
@@ -31,14 +31,17 @@ impl<'a> Watchdog<'a> {
         // One lane can be blocked for hours while all others make progress.
         match budget.oldest().map(|(since, position)| (now.saturating_sub(since), position)) {
             Some((age, position)) if age > *stalled_after => {
-                health.trouble(STALLED, format!("{position} has been in flight for {} s", age.as_secs()));
+                health.fail_readiness(
+                    STALLED,
+                    format!("{position} has been in flight for {} s", age.as_secs()),
+                );
             }
             _ => health.clear(STALLED),
         }
         let no_progress = self.no_progress(now);
         health.set_degraded(NO_PROGRESS, self.long_wait(now).or(no_progress));
         match self.failing_writes() {
-            Some(reason) if self.is_blocked_by_outage() => health.trouble(STORE_WRITES, reason),
+            Some(reason) if self.is_blocked_by_outage() => health.fail_readiness(STORE_WRITES, reason),
             reason => health.set_degraded(STORE_WRITES, reason),
         }
         match flow.outbox.as_ref().and_then(|outbox| outbox.missing_relay()) {
@@ -66,7 +69,7 @@ impl<'a> Watchdog<'a> {
         }
         let idle = now.saturating_sub(self.last_progress);
         // An issue that fails readiness already names the cause.
-        if idle < STALL_AFTER || !health.troubles().is_empty() {
+        if idle < STALL_AFTER || !health.readiness_issues().is_empty() {
             return None;
         }
         let setback = flow.client.activity.setback_since(now.saturating_sub(STALL_AFTER));
@@ -97,7 +100,7 @@ impl<'a> Watchdog<'a> {
         let error = flow.client.store.writes().error()?;
         match flow.client.store.writes().backlog_len() {
             // An issue that fails readiness already names the cause.
-            0 if health.troubles().iter().any(|name| name != STORE_WRITES) => None,
+            0 if health.readiness_issues().iter().any(|name| name != STORE_WRITES) => None,
             0 => Some(format!("a write to the store fails and is being retried: {error}")),
             outcomes => Some(format!(
                 "the outcomes of finished handlers are not stored yet ({outcomes}), and those handlers run again if this \

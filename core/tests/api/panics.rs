@@ -95,7 +95,7 @@ async fn run_with_poison_message<H: einmal::Handler>(
     publish_panics: usize,
     ack: bool,
 ) -> Summary {
-    let policy = Policy::builder().max_failures(1).max_run(Duration::from_millis(20)).build().unwrap();
+    let policy = Policy::builder().max_attempts(1).time_limit(Duration::from_millis(20)).build().unwrap();
     let settings = Settings::new(Scope::new("panics").unwrap())
         .identify(Identify::new([ids]))
         .policy(policy)

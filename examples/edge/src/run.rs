@@ -40,8 +40,8 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     let policy = Policy::builder()
         .retention(HOUR * args.remember)
         // Generous limits keep events from being dead-lettered while the downstream is unavailable for a day.
-        .max_run(12 * HOUR)
-        .max_failures(1000)
+        .time_limit(12 * HOUR)
+        .max_attempts(1000)
         // No pipelining, because each event of a sensor reads the totals that the previous event wrote.
         .pipeline(1)
         .build()?;

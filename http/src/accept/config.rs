@@ -61,7 +61,7 @@ pub struct Accept {
     on_unknown: OnUnknown,
     pub(super) attempts: u32,
     backoff: Backoff,
-    max_run: Duration,
+    time_limit: Duration,
     bound: Bound,
     worker: WorkerConfig,
 }
@@ -95,7 +95,7 @@ impl Accept {
             on_unknown: OnUnknown::default(),
             attempts: 1,
             backoff: Backoff::default(),
-            max_run: HOUR,
+            time_limit: HOUR,
             bound: Bound::default(),
             worker: WorkerConfig::default(),
         }
@@ -170,9 +170,15 @@ impl Accept {
     }
 
     /// Sets how long a handler may run before it is cancelled. Up to 12 h, default 1 h.
-    pub const fn max_run(mut self, max_run: Duration) -> Self {
-        self.max_run = max_run;
+    pub const fn time_limit(mut self, time_limit: Duration) -> Self {
+        self.time_limit = time_limit;
         self
+    }
+
+    /// The released name of [`time_limit`](Self::time_limit).
+    #[doc(hidden)]
+    pub const fn max_run(self, max_run: Duration) -> Self {
+        self.time_limit(max_run)
     }
 
     /// Sets the capacity of the queue, by default a million requests and 1 GiB. When it is full, new requests get
@@ -261,8 +267,8 @@ impl IdempotencyLayerBuilder {
         let jobs = jobs.bound(accept.bound).clock(clock).without_origin_tracking().build()?;
         let attempts =
             (accept.attempts + if accept.recover.is_some() { RECOVER_ATTEMPTS } else { 0 }).min(1000);
-        let policy = config.policy(route.max_response).max_failures(attempts).backoff(accept.backoff);
-        let policy = policy.max_run(accept.max_run).on_unknown(accept.on_unknown).build()?;
+        let policy = config.policy(route.max_response).max_attempts(attempts).backoff(accept.backoff);
+        let policy = policy.time_limit(accept.time_limit).on_unknown(accept.on_unknown).build()?;
         // A request that is queued behind long-running handlers is not a stall.
         let worker = jobs
             .worker()

@@ -272,7 +272,7 @@ async fn dead_letter_whole_body(endpoint: &Endpoint, whole: Delivery) -> Result<
     let dead_letters = endpoint.dead_letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
     let dead_letters = dead_letters.ok_or_else(|| refuse(endpoint, Refused::Events))?;
     let reason = DeadLetterReason::BadId(Refused::Events.to_string());
-    publish(endpoint, &**dead_letters, DeadLetter::of_message(whole, reason, endpoint.clock.wall())).await
+    publish(endpoint, &**dead_letters, DeadLetter::from_message(whole, reason, endpoint.clock.wall())).await
 }
 
 async fn publish(

@@ -28,7 +28,7 @@ pub(crate) const ISSUES: [&str; 8] =
 
 /// Reports an issue that fails readiness only if the consumer can't work at all.
 pub(crate) fn report(health: &HealthCell, name: &str, reason: String, can_work: bool) {
-    if can_work { health.degrade(name, reason) } else { health.trouble(name, reason) }
+    if can_work { health.degrade(name, reason) } else { health.fail_readiness(name, reason) }
 }
 
 /// Returns whether the error is a failed authentication or TLS handshake. With TLS 1.3, a broker rejects the client's
@@ -98,7 +98,7 @@ impl ClientHealth {
                 format!("authentication or the TLS handshake with the broker failed ({code}): {reason}");
             tracing::error!(%code, reason, "authentication or the TLS handshake with the broker failed");
             self.has_connection_issue = true;
-            return self.health.trouble(SECURITY, message);
+            return self.health.fail_readiness(SECURITY, message);
         }
         if self.should_log(code, now) {
             tracing::warn!(%code, reason, "the Kafka client reports an error");
@@ -122,7 +122,7 @@ impl ClientHealth {
             // A broker that expects TLS just closes a plaintext connection.
             None => " (a wrong security.protocol looks like this, too)".to_owned(),
         };
-        self.health.trouble(CLIENT, format!("the Kafka client reports {code}: {reason}{cause}"));
+        self.health.fail_readiness(CLIENT, format!("the Kafka client reports {code}: {reason}{cause}"));
     }
 
     /// Records an error that a poll returned, unless the callback has just reported it.

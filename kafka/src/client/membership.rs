@@ -134,7 +134,7 @@ impl Membership {
         if !self.health.has_issue(GROUP) {
             tracing::warn!(issue = GROUP, "{reason}");
         }
-        self.health.trouble(GROUP, reason);
+        self.health.fail_readiness(GROUP, reason);
     }
 }
 

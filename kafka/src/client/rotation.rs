@@ -90,7 +90,7 @@ impl PasswordRotation {
     async fn next_password(&self, used: Option<&str>) -> Option<String> {
         let health = self.worker.health();
         while health.read().live {
-            let is_due = used.is_none() || health.troubles().iter().any(|name| name == SECURITY);
+            let is_due = used.is_none() || health.readiness_issues().iter().any(|name| name == SECURITY);
             let result = if is_due { current(&self.password).await.map(Some) } else { Ok(None) };
             match result {
                 Ok(password) => {
@@ -101,7 +101,7 @@ impl PasswordRotation {
                 }
                 Err(reason) => {
                     tracing::warn!("{reason}");
-                    health.trouble(NO_PASSWORD, reason);
+                    health.fail_readiness(NO_PASSWORD, reason);
                 }
             }
             sleep(CHECK_INTERVAL).await;

@@ -397,8 +397,8 @@ mod tests {
         assert_eq!(builder().max_span(0).build().unwrap_err().field(), "max_span");
         assert_eq!(builder().close(Duration::ZERO).build().unwrap_err().field(), "close");
         let config = builder().build().unwrap();
-        assert!(config.check_max_run(Duration::from_secs(300)).is_ok());
-        let error = config.check_max_run(Duration::from_secs(590)).unwrap_err();
+        assert!(config.check_time_limit(Duration::from_secs(300)).is_ok());
+        let error = config.check_time_limit(Duration::from_secs(590)).unwrap_err();
         assert!(error.to_string().contains("max.poll.interval.ms of 600s"), "{error}");
     }
 }

@@ -75,13 +75,13 @@ async fn key_payload_and_headers_reach_the_delivery_and_the_dead_letter_unchange
         assert_eq!(parts(&incoming.delivery), (own(key), own(payload), headers));
         assert_eq!(incoming.delivery.sent_at(), Some(Timestamp::from_micros(1_700_000_000_123_000)));
         let dead_letter =
-            DeadLetter::of_message(incoming.delivery.clone(), DeadLetterReason::Conflict, last_at);
+            DeadLetter::from_message(incoming.delivery.clone(), DeadLetterReason::Conflict, last_at);
         dead_letters.publish(dead_letter).await.unwrap();
     }
     let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("\u{e9}1").unwrap());
     let reason = FailReason::Rejected("not today".to_owned());
     let dead_letter =
-        DeadLetter::of_operation(taken[0].delivery.clone(), key, Fence::default(), reason, last_at)
+        DeadLetter::from_operation(taken[0].delivery.clone(), key, Fence::default(), reason, last_at)
             .with_history(3, Timestamp::from_micros(5));
     let id = dead_letter.id.clone();
     dead_letters.publish(dead_letter).await.unwrap();
@@ -131,7 +131,7 @@ async fn key_payload_and_headers_reach_the_delivery_and_the_dead_letter_unchange
     let dead_letters =
         KafkaDeadLetters::new(&client, DeadLetterTopic::Fixed("no.such.topic".to_owned())).unwrap();
     cluster.mock.broker_down(-1).unwrap();
-    let dead_letter = DeadLetter::of_message(read[0].delivery.clone(), DeadLetterReason::Conflict, last_at);
+    let dead_letter = DeadLetter::from_message(read[0].delivery.clone(), DeadLetterReason::Conflict, last_at);
     let error = tokio::time::timeout(TIMEOUT, dead_letters.publish(dead_letter))
         .await
         .expect("the publish must not hang")

@@ -99,9 +99,12 @@ fn contradictory_settings_fail_the_build() {
     let config = KafkaConfig::builder(client).topics([TOPIC]).build().unwrap();
     let handler = |_: Context| async { Ok::<(), Failure>(()) };
     let builder = || KafkaWorker::builder(config.clone()).identify(Identify::new([IdSource::RecordKey]));
-    let policy = Policy::builder().max_run(Duration::from_secs(595)).build().unwrap();
+    let policy = Policy::builder().time_limit(Duration::from_secs(595)).build().unwrap();
     let error = builder().policy(policy).build(MemoryStore::default(), handler).unwrap_err();
-    assert!(matches!(&error, KafkaBuildError::Setting(setting) if setting.field() == "max_run"), "{error}");
+    assert!(
+        matches!(&error, KafkaBuildError::Setting(setting) if setting.field() == "time_limit"),
+        "{error}"
+    );
     // Neither the consumed topic nor an illegal name can be the dead-letter topic.
     let fixed = |name: &str| Some(DeadLetterTopic::Fixed(name.to_owned()));
     for dead_letters in

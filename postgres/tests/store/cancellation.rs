@@ -1,4 +1,4 @@
-//! Tests for a handler's transaction that is dropped in the middle of a statement, for example when `max_run`
+//! Tests for a handler's transaction that is dropped in the middle of a statement, for example when `time_limit`
 //! expires.
 
 use std::time::Duration;
@@ -62,7 +62,7 @@ pub(crate) async fn assert_dropped_statement_blocks_nobody(store: &PostgresStore
 }
 
 /// Nothing cancels the statement here, which is also the case with other clients and behind a pooler.
-pub(crate) async fn assert_statement_times_out_at_max_run<S: TransactionalStore<Tx: Sql>>(store: &S) {
+pub(crate) async fn assert_statement_times_out_at_time_limit<S: TransactionalStore<Tx: Sql>>(store: &S) {
     let mut request = request("abandoned");
     request.rules.lease = Duration::from_secs(3600);
     let ClaimAnswer::Acquired(claim) = store.claim(request).await.unwrap() else { panic!("not acquired") };

@@ -20,7 +20,7 @@ pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clo
     work(&idempotent, Lanes::None, "a ignores b").await;
     assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
     crate::queue::writes::assert_entries_are_stored_only_on_commit(&ledger.schema, &store).await;
-    crate::cancellation::assert_statement_times_out_at_max_run(&store).await;
+    crate::cancellation::assert_statement_times_out_at_time_limit(&store).await;
     crate::cancellation::assert_lock_wait_ends_with_lock_timeout(&store, &ledger.schema).await;
     ledger.assert_each_message_is_booked_once(store).await;
 }

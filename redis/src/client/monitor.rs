@@ -95,7 +95,7 @@ impl Monitor {
             servers.values().filter_map(|server| server.issues.get(&issue).cloned()).collect();
         match issue {
             _ if reasons.is_empty() => self.health.clear(issue.name()),
-            Issue::Settings => self.health.trouble(issue.name(), reasons.join("; ")),
+            Issue::Settings => self.health.fail_readiness(issue.name(), reasons.join("; ")),
             _ => self.health.degrade(issue.name(), reasons.join("; ")),
         }
     }
@@ -150,7 +150,7 @@ impl Monitor {
     /// Reports a loss after which the store refuses all calls until the process is restarted.
     pub(super) fn store_gone(&self, problem: &str) {
         self.count_loss("all", problem);
-        self.health.trouble(STORE_GONE, problem);
+        self.health.fail_readiness(STORE_GONE, problem);
     }
 
     fn count_loss(&self, extent: &'static str, problem: &str) {

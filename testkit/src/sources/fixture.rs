@@ -55,7 +55,7 @@ impl<B: Broker> Fixture<B> {
         Some(Self {
             broker,
             store: FaultyStore::new(MemoryStore::default()),
-            policy: Policy::builder().max_failures(3).backoff(backoff),
+            policy: Policy::builder().max_attempts(3).backoff(backoff),
             config: WorkerConfig { lanes, ..WorkerConfig::default() },
             release: CancellationToken::new(),
             runs: Arc::default(),

@@ -37,7 +37,7 @@ async fn each_unroutable_dead_letter_fails_among_concurrent_publishes() {
                 if number.is_multiple_of(2) { queue.name.clone() } else { format!("nowhere-{}", queue.name) };
             let delivery = Delivery::new(Position::in_queue(source), Some(number.to_string().into()));
             let at = Timestamp::from_micros(1);
-            dead_letters.publish(DeadLetter::of_message(delivery, DeadLetterReason::Conflict, at))
+            dead_letters.publish(DeadLetter::from_message(delivery, DeadLetterReason::Conflict, at))
         };
         let published = join_all((0..DEAD_LETTERS).map(publish)).await;
         for (number, published) in published.iter().enumerate() {

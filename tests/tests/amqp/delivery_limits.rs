@@ -184,7 +184,7 @@ async fn full_queue_that_refuses_the_republished_message_loses_none() {
         .unwrap();
     let operator = Operator::new(store);
     until_async("the backups to be removed", PATIENCE, async || {
-        operator.letters(&Filter::default(), 99).await.unwrap().is_empty()
+        operator.dead_letters(&Filter::default(), 99).await.unwrap().is_empty()
     })
     .await;
     running.until_no_issue().await.unwrap();
@@ -262,7 +262,7 @@ async fn returned_below_the_limit_keeps_order_and_leaves_no_backup(broker: &OwnB
     let running = gate.start(AmqpConfig::builder(address, &queue.name), Lanes::Partition, store.clone());
     use_up_deliveries(&proxy, &running).await;
     let operator = Operator::new(store);
-    assert_eq!(operator.letters(&Filter::default(), 99).await.unwrap().len(), MESSAGES);
+    assert_eq!(operator.dead_letters(&Filter::default(), 99).await.unwrap().len(), MESSAGES);
     running.until_degraded_by("delivery limit").await.unwrap();
     ids.extend(send(&queue, MESSAGES..MESSAGES + 2).await);
     gate.open.cancel();
@@ -270,7 +270,7 @@ async fn returned_below_the_limit_keeps_order_and_leaves_no_backup(broker: &OwnB
     running.until_answered(ids.len()).await.unwrap();
     running.stop().await.unwrap();
     assert_eq!(gate.started(), ids);
-    assert_eq!(operator.letters(&Filter::default(), 99).await.unwrap().len(), 0);
+    assert_eq!(operator.dead_letters(&Filter::default(), 99).await.unwrap().len(), 0);
 }
 
 async fn dropped_by_the_broker_can_be_redriven(

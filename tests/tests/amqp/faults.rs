@@ -172,7 +172,7 @@ async fn handler_longer_than_the_consumer_timeout_runs_once() {
         let runs = Runs::default();
         let (handler, open) = held(&runs);
         // The build would reject this policy if the worker were configured with the broker's consumer timeout.
-        let policy = Policy::builder().max_run(Duration::from_secs(600)).build().unwrap();
+        let policy = Policy::builder().time_limit(Duration::from_secs(600)).build().unwrap();
         let worker = queue.worker(queue.config()).unwrap().policy(policy);
         let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
         running.until("three deliveries", || Ok(running.worker().summary().received >= 3)).await.unwrap();
@@ -234,7 +234,10 @@ async fn memory_alarm_blocks_dead_letters_but_not_acks() {
         running.until("all but the dead letters to finish", all_but_the_dead_letters).await.unwrap();
         let health = running.worker().health();
         running.until("the alarm", || Ok(health.has_issue("publishing"))).await.unwrap();
-        assert!(!health.troubles().contains(&"publishing".to_owned()), "the alarm must not fail readiness");
+        assert!(
+            !health.readiness_issues().contains(&"publishing".to_owned()),
+            "the alarm must not fail readiness"
+        );
         broker.control(&["set_vm_memory_high_watermark", "0.9"]).await.unwrap();
         running
             .until("all deliveries to finish", || Ok(running.worker().summary().in_flight == 0))

@@ -37,7 +37,7 @@ async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue
     if has_dead_letter_queue {
         declare(address, &format!("{queue}.dead-letter"), FieldTable::default()).await.unwrap();
     }
-    let policy = Policy::builder().max_run(Duration::from_secs(60)).build().unwrap();
+    let policy = Policy::builder().time_limit(Duration::from_secs(60)).build().unwrap();
     let config = AmqpConfig::builder(address, &queue).build().unwrap();
     let worker = AmqpWorker::builder(config).policy(policy);
     let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());

@@ -200,7 +200,7 @@ impl App {
         let policy = Policy::builder()
             .lease(scenario.lease)
             .pipeline(scenario.pipeline)
-            .max_failures(3)
+            .max_attempts(3)
             .backoff(Backoff { max: 4 * SECOND, ..Backoff::default() });
         let mut settings = Settings::new(Scope::new(SCOPE).unwrap())
             .policy(policy.build().unwrap())

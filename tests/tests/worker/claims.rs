@@ -279,11 +279,11 @@ async fn handler_panic_fails_only_its_own_message() {
 }
 
 #[tokio::test]
-async fn handler_that_exceeds_max_run_is_cancelled_and_counts_as_a_failure() {
+async fn handler_that_exceeds_time_limit_is_cancelled_and_counts_as_a_failure() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     let store = store(&clock);
     gates.close("a");
-    let policy: Policy = policy().max_run(Duration::from_secs(10)).build().unwrap();
+    let policy: Policy = policy().time_limit(Duration::from_secs(10)).build().unwrap();
     let mut running = start(
         store.clone(),
         gated_handler(&journal, &gates),

@@ -139,7 +139,7 @@ async fn unparsable_payload_is_dead_lettered_and_consumption_continues() {
 async fn dead_letter_contains_the_original_message_and_its_failure_details() {
     let (clock, journal, dead_letters) =
         (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
-    let policy = policy().max_failures(3).build().unwrap();
+    let policy = policy().max_attempts(3).build().unwrap();
     let handler = {
         let journal = journal.clone();
         move |_: Context| {

@@ -83,7 +83,7 @@ async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
 #[tokio::test]
 async fn stored_dead_letter_of_a_rejection_has_the_reason_and_the_causes() {
     let (clock, store) = (ManualClock::new(), MemoryStore::default());
-    let settings = settings(&clock, &MemoryDeadLetters::default()).keep_letters();
+    let settings = settings(&clock, &MemoryDeadLetters::default()).store_dead_letters();
     let mut running = start(store.clone(), failing, settings, config(Lanes::None));
     drive(&clock, running.source.push(delivery(0, "rejected")).wait()).await;
     let queue = QueueName::new(format!("consumer:{SCOPE}")).unwrap();

@@ -24,13 +24,13 @@ async fn dead_letter_contains_the_last_handler_error() {
     let cut = format!("{} … {}", "ä".repeat(126), "ä".repeat(127));
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
-        let settings = settings(&clock, &dead_letters).policy(policy().max_run(SECOND).build().unwrap());
+        let settings = settings(&clock, &dead_letters).policy(policy().time_limit(SECOND).build().unwrap());
         let mut running = start(store(&clock), failing_handler, settings, config(lanes));
         for (id, not_confirmed, expected) in [
             ("bad", 0, "503 at attempt 5"),
             ("bad, and its dead letter is late", 2, "503 at attempt 5"),
             ("panics", 0, "the handler panicked: no such account"),
-            ("hangs", 0, "the handler ran for longer than max_run, 1s"),
+            ("hangs", 0, "the handler ran for longer than time_limit, 1s"),
             ("talks", 0, &cut),
         ] {
             dead_letters.fail_next(not_confirmed);

@@ -337,14 +337,14 @@ async fn run_claimed_commits_writes_and_result_atomically() {
     }
 }
 
-/// Covers single and shared transactions. Once the transaction has begun, the handler gets exactly `max_run`.
+/// Covers single and shared transactions. Once the transaction has begun, the handler gets exactly `time_limit`.
 #[tokio::test]
-async fn waiting_for_a_transaction_does_not_count_against_max_run() {
+async fn waiting_for_a_transaction_does_not_count_against_time_limit() {
     for shared_tx in [1, 2] {
         let Fixture { clock, inbox, journal, gates } = Fixture::new();
         inbox.gates.close("begin");
         gates.close("a");
-        let policy = policy().max_run(4 * SECOND).shared_tx(shared_tx).build().unwrap();
+        let policy = policy().time_limit(4 * SECOND).shared_tx(shared_tx).build().unwrap();
         let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
         let idempotent =
             Idempotent::in_tx(inbox.clone(), RowWriter { journal: journal.clone(), gates }, settings);

@@ -97,7 +97,7 @@ async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
             let began = clock.monotonic();
             drive(&clock, journal.wait_count("run 2", 2)).await;
             let took = clock.monotonic() - began;
-            assert!(took < 60 * SECOND, "must be cancelled immediately, and not by max_run: {took:?}");
+            assert!(took < 60 * SECOND, "must be cancelled immediately, and not by time_limit: {took:?}");
             gates.open("2 before");
         }
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);

@@ -89,7 +89,7 @@ impl Fixture {
     fn new(on_late: OnLate) -> Self {
         let (clock, dead_letters, journal) =
             (ManualClock::new(), MemoryDeadLetters::default(), Journal::default());
-        let policy = policy().retention(RETENTION).max_failures(3).batch(8, SECOND).on_late(on_late);
+        let policy = policy().retention(RETENTION).max_attempts(3).batch(8, SECOND).on_late(on_late);
         Self { store: MemoryInbox::new(&clock), clock, dead_letters, journal, policy, mode: Mode::Enforce }
     }
 

@@ -139,7 +139,7 @@ async fn purge_runs_under_continuous_load() {
 async fn stalled_delivery_fails_readiness() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     gates.close("a");
-    let policy = policy().max_run(3600 * SECOND).build().unwrap();
+    let policy = policy().time_limit(3600 * SECOND).build().unwrap();
     let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
     let mut running =
         start(store(&clock), gated_handler(&journal, &gates), settings, config(Lanes::Partition));

@@ -58,7 +58,7 @@ impl Fixture {
         let store = FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()));
         let mut fixture = Self {
             operator: Operator::new(store.inner().clone()).with_clock(clock.shared()),
-            settings: change(settings(&clock, &broker).keep_letters()),
+            settings: change(settings(&clock, &broker).store_dead_letters()),
             effects: Journal::default(),
             deliveries: Arc::default(),
             gates: Gates::default(),
@@ -130,7 +130,7 @@ impl Fixture {
     }
 
     async fn dead_letters(&self) -> Vec<Letter> {
-        self.operator.letters(&Filter::default(), usize::MAX).await.unwrap()
+        self.operator.dead_letters(&Filter::default(), usize::MAX).await.unwrap()
     }
 
     async fn select_all(&self) -> Selection {

@@ -46,7 +46,7 @@ impl Fixture {
     fn new(script: Script, on_unknown: OnUnknown) -> Self {
         let (clock, dead_letters, journal) =
             (ManualClock::new(), MemoryDeadLetters::default(), Journal::default());
-        let policy = policy().max_run(100 * SECOND).on_unknown(on_unknown).build().unwrap();
+        let policy = policy().time_limit(100 * SECOND).on_unknown(on_unknown).build().unwrap();
         let mut settings = settings(&clock, &dead_letters).policy(policy);
         if !script.is_empty() {
             let (script, journal) = (Arc::new(Mutex::new(script)), journal.clone());

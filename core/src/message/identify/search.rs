@@ -39,7 +39,8 @@ impl Identify {
     ) -> Result<Result<FoundId, NoId>, NotNow> {
         let mut reader = PayloadReader::new(self.strict_json);
         Ok(self.search(original, missing, &mut reader).await?.and_then(|mut found| {
-            found.skipped_payload = found.skipped_payload.or(reader.skipped_payload.filter(|_| !found.is_from_payload));
+            found.skipped_payload =
+                found.skipped_payload.or(reader.skipped_payload.filter(|_| !found.is_from_payload));
             match found.skipped_payload {
                 Some(problem) if self.strict_json => {
                     Err(NoId::Unreadable { looked_in: self.looked_in(), problem })
@@ -130,7 +131,13 @@ impl Identify {
         let id = qualify::with_retry_count(id, source, delivery, &mut reader)?;
         let id = if self.per_topic && !is_position { qualify::with_topic(&id, delivery)? } else { id };
         let is_from_payload = matches!(source, IdSource::JsonPointer(_) | IdSource::Decoded(..));
-        Ok(Some(FoundId { id, is_position, unwrapped: None, skipped_payload: reader.skipped_payload, is_from_payload }))
+        Ok(Some(FoundId {
+            id,
+            is_position,
+            unwrapped: None,
+            skipped_payload: reader.skipped_payload,
+            is_from_payload,
+        }))
     }
 
     fn looked_in(&self) -> String {

@@ -6,14 +6,14 @@ use serde::Serialize;
 use super::RedriveOptions;
 use crate::claim::{Fence, Phase, Record};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::queue_format::StoredDeadLetter;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::{Identifier, Identity, MissingIdPolicy};
 use crate::operator::markers::{REDRIVEN_WITH_ID, marker};
-use crate::store::system_tables::{Rows, encoding_error};
 use crate::operator::{Letter, LetterKind, Operator, Result, Selection, all};
+use crate::queue_format::StoredDeadLetter;
 use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName, Which};
+use crate::store::system_tables::{Rows, encoding_error};
 
 /// What a redrive would do now. The counts add up to the size of the selection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -96,15 +96,19 @@ impl<'a> Candidates<'a> {
         let Some(row) = self.rows.seek(number).await? else { return Ok(None) };
         let (_, Some(stored)) = Letter::read(&self.queue, &row, Default::default()) else { return Ok(None) };
         Candidate::new(self.operator, &row, stored, self.as_id.clone(), self.identifier).await
-        }
+    }
 }
 
 /// Finds the identity of a foreign dead letter. Its original position is unknown, so IDs that depend on the position
 /// are not computed: they would be new, and the message would run again.
-async fn identify(identifier: Option<&Identifier>, dead_letter: &StoredDeadLetter) -> Result<Option<Identity>, StoreError> {
+async fn identify(
+    identifier: Option<&Identifier>,
+    dead_letter: &StoredDeadLetter,
+) -> Result<Option<Identity>, StoreError> {
     let needs_position =
         |of: &Identifier| of.identify.is_per_topic() || of.identify.missing() == MissingIdPolicy::Position;
-    let Some(identifier) = identifier.filter(|of| !needs_position(of) && dead_letter.delivery.payload().is_some())
+    let Some(identifier) =
+        identifier.filter(|of| !needs_position(of) && dead_letter.delivery.payload().is_some())
     else {
         return Ok(None);
     };
@@ -166,7 +170,9 @@ impl Candidate {
             }
             // The broker dead-lettered it during an attempt or between two. `accept` refuses the key if its claim is
             // live.
-            (KeySource::Found(_), Phase::Released { .. } | Phase::InProgress { .. }) if !record.is_accepted() => {
+            (KeySource::Found(_), Phase::Released { .. } | Phase::InProgress { .. })
+                if !record.is_accepted() =>
+            {
                 Verdict::Run(None)
             }
             _ => Verdict::Refused,
@@ -187,7 +193,8 @@ impl Candidate {
         queue: &QueueName,
         failed_in: Option<Fence>,
     ) -> Result<AcceptRequest, StoreError> {
-        let entry = self.stored.for_redrive(&self.key, self.cause.clone()).entry(queue).ok_or_else(encoding_error)?;
+        let entry =
+            self.stored.for_redrive(&self.key, self.cause.clone()).entry(queue).ok_or_else(encoding_error)?;
         Ok(AcceptRequest { key: self.key.clone(), fingerprint: self.fingerprint(), failed_in, entry })
     }
 }
@@ -229,7 +236,8 @@ impl Operator {
                     };
                     *count += 1;
                 }
-                let records = self.records(batch.iter().map(|dead_letter| &dead_letter.key).collect()).await?;
+                let records =
+                    self.records(batch.iter().map(|dead_letter| &dead_letter.key).collect()).await?;
                 for (dead_letter, record) in batch.iter().zip(records) {
                     *match dead_letter.decide(record.as_ref()) {
                         Verdict::Run(Some(_)) => &mut preview.run,

@@ -12,12 +12,12 @@ use super::progress::{Progress, WINDOW};
 use super::{Plan, key_of, short, sums};
 use crate::claim::{Phase, Record, Token};
 use crate::error::StoreError;
-use crate::queue_format::entry_id;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identifier;
 use crate::operator::Operator;
-use crate::store::system_tables::{redrive_queue, encoding_error};
+use crate::queue_format::entry_id;
 use crate::store::queue::{self, AcceptAnswer, History, MAX_BYTES, Noting, QueueName, Shard, Take, Taken};
+use crate::store::system_tables::{encoding_error, redrive_queue};
 
 // The reasons why a redrive has ended. These are stored formats.
 pub(super) const DONE: &str = "done";
@@ -33,7 +33,12 @@ const HISTORY_LEN: u64 = 10;
 
 impl Operator {
     /// Executes the redrives of `queue`, one after another. Returns when none is left for this `holder`.
-    pub(crate) async fn execute_redrives(&self, queue: &QueueName, identifier: &Identifier, holder: Token) -> Result<(), StoreError> {
+    pub(crate) async fn execute_redrives(
+        &self,
+        queue: &QueueName,
+        identifier: &Identifier,
+        holder: Token,
+    ) -> Result<(), StoreError> {
         let plans = redrive_queue(queue);
         loop {
             let shards = self.hold(&plans, holder).await?;
@@ -82,7 +87,10 @@ impl Operator {
         let noted = self.call(self.queue()?.note(taken.id, Noting::Read)).await?.unwrap_or_default();
         let read = serde_json::from_slice::<Plan>(&taken.body).ok().zip(Progress::read(&noted.note));
         let Some((queue, (plan, progress))) = read.and_then(|read| Some((read.0.queue()?, read))) else {
-            tracing::error!(redrive = short(taken.id), "a redrive can't be read; its dead letters are left in place");
+            tracing::error!(
+                redrive = short(taken.id),
+                "a redrive can't be read; its dead letters are left in place"
+            );
             return Ok(Some((STOPPED, None)));
         };
         let (candidates, numbers) =
@@ -183,7 +191,9 @@ impl Execution<'_> {
                 Verdict::Run(failed_in) if index >= self.progress.accepted => {
                     self.new.push((index, dead_letter.request(&self.queue, failed_in)?));
                 }
-                _ if index >= self.progress.accepted && record.as_ref().is_some_and(is_open_without_entry) => {
+                _ if index >= self.progress.accepted
+                    && record.as_ref().is_some_and(is_open_without_entry) =>
+                {
                     self.refuse(index)
                 }
                 _ => drop(self.keys.insert(index, dead_letter.key)),
@@ -242,8 +252,10 @@ impl Execution<'_> {
             if self.progress.next == from {
                 return Ok(());
             }
-            let records =
-                self.operator.records(batch.iter().map(|(_, dead_letter)| &dead_letter.key).collect()).await?;
+            let records = self
+                .operator
+                .records(batch.iter().map(|(_, dead_letter)| &dead_letter.key).collect())
+                .await?;
             for ((index, dead_letter), record) in batch.into_iter().zip(records) {
                 match dead_letter.decide(record.as_ref()) {
                     Verdict::Run(failed_in) => {

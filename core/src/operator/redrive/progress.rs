@@ -119,7 +119,11 @@ mod tests {
         assert_eq!([halts(0, 1), halts(0, 2)], [false, true]);
         assert_eq!([halts(3, 4), halts(3, 5)], [false, true]);
         assert_eq!([halts(1023, 20), halts(1023, 21)], [false, true]);
-        assert_eq!(after([true, true]).allowed(&RedriveOptions::default()).0, 0, "a halted redrive starts no more runs");
+        assert_eq!(
+            after([true, true]).allowed(&RedriveOptions::default()).0,
+            0,
+            "a halted redrive starts no more runs"
+        );
         assert!(!after((0..10_000).map(|at| at % 10 == 0)).is_halted, "a failure rate of 10 % is tolerated");
     }
 

@@ -64,11 +64,11 @@ fn damages(content: &[u8]) -> Vec<Option<Vec<u8>>> {
     }
     vec![
         None,
-        truncate_reason(0),
-        truncate_reason(len / 4),
-        truncate_reason(len / 2),
-        truncate_reason(len * 9 / 10),
-        truncate_reason(len - 1),
+        cut(0),
+        cut(len / 4),
+        cut(len / 2),
+        cut(len * 9 / 10),
+        cut(len - 1),
         flipped(len / 4),
         flipped(len * 3 / 4),
         flipped(len - 1),

@@ -9,8 +9,8 @@ use super::forecast::Forecast;
 use super::{LocalState, StoreHandle};
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, timeout_error};
-use crate::names;
 use crate::health::HealthGauges;
+use crate::names;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const BETWEEN_BATCHES: Duration = Duration::from_millis(20);

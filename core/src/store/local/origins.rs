@@ -18,12 +18,12 @@ use self::feed::Feed;
 pub(crate) use self::registry::Registry;
 use crate::clock::Clock;
 use crate::dead_letter::DeadLetter;
+use crate::health::HealthCell;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::Scope;
 use crate::message::origin::Origin;
 use crate::mode::ModeSwitch;
 use crate::store::local::StoreHandle;
-use crate::health::HealthCell;
 
 const HEALTH_ISSUE: &str = "mixed_origins";
 /// Further feeds of one tracker are ignored.

@@ -13,11 +13,11 @@ use super::writes::PendingWrites;
 use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::clock::Clock;
 use crate::error::{StoreError, StoreErrorKind};
+use crate::health::HealthCell;
 use crate::message::id::DedupKey;
 use crate::mode::ModeSwitch;
 use crate::policy::Policy;
 use crate::store::{DedupStore, missing_response};
-use crate::health::HealthCell;
 
 /// Wraps a store for one user. Claims consult this process's key table first, and all other calls go to the store
 /// directly.

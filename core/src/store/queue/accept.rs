@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Entry;
 use crate::claim::state::Change;
-use crate::claim::{UNTIL_OUTCOME, Counters, Fence, Phase, Record, Stage};
+use crate::claim::{Counters, Fence, Phase, Record, Stage, UNTIL_OUTCOME};
 use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;

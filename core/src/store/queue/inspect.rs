@@ -94,7 +94,7 @@ pub struct Listed {
     pub number: u64,
     /// The entry's ID.
     pub id: EntryId,
-    /// The encoded message. Decode it with [`Outgoing::of_listed`](crate::relay::Outgoing::of_listed).
+    /// The encoded message. Decode it with [`Outgoing::from_listed`](crate::relay::Outgoing::from_listed).
     pub body: Bytes,
     /// The age, as in [`Taken::age`](super::Taken::age). It is zero while the entry is delayed.
     pub age: Duration,

@@ -11,7 +11,7 @@ use std::vec::IntoIter;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::flow::claim::Claimed;
-use crate::flow::{Caller, AttemptError};
+use crate::flow::{AttemptError, Caller};
 use crate::worker::in_flight::InFlight;
 
 pub(super) struct Batch(Mutex<BatchState>);

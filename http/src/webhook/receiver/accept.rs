@@ -33,7 +33,7 @@ impl Admission {
         events: impl Iterator<Item = Delivery>,
     ) -> Result<(), Problem> {
         let (mut identified, mut dead_letters) = (Vec::new(), Vec::new());
-        let dead_letter = |event, reason| DeadLetter::of_message(event, reason, endpoint.clock.wall());
+        let dead_letter = |event, reason| DeadLetter::from_message(event, reason, endpoint.clock.wall());
         for event in events {
             match self.identify.identify(&event) {
                 Ok(id) => identified.push((id, event)),
@@ -43,7 +43,7 @@ impl Admission {
             }
         }
         let job = |(id, event): &(MessageId, _)| {
-            Job::of_delivery(id.as_str(), event).compared_by(self.fingerprint.of(event))
+            Job::from_delivery(id.as_str(), event).compared_by(self.fingerprint.of(event))
         };
         let results = self.jobs.enqueue_all(identified.iter().map(job)).await.map_err(|error| {
             let first = identified.first().map(|(id, _)| tracing::field::display(id));

@@ -51,14 +51,14 @@ fn default_policy(has_dead_letters: bool, max_result: usize) -> Policy {
     let backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
     let policy = Policy::builder().max_result(max_result).backoff(backoff);
     // Without a dead-letter queue, an event that failed permanently could never be run again.
-    let policy = if has_dead_letters { policy } else { policy.max_failures(1000).max_crashes(1000) };
+    let policy = if has_dead_letters { policy } else { policy.max_attempts(1000).max_crashes(1000) };
     policy.build().unwrap_or_default()
 }
 
 /// Returns the default policy for `accept` mode. It retries for hours, as the sender would have done.
 fn default_accepting_policy(max_result: usize) -> Policy {
     let backoff = Backoff { max: HOUR, ..Backoff::default() };
-    Policy::builder().max_result(max_result).backoff(backoff).max_failures(30).build().unwrap_or_default()
+    Policy::builder().max_result(max_result).backoff(backoff).max_attempts(30).build().unwrap_or_default()
 }
 
 type RecoverFn = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;

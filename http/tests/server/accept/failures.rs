@@ -131,7 +131,7 @@ async fn run_interrupted_by_shutdown_is_retried_recovered_or_parked() {
 #[tokio::test]
 async fn handler_timeout_fails_the_operation() {
     let fixture = Fixture::new();
-    let server = fixture.with_worker(accept().max_run(SECOND)).await;
+    let server = fixture.with_worker(accept().time_limit(SECOND)).await;
     let (status, result) = run_to_end(&fixture, &server, "hangs").await;
     assert_eq!(
         (&status["status"], result.code(), *fixture.work.started.borrow()),

@@ -34,7 +34,7 @@ pub fn store(clock: &ManualClock) -> TestStore {
 /// Returns the messages queued for the destination `out`.
 pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
     let page = store.queue().unwrap().list(&QueueName::new("out").unwrap(), Which::Waiting, None, 100).await;
-    page.unwrap().entries.iter().map(|listed| Outgoing::of_listed(listed).unwrap()).collect()
+    page.unwrap().entries.iter().map(|listed| Outgoing::from_listed(listed).unwrap()).collect()
 }
 
 /// Returns a builder for an unscoped layer.

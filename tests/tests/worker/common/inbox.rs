@@ -36,7 +36,7 @@ pub struct MemoryInbox {
     pub table: Arc<Mutex<BTreeMap<String, u32>>>,
     pub commit_faults: Arc<Mutex<VecDeque<CommitFault>>>,
     pub begin_errors: Arc<Mutex<VecDeque<StoreErrorKind>>>,
-    /// A new transaction waits at the gate "begin", after its `max_run` is logged in `max_runs`.
+    /// A new transaction waits at the gate "begin", after its `time_limit` is logged in `max_runs`.
     pub gates: Gates,
     pub max_runs: Journal,
 }
@@ -77,8 +77,8 @@ impl TransactionalStore for MemoryInbox {
         }
     }
 
-    async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<Self::Tx, StoreError> {
-        self.max_runs.append(format!("{max_run:?}"));
+    async fn begin_for(&self, claim: &Claim, time_limit: Duration) -> Result<Self::Tx, StoreError> {
+        self.max_runs.append(format!("{time_limit:?}"));
         self.gates.wait("begin").await;
         self.begin(claim).await
     }

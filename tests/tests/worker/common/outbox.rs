@@ -42,7 +42,7 @@ pub async fn list(store: &impl DedupStore, which: Which) -> Vec<Listed> {
 
 /// Returns the messages that are queued for the destination "out".
 pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
-    list(store, Which::Waiting).await.iter().map(|listed| Outgoing::of_listed(listed).unwrap()).collect()
+    list(store, Which::Waiting).await.iter().map(|listed| Outgoing::from_listed(listed).unwrap()).collect()
 }
 
 pub async fn waiting_texts(store: &impl DedupStore) -> Vec<String> {

@@ -111,7 +111,7 @@ async fn foreign_dead_letter_is_refused_if_its_id_depends_on_its_position() {
 #[test]
 fn dead_letter_id_is_the_same_as_in_version_0_1_0() {
     let (generation, at) = (einmal::claim::Fence::new(7), einmal::Timestamp::MIN);
-    let dead_letter = einmal::DeadLetter::of_operation(
+    let dead_letter = einmal::DeadLetter::from_operation(
         delivery(0, "a"),
         key("a"),
         generation,

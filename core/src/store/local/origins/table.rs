@@ -10,9 +10,9 @@ use super::feed::Feed;
 use super::registry::Exchange;
 use crate::clock::Clock;
 use crate::error::StoreError;
+use crate::store::local::{LocalState, StoreHandle};
 use crate::store::system_tables::Table;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
-use crate::store::local::{LocalState, StoreHandle};
 
 const ORIGINS: Table<Feed> = Table::new("origins");
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -39,7 +39,8 @@ pub(super) fn exchange_in_background(store: &Arc<StoreHandle>, clock: &Arc<dyn C
 /// Returns `None` when the store is no longer used. The task must not keep an embedded store open while it waits.
 async fn exchange_all(local: &LocalState, store: &Weak<StoreHandle>, clock: &Arc<dyn Clock>) -> Option<()> {
     while let Some(mut next) = local.origins().next_exchange() {
-        let Some(timed) = store.upgrade().map(|store| TimedStore::new(store.inner(), Arc::clone(clock), ADMIN_TIMEOUT))
+        let Some(timed) =
+            store.upgrade().map(|store| TimedStore::new(store.inner(), Arc::clone(clock), ADMIN_TIMEOUT))
         else {
             local.origins().put_back(next);
             return None;
