@@ -326,7 +326,7 @@ mod tests {
     fn invalid_setting_is_named_in_the_error() {
         let good = || AmqpConfig::builder("amqp://localhost", "orders");
         assert!(good().build().is_ok());
-        assert!(problem(good().prefetch(0)).starts_with("prefetch must lie between 1 and 65535"));
+        assert!(problem(good().prefetch(0)).starts_with("prefetch must be between 1 and 65535"));
         assert!(problem(good().close(Duration::ZERO)).starts_with("close must lie"));
         for queue in ["", " orders", "a\0"] {
             assert!(problem(AmqpConfig::builder("amqp://localhost", queue)).starts_with("queue must be"));

@@ -400,7 +400,7 @@ mod tests {
     fn lease_outside_its_limits_is_rejected() {
         let lease = |lease| Policy::builder().lease(lease).build().map(|policy| policy.rules().lease);
         let error = lease(Duration::ZERO).unwrap_err();
-        assert_eq!(error.to_string(), "lease must lie between 1s and 43200s, not 0ns");
+        assert_eq!(error.to_string(), "lease must be between 1s and 43200s, not 0ns");
         assert!(lease(Duration::from_millis(999)).is_err());
         assert!(lease(12 * HOUR + SECOND).is_err());
         assert_eq!(lease(12 * HOUR).unwrap(), 12 * HOUR);

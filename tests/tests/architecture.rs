@@ -1,6 +1,6 @@
-//! What ARCHITECTURE.md and docs/guarantees.md say of the tests is true.
+//! Checks that the tests named in ARCHITECTURE.md and docs/guarantees.md exist.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests report problems by panicking")]
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ fn sources(directory: &Path, all: &mut String) {
     }
 }
 
-/// What a line of code defines: a function, a module, or a test that a macro makes of `name: …`.
+/// Returns the names that a line defines: a function, a module, or a test that a macro generates from `name: …`.
 fn defined(line: &str) -> impl Iterator<Item = &str> {
     let behind = |word| line.split_once(word).map(|(_, rest)| rest);
     let listed = line.trim_start().split_once(": ").map(|(name, _)| name);
@@ -25,7 +25,6 @@ fn defined(line: &str) -> impl Iterator<Item = &str> {
     named.chain(listed)
 }
 
-/// Every test that the table of invariants names is there.
 #[test]
 fn every_named_test_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
@@ -40,12 +39,12 @@ fn every_named_test_exists() {
     assert!(names.len() >= 16, "{names:?}");
     let metric = |name: &str| name.starts_with("einmal_") && all.contains(&format!("\"{name}\""));
     let defined: HashSet<&str> = all.lines().flat_map(defined).collect();
-    let there = |name: &str| defined.contains(name) || metric(name);
-    // The page for users names some too. Nothing else there has so long a name.
+    let exists = |name: &str| defined.contains(name) || metric(name);
+    // In the guarantees page, only test names have this many underscores.
     let guarantees = std::fs::read_to_string(root.join("docs/guarantees.md")).unwrap();
     let is_test = |name: &&str| name.matches('_').count() > 3 && !name.contains(char::is_whitespace);
     let stores: Vec<&str> = guarantees.split('`').skip(1).step_by(2).filter(is_test).collect();
     assert!(stores.len() > 15, "{stores:?}");
-    let missing: Vec<&str> = names.into_iter().chain(stores).filter(|name| !there(name)).collect();
+    let missing: Vec<&str> = names.into_iter().chain(stores).filter(|name| !exists(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

@@ -165,7 +165,7 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     let stopped = |line: &String| line.starts_with("Error: the worker stopped") && fault.is_named_by(line);
     assert!(output.iter().any(stopped), "{output:?}");
     assert!(
-        !output.iter().any(|line| line.contains("could not be given back")),
+        !output.iter().any(|line| line.contains("could not be released")),
         "these warnings would hide the cause"
     );
 

@@ -49,7 +49,7 @@ fn secret(offset: i64, id: &str) -> Delivery {
 /// Prefixes of the events that concern the whole worker, and therefore identify no message.
 const WORKER_EVENTS: [&str; 4] = [
     "the worker stops",
-    "the time to drain is over",
+    "the drain period has ended",
     "expired records could not be purged",
     "a handler blocks its thread",
 ];
@@ -58,11 +58,11 @@ const WORKER_EVENTS: [&str; 4] = [
 const EVENTS_WITHOUT_ATTEMPT: [&str; 8] = [
     "the record can't be read",
     "the message stays unsettled",
-    "the message has no usable id",
-    "the id came back with another content",
-    "a copy still runs after the longest wait",
+    "the message has no usable ID",
+    "the message ID was already used for a message with different content",
+    "a duplicate is still running after `max_wait`",
     "the store failed; the message waits for it",
-    "not settled; it is processed again",
+    "was not settled, and will be processed again",
     "the user's code panicked",
 ];
 
@@ -70,7 +70,7 @@ fn assert_identifies_message(event: &Fields) {
     let message = &event["message"];
     assert!(event.contains_key("position"), "no position: {event:?}");
     let named = event.contains_key("key") || (event.contains_key("scope") && event.contains_key("id"));
-    let has_none = message.contains("no usable id")
+    let has_none = message.contains("no usable ID")
         || message.contains("the user's code panicked")
         || message.contains("the message stays unsettled")
         || event.get("reason").is_some_and(|reason| reason == "bad_id");
@@ -137,19 +137,19 @@ async fn logs_identify_the_message_and_never_show_its_content() {
             "parked the message",
             "panicked",
             "ran too long",
-            "result is too long",
-            "another content",
-            "no usable id",
+            "result is too large",
+            "different content",
+            "no usable ID",
             "dead letter published",
             "dead letter not confirmed",
             "the store failed; the message waits",
             "the lease was lost",
-            "not settled; it is processed again",
-            "could not be given back",
-            "answered by the stored outcome",
-            "sending it again",
+            "was not settled, and will be processed again",
+            "could not be released",
+            "the stored outcome is replayed",
+            "retrying the write",
         ] {
-            let expected = level == Level::TRACE || text != "answered by the stored outcome";
+            let expected = level == Level::TRACE || text != "the stored outcome is replayed";
             assert_eq!(was_logged(text), expected, "a line with \"{text}\": {lanes:?}, {level}");
         }
         for event in &events {
@@ -262,7 +262,7 @@ async fn fatal_error_is_logged_with_the_message_that_caused_it() {
         for (text, position) in [
             ("the record can't be read", "topic[0]@0"),
             ("dead letter published", "topic[0]@0"),
-            ("no usable id", "topic[0]@1"),
+            ("no usable ID", "topic[0]@1"),
             ("the message stays unsettled", "topic[0]@1"),
         ] {
             let here = |event: &Fields| event.get("position").is_some_and(|here| here == position);

@@ -54,7 +54,7 @@ async fn counters_add_up_for_every_kind_of_result() {
                 let id = format!("{kind}{offset}");
                 handles.push(running.source.push(message(&id, "content")));
                 if offset == 0 {
-                    handles.push(running.source.push(message(&id, "another content")));
+                    handles.push(running.source.push(message(&id, "different content")));
                 }
                 if offset == 1 {
                     handles.push(running.source.push(message("", "no id")));
@@ -152,14 +152,14 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
         .push(delivery(0, "a").with_headers(vec![header("message-id", "a"), header("traceparent", PARENT)]));
     outbox::run_for(&clock, 60 * SECOND).await;
     let lines = || format!("{:?}", capture.events.lock().unwrap());
-    assert_eq!(lines().matches("no relay runs for them").count(), 1);
+    assert_eq!(lines().matches("no relay is running for them").count(), 1);
 
     let destination = outbox::ScriptedDestination::new(&clock);
     destination
         .respond_with(|text| if text.ends_with("bad") { Err(Undelivered::failed("no")) } else { Ok(()) });
     let _relay = outbox::RunningRelay::for_destination(&store, &clock, &destination);
     outbox::run_for(&clock, 60 * SECOND).await;
-    assert_eq!(lines().matches("no relay runs for them").count(), 1);
+    assert_eq!(lines().matches("no relay is running for them").count(), 1);
     let spans = capture.spans("einmal.deliver");
     assert!(
         spans.len() == 6
@@ -190,5 +190,5 @@ async fn missing_relay_is_logged_after_a_single_run_sending_call() {
     let work = async |sender: einmal::outbox::Sender| sender.send(outbox::message("a")).map(drop);
     let _ = idempotent.run_sending(&key("a"), None, work).await.unwrap();
     outbox::run_for(&clock, 16 * SECOND).await;
-    assert!(format!("{:?}", capture.events.lock().unwrap()).contains("no relay runs for them"));
+    assert!(format!("{:?}", capture.events.lock().unwrap()).contains("no relay is running for them"));
 }

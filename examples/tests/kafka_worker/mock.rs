@@ -85,7 +85,7 @@ fn killed_inbox_worker_books_each_payment_once() {
     let running = run_program(&["accounts", "--store", &store]);
     assert_eq!(running.status.code(), Some(1), "only one process can open the store");
     let stderr = String::from_utf8(running.stderr).unwrap();
-    assert!(stderr.contains("is open elsewhere; stop the other one first\n"), "{stderr}");
+    assert!(stderr.contains("is open elsewhere; stop the other process first\n"), "{stderr}");
     worker.drain(Signal::INT);
     // A closed pipe, as after `| head`, is not an error.
     let (unread, stdout) = std::io::pipe().unwrap();

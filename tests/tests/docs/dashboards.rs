@@ -16,7 +16,7 @@ type Exported = BTreeMap<String, BTreeSet<String>>;
 /// Where the source code lists a label's values: the metric, the label, the file, and the text before and after the
 /// list.
 const VALUES: [[&str; 5]; 3] = [
-    ["einmal_health_issue", "severity", "core/src/worker/health.rs", "const fn label", "\n    }"],
+    ["einmal_health_issue", "severity", "core/src/health.rs", "const fn label", "\n    }"],
     ["einmal_answered_total", "answer", "core/src/worker/summary.rs", "const ALL", "];"],
     ["einmal_amqp_acks_total", "result", "amqp/src/client/channel.rs", "names::ACKS", "\n    }"],
 ];

@@ -42,7 +42,7 @@ async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue
     let worker = AmqpWorker::builder(config).policy(policy);
     let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
     let checked =
-        until("the queue check", || Ok(!logs.lines(&[&queue, "looked at the queue"]).is_empty())).await;
+        until("the queue check", || Ok(!logs.lines(&[&queue, "inspected the queue"]).is_empty())).await;
     checked.unwrap_or_else(|error| panic!("{error:#}: {:#?}", logs.lines(&["einmal_amqp", &queue])));
     running.stop().await.unwrap();
     logs.lines(&["WARN", &queue])
@@ -78,10 +78,10 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
         assert_eq!(warnings(&address, arguments, true).await, Vec::<String>::new(), "{arguments:?}");
     }
     let bad: [(Arguments<'_>, bool, &str); 4] = [
-        (&[quorum(), exchange(), limit(4)], true, "gives a message up after 4 returns"),
-        (&[quorum(), limit(20)], true, "deletes what it gives up by x-delivery-limit"),
-        (&[ttl()], true, "deletes what it gives up by x-message-ttl"),
-        (&[], false, "for dead letters is not there"),
+        (&[quorum(), exchange(), limit(4)], true, "drops a message after 4 returns"),
+        (&[quorum(), limit(20)], true, "deletes the messages that are dropped by x-delivery-limit"),
+        (&[ttl()], true, "deletes the messages that are dropped by x-message-ttl"),
+        (&[], false, "does not exist, so a message that must be dead-lettered"),
     ];
     for (arguments, has_dead_letter_queue, expected) in bad {
         let warnings = warnings(&address, arguments, has_dead_letter_queue).await;

@@ -14,7 +14,7 @@ use einmal_tests::logs::Logs;
 use rdkafka::ClientConfig;
 use tokio_util::sync::CancellationToken;
 
-const REFUSED: &str = "do not accept each other";
+const REFUSED: &str = "handshake with the broker failed";
 
 async fn broker(test: &str, secure: &Secure) -> Option<OwnBroker> {
     address_or_skip(Service::Kafka, test)?;

@@ -55,8 +55,8 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
     worker.stop().await.unwrap();
     for (topic, expected) in [
         (longer, "keeps messages for 3600.001s"),
-        (no_limit, "keeps messages for ever"),
-        (compact, "keeps messages for ever"),
+        (no_limit, "keeps messages forever"),
+        (compact, "keeps messages forever"),
         (default, "keeps messages for 604800s"),
     ] {
         let warnings = warnings(topic);
@@ -80,8 +80,9 @@ async fn missing_dead_letter_topic_logs_one_warning() {
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
     let worker = KafkaWorker::builder(config.build().unwrap()).build(MemoryStore::default(), handler);
     let worker = Running::start(worker.unwrap());
-    let warnings =
-        |topic: &Topic| logs.lines(&["WARN", &format!("{}.dead-letter for dead letters", topic.name)]);
+    let warnings = |topic: &Topic| {
+        logs.lines(&["WARN", &format!("the dead-letter topic {}.dead-letter does not exist", topic.name)])
+    };
     with.produce(0..4).unwrap();
     worker.until_committed(&with, &[4]).await.unwrap();
     until("the warning", || Ok(!warnings(&without).is_empty())).await.unwrap();
@@ -167,9 +168,11 @@ async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", mock.bootstrap_servers()).set("group.id", "g");
     let worker = start_worker(KafkaConfig::builder(client).topics([&name]).build().unwrap());
-    until("the log line", || Ok(!logs.lines(&["INFO", "does not tell how long", &name]).is_empty()))
-        .await
-        .unwrap();
+    until("the log line", || {
+        Ok(!logs.lines(&["INFO", "retention of these topics could not be read", &name]).is_empty())
+    })
+    .await
+    .unwrap();
     assert!(worker.worker().health().read().live);
     worker.stop().await.unwrap();
 }
@@ -211,7 +214,7 @@ async fn offset_reset_warns_about_skipped_or_reread_messages() {
     commit(5_000);
     run("earliest", "the log ends at 30, before offset 5000", 30).await;
     commit(6);
-    run("LATEST", "up to 10 more, from offset 20 on, are passed over", 0).await;
+    run("LATEST", "up to 10 more, from offset 20 on, are skipped", 0).await;
     let all = warned("");
     assert_eq!(all.len(), 3, "{all:?}");
 }

@@ -1,5 +1,6 @@
 //! Tests that workers on real brokers report a scope that receives messages from two origins, also across processes.
 
+use einmal::operator::{Actor, Operator};
 use einmal::{DedupStore, MemoryStore, Scope};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
 use einmal_kafka::KafkaWorker;
@@ -63,7 +64,10 @@ async fn assert_reported_across_processes<S: DedupStore>(test: &str, connect: im
         &["Kafka topic", &topic.name, "(cluster ", "RabbitMQ queue", &queue.name],
     )
     .await;
-    assert_eq!(connect().await.queue().unwrap().look().await.unwrap(), [], "the origins are not listed");
+    let operator = Operator::new(connect().await);
+    operator.record(&Actor::new("ada", ""), "test", String::new(), None).await.unwrap();
+    assert_eq!(operator.audit(10).await.unwrap().len(), 1);
+    assert_eq!(connect().await.queue().unwrap().look().await.unwrap(), [], "internal queues are not listed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

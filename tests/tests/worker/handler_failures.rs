@@ -30,7 +30,7 @@ async fn dead_letter_contains_the_last_handler_error() {
             ("bad", 0, "503 at attempt 5"),
             ("bad, and its dead letter is late", 2, "503 at attempt 5"),
             ("panics", 0, "the handler panicked: no such account"),
-            ("hangs", 0, "the handler ran for longer than time_limit, 1s"),
+            ("hangs", 0, "the handler exceeded its time limit of 1s"),
             ("talks", 0, &cut),
         ] {
             dead_letters.fail_next(not_confirmed);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use einmal::jobs::{Enqueued, Job, JobError, JobLetters, JobWorker, JobWorkerBuilder, Jobs, Status};
+use einmal::operator::{Filter, Operator};
 use einmal::outbox::{Bound, Message, Outbox};
 use einmal::store::queue::{Entry, EntryId, QueueName, Which};
 use einmal::{
@@ -220,6 +221,47 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     fixture.drained().await;
     assert!(!fixture.jobs.redrive(dead_letter).await.unwrap());
     assert_eq!((fixture.journal.count("end a"), fixture.jobs.dead_letters(10).await.unwrap().len()), (1, 0));
+}
+
+#[tokio::test]
+async fn job_redrive_writes_the_audit_entry_and_headers_of_an_operator_redrive() {
+    let fixture = Fixture::new();
+    let _job_worker = fixture.start(async |_: Context| Err::<(), _>(Failure::reject("no")));
+    fixture.enqueue("a").await;
+    fixture.drained().await;
+    let first = fixture.jobs.dead_letters(10).await.unwrap().remove(0);
+    assert!(fixture.jobs.redrive(&first).await.unwrap());
+    fixture.drained().await;
+
+    let operator = Operator::new(fixture.store.clone());
+    let [again] = &operator.dead_letters(&Filter::default(), 10).await.unwrap()[..] else { panic!() };
+    assert_eq!((again.redrives, again.failed_before.as_deref()), (1, Some("rejected: no")));
+    assert!(!fixture.jobs.redrive(&first).await.unwrap(), "a refused redrive is not audited");
+    let [entry] = &operator.audit(10).await.unwrap()[..] else { panic!() };
+    assert_eq!(
+        (&*entry.action, &*entry.actor.who, &entry.key),
+        ("redrive", "Jobs::redrive", &Some(key("a")))
+    );
+
+    let queues = fixture.store.queue().unwrap().look().await.unwrap();
+    assert_eq!(Vec::from_iter(queues.iter().map(|counts| counts.queue.as_str())), [fixture.jobs.name()]);
+}
+
+#[tokio::test]
+async fn job_redrive_uses_the_payload_that_the_caller_corrected() {
+    let fixture = Fixture::new();
+    let _job_worker = fixture.start(async |context: Context| match context.payload() {
+        b"corrected" => Ok(()),
+        _ => Err(Failure::reject("no")),
+    });
+    fixture.enqueue("a").await;
+    fixture.drained().await;
+    let mut dead_job = fixture.jobs.dead_letters(10).await.unwrap().remove(0);
+    let position = dead_job.delivery.as_ref().unwrap().position().clone();
+    dead_job.delivery = Some(einmal::Delivery::new(position, Some("corrected".into())));
+    assert!(fixture.jobs.redrive(&dead_job).await.unwrap());
+    fixture.drained().await;
+    assert!(matches!(fixture.jobs.status("a").await.unwrap(), Some(Status::Done(_))));
 }
 
 #[tokio::test]

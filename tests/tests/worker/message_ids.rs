@@ -208,7 +208,7 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
         assert!((5..30).contains(&remote.calls.load(SeqCst)), "the lookup must back off: {:?}", remote.calls);
         let health = running.worker.health().read();
         assert!(health.live && !health.ready);
-        assert!(health.reasons.concat().contains("look-up of a message id has no answer"), "{health:?}");
+        assert!(health.reasons.concat().contains("message ID lookup is unavailable"), "{health:?}");
         if lanes == Lanes::Partition {
             assert_eq!(behind.fate(), Fate::Pending);
             assert_eq!(store.get(&key("behind")).await.unwrap(), None, "neither claimed nor run");

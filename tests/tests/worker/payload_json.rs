@@ -71,7 +71,7 @@ async fn unreadable_json_keeps_its_id_with_a_warning_and_is_read_or_refused_in_s
         (pointer_or_key(), record("payload=x").with_json(PLAIN.into()), "key", Some("form"), "a"),
         (pointer_or_key(), record(utf16(PLAIN)), "key", Some("UTF-16"), "bad_id"),
         (pointer_or_key(), record(r#"{"id":"a","x":NaN}"#), "key", Some("NaN"), "bad_id"),
-        (pointer_or_key(), record(r#"{"id":"a""#), "key", Some("breaks off"), "bad_id"),
+        (pointer_or_key(), record(r#"{"id":"a""#), "key", Some("is truncated"), "bad_id"),
         (pointer_or_key(), record(format!("{PLAIN:?}")), "key", Some("twice"), "bad_id"),
         (
             pointer().or(MissingIdPolicy::Position),

@@ -228,5 +228,5 @@ fn invalid_relay_setting_is_named_in_the_error() {
     assert!(error(to("a", &destination).destination("a", destination.clone())).contains("twice"));
     assert!(error(to("", &destination)).starts_with("destination needs another name"));
     destination.policy = DeliveryPolicy { at_once: 0, ..destination.policy };
-    assert_eq!(error(to("a", &destination)), "at_once must lie between 1 and 10000, not 0");
+    assert_eq!(error(to("a", &destination)), "at_once must be between 1 and 10000, not 0");
 }

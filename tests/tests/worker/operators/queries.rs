@@ -63,6 +63,15 @@ async fn worker_writes_reports_only_while_an_operator_requests_them() {
         1,
         "the worker must leave nothing in the store except its dead letter"
     );
+    for internal in ["einmal:watchers", "einmal:reports"] {
+        let (name, which) =
+            (einmal::store::queue::QueueName::new(internal).unwrap(), einmal::store::queue::Which::Dead);
+        assert_eq!(
+            queue.queue().unwrap().list(&name, which, None, 10).await.unwrap().entries,
+            [],
+            "{internal}"
+        );
+    }
 
     fixture.kill().await;
     assert_eq!(drive(&fixture.clock, fixture.operator.workers()).await.unwrap(), []);
