@@ -15,17 +15,17 @@ const MIN_FREE_BYTES: u64 = 4 << 30;
 /// In memory, a server's fsync costs no CPU time, and killing the server loses no more data than on a disk. Don't use
 /// this directory for Einmal's own files or for benchmarks.
 #[must_use]
-pub fn place_of_servers() -> PathBuf {
+pub fn server_data_dir() -> PathBuf {
     match rustix::fs::statvfs(MEMORY) {
         Ok(memory) if memory.f_bavail.saturating_mul(memory.f_frsize) >= MIN_FREE_BYTES => MEMORY.into(),
         _ => std::env::temp_dir(),
     }
 }
 
-/// Creates a temporary directory in [`place_of_servers`].
+/// Creates a temporary directory in [`server_data_dir`].
 ///
 /// # Errors
 /// If the directory can't be created.
 pub fn server_folder() -> Result<TempDir> {
-    tempfile::tempdir_in(place_of_servers())
+    tempfile::tempdir_in(server_data_dir())
 }

@@ -22,15 +22,15 @@ pub mod wait;
 use std::fmt;
 use std::str::FromStr;
 
-pub use folder::{place_of_servers, server_folder};
+pub use folder::{server_data_dir, server_folder};
 pub use path::which;
 pub use ports::free_port;
-pub use skip::{Exempt, address_or_skip, skip};
-pub use url::{Url, shown};
+pub use skip::{SkipAllowlist, address_or_skip, skip};
+pub use url::{Url, redact_url};
 
 /// JVM options for a test Kafka. They turn off the optimizing compiler and bytecode verification, which only slow
 /// down a short-lived process.
-pub const BRIEF_JAVA: [&str; 3] =
+pub const SHORT_LIVED_JVM_OPTIONS: [&str; 3] =
     ["-XX:TieredStopAtLevel=1", "-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"];
 
 /// A service that tests may need.

@@ -43,19 +43,19 @@ fn bin() -> Option<PathBuf> {
 impl Programs {
     /// Returns whether the binaries are installed, regardless of whether there is a user to run them.
     #[must_use]
-    pub fn are_here() -> bool {
+    pub fn are_installed() -> bool {
         bin().is_some()
     }
 
     /// Finds the newest installed version. Returns `None` if there is none, or if there is no user to run it.
     #[must_use]
     pub fn find() -> Option<Self> {
-        Self::at(bin()?)
+        Self::in_dir(bin()?)
     }
 
     /// Uses the binaries in the directory `bin`. Returns `None` if there is no user to run them.
     #[must_use]
-    pub fn at(bin: PathBuf) -> Option<Self> {
+    pub fn in_dir(bin: PathBuf) -> Option<Self> {
         let id = |flag: &str| {
             let output = Command::new("id").args([flag, USER]).output().ok()?;
             String::from_utf8(output.stdout).ok()?.trim().parse::<u32>().ok()
@@ -69,7 +69,7 @@ impl Programs {
     ///
     /// # Errors
     /// If `chown` fails.
-    pub fn give(&self, dir: &Path) -> Result<()> {
+    pub fn chown_dir(&self, dir: &Path) -> Result<()> {
         self.user.map_or(Ok(()), |(uid, gid)| chown(dir, Some(uid), Some(gid)))
     }
 
@@ -113,7 +113,7 @@ impl Cluster {
     /// # Errors
     /// If `initdb` fails.
     pub fn make_with(programs: Programs, dir: &Path) -> Result<Self> {
-        programs.give(dir)?;
+        programs.chown_dir(dir)?;
         let own = Self::in_dir(programs, dir)?;
         let arguments =
             ["--auth=trust", "--username=einmal", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"];
@@ -131,7 +131,7 @@ impl Cluster {
     /// # Errors
     /// If `pg_basebackup` fails.
     pub fn standby(&self, dir: &Path) -> Result<Self> {
-        self.programs.give(dir)?;
+        self.programs.chown_dir(dir)?;
         let standby = Self::in_dir(self.programs.clone(), dir)?;
         let primary = format!("host=127.0.0.1 port={} user=einmal", self.port);
         standby.run("pg_basebackup", &["-R", "-X", "stream", "-c", "fast", "--no-sync", "-d", &primary])?;
@@ -181,7 +181,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If there is no C locale to copy.
-    pub fn speak(&mut self, language: &str) -> Result<()> {
+    pub fn set_message_language(&mut self, language: &str) -> Result<()> {
         let name = format!("{language}_{}.UTF-8", language.to_uppercase());
         let locales = self.dir.join("locales");
         copy_dir(Path::new("/usr/lib/locale/C.utf8"), &locales.join(&name))?;

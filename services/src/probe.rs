@@ -23,7 +23,7 @@ const MAX_MESSAGE_LEN: usize = 1 << 20;
 ///
 /// # Errors
 /// If the server does not respond, is not ready, or speaks another protocol. The error contains no password.
-pub fn ask(service: Service, address: &str) -> Result<String> {
+pub fn server_version(service: Service, address: &str) -> Result<String> {
     if service == Service::Kafka {
         return kafka(address);
     }

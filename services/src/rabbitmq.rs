@@ -16,7 +16,7 @@ const DEBIAN: &str = "/usr/lib/rabbitmq/bin";
 const V4_DIR_VARIABLE: &str = "EINMAL_RABBITMQ_4";
 
 /// The package of RabbitMQ 4 on conda-forge.
-pub const PACKAGE_OF_FOUR: &str = "rabbitmq-server=4.2";
+pub const V4_PACKAGE: &str = "rabbitmq-server=4.2";
 
 /// A RabbitMQ version. The versions differ in how they treat requeued messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum Release {
 impl Release {
     /// Returns the directory in which `micromamba` installs version 4.2.
     #[must_use]
-    pub fn folder_of_four() -> PathBuf {
+    pub fn v4_dir() -> PathBuf {
         let default_dir = || concat!(env!("CARGO_MANIFEST_DIR"), "/../target/rabbitmq-4.2").into();
         env::var_os(V4_DIR_VARIABLE)
             .filter(|folder| !folder.is_empty())
@@ -40,7 +40,7 @@ impl Release {
 
     /// Returns whether this version is installed.
     #[must_use]
-    pub fn is_here(self) -> bool {
+    pub fn is_installed(self) -> bool {
         self.program("rabbitmq-server").is_some() && self.epmd().is_some()
     }
 
@@ -50,14 +50,14 @@ impl Release {
         let file = |folder: &Path| Some(folder.join(name)).filter(|path| path.is_file());
         match self {
             Self::System => file(Path::new(DEBIAN)).or_else(|| which(name)),
-            Self::Four => file(&Self::folder_of_four().join("lib/rabbitmq/sbin")),
+            Self::Four => file(&Self::v4_dir().join("lib/rabbitmq/sbin")),
         }
     }
 
     fn epmd(self) -> Option<PathBuf> {
         match self {
             Self::System => which("epmd"),
-            Self::Four => Some(Self::folder_of_four().join("bin/epmd")).filter(|path| path.is_file()),
+            Self::Four => Some(Self::v4_dir().join("bin/epmd")).filter(|path| path.is_file()),
         }
     }
 
@@ -67,7 +67,7 @@ impl Release {
         match self {
             Self::System => path,
             Self::Four => {
-                let own = Self::folder_of_four().join("bin").into_os_string();
+                let own = Self::v4_dir().join("bin").into_os_string();
                 [own, path].join(OsStr::new(":"))
             }
         }

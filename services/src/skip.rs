@@ -10,9 +10,9 @@ use crate::Service;
 /// The services and tests that may be skipped even if services are required, from the comma-separated list in
 /// `EINMAL_ALLOW_SKIP`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Exempt(Vec<String>);
+pub struct SkipAllowlist(Vec<String>);
 
-impl Exempt {
+impl SkipAllowlist {
     /// Reads the list from the environment.
     #[must_use]
     pub fn from_env() -> Self {
@@ -68,7 +68,10 @@ pub fn address_or_skip(service: Service, test: &str) -> Option<String> {
 pub fn skip(test: &str, missing: impl fmt::Display, hint: &str) {
     let line = format!("{test}: no {missing}");
     let required = env::var("EINMAL_REQUIRE_SERVICES").is_ok_and(|value| value == "1");
-    assert!(!required || Exempt::from_env().line(&line), "{line}, and EINMAL_REQUIRE_SERVICES=1{hint}");
+    assert!(
+        !required || SkipAllowlist::from_env().line(&line),
+        "{line}, and EINMAL_REQUIRE_SERVICES=1{hint}"
+    );
     // libtest reports the test as passed, and would capture the output of `eprintln!`.
     let _ = writeln!(std::io::stderr(), "SKIPPED {line}");
     let file = env::var_os("EINMAL_SKIPPED_TESTS").map_or_else(default_file, PathBuf::from);
@@ -92,7 +95,7 @@ mod tests {
 
     #[test]
     fn only_listed_services_and_tests_are_exempt() {
-        let exempt = Exempt::parse(" kafka, some_test,,");
+        let exempt = SkipAllowlist::parse(" kafka, some_test,,");
         assert_eq!(exempt.names(), ["kafka", "some_test"]);
         assert!(exempt.service(Service::Kafka));
         assert!(!exempt.service(Service::Redis));
@@ -102,6 +105,6 @@ mod tests {
         assert!(!exempt.line("any: no redis"));
         assert!(!exempt.line("any: kafka is slow"));
         assert!(!exempt.line("kafkaesque: no time"));
-        assert_eq!(Exempt::parse(""), Exempt::default());
+        assert_eq!(SkipAllowlist::parse(""), SkipAllowlist::default());
     }
 }

@@ -50,7 +50,7 @@ impl Url {
 
 /// Returns `address` with its password masked, and without query parameters, which might contain a password too.
 #[must_use]
-pub fn shown(address: &str) -> String {
+pub fn redact_url(address: &str) -> String {
     let Some((scheme, rest)) = address.split_once("://") else {
         return address.to_owned();
     };
@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn passwords_are_redacted() {
-        assert_eq!(shown("127.0.0.1:9092,127.0.0.2:9092"), "127.0.0.1:9092,127.0.0.2:9092");
-        assert_eq!(shown("amqp://u:se@cret@h:1/v"), "amqp://u:***@h:1/v");
-        assert_eq!(shown("postgres://u@h/db?password=secret"), "postgres://u@h/db");
+        assert_eq!(redact_url("127.0.0.1:9092,127.0.0.2:9092"), "127.0.0.1:9092,127.0.0.2:9092");
+        assert_eq!(redact_url("amqp://u:se@cret@h:1/v"), "amqp://u:***@h:1/v");
+        assert_eq!(redact_url("postgres://u@h/db?password=secret"), "postgres://u@h/db");
     }
 }

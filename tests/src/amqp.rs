@@ -15,7 +15,7 @@ use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
 use tracing_subscriber::EnvFilter;
 
 use crate::log_broker::id_of;
-use crate::running::{LOOK, PATIENCE, Progress, Running, Runs};
+use crate::running::{POLL_INTERVAL, Progress, Running, Runs, WAIT_TIMEOUT};
 
 /// Both queue types, for tests that must pass on each.
 pub const KINDS: [fn() -> Queues; 2] = [Queues::quorum, Queues::classic];
@@ -58,14 +58,14 @@ impl Queue {
         // Keep the name short, because RabbitMQ truncates the error text that reports a queue's arguments at 255
         // bytes.
         let name = format!("{}-{:016x}", test.get(..20).unwrap_or(test), rand::random::<u64>());
-        Self::on_named(address, name, kind).await
+        Self::with_name(address, name, kind).await
     }
 
     /// Declares a queue with exactly this name.
     ///
     /// # Errors
     /// If the broker does not respond.
-    pub async fn on_named(address: String, name: String, kind: Queues) -> Result<Self> {
+    pub async fn with_name(address: String, name: String, kind: Queues) -> Result<Self> {
         let queue = Self::watch(address, name, kind).await?;
         // Let a worker declare the queue, so that it has the arguments that workers expect.
         let worker =
@@ -93,7 +93,7 @@ impl Queue {
     /// If the broker does not respond.
     pub async fn version(&self) -> Result<String> {
         let address = self.address.clone();
-        Ok(tokio::task::spawn_blocking(move || probe::ask(Service::RabbitMq, &address)).await??)
+        Ok(tokio::task::spawn_blocking(move || probe::server_version(Service::RabbitMq, &address)).await??)
     }
 
     /// Opens a new connection, for example after the broker was restarted.
@@ -184,7 +184,7 @@ impl Queue {
     pub async fn until_consumed(&self) -> Result<()> {
         let has_consumer =
             async || Ok(self.stats(&self.name).await.is_ok_and(|queue| queue.consumer_count() > 0));
-        wait::try_until(&format!("a consumer of {}", self.name), PATIENCE, has_consumer).await
+        wait::try_until(&format!("a consumer of {}", self.name), WAIT_TIMEOUT, has_consumer).await
     }
 
     /// Removes and returns all ready messages of `queue`.
@@ -206,8 +206,8 @@ impl Queue {
     /// If the count stops changing at another value.
     pub async fn until_count(&self, queue: &str, expected: usize) -> Result<()> {
         let mut progress = Progress::new(queue, expected);
-        while !progress.is_all(usize::try_from(self.count(queue).await?)?)? {
-            tokio::time::sleep(LOOK).await;
+        while !progress.has_reached_target(usize::try_from(self.count(queue).await?)?)? {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -232,7 +232,7 @@ impl Queue {
     /// If no message arrives in time.
     pub async fn until_filled(&self, queue: &str) -> Result<()> {
         let has_message = async || Ok(self.count(queue).await? > 0);
-        wait::try_until(&format!("a message in {queue}"), PATIENCE, has_message).await
+        wait::try_until(&format!("a message in {queue}"), WAIT_TIMEOUT, has_message).await
     }
 
     /// Deletes the queue.
@@ -250,7 +250,7 @@ impl Running<AmqpWorker> {
     ///
     /// # Errors
     /// See [`Running::until`].
-    pub async fn until_answered(&self, count: usize) -> Result<()> {
+    pub async fn until_processed(&self, count: usize) -> Result<()> {
         let processed = || {
             let summary = self.worker().summary();
             Ok(summary.received >= count as u64 && summary.in_flight == 0)

@@ -12,15 +12,15 @@ use einmal_services::rabbitmq::{Node, Release};
 use einmal_services::{Service, address_or_skip, free_port, probe, skip};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::proxy::Proxy;
 use crate::running::until;
+use einmal_services::proxy::Proxy;
 
 /// The hint for a test that is skipped because no dedicated broker can be started.
-pub const NONE_OF_ITS_OWN: &str = ": a dedicated broker needs `cargo xtask services up --from programs`";
+pub const NO_DEDICATED_BROKER: &str = ": a dedicated broker needs `cargo xtask services up --from programs`";
 
 /// A broker, and the proxy through which clients connect to it. Dropping it kills the broker.
 #[derive(Debug)]
-pub struct OwnBroker {
+pub struct DedicatedBroker {
     /// The proxy, for injecting network faults.
     pub proxy: Proxy,
     release: Release,
@@ -31,7 +31,7 @@ pub struct OwnBroker {
     process: Option<Child>,
 }
 
-impl OwnBroker {
+impl DedicatedBroker {
     /// Starts a broker of this version, with extra lines for `rabbitmq.conf`. Returns `None` if the test is skipped.
     ///
     /// # Errors
@@ -42,7 +42,7 @@ impl OwnBroker {
         }
         let broker = Self::start_release(release, settings).await?;
         if broker.is_none() {
-            skip(test, release, NONE_OF_ITS_OWN);
+            skip(test, release, NO_DEDICATED_BROKER);
         }
         Ok(broker)
     }
@@ -64,7 +64,7 @@ impl OwnBroker {
     }
 
     async fn start_release(release: Release, settings: &str) -> Result<Option<Self>> {
-        if !release.is_here() {
+        if !release.is_installed() {
             return Ok(None);
         }
         let directory = einmal_services::server_folder()?;
@@ -110,7 +110,8 @@ impl OwnBroker {
             let probed = address.clone();
             // The probe blocks, and the proxy runs on this runtime too.
             let response =
-                tokio::task::spawn_blocking(move || probe::ask(Service::RabbitMq, &probed)).await?;
+                tokio::task::spawn_blocking(move || probe::server_version(Service::RabbitMq, &probed))
+                    .await?;
             if response.is_ok() {
                 return Ok(());
             }
@@ -162,7 +163,7 @@ fn with_log_file<'c>(command: &'c mut Command, directory: &tempfile::TempDir) ->
     Ok(command)
 }
 
-impl Drop for OwnBroker {
+impl Drop for DedicatedBroker {
     fn drop(&mut self) {
         // Kill the broker before epmd. SIGKILL also works on a stopped process.
         for process in self.process.iter_mut().chain([&mut self.epmd]) {

@@ -35,9 +35,9 @@ pub fn header(name: &[u8], value: &[u8]) -> Vec<u8> {
 
 /// A blocking connection with one channel in confirm mode.
 #[derive(Debug)]
-pub struct Raw(Connection);
+pub struct RawChannel(Connection);
 
-impl Raw {
+impl RawChannel {
     /// Connects, opens the channel, and enables publisher confirms. This blocks the thread.
     ///
     /// # Errors

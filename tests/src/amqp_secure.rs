@@ -6,16 +6,16 @@ use anyhow::{Context, Result};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, Tls};
 use einmal_services::free_port;
 
-use crate::amqp_broker::OwnBroker;
-use crate::kafka_secure::{Secure, USER};
+use crate::amqp_broker::DedicatedBroker;
+use crate::kafka_secure::{SecureListeners, USER};
 
 /// A broker with a TLS listener and a user that has a password.
 #[derive(Debug)]
 pub struct SecureBroker {
     /// The broker, whose plaintext listener is open too.
-    pub broker: OwnBroker,
+    pub broker: DedicatedBroker,
     /// The certificates and the user's password.
-    pub secure: Secure,
+    pub secure: SecureListeners,
     /// The port of the TLS listener.
     pub port: u16,
 }
@@ -26,7 +26,7 @@ impl SecureBroker {
     /// # Errors
     /// If the broker does not start.
     pub async fn start(require_client_certificate: bool) -> Result<Option<Self>> {
-        let (secure, port) = (Secure::new()?, free_port()?);
+        let (secure, port) = (SecureListeners::new()?, free_port()?);
         let file = |name: &str| secure.file(name).display().to_string();
         let settings = [
             format!("listeners.ssl.default = 127.0.0.1:{port}"),
@@ -39,7 +39,7 @@ impl SecureBroker {
             ),
             format!("ssl_options.fail_if_no_peer_cert = {require_client_certificate}"),
         ];
-        let Some(broker) = OwnBroker::start_with(&settings.join("\n")).await? else { return Ok(None) };
+        let Some(broker) = DedicatedBroker::start_with(&settings.join("\n")).await? else { return Ok(None) };
         broker.control(&["add_user", USER, secure.password()]).await?;
         broker.control(&["set_permissions", USER, ".*", ".*", ".*"]).await?;
         Ok(Some(Self { broker, secure, port }))

@@ -10,10 +10,10 @@ use anyhow::{Context, Result, bail, ensure};
 use einmal::claim::{Counters, Phase};
 use einmal::{Clock, FailReason, SystemClock};
 
-use crate::kafka::PATIENCE;
-use crate::poison::{CONCURRENT_HANDLERS, Death, EXPECTED_CRASHES};
-use crate::trial::Trial;
-use crate::witness::lines;
+use crate::kafka::WAIT_TIMEOUT;
+use crate::kill_test::KillTest;
+use crate::poison::{CONCURRENT_HANDLERS, CrashKind, EXPECTED_CRASHES};
+use crate::worker_files::lines;
 
 /// The ID of the poison message. It has duplicates, both on its own partition and on another.
 pub const POISON: &str = "m12";
@@ -23,8 +23,8 @@ const SIGABRT: i32 = 6;
 /// A crash-loop test with one kind of crash.
 #[derive(Debug)]
 pub struct CrashLoop<'a> {
-    trial: &'a Trial,
-    death: Death,
+    kill_test: &'a KillTest,
+    crash: CrashKind,
     interrupted: usize,
 }
 
@@ -33,10 +33,10 @@ impl<'a> CrashLoop<'a> {
     ///
     /// # Errors
     /// If the control files can't be written.
-    pub fn begin(trial: &'a Trial, death: Death) -> Result<Self> {
-        std::fs::write(trial.place.poison(), format!("{POISON} {death:?}"))?;
-        std::fs::write(trial.place.pause(), "10")?;
-        Ok(Self { trial, death, interrupted: 0 })
+    pub fn begin(kill_test: &'a KillTest, crash: CrashKind) -> Result<Self> {
+        std::fs::write(kill_test.dir.poison(), format!("{POISON} {crash:?}"))?;
+        std::fs::write(kill_test.dir.pause(), "10")?;
+        Ok(Self { kill_test, crash, interrupted: 0 })
     }
 
     /// Runs one worker after another, as many as the poison message is allowed to crash.
@@ -44,17 +44,17 @@ impl<'a> CrashLoop<'a> {
     /// # Errors
     /// If a worker does not crash, or crashes for another reason.
     pub fn die(&mut self) -> Result<()> {
-        for death in 1..=EXPECTED_CRASHES {
-            let stderr = self.trial.place.0.join("stderr.log");
-            let mut child = self.trial.spawn_telling(None, Some(("off", File::create(&stderr)?)))?;
+        for crash in 1..=EXPECTED_CRASHES {
+            let stderr = self.kill_test.dir.0.join("stderr.log");
+            let mut child = self.kill_test.spawn_with_log(None, Some(("off", File::create(&stderr)?)))?;
             // Keep standard input open, because the worker shuts down when it is closed.
             let _stdin = child.stdin.take();
             let status =
-                wait_for_exit(&mut child).with_context(|| format!("crash {death} of {:?}", self.death))?;
+                wait_for_exit(&mut child).with_context(|| format!("crash {crash} of {:?}", self.crash))?;
             let stderr = std::fs::read_to_string(stderr)?;
-            ensure!(status.signal() == Some(SIGABRT), "crash {death}: {status}: {stderr}");
-            ensure!(stderr.contains(self.death.stderr_marker()), "crash {death}: {stderr}");
-            self.interrupted += self.trial.after(child.id())?;
+            ensure!(status.signal() == Some(SIGABRT), "crash {crash}: {status}: {stderr}");
+            ensure!(stderr.contains(self.crash.stderr_marker()), "crash {crash}: {stderr}");
+            self.interrupted += self.kill_test.after(child.id())?;
         }
         Ok(())
     }
@@ -68,25 +68,25 @@ impl<'a> CrashLoop<'a> {
     /// # Errors
     /// If a check fails.
     pub async fn check(&self) -> Result<()> {
-        let starts = self.trial.place.read_starts()?;
+        let starts = self.kill_test.dir.read_starts()?;
         let poison_starts: Vec<_> = starts.iter().filter(|start| start.id == POISON).collect();
         let processes: HashSet<_> = poison_starts.iter().map(|start| start.pid).collect();
         ensure!(
             (poison_starts.len(), processes.len()) == (EXPECTED_CRASHES, EXPECTED_CRASHES),
             "starts of the poison message: {poison_starts:?}"
         );
-        let deaths = lines(&self.trial.place.deaths())?;
-        ensure!(deaths.len() == EXPECTED_CRASHES, "{deaths:?}");
-        for (death, line) in (1..).zip(&deaths) {
+        let crashes = lines(&self.kill_test.dir.crashes())?;
+        ensure!(crashes.len() == EXPECTED_CRASHES, "{crashes:?}");
+        for (crash, line) in (1..).zip(&crashes) {
             let mut fields = line.split(' ').skip(1).map(str::parse::<usize>);
             let (Some(Ok(attempt)), Some(Ok(others))) = (fields.next(), fields.next()) else {
                 bail!("incomplete log line: {line}")
             };
-            ensure!(attempt == death, "attempt {attempt} at crash {death}");
-            let as_expected = if death <= 2 { others >= CONCURRENT_HANDLERS } else { others == 0 };
-            ensure!(as_expected, "{others} other handlers ran at crash {death}");
+            ensure!(attempt == crash, "attempt {attempt} at crash {crash}");
+            let as_expected = if crash <= 2 { others >= CONCURRENT_HANDLERS } else { others == 0 };
+            ensure!(as_expected, "{others} other handlers ran at crash {crash}");
         }
-        for (id, record) in self.trial.records().await? {
+        for (id, record) in self.kill_test.records().await? {
             if id == POISON {
                 let dead_lettered =
                     matches!(&record.phase, Phase::Failed(failed) if failed.reason == FailReason::CrashLoop);
@@ -103,7 +103,7 @@ impl<'a> CrashLoop<'a> {
                 record.counters
             );
         }
-        self.trial.all_done_once_except(&[POISON], self.interrupted)
+        self.kill_test.all_done_once_except(&[POISON], self.interrupted)
     }
 }
 
@@ -117,7 +117,7 @@ pub fn wait_for_exit(child: &mut Child) -> Result<ExitStatus> {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
         }
-        if SystemClock.monotonic() - started > PATIENCE {
+        if SystemClock.monotonic() - started > WAIT_TIMEOUT {
             child.kill()?;
             bail!("the worker did not exit");
         }

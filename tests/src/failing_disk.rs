@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::power::cell::run;
+use crate::power::sandbox::run;
 use crate::power::volume::Volume;
 
 /// How a disk fails.
@@ -40,14 +40,14 @@ impl Fault {
 
 /// A disk that can be made to fail.
 #[derive(Debug)]
-pub struct Patient {
+pub struct FaultyDisk {
     fault: Fault,
     dir: PathBuf,
     /// This is `None` for a tmpfs, and during a repair.
     volume: Option<Volume>,
 }
 
-impl Patient {
+impl FaultyDisk {
     /// Creates and mounts a file system under `dir`.
     ///
     /// # Errors
@@ -80,7 +80,7 @@ impl Patient {
     ///
     /// # Errors
     /// If the fault can't be injected.
-    pub fn strike(&self) -> Result<()> {
+    pub fn inject_fault(&self) -> Result<()> {
         let volume = || self.volume.as_ref().context("no volume");
         match self.fault {
             Fault::Full | Fault::FullMemory => fill(&self.ballast()),
@@ -93,7 +93,7 @@ impl Patient {
     ///
     /// # Errors
     /// If the repair fails.
-    pub fn mend(&mut self) -> Result<()> {
+    pub fn repair(&mut self) -> Result<()> {
         match self.fault {
             Fault::Full | Fault::FullMemory => fs::remove_file(self.ballast())?,
             Fault::Broken | Fault::ReadOnly => {

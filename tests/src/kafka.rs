@@ -20,9 +20,9 @@ use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tracing_subscriber::EnvFilter;
 
+use crate::kill_test::wait_for_all;
 use crate::log_broker::id_of;
-pub use crate::running::{PATIENCE, until};
-use crate::trial::wait_for_all;
+pub use crate::running::{WAIT_TIMEOUT, until};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -130,7 +130,7 @@ impl Topic {
         reader.assign(&list)?;
         let mut all = Vec::new();
         loop {
-            match reader.poll(PATIENCE).context("timed out while reading the topic")? {
+            match reader.poll(WAIT_TIMEOUT).context("timed out while reading the topic")? {
                 Ok(message) => all.push(message.detach()),
                 Err(KafkaError::PartitionEOF(_)) => return Ok(all),
                 Err(error) => bail!("{error}"),
@@ -188,7 +188,7 @@ impl Topic {
         for number in numbers {
             send(&producer, &self.name, i32::try_from(number % self.partitions)?, number, suffix)?;
         }
-        producer.flush(PATIENCE)?;
+        producer.flush(WAIT_TIMEOUT)?;
         let failed = failures.load(Ordering::SeqCst);
         ensure!(failed == 0 && producer.in_flight_count() == 0, "{failed} messages were not delivered");
         Ok(())
@@ -284,7 +284,7 @@ impl ProducerContext for FailureCounter {
 
 /// A record whose fields the test chooses, unlike the numbered messages of [`Topic::produce`].
 #[derive(Clone, Debug, Default)]
-pub struct Special<'a> {
+pub struct CustomRecord<'a> {
     /// The partition.
     pub partition: i32,
     /// The value of the `message-id` header, if there is one.
@@ -308,7 +308,7 @@ impl Topic {
         for _ in 0..count {
             push(&producer, BaseRecord::<[u8], [u8]>::to(&self.name).partition(partition).payload(&payload))?;
         }
-        producer.flush(PATIENCE)?;
+        producer.flush(WAIT_TIMEOUT)?;
         let failed = failures.load(Ordering::SeqCst);
         ensure!(failed == 0 && producer.in_flight_count() == 0, "{failed} messages were not delivered");
         Ok(())
@@ -318,7 +318,7 @@ impl Topic {
     ///
     /// # Errors
     /// If a message is not acknowledged.
-    pub fn send(&self, messages: &[Special<'_>]) -> Result<()> {
+    pub fn send(&self, messages: &[CustomRecord<'_>]) -> Result<()> {
         let (producer, failures) = producer(&self.client())?;
         for message in messages {
             let mut headers = OwnedHeaders::new();
@@ -333,7 +333,7 @@ impl Topic {
             record.payload = message.payload;
             push(&producer, record.headers(headers))?;
         }
-        producer.flush(PATIENCE)?;
+        producer.flush(WAIT_TIMEOUT)?;
         ensure!(failures.load(Ordering::SeqCst) == 0, "some messages were not delivered");
         Ok(())
     }

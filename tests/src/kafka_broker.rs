@@ -14,15 +14,15 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::kafka::until;
-use crate::kafka_secure::Secure;
-use crate::proxy::Proxy;
+use crate::kafka_secure::SecureListeners;
+use einmal_services::proxy::Proxy;
 
 /// The hint for a test that is skipped because no dedicated broker can be started.
-pub const NONE_OF_ITS_OWN: &str = ": a dedicated broker needs `cargo xtask services up --from programs`";
+pub const NO_DEDICATED_BROKER: &str = ": a dedicated broker needs `cargo xtask services up --from programs`";
 
 /// A broker, and the proxy through which clients connect to it. Dropping it kills the broker.
 #[derive(Debug)]
-pub struct OwnBroker {
+pub struct DedicatedBroker {
     /// The proxy. The broker advertises the proxy's address, so all clients connect through it.
     pub proxy: Proxy,
     classpath: String,
@@ -36,7 +36,7 @@ fn classpath() -> Option<String> {
     std::env::split_paths(text.trim()).all(|jar| jar.is_file()).then(|| text.trim().to_owned())
 }
 
-impl OwnBroker {
+impl DedicatedBroker {
     /// Starts a broker, and waits until it is ready. Returns `None` if the JARs are missing.
     ///
     /// # Errors
@@ -49,27 +49,27 @@ impl OwnBroker {
     ///
     /// # Errors
     /// If the broker does not start.
-    pub async fn start_with(secure: Option<&Secure>) -> Result<Option<Self>> {
+    pub async fn start_with(secure: Option<&SecureListeners>) -> Result<Option<Self>> {
         Self::start_as(secure, &[]).await
     }
 
     /// Starts a broker that enforces ACLs. Everyone has full access to a topic or group until it gets an
-    /// [ACL](crate::kafka_rights::Resource).
+    /// [ACL](crate::kafka_acls::Resource).
     ///
     /// # Errors
     /// If the broker does not start.
-    pub async fn start_with_rights() -> Result<Option<Self>> {
+    pub async fn start_with_acls() -> Result<Option<Self>> {
         let class = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
         Self::start_as(None, &[class, "allow.everyone.if.no.acl.found=true"]).await
     }
 
-    async fn start_as(secure: Option<&Secure>, more_lines: &[&str]) -> Result<Option<Self>> {
+    async fn start_as(secure: Option<&SecureListeners>, more_lines: &[&str]) -> Result<Option<Self>> {
         let Some(classpath) = classpath() else { return Ok(None) };
         let directory = einmal_services::server_folder()?;
         let (port, controller) = (free_port()?, free_port()?);
         let proxy = Proxy::start(format!("127.0.0.1:{port}")).await?;
-        let extra_listeners = secure.map(Secure::listeners).unwrap_or_default();
-        let protocols = secure.map_or("", |_| Secure::PROTOCOLS);
+        let extra_listeners = secure.map(SecureListeners::listeners).unwrap_or_default();
+        let protocols = secure.map_or("", |_| SecureListeners::PROTOCOLS);
         let mut lines = vec![
             "node.id=1".to_owned(),
             "process.roles=broker,controller".to_owned(),
@@ -83,7 +83,7 @@ impl OwnBroker {
             format!("log.dirs={}", directory.path().join("data").display()),
         ];
         lines.extend(KAFKA_SETTINGS.iter().map(|(name, value)| format!("{name}={value}")));
-        lines.extend(secure.map(Secure::lines).into_iter().flatten());
+        lines.extend(secure.map(SecureListeners::lines).into_iter().flatten());
         lines.extend(more_lines.iter().map(|line| (*line).to_owned()));
         let mut broker = Self { proxy, classpath, directory, process: None };
         fs::write(broker.settings(), lines.join("\n"))?;
@@ -91,7 +91,7 @@ impl OwnBroker {
             .java("kafka.tools.StorageTool")?
             .args(["format", "--cluster-id", "ZWlubWFsLXRlc3RzLTAwMQ", "--config"])
             .arg(broker.settings())
-            .args(secure.map(Secure::user).into_iter().flatten())
+            .args(secure.map(SecureListeners::user).into_iter().flatten())
             .status()?;
         ensure!(formatted.success(), "could not format the broker's storage");
         broker.run().await?;
@@ -147,7 +147,7 @@ impl OwnBroker {
         let mut command = Command::new("java");
         command
             .args(["-Xms64m", "-Xmx256m", "-XX:+UseSerialGC", "-XX:-UsePerfData"])
-            .args(einmal_services::BRIEF_JAVA);
+            .args(einmal_services::SHORT_LIVED_JVM_OPTIONS);
         command.args(["-cp", &self.classpath, class]).current_dir(self.directory.path());
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Ok(command)
@@ -190,7 +190,7 @@ impl OwnBroker {
     }
 }
 
-impl Drop for OwnBroker {
+impl Drop for DedicatedBroker {
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
             // SIGKILL also works on a stopped process.

@@ -14,7 +14,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::types::RDKafkaApiKey as Api;
 use tokio::sync::watch;
 
-use crate::kafka::{PATIENCE, Topic};
+use crate::kafka::{Topic, WAIT_TIMEOUT};
 
 /// The API keys of the requests whose responses are lost or delayed.
 #[derive(Clone, Debug, Default)]
@@ -46,7 +46,7 @@ impl KafkaProxy {
     /// If the broker does not respond, or there is no free port.
     pub async fn start(topic: &Topic) -> Result<Self> {
         let client: BaseConsumer = topic.client().create()?;
-        let metadata = client.fetch_metadata(Some(&topic.name), PATIENCE)?;
+        let metadata = client.fetch_metadata(Some(&topic.name), WAIT_TIMEOUT)?;
         let broker = metadata.brokers().first().context("the metadata lists no broker")?;
         let (broker_host, broker_port) = (broker.host().to_owned(), u16::try_from(broker.port())?);
         let upstream = format!("{broker_host}:{broker_port}");

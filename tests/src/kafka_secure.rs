@@ -13,7 +13,7 @@ pub const USER: &str = "einmal";
 
 /// The certificates, the user's password, and the ports of the secure listeners.
 #[derive(Debug)]
-pub struct Secure {
+pub struct SecureListeners {
     directory: tempfile::TempDir,
     password: String,
     tls: u16,
@@ -21,7 +21,7 @@ pub struct Secure {
     sasl: u16,
 }
 
-impl Secure {
+impl SecureListeners {
     /// Generates a certificate authority `authority` with the certificates `broker` and `client`, and an unrelated
     /// authority `stranger` with the certificate `stranger-client`.
     ///

@@ -10,20 +10,18 @@ pub mod crash_loop;
 #[cfg(target_os = "linux")]
 pub mod failing_disk;
 pub mod kafka;
+pub mod kafka_acls;
 pub mod kafka_broker;
 pub mod kafka_proxy;
-pub mod kafka_rights;
 pub mod kafka_secure;
 pub mod kafka_worker;
+pub mod kill_points;
+pub mod kill_test;
 pub mod log_broker;
 pub mod logs;
-pub mod points;
 pub mod poison;
 #[cfg(target_os = "linux")]
 pub mod power;
 pub mod running;
-pub mod shared;
-pub mod trial;
-pub mod witness;
-
-pub use einmal_services::proxy;
+pub mod shared_store;
+pub mod worker_files;

@@ -16,8 +16,8 @@ use einmal::worker::{Ack, Assignment, Incoming, Source};
 use einmal::{DeadLetter, DeadLetterError, DeadLetters, Delivery, Position};
 use serde_json::json;
 
-use crate::points::{Killer, Point};
-use crate::witness::{Lines, Place};
+use crate::kill_points::{KillPoint, Killer};
+use crate::worker_files::{Lines, WorkerDir};
 
 /// The number of partitions of the log.
 pub const PARTITIONS: usize = 4;
@@ -83,8 +83,8 @@ impl LogBroker {
     ///
     /// # Errors
     /// If the log of settled deliveries can't be read.
-    pub fn open(place: &Place, messages: usize) -> Result<Self> {
-        Ok(Self { numbers: 0..messages, settled: place.read_settled()? })
+    pub fn open(dir: &WorkerDir, messages: usize) -> Result<Self> {
+        Ok(Self { numbers: 0..messages, settled: dir.read_settled()? })
     }
 }
 
@@ -119,8 +119,8 @@ impl<S> ObservedSource<S> {
     ///
     /// # Errors
     /// If the log of settled deliveries can't be opened.
-    pub fn new(source: S, place: &Place, killer: Arc<Killer>) -> Result<Self> {
-        Ok(Self { source, settled: Arc::new(Lines::append_to(&place.settled())?), killer })
+    pub fn new(source: S, dir: &WorkerDir, killer: Arc<Killer>) -> Result<Self> {
+        Ok(Self { source, settled: Arc::new(Lines::append_to(&dir.settled())?), killer })
     }
 }
 
@@ -148,11 +148,11 @@ pub struct ObservedAck<A> {
 #[async_trait]
 impl<A: Ack> Ack for ObservedAck<A> {
     fn settle(self) {
-        self.killer.pass(Point::BeforeSettle);
+        self.killer.pass(KillPoint::BeforeSettle);
         // If the write fails, the message looks unsettled.
         let _ = self.settled.push(&format!("{} {}", self.number, std::process::id()));
         self.ack.settle();
-        self.killer.pass(Point::AfterSettle);
+        self.killer.pass(KillPoint::AfterSettle);
     }
 
     async fn return_later(&mut self, delay: Duration) -> bool {
@@ -169,8 +169,8 @@ impl FileDeadLetters {
     ///
     /// # Errors
     /// If the file can't be opened.
-    pub fn append_to(place: &Place) -> Result<Self> {
-        Ok(Self(Lines::append_to(&place.letters())?))
+    pub fn append_to(dir: &WorkerDir) -> Result<Self> {
+        Ok(Self(Lines::append_to(&dir.dead_letters())?))
     }
 }
 

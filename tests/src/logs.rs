@@ -18,7 +18,7 @@ impl Logs {
     /// # Panics
     /// If another subscriber or logger is already installed, because nothing would be captured.
     #[allow(clippy::expect_used, reason = "test helpers report errors by panicking")]
-    pub fn keep() -> &'static Self {
+    pub fn capture() -> &'static Self {
         LOGS.get_or_init(|| {
             let logs = Self::default();
             let writer = logs.clone();

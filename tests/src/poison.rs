@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::log_broker::has_duplicate;
-use crate::witness::{Lines, Place};
+use crate::worker_files::{Lines, WorkerDir};
 
 /// How often the poison message crashes a worker: twice next to other handlers, and then in isolation up to the
 /// policy's limit.
@@ -18,7 +18,7 @@ pub const EXPECTED_CRASHES: usize = 2 + 5;
 
 /// How a handler crashes its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Death {
+pub enum CrashKind {
     /// The handler calls `abort`.
     Abort,
     /// The handler recurses until the stack overflows.
@@ -28,7 +28,7 @@ pub enum Death {
     OutOfMemory,
 }
 
-impl Death {
+impl CrashKind {
     /// All kinds of crash.
     pub const ALL: [Self; 3] = [Self::Abort, Self::StackOverflow, Self::OutOfMemory];
 
@@ -59,11 +59,11 @@ impl Death {
     }
 }
 
-impl FromStr for Death {
+impl FromStr for CrashKind {
     type Err = anyhow::Error;
 
     fn from_str(name: &str) -> Result<Self> {
-        let found = Self::ALL.into_iter().find(|death| format!("{death:?}") == name);
+        let found = Self::ALL.into_iter().find(|crash| format!("{crash:?}") == name);
         found.with_context(|| format!("unknown kind of crash {name}"))
     }
 }
@@ -80,11 +80,11 @@ fn recurse(depth: u64) -> u64 {
 /// Counts the running handlers of this process, and crashes the process when the poison message runs.
 #[derive(Debug)]
 pub struct Poison {
-    poison: Option<(String, Death)>,
+    poison: Option<(String, CrashKind)>,
     running: AtomicUsize,
     /// Whether the poison message has started an attempt that must crash while other handlers run.
     needs_concurrent_handlers: AtomicBool,
-    deaths: Lines,
+    crashes: Lines,
 }
 
 /// Counts a handler as running until it is dropped.
@@ -105,12 +105,12 @@ impl Poison {
     ///
     /// # Errors
     /// If a file can't be read or opened.
-    pub fn from_dir(place: &Place) -> Result<Self> {
+    pub fn from_dir(dir: &WorkerDir) -> Result<Self> {
         Ok(Self {
-            poison: read(&place.poison())?,
+            poison: read(&dir.poison())?,
             running: AtomicUsize::new(0),
             needs_concurrent_handlers: AtomicBool::new(false),
-            deaths: Lines::append_to(&place.deaths())?,
+            crashes: Lines::append_to(&dir.crashes())?,
         })
     }
 
@@ -129,7 +129,7 @@ impl Poison {
         const TICK: Duration = Duration::from_millis(2);
         self.running.fetch_add(1, Ordering::SeqCst);
         let guard = RunningGuard(&self.running);
-        let Some((_, death)) = self.poison.as_ref().filter(|(poison, _)| poison == id) else {
+        let Some((_, crash)) = self.poison.as_ref().filter(|(poison, _)| poison == id) else {
             return Ok(guard);
         };
         self.needs_concurrent_handlers.store(attempt <= 2, Ordering::SeqCst);
@@ -143,8 +143,8 @@ impl Poison {
             }
             tokio::time::sleep(TICK).await;
         }
-        self.deaths.push(&format!("{} {attempt} {others}", std::process::id()))?;
-        death.die()
+        self.crashes.push(&format!("{} {attempt} {others}", std::process::id()))?;
+        crash.die()
     }
 
     /// Blocks a handler until the crash, if the poison message is waiting for concurrent handlers.
@@ -159,13 +159,13 @@ impl Poison {
     }
 }
 
-fn read(path: &Path) -> Result<Option<(String, Death)>> {
+fn read(path: &Path) -> Result<Option<(String, CrashKind)>> {
     if !path.exists() {
         return Ok(None);
     }
     let text = std::fs::read_to_string(path)?;
-    let Some((id, death)) = text.trim().split_once(' ') else {
+    let Some((id, crash)) = text.trim().split_once(' ') else {
         bail!("the poison file must contain an ID and a kind of crash")
     };
-    Ok(Some((id.to_owned(), death.parse()?)))
+    Ok(Some((id.to_owned(), crash.parse()?)))
 }

@@ -2,20 +2,20 @@
 //! the copy.
 //!
 //! The modules, in reading order:
-//! - [`cell`] runs a test in a private mount namespace.
+//! - [`sandbox`] runs a test in a private mount namespace.
 //! - [`volume`] mounts ext4 on a loop device.
-//! - [`cut`] simulates the power loss.
+//! - [`drive`] simulates the power loss.
 //! - [`subject`] defines what is tested: the embedded stores and two [`control`]s.
 //! - [`acks`] logs the acknowledged writes outside the volume.
 //! - [`writer`] and [`read_back`] are the processes that run before and after the power loss.
 //! - [`run`] repeats the cycle and builds the report.
 
 pub mod acks;
-pub mod cell;
 pub mod control;
-pub mod cut;
+pub mod drive;
 pub mod read_back;
 pub mod run;
+pub mod sandbox;
 pub mod subject;
 pub mod volume;
 pub mod writer;

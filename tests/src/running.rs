@@ -16,21 +16,21 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// The timeout for any single condition. It only keeps a broken test from hanging.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits up to [`PATIENCE`] until `condition` returns `true`.
+/// Waits up to [`WAIT_TIMEOUT`] until `condition` returns `true`.
 ///
 /// # Errors
 /// If the wait times out, or `condition` returns an error.
 pub async fn until(description: &str, condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    wait::try_until_sync(description, PATIENCE, condition).await
+    wait::try_until_sync(description, WAIT_TIMEOUT, condition).await
 }
 
 /// The pause between two checks of a condition that is expensive to check.
-pub const LOOK: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Watches a count that approaches a target. It may take any time on a busy machine, but it must change at least once
-/// per [`PATIENCE`].
+/// per [`WAIT_TIMEOUT`].
 #[derive(Debug)]
 pub struct Progress<'a> {
     description: &'a str,
@@ -49,13 +49,18 @@ impl<'a> Progress<'a> {
     /// Records the current count, and returns whether it equals the target.
     ///
     /// # Errors
-    /// If the count has not changed for [`PATIENCE`].
-    pub fn is_all(&mut self, now: usize) -> Result<bool> {
+    /// If the count has not changed for [`WAIT_TIMEOUT`].
+    pub fn has_reached_target(&mut self, now: usize) -> Result<bool> {
         if self.last != Some(now) {
             (self.last, self.since) = (Some(now), SystemClock.monotonic());
         }
         let stalled_for = SystemClock.monotonic() - self.since;
-        ensure!(stalled_for < PATIENCE, "{}: stalled at {now}, expected {}", self.description, self.target);
+        ensure!(
+            stalled_for < WAIT_TIMEOUT,
+            "{}: stalled at {now}, expected {}",
+            self.description,
+            self.target
+        );
         Ok(now == self.target)
     }
 }
@@ -87,7 +92,7 @@ impl Runs {
 
     /// Returns the number of runs for `id`.
     #[must_use]
-    pub fn of(&self, id: &str) -> usize {
+    pub fn count(&self, id: &str) -> usize {
         self.lock().get(id).copied().unwrap_or_default()
     }
 
@@ -117,7 +122,7 @@ impl Runs {
 
 /// The methods that the Kafka and RabbitMQ workers have in common.
 #[async_trait]
-pub trait Works: Debug + Send + Sync + 'static {
+pub trait BrokerWorker: Debug + Send + Sync + 'static {
     /// The error that ends the worker.
     type Error: std::error::Error + Send + Sync + 'static;
 
@@ -132,7 +137,7 @@ pub trait Works: Debug + Send + Sync + 'static {
 macro_rules! works {
     ($worker:ty, $error:ty) => {
         #[async_trait]
-        impl Works for $worker {
+        impl BrokerWorker for $worker {
             type Error = $error;
 
             async fn run(&self, shutdown: CancellationToken) -> Result<Summary, $error> {
@@ -155,13 +160,13 @@ works!(AmqpWorker, AmqpWorkerError);
 
 /// A worker that runs in a background task.
 #[derive(Debug)]
-pub struct Running<W: Works> {
+pub struct Running<W: BrokerWorker> {
     worker: Arc<W>,
     shutdown: CancellationToken,
     work: JoinHandle<Result<Summary, W::Error>>,
 }
 
-impl<W: Works> Running<W> {
+impl<W: BrokerWorker> Running<W> {
     /// Spawns the worker.
     #[must_use]
     pub fn start(worker: W) -> Self {
@@ -194,7 +199,7 @@ impl<W: Works> Running<W> {
     ///
     /// # Errors
     /// See [`until`](Self::until).
-    pub async fn until_trouble(&self, text: &str) -> Result<String> {
+    pub async fn until_not_ready(&self, text: &str) -> Result<String> {
         self.until_issue(text, false).await
     }
 
@@ -222,7 +227,7 @@ impl<W: Works> Running<W> {
     /// # Errors
     /// Returns the worker's error, or an error if it does not exit in time.
     pub async fn end(self) -> Result<Summary> {
-        let ended = tokio::time::timeout(PATIENCE, self.work).await;
+        let ended = tokio::time::timeout(WAIT_TIMEOUT, self.work).await;
         Ok(ended.with_context(|| format!("the worker did not exit: {:?}", self.worker.summary()))???)
     }
 

@@ -14,14 +14,14 @@ use std::time::Duration;
 use einmal::claim::ClaimAnswer;
 use einmal::{DedupStore, DedupStoreExt, Durability, FjallStore, SledStore, StoreError, StoreErrorKind};
 use einmal_services::wait::until;
-use einmal_tests::failing_disk::{Fault, Patient};
+use einmal_tests::failing_disk::{Fault, FaultyDisk};
+use einmal_tests::kill_test::{KillTest, wait, wait_while};
 use einmal_tests::power::acks::{self, Acks};
-use einmal_tests::power::cell;
-use einmal_tests::power::read_back::{Found, read_back};
+use einmal_tests::power::read_back::{Findings, read_back};
+use einmal_tests::power::sandbox;
 use einmal_tests::power::subject::{Embedded, Subject, key, request};
 use einmal_tests::power::writer::load;
-use einmal_tests::trial::{Trial, wait, wait_while};
-use einmal_tests::witness::{Lines, Tail, lines};
+use einmal_tests::worker_files::{Lines, Tail, lines};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -31,13 +31,13 @@ fn count(acks: &Path) -> u64 {
 
 /// Makes the disk fail under load, and waits until every load task has failed. Returns the poisoned store and the
 /// errors.
-async fn fail_under_load<S: Embedded>(disk: &Patient, acks: &Path) -> (S, Vec<StoreError>) {
+async fn fail_under_load<S: Embedded>(disk: &FaultyDisk, acks: &Path) -> (S, Vec<StoreError>) {
     const WORK: u64 = 500;
     let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
     let written = Arc::new(Lines::append_to(acks).unwrap());
     let mut load = load(&store, &Acks::new(), &written);
     until("acknowledged writes", TIMEOUT, || count(acks) > WORK).await;
-    disk.strike().unwrap();
+    disk.inject_fault().unwrap();
     let mut errors = Vec::new();
     while let Some(ended) = load.join_next().await {
         errors.push(ended.unwrap().unwrap_err().downcast::<StoreError>().unwrap());
@@ -62,12 +62,12 @@ async fn assert_poisoned<S: Embedded>(store: &S, fault: Fault) {
 }
 
 /// Asserts that the reopened store has every acknowledged write, and that it accepts new writes.
-async fn assert_recovered<S: Embedded>(disk: &Patient, acks: &Path) {
+async fn assert_recovered<S: Embedded>(disk: &FaultyDisk, acks: &Path) {
     let name = S::NAME;
     let subject = Subject::parse(&format!("{name}:fsync")).unwrap();
     let (directory, path) = (disk.path(), acks.to_owned());
     let found = tokio::task::spawn_blocking(move || read_back(&subject, &directory, &path)).await.unwrap();
-    let Found { opened, error, lost, wrong, .. } = found.unwrap();
+    let Findings { opened, error, lost, wrong, .. } = found.unwrap();
     assert_eq!((opened, error, lost, wrong), (true, None, 0, Vec::new()));
     let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
     let before = count(acks);
@@ -79,11 +79,11 @@ async fn assert_recovered<S: Embedded>(disk: &Patient, acks: &Path) {
 }
 
 fn check_store<S: Embedded>(fault: Fault, test: &str) {
-    let Some(cell) = cell::enter(test) else { return };
+    let Some(sandbox) = sandbox::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let mut disk = Patient::make(fault, cell.path()).unwrap();
-        let acks = cell.path().join("acks");
+        let mut disk = FaultyDisk::make(fault, sandbox.path()).unwrap();
+        let acks = sandbox.path().join("acks");
         let (store, errors) = fail_under_load::<S>(&disk, &acks).await;
         println!("{fault:?}, after {} operations: {}", count(&acks), errors.first().unwrap());
         for error in &errors {
@@ -92,7 +92,7 @@ fn check_store<S: Embedded>(fault: Fault, test: &str) {
         }
         assert_poisoned(&store, fault).await;
         drop(store);
-        disk.mend().unwrap();
+        disk.repair().unwrap();
         assert_recovered::<S>(&disk, &acks).await;
     });
 }
@@ -100,26 +100,26 @@ fn check_store<S: Embedded>(fault: Fault, test: &str) {
 /// On an idle store, the first write records a handler's start. It must poison the store, because no log write
 /// follows.
 fn check_idle_store(fault: Fault, test: &str) {
-    let Some(cell) = cell::enter(test) else { return };
+    let Some(sandbox) = sandbox::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let disk = Patient::make(fault, cell.path()).unwrap();
+        let disk = FaultyDisk::make(fault, sandbox.path()).unwrap();
         let store = SledStore::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
-        disk.strike().unwrap();
+        disk.inject_fault().unwrap();
         assert_poisoned(&store, fault).await;
     });
 }
 
 /// A failed fsync must poison the store, because the next fsync can succeed without writing the lost data.
 fn check_start_sync(fault: Fault, test: &str) {
-    let Some(cell) = cell::enter(test) else { return };
+    let Some(sandbox) = sandbox::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let disk = Patient::make(fault, cell.path()).unwrap();
+        let disk = FaultyDisk::make(fault, sandbox.path()).unwrap();
         let store = SledStore::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
         let response = store.claim(request("started", None).unwrap()).await.unwrap();
         let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
-        disk.strike().unwrap();
+        disk.inject_fault().unwrap();
         let error = store.sync_starts(&[claim]).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
         assert_poisoned(&store, fault).await;
@@ -131,21 +131,21 @@ fn check_start_sync(fault: Fault, test: &str) {
 fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     const MESSAGES: usize = 6_000;
     const WORK: usize = 300;
-    let Some(cell) = cell::enter(test) else { return };
-    let mut disk = Patient::make(fault, cell.path()).unwrap();
+    let Some(sandbox) = sandbox::enter(test) else { return };
+    let mut disk = FaultyDisk::make(fault, sandbox.path()).unwrap();
     let program = env!("CARGO_BIN_EXE_kill-worker");
-    let trial = Trial::new(program, MESSAGES.to_string(), MESSAGES, lanes, "inbox").unwrap();
+    let kill_test = KillTest::new(program, MESSAGES.to_string(), MESSAGES, lanes, "inbox").unwrap();
     fs::create_dir(disk.path().join("store")).unwrap();
-    std::os::unix::fs::symlink(disk.path().join("store"), trial.place.store()).unwrap();
+    std::os::unix::fs::symlink(disk.path().join("store"), kill_test.dir.store()).unwrap();
     // Slow the handler down, so that the disk fails before all messages are processed.
-    fs::write(trial.place.pause(), "2").unwrap();
+    fs::write(kill_test.dir.pause(), "2").unwrap();
 
-    let log = cell.path().join("log");
+    let log = sandbox.path().join("log");
     let logging = Some(("einmal=warn", File::create(&log).unwrap()));
-    let mut worker = trial.spawn_telling(None, logging).unwrap();
-    let mut settled = Tail::of(trial.place.settled());
+    let mut worker = kill_test.spawn_with_log(None, logging).unwrap();
+    let mut settled = Tail::new(kill_test.dir.settled());
     wait_while(&mut worker, "work", || Ok(settled.count()? > WORK)).unwrap();
-    disk.strike().unwrap();
+    disk.inject_fault().unwrap();
     let mut ended = None;
     let end = || {
         ended = worker.try_wait()?;
@@ -169,11 +169,11 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
         "these warnings would hide the cause"
     );
 
-    disk.mend().unwrap();
-    let interrupted = trial.after(worker.id()).unwrap();
-    let after = trial.spawn(None).unwrap().wait().unwrap();
+    disk.repair().unwrap();
+    let interrupted = kill_test.after(worker.id()).unwrap();
+    let after = kill_test.spawn(None).unwrap().wait().unwrap();
     assert!(after.success(), "{after}");
-    trial.all_done_once(interrupted).unwrap();
+    kill_test.all_done_once(interrupted).unwrap();
 }
 
 macro_rules! failing {

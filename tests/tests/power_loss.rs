@@ -7,24 +7,24 @@
 
 use std::path::PathBuf;
 
-use einmal_tests::power::cell;
-use einmal_tests::power::cut::Keeps;
+use einmal_tests::power::drive::SurvivingWrites;
 use einmal_tests::power::run::{Report, Settings, run};
+use einmal_tests::power::sandbox;
 use einmal_tests::power::subject::Subject;
 
 /// Runs `cycles` power losses. Returns `None` if the test was skipped, or has already run in a child process.
-fn power_losses(test: &str, subject: &str, cycles: usize, in_the_making: bool) -> Option<Report> {
-    let cell = cell::enter(test)?;
+fn power_losses(test: &str, subject: &str, cycles: usize, during_creation: bool) -> Option<Report> {
+    let sandbox = sandbox::enter(test)?;
     let subject = Subject::parse(subject).unwrap();
     let program = PathBuf::from(env!("CARGO_BIN_EXE_power"));
     let seed = rand::random();
     println!("seed {seed}");
-    let report = run(&cell, &Settings { subject, cycles, seed, in_the_making, program }).unwrap();
+    let report = run(&sandbox, &Settings { subject, cycles, seed, during_creation, program }).unwrap();
     println!("{}", serde_json::to_string_pretty(&report).unwrap());
-    for keeps in [Keeps::Received, Keeps::Flushed] {
+    for keeps in [SurvivingWrites::Received, SurvivingWrites::Flushed] {
         assert!(report.cycles.iter().any(|cycle| cycle.keeps == keeps));
     }
-    assert!(in_the_making || report.acknowledged > 0);
+    assert!(during_creation || report.acknowledged > 0);
     Some(report)
 }
 

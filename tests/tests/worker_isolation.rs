@@ -339,7 +339,7 @@ async fn each_accepted_job_finishes_once_despite_store_faults() {
 
 #[tokio::test]
 async fn jobs_left_under_an_old_queue_name_are_logged_once() {
-    let (_serial, logs) = (SERIAL.lock().await, Logs::keep());
+    let (_serial, logs) = (SERIAL.lock().await, Logs::capture());
     let clock = ManualClock::new();
     let store = outbox::store(&clock);
     Jobs::builder(store.clone(), "old").build().unwrap().enqueue(Job::new("a", "a")).await.unwrap();

@@ -19,7 +19,7 @@ use std::thread;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Subcommand, ValueEnum};
-use einmal_services::{Exempt, Service, probe, shown};
+use einmal_services::{Service, SkipAllowlist, probe, redact_url};
 
 use crate::consent;
 pub(crate) use install::is_root;
@@ -93,7 +93,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
             interrupt::check()?;
             report.print();
             report.exports();
-            report.ensure_available(&Exempt::from_env())
+            report.ensure_available(&SkipAllowlist::from_env())
         }
         Task::Status => status(root),
         Task::Down { only } => down(root, &chosen(only)),
@@ -226,7 +226,7 @@ fn check_alive(service: Service, entry: &Entry) -> Result<()> {
     if let Some(ended) = entry.processes.iter().find(|process| !process.alive()) {
         bail!("{} (pid {}) has exited", ended.name, ended.pid);
     }
-    probe::ask(service, &entry.address).context("the service does not respond")?;
+    probe::server_version(service, &entry.address).context("the service does not respond")?;
     Ok(())
 }
 
@@ -245,14 +245,14 @@ fn describe(entry: &Entry) -> RunningService {
 /// Probes an address from the environment. No response is a failure, because starting another service instead would
 /// hide the wrong address.
 fn probe_given_address(service: Service, address: String) -> Availability {
-    match probe::ask(service, &address) {
+    match probe::server_version(service, &address) {
         Ok(version) => Availability::Available(RunningService {
             address,
             version,
             origin: service.variable().to_owned(),
         }),
         Err(error) => {
-            let (variable, address) = (service.variable(), shown(&address));
+            let (variable, address) = (service.variable(), redact_url(&address));
             Availability::Failed(format!(
                 "{variable}={address}: {error}; unset {variable} to have one started"
             ))
@@ -357,7 +357,7 @@ fn start_programs(
     interrupt::check()?;
 
     if options.in_memory && !services.is_empty() {
-        state.dir_in(&einmal_services::place_of_servers())?;
+        state.dir_in(&einmal_services::server_data_dir())?;
     }
     for service in &services {
         state.set(*service, Entry::new(Host::Programs, options.owner.clone()))?;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, anyhow, bail};
-use einmal_services::{Exempt, which};
+use einmal_services::{SkipAllowlist, which};
 
 use crate::command::{conda_forge, run as run_command, succeeds};
 use crate::consent;
@@ -20,7 +20,7 @@ const NO_INSTALL_HINT: &str =
 
 /// Installs the missing programs. If `postgres_18` is given, PostgreSQL 18 is also installed into that directory.
 pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
-    let exempt = Exempt::from_env();
+    let exempt = SkipAllowlist::from_env();
     let (available, unavailable): (Vec<_>, Vec<_>) =
         needs::missing(root, postgres_18).into_iter().partition(|need| need.source.is_available());
     require(&unavailable, &exempt)
@@ -37,7 +37,7 @@ pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
     require(&needs::missing(root, postgres_18), &exempt).context("the installation left programs missing")
 }
 
-fn require(missing: &[Need], exempt: &Exempt) -> Result<()> {
+fn require(missing: &[Need], exempt: &SkipAllowlist) -> Result<()> {
     let is_required =
         |need: &&Need| !need.is_optional && !exempt.names().iter().any(|name| name == need.name);
     let required: Vec<_> = missing.iter().filter(is_required).cloned().collect();
@@ -93,11 +93,11 @@ fn install_from_conda_forge(package: &str, folder: &Path) -> Result<()> {
 
 /// Returns the requirements that tests may lack: those in `EINMAL_ALLOW_SKIP`, and those that cannot be installed on
 /// this machine.
-pub(crate) fn exemptions() -> Exempt {
-    let mut names = Exempt::from_env().names().to_vec();
+pub(crate) fn exemptions() -> SkipAllowlist {
+    let mut names = SkipAllowlist::from_env().names().to_vec();
     names.extend((!has_loop_devices()).then(|| "loop-devices".to_owned()));
     names.extend((!installs_translations()).then(|| "german-messages".to_owned()));
-    Exempt::parse(&names.join(","))
+    SkipAllowlist::parse(&names.join(","))
 }
 
 /// Returns whether loop devices are usable. They need root, and a container can lack them or the permission to mount.
@@ -123,8 +123,8 @@ mod tests {
     fn a_missing_program_stops_the_run_unless_it_is_exempt_or_optional() {
         let need = |name, is_optional| Need { name, source: Source::Debian(name), is_optional };
         let missing = [need("faketime", false), need("pgbouncer", false), need("faster", true)];
-        let error = require(&missing, &Exempt::parse("pgbouncer")).unwrap_err().to_string();
+        let error = require(&missing, &SkipAllowlist::parse("pgbouncer")).unwrap_err().to_string();
         assert!(error.contains("as root: faketime\n") && error.contains("--no-install"), "{error}");
-        require(&missing, &Exempt::parse("pgbouncer,faketime")).unwrap();
+        require(&missing, &SkipAllowlist::parse("pgbouncer,faketime")).unwrap();
     }
 }

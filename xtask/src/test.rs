@@ -159,7 +159,7 @@ pub(crate) fn cargo_test(root: &Path, args: &Args) -> Command {
 fn on_other_postgres(root: &Path, args: &Args, skips: &Skips, bin: &Path) -> Result<()> {
     let folder = einmal_services::server_folder()?;
     let server = Cluster::make_with(
-        Programs::at(bin.to_owned()).context("there is no user `postgres`")?,
+        Programs::in_dir(bin.to_owned()).context("there is no user `postgres`")?,
         folder.path(),
     )?;
     server.start(&["max_connections=500"])?;

@@ -12,7 +12,7 @@ async fn errors_are_classified_in_any_server_language() {
     let test = "errors_are_classified_in_any_server_language";
     let Some((_dir, mut server)) = dedicated::cluster(test) else { return };
     let missing = || skip(test, "german-messages", ": install PostgreSQL with its translations");
-    if server.speak("de").is_err() {
+    if server.set_message_language("de").is_err() {
         return missing();
     }
     server.start(&[]).unwrap();

@@ -68,7 +68,7 @@ async fn hosted_database_address_works_and_its_password_can_rotate() {
     let test = "hosted_database_address_works_and_its_password_can_rotate";
     let Some((dir, server)) = dedicated::cluster(test) else { return };
     let ((pem, key), (stranger, _)) = (certificate(&dir, "server"), certificate(&dir, "stranger"));
-    Programs::find().unwrap().give(key.as_ref()).unwrap();
+    Programs::find().unwrap().chown_dir(key.as_ref()).unwrap();
     let rules = "host all einmal 127.0.0.1/32 trust\nhostssl all app 127.0.0.1/32 scram-sha-256\n";
     fs::write(dir.path().join("data/pg_hba.conf"), rules).unwrap();
     server.start(&["ssl=on", &format!("ssl_cert_file={pem}"), &format!("ssl_key_file={key}")]).unwrap();
@@ -117,7 +117,7 @@ async fn hosted_database_address_works_and_its_password_can_rotate() {
 async fn dropped_statement_is_cancelled_over_tls() {
     let Some((dir, server)) = dedicated::cluster("dropped_statement_is_cancelled_over_tls") else { return };
     let (pem, key) = certificate(&dir, "server");
-    Programs::find().unwrap().give(key.as_ref()).unwrap();
+    Programs::find().unwrap().chown_dir(key.as_ref()).unwrap();
     server.start(&["ssl=on", &format!("ssl_cert_file={pem}"), &format!("ssl_key_file={key}")]).unwrap();
     let schema = Schema::at(server.address()).await;
     let config = schema.config_at(&format!("{}?sslmode=verify-ca&sslrootcert={pem}", server.address()));

@@ -11,7 +11,7 @@ use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Answers, Backoff, BatchTxHandler, Context, Failure, Policy, Reply, Scope, TxHandler};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx};
-use einmal_tests::shared::LEASE;
+use einmal_tests::shared_store::LEASE;
 use rdkafka::ClientConfig;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -76,7 +76,7 @@ async fn main() -> Result<()> {
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", brokers).set("group.id", group).set("group.instance.id", instance);
     // The limits are so high that injected faults never dead-letter a message.
-    let policy = Policy::builder().lease(LEASE).max_failures(1000).max_crashes(1000);
+    let policy = Policy::builder().lease(LEASE).max_attempts(1000).max_crashes(1000);
     let policy = policy.backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() });
     let policy =
         policy.batch(100, Duration::from_millis(200)).shared_tx(if kind == "shared" { 32 } else { 1 });

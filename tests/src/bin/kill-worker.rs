@@ -30,11 +30,11 @@ use einmal::{
 };
 use einmal_amqp::{AmqpConfig, AmqpConsumer, AmqpDeadLetters, DeadLetterQueue};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaConsumer, KafkaDeadLetters};
+use einmal_tests::kill_points::{KillPoint, Killer};
+use einmal_tests::kill_test::SCOPE;
 use einmal_tests::log_broker::{FileDeadLetters, LogBroker, ObservedSource, is_rejected};
-use einmal_tests::points::{Killer, Point};
 use einmal_tests::poison::Poison;
-use einmal_tests::trial::SCOPE;
-use einmal_tests::witness::{Lines, Place};
+use einmal_tests::worker_files::{Lines, WorkerDir};
 use rdkafka::ClientConfig;
 use serde_json::json;
 use tokio::io::AsyncReadExt;
@@ -64,12 +64,12 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
     let (directory, source, lanes, effect, kill) = match args {
         [directory, source, lanes, effect] => (directory, source, lanes, effect, None),
         [directory, source, lanes, effect, point, nth] => {
-            (directory, source, lanes, effect, Some((point.parse::<Point>()?, nth.parse::<i64>()?)))
+            (directory, source, lanes, effect, Some((point.parse::<KillPoint>()?, nth.parse::<i64>()?)))
         }
         _ => bail!("usage: kill-worker [--store STORE] DIR SOURCE LANES EFFECT [POINT NTH]"),
     };
     let killer = Arc::new(Killer::new(kill.map(|(point, _)| point), kill.map_or(0, |(_, nth)| nth)));
-    let place = Place(PathBuf::from(directory));
+    let dir = WorkerDir(PathBuf::from(directory));
     let lanes = match lanes.as_str() {
         "partition" => Lanes::Partition,
         "key" => Lanes::Key,
@@ -77,26 +77,26 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
         other => bail!("unknown lane mode {other}"),
     };
     let probe = Arc::clone(&killer);
-    let config = EmbeddedConfig::<E>::builder(place.store()).log_bytes(64 << 10).probe(move |point| {
+    let config = EmbeddedConfig::<E>::builder(dir.store()).log_bytes(64 << 10).probe(move |point| {
         probe.pass(match point {
-            WritePoint::BeforeFlush => Point::BeforeFlush,
-            WritePoint::AfterFlush => Point::AfterFlush,
-            WritePoint::AfterSync => Point::AfterSync,
-            WritePoint::Moving => Point::BeforeMoving,
-            WritePoint::Moved => Point::AfterMoving,
+            WritePoint::BeforeFlush => KillPoint::BeforeFlush,
+            WritePoint::AfterFlush => KillPoint::AfterFlush,
+            WritePoint::AfterSync => KillPoint::AfterSync,
+            WritePoint::Moving => KillPoint::BeforeMoving,
+            WritePoint::Moved => KillPoint::AfterMoving,
         });
     });
     let store = EmbeddedStore::open(config.build()?).await.context("could not open the store")?;
-    let poison = Poison::from_dir(&place)?;
+    let poison = Poison::from_dir(&dir)?;
     let poisoned = poison.is_configured();
     let handler = EffectHandler {
         poison,
         strict: effect == "strict",
-        stalled: std::fs::read_to_string(place.stalled()).ok(),
-        pause: std::fs::read_to_string(place.pause()).ok().and_then(|text| text.trim().parse().ok()),
-        cancelled: Arc::new(Lines::append_to(&place.cancelled())?),
-        starts: Lines::append_to(&place.starts())?,
-        effects: Lines::append_to(&place.0.join("effects.log"))?,
+        stalled: std::fs::read_to_string(dir.stalled()).ok(),
+        pause: std::fs::read_to_string(dir.pause()).ok().and_then(|text| text.trim().parse().ok()),
+        cancelled: Arc::new(Lines::append_to(&dir.cancelled())?),
+        starts: Lines::append_to(&dir.starts())?,
+        effects: Lines::append_to(&dir.0.join("effects.log"))?,
         killer: Arc::clone(&killer),
     };
     let mut settings = Settings::new(Scope::new(SCOPE)?);
@@ -114,10 +114,10 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
         let inner = KafkaDeadLetters::new(&client, DeadLetterTopic::default())?;
         settings = settings.dead_letters(ObservedDeadLetters { inner, killer: Arc::clone(&killer) });
     } else if poisoned {
-        settings = settings.dead_letters(FileDeadLetters::append_to(&place)?);
+        settings = settings.dead_letters(FileDeadLetters::append_to(&dir)?);
     }
     let config = WorkerConfig { lanes, ..WorkerConfig::default() };
-    let setup = WorkerSetup { place, source: source.clone(), config, killer };
+    let setup = WorkerSetup { dir, source: source.clone(), config, killer };
     match effect.as_str() {
         "inbox" | "strict" => setup.work(&Idempotent::in_tx(store, handler, settings)?).await,
         "file" => setup.work(&Idempotent::new(store, handler, settings)?).await,
@@ -142,7 +142,7 @@ fn client(source: &str) -> Result<(ClientConfig, &str)> {
 }
 
 struct WorkerSetup {
-    place: Place,
+    dir: WorkerDir,
     source: String,
     config: WorkerConfig,
     killer: Arc<Killer>,
@@ -151,12 +151,12 @@ struct WorkerSetup {
 impl WorkerSetup {
     async fn work<E: Engine, H: Run>(self, idempotent: &Idempotent<EmbeddedStore<E>, H>) -> Result<()> {
         let worker = Worker::new(idempotent, self.config)?;
-        let summaries = self.place.summaries();
+        let summaries = self.dir.summaries();
         match self.source.parse() {
             Ok(messages) => {
-                let log = LogBroker::open(&self.place, messages)?;
+                let log = LogBroker::open(&self.dir, messages)?;
                 worker
-                    .run(ObservedSource::new(log, &self.place, self.killer)?, CancellationToken::new())
+                    .run(ObservedSource::new(log, &self.dir, self.killer)?, CancellationToken::new())
                     .await?;
             }
             Err(_) => self.consume(&worker).await?,
@@ -188,7 +188,7 @@ impl WorkerSetup {
         client.set("group.id", topic);
         // The mock cluster evicts a killed member after twice the session timeout, and rejects a timeout below 3 s.
         client.set("session.timeout.ms", "3500").set("heartbeat.interval.ms", "900");
-        if self.place.poison().exists() {
+        if self.dir.poison().exists() {
             // A static member can rejoin without waiting for its previous session to expire.
             client.set("group.instance.id", "worker");
         }
@@ -212,7 +212,7 @@ impl WorkerSetup {
             }
             stop.cancel();
         });
-        worker.run(ObservedSource::new(source, &self.place, self.killer)?, shutdown).await?;
+        worker.run(ObservedSource::new(source, &self.dir, self.killer)?, shutdown).await?;
         member.close().await?;
         Ok(())
     }
@@ -248,12 +248,12 @@ struct EffectHandler {
 impl EffectHandler {
     /// Does everything that comes before the effect. Returns an error if the message is to be rejected.
     async fn start(&self, context: &Context) -> Result<(), Failure> {
-        self.killer.pass(Point::AfterClaim);
+        self.killer.pass(KillPoint::AfterClaim);
         let (id, fence) = (context.key().id().as_str(), context.fence());
         self.starts.push(&format!("{id} {} {fence}", std::process::id()))?;
         let _running = self.poison.enter_handler(id, context.attempt()).await?;
         let mut guard = CancellationGuard { cancelled: Arc::clone(&self.cancelled), id: Some(id.to_owned()) };
-        self.killer.pass(Point::InHandler);
+        self.killer.pass(KillPoint::InHandler);
         if let Some(pause) = self.pause {
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
@@ -274,7 +274,7 @@ impl<E: Engine> TxHandler<EmbeddedStore<E>> for EffectHandler {
     async fn handle(&self, context: Context, tx: &mut EmbeddedTx) -> Result<Reply, Failure> {
         self.start(&context).await?;
         tx.append("ledger", context.key().id().as_str())?;
-        self.killer.pass(Point::AfterEffect);
+        self.killer.pass(KillPoint::AfterEffect);
         Ok(Reply::none())
     }
 }
@@ -284,7 +284,7 @@ impl Handler for EffectHandler {
     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
         self.start(&context).await?;
         self.effects.push(&format!("{} {}", context.key().id().as_str(), std::process::id()))?;
-        self.killer.pass(Point::AfterEffect);
+        self.killer.pass(KillPoint::AfterEffect);
         Ok(Reply::none())
     }
 }
@@ -299,9 +299,9 @@ struct ObservedDeadLetters<D> {
 #[async_trait]
 impl<D: DeadLetters> DeadLetters for ObservedDeadLetters<D> {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
-        self.killer.pass(Point::BeforePublish);
+        self.killer.pass(KillPoint::BeforePublish);
         self.inner.publish(dead_letter).await?;
-        self.killer.pass(Point::AfterPublish);
+        self.killer.pass(KillPoint::AfterPublish);
         Ok(())
     }
 }

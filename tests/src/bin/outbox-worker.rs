@@ -25,7 +25,7 @@ use einmal_amqp::{AmqpConfig, AmqpDestination, AmqpWorker};
 use einmal_kafka::{KafkaConfig, KafkaDestination, KafkaWorker, KafkaWorkerBuilder};
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx};
 use einmal_tests::chaos::chain::{key_of, open};
-use einmal_tests::shared::LEASE;
+use einmal_tests::shared_store::LEASE;
 use futures_util::{FutureExt, TryFutureExt};
 use rdkafka::ClientConfig;
 use rustix::process::{Signal, getpid, kill_process};
@@ -182,7 +182,7 @@ fn topic(brokers: &str, name: &str) -> Result<KafkaDestination> {
 
 /// Returns a policy whose limits are so high that injected faults never dead-letter a message.
 fn policy() -> Result<Policy> {
-    let policy = Policy::builder().lease(LEASE).max_failures(1000).max_crashes(1000);
+    let policy = Policy::builder().lease(LEASE).max_attempts(1000).max_crashes(1000);
     Ok(policy.backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() }).build()?)
 }
 

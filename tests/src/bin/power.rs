@@ -18,9 +18,9 @@ mod linux {
 
     use anyhow::{Context, Result, bail};
     use clap::Parser;
-    use einmal_tests::power::cell::{self, Cell};
     use einmal_tests::power::read_back::read_back;
     use einmal_tests::power::run::{Settings, run};
+    use einmal_tests::power::sandbox::{self, Sandbox};
     use einmal_tests::power::subject::Subject;
     use einmal_tests::power::writer::write;
 
@@ -58,11 +58,11 @@ mod linux {
             }
             Task::Run { store, cycles, seed } => {
                 let program = std::env::current_exe()?;
-                if !cell::is_inside() {
-                    if let Some(reason) = cell::missing() {
+                if !sandbox::is_inside() {
+                    if let Some(reason) = sandbox::missing() {
                         bail!("power losses need root, loop devices and ext4: {reason}");
                     }
-                    let status = cell::command(program).args(std::env::args_os().skip(1)).status()?;
+                    let status = sandbox::command(program).args(std::env::args_os().skip(1)).status()?;
                     return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
                 }
                 run_all(&store, cycles, seed.unwrap_or_else(rand::random), program)
@@ -72,7 +72,7 @@ mod linux {
 
     fn run_all(store: &str, cycles: usize, seed: u64, program: PathBuf) -> Result<ExitCode> {
         eprintln!("seed {seed}");
-        let cell = Cell::begin()?;
+        let sandbox = Sandbox::begin()?;
         let (mut reports, mut ok) = (Vec::new(), true);
         let [fsync, flush] = ["fsync", "flush"].map(|class| format!("{store}:{class}"));
         let control_cycles = cycles.div_ceil(4);
@@ -83,13 +83,13 @@ mod linux {
             (&fsync, cycles, true),
             (&flush, cycles, false),
         ];
-        for (name, cycles, in_the_making) in plan {
+        for (name, cycles, during_creation) in plan {
             let subject = Subject::parse(name)?;
             let is_durable = subject.is_durable();
-            let settings = Settings { subject, cycles, seed, in_the_making, program: program.clone() };
-            let report = run(&cell, &settings).with_context(|| format!("{name} with seed {seed}"))?;
+            let settings = Settings { subject, cycles, seed, during_creation, program: program.clone() };
+            let report = run(&sandbox, &settings).with_context(|| format!("{name} with seed {seed}"))?;
             let lost = (report.acknowledged, report.lost, report.not_opened);
-            let when = if in_the_making { ", during its creation" } else { "" };
+            let when = if during_creation { ", during its creation" } else { "" };
             eprintln!("{name}{when}: {cycles} power losses; acknowledged, lost, not opened: {lost:?}");
             ok &= if is_durable { report.is_whole() } else { report.losing > 0 };
             reports.push(report);

@@ -21,7 +21,7 @@ use einmal::{Context, Failure, Handler, Policy, Reply, TxHandler};
 use einmal_amqp::{AmqpConfig, AmqpWorker};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx};
-use einmal_tests::shared::LEASE;
+use einmal_tests::shared_store::LEASE;
 use rdkafka::ClientConfig;
 use tokio::io::AsyncReadExt;
 use tokio_postgres::{Client, NoTls};

@@ -13,13 +13,13 @@ use super::broker::Broker;
 use super::ledger::Ledger;
 use super::producer::Producer;
 use crate::amqp::Queue;
-use crate::amqp_broker::OwnBroker;
-use crate::proxy::Proxy;
+use crate::amqp_broker::DedicatedBroker;
+use einmal_services::proxy::Proxy;
 
 /// A dedicated broker with one queue.
 #[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
 pub struct RabbitMq {
-    broker: OwnBroker,
+    broker: DedicatedBroker,
     queue: String,
     kind: Queues,
 }
@@ -30,7 +30,7 @@ impl RabbitMq {
     /// # Errors
     /// If the broker does not start.
     pub async fn start(kind: Queues) -> Result<Option<Self>> {
-        let Some(broker) = OwnBroker::start().await? else { return Ok(None) };
+        let Some(broker) = DedicatedBroker::start().await? else { return Ok(None) };
         let queue = Queue::on(broker.direct(), "chaos", kind.clone()).await?.name;
         Ok(Some(Self { broker, queue, kind }))
     }

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use super::ledger::Ledger;
 use super::producer::Producer;
-use crate::proxy::Proxy;
+use einmal_services::proxy::Proxy;
 
 /// A dedicated broker with one topic or queue, and another for its dead letters.
 #[async_trait]

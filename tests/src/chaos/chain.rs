@@ -28,9 +28,9 @@ use tokio::time::sleep;
 use super::inbox::{Worker, number, query};
 use crate::amqp::Queue;
 use crate::kafka::Topic;
-use crate::proxy::{Direction, Flow, Proxy};
-use crate::running::{LOOK, PATIENCE, Progress};
+use crate::running::{POLL_INTERVAL, Progress, WAIT_TIMEOUT};
 use crate::{amqp_broker, kafka_broker};
+use einmal_services::proxy::{Direction, Flow, Proxy};
 
 const STAGES: [&str; 3] = ["first", "second", "third"];
 /// The number of inputs per fault. A short run uses smaller slices, so that each kind of fault occurs once.
@@ -54,7 +54,7 @@ pub async fn open(store: &str) -> Result<Arc<dyn DedupStore>> {
     let mut progress = Progress::new("the store's lock", 1);
     loop {
         match try_open(store).await {
-            Err(error) if is_locked(&error) => progress.is_all(0)?,
+            Err(error) if is_locked(&error) => progress.has_reached_target(0)?,
             opened => return opened,
         };
     }
@@ -145,7 +145,7 @@ async fn feed(producer: &FutureProducer, topic: &str, numbers: Range<i64>) -> Re
                 .map_err(|(error, _)| error)?,
         );
     }
-    let results = tokio::time::timeout(PATIENCE, try_join_all(sent))
+    let results = tokio::time::timeout(WAIT_TIMEOUT, try_join_all(sent))
         .await
         .context("timed out while producing the inputs")??;
     ensure!(results.iter().all(Result::is_ok), "the broker rejected an input");
@@ -167,7 +167,7 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
     let (folder, fjall) = (einmal_services::server_folder()?, tempfile::tempdir()?);
     let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
     let (Some(mut kafka), Some(mut rabbitmq)) =
-        tokio::try_join!(kafka_broker::OwnBroker::start(), amqp_broker::OwnBroker::start())?
+        tokio::try_join!(kafka_broker::DedicatedBroker::start(), amqp_broker::DedicatedBroker::start())?
     else {
         return Ok(None);
     };
@@ -196,8 +196,8 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
     let reached = async |table: &str, count: i64| {
         let (sql, mut progress) =
             (format!("SELECT count(*) FROM public.{table}"), Progress::new(table, usize::try_from(count)?));
-        while !progress.is_all(number(&server, &sql).await?.min(count).try_into()?)? {
-            sleep(3 * LOOK).await;
+        while !progress.has_reached_target(number(&server, &sql).await?.min(count).try_into()?)? {
+            sleep(3 * POLL_INTERVAL).await;
         }
         anyhow::Ok(())
     };
@@ -239,10 +239,10 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
     // Wait for the remaining duplicates, because they could still duplicate an effect.
     let records = || (0..3).map(|partition| Ok(to.bounds(partition)?.1)).sum::<Result<usize>>();
     let mut progress = Progress::new("the committed offsets of the last stage", 1);
-    while !progress
-        .is_all((to.committed().map(|all| all.iter().sum::<usize>()).ok() == Some(records()?)).into())?
-    {
-        sleep(10 * LOOK).await;
+    while !progress.has_reached_target(
+        (to.committed().map(|all| all.iter().sum::<usize>()).ok() == Some(records()?)).into(),
+    )? {
+        sleep(10 * POLL_INTERVAL).await;
     }
     for worker in &mut workers {
         ensure!(worker.0.try_wait()?.is_none(), "a worker exited unexpectedly");

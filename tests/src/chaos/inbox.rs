@@ -25,8 +25,8 @@ use super::kafka::{PARTITIONS, produce};
 use super::run::Settings;
 use crate::kafka::Topic;
 use crate::log_broker::id_of;
-use crate::proxy::{Direction, Flow, Proxy};
-use crate::running::{LOOK, Progress};
+use crate::running::{POLL_INTERVAL, Progress};
+use einmal_services::proxy::{Direction, Flow, Proxy};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -134,8 +134,11 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
         first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < until))
     {
         let (before, mut progress) = (booked().await?, Progress::new("progress since the last fault", 1));
-        while !progress.is_all((booked().await? > before).into()).with_context(|| format!("{faults:?}"))? {
-            sleep(10 * LOOK).await;
+        while !progress
+            .has_reached_target((booked().await? > before).into())
+            .with_context(|| format!("{faults:?}"))?
+        {
+            sleep(10 * POLL_INTERVAL).await;
         }
         sleep(Duration::from_millis(random.random_range(0..3_000))).await;
         *faults.entry(fault).or_default() += 1;
@@ -167,8 +170,8 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
 
     let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
     let mut progress = Progress::new("committed offsets", produced);
-    while !progress.is_all(topic.committed()?.iter().sum())? {
-        sleep(10 * LOOK).await;
+    while !progress.has_reached_target(topic.committed()?.iter().sum())? {
+        sleep(10 * POLL_INTERVAL).await;
     }
     let rows = query(&server, "TABLE public.ledger").await?;
     let (mut found, mut rows_by_kind) = (HashSet::<String>::new(), BTreeMap::new());

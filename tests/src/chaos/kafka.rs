@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use super::broker::Broker;
 use super::ledger::Ledger;
 use super::producer::Producer;
-use crate::kafka::{PATIENCE, Topic, send};
-use crate::kafka_broker::OwnBroker;
-use crate::proxy::Proxy;
+use crate::kafka::{Topic, WAIT_TIMEOUT, send};
+use crate::kafka_broker::DedicatedBroker;
+use einmal_services::proxy::Proxy;
 
 /// The number of partitions of the topic.
 pub const PARTITIONS: usize = 6;
@@ -22,7 +22,7 @@ pub const PARTITIONS: usize = 6;
 /// A dedicated broker with one topic.
 #[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
 pub struct Kafka {
-    broker: OwnBroker,
+    broker: DedicatedBroker,
     topic: Topic,
 }
 
@@ -32,7 +32,7 @@ impl Kafka {
     /// # Errors
     /// If the broker does not start.
     pub async fn start() -> Result<Option<Self>> {
-        let Some(broker) = OwnBroker::start().await? else { return Ok(None) };
+        let Some(broker) = DedicatedBroker::start().await? else { return Ok(None) };
         let topic = Topic::create(broker.proxy.address().to_string(), "chaos", PARTITIONS, &[]).await?;
         topic.dead_letters().await?;
         Ok(Some(Self { broker, topic }))
@@ -53,7 +53,7 @@ pub(super) fn produce(topic: &Topic, per_second: usize) -> Result<Producer> {
                 send(&producer, &name, i32::try_from(number % PARTITIONS)?, number, "")?;
             }
         }
-        producer.flush(PATIENCE).context("could not flush the producer")?;
+        producer.flush(WAIT_TIMEOUT).context("could not flush the producer")?;
         ensure!(producer.in_flight_count() == 0, "the producer still has messages in flight");
         Ok(())
     }))

@@ -7,7 +7,7 @@ use einmal::claim::{Phase, Stage};
 use einmal::{DedupKey, DedupStore, MessageId, Scope, SledConfig, SledStore};
 
 use crate::log_broker::{id_of, is_rejected};
-use crate::witness::{Place, Tail};
+use crate::worker_files::{Tail, WorkerDir};
 
 /// How a worker process exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub enum Exit {
 /// `_now` cover only the current one.
 #[derive(Debug)]
 pub struct Ledger {
-    place: Place,
+    dir: WorkerDir,
     partitions: usize,
     starts: Tail,
     settled: Tail,
@@ -51,13 +51,13 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Creates a ledger for the workers that log to `place`.
+    /// Creates a ledger for the workers that log to `dir`.
     #[must_use]
-    pub fn new(place: Place, partitions: usize) -> Self {
-        let tails = [place.starts(), place.settled(), place.cancelled(), place.summaries()].map(Tail::of);
+    pub fn new(dir: WorkerDir, partitions: usize) -> Self {
+        let tails = [dir.starts(), dir.settled(), dir.cancelled(), dir.summaries()].map(Tail::new);
         let [starts, settled, cancelled, summaries] = tails;
         Self {
-            place,
+            dir,
             partitions,
             starts,
             settled,
@@ -90,7 +90,7 @@ impl Ledger {
     /// # Errors
     /// If a log can't be read.
     pub fn read(&mut self) -> Result<()> {
-        for line in self.starts.more()? {
+        for line in self.starts.read_new()? {
             let id = line.split(' ').next().context("no id")?.to_owned();
             if self.settled_in.get(&id).is_some_and(|settled| *settled < self.incarnation) {
                 self.violations.push(format!("{id} was settled before and ran again"));
@@ -98,12 +98,12 @@ impl Ledger {
             *self.runs.entry(id.clone()).or_default() += 1;
             *self.started_now.entry(id).or_default() += 1;
         }
-        for line in self.cancelled.more()? {
+        for line in self.cancelled.read_new()? {
             let id = line.split(' ').next().context("no id")?.to_owned();
             *self.interrupted_runs.entry(id.clone()).or_default() += 1;
             *self.cancelled_now.entry(id).or_default() += 1;
         }
-        for line in self.settled.more()? {
+        for line in self.settled.read_new()? {
             let number: usize = line.split(' ').next().context("no number")?.parse()?;
             let id = id_of(number);
             self.settled_numbers.insert(number);
@@ -121,7 +121,7 @@ impl Ledger {
     /// If a log or the store can't be read.
     pub async fn after(&mut self, exit: Exit) -> Result<usize> {
         self.read()?;
-        let store = SledStore::open(SledConfig::new(self.place.store())?).await?;
+        let store = SledStore::open(SledConfig::new(self.dir.store())?).await?;
         let cancelled_runs = std::mem::take(&mut self.cancelled_now);
         let mut interrupted = 0;
         for (id, runs) in std::mem::take(&mut self.started_now) {
@@ -151,7 +151,7 @@ impl Ledger {
 
     /// After a graceful shutdown, checks that the worker's counters add up and match the settled messages in its log.
     fn summary(&mut self, exit: Exit) -> Result<()> {
-        let lines = self.summaries.more()?;
+        let lines = self.summaries.read_new()?;
         if exit == Exit::Killed {
             return Ok(());
         }
@@ -197,7 +197,7 @@ impl Ledger {
     /// # Errors
     /// If the store can't be read.
     pub async fn rows(&self, produced: usize) -> Result<Rows> {
-        let store = SledStore::open(SledConfig::new(self.place.store())?).await?;
+        let store = SledStore::open(SledConfig::new(self.dir.store())?).await?;
         let view = store.view("ledger")?;
         let mut rows: HashMap<String, usize> = HashMap::new();
         let mut after = None;

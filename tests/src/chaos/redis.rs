@@ -32,10 +32,10 @@ use super::producer::Producer;
 use super::run::Settings;
 use crate::amqp::Queue;
 use crate::kafka::Topic;
+use crate::kill_points::Killer;
 use crate::log_broker::{ObservedSource, id_of};
-use crate::points::Killer;
-use crate::running::{LOOK, PATIENCE, Progress, until};
-use crate::witness::{Lines, Place, Tail};
+use crate::running::{POLL_INTERVAL, Progress, WAIT_TIMEOUT, until};
+use crate::worker_files::{Lines, Tail, WorkerDir};
 
 /// A store call may take a third of the lease, and has to wait for two servers' fsyncs on a busy machine.
 const LEASE: Duration = Duration::from_secs(6);
@@ -80,7 +80,7 @@ struct EventLog {
 
 impl EventLog {
     fn read(&mut self, log: &mut Tail) -> Result<()> {
-        for line in log.more()? {
+        for line in log.read_new()? {
             match line.split_once(' ').context("a log line has only one field")? {
                 ("start", id) => {
                     self.report.started_after_settled += usize::from(self.settled_ids.contains(id))
@@ -105,14 +105,14 @@ enum Feed {
     Amqp(Box<Queue>),
 }
 
-async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> {
+async fn work(feed: Arc<Feed>, config: RedisConfig, dir: WorkerDir) -> Result<()> {
     let store = loop {
         match RedisStore::connect(config.clone()).await {
-            Err(error) if error.is_retryable() => sleep(5 * LOOK).await,
+            Err(error) if error.is_retryable() => sleep(5 * POLL_INTERVAL).await,
             other => break other?,
         }
     };
-    let log = Arc::new(Lines::append_to(&place.settled())?);
+    let log = Arc::new(Lines::append_to(&dir.settled())?);
     let handler = move |context: Context| {
         let log = Arc::clone(&log);
         async move {
@@ -123,7 +123,7 @@ async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> 
         }
     };
     // The limits are so high that injected faults never dead-letter a message.
-    let policy = Policy::builder().lease(LEASE).max_failures(1000).max_crashes(1000).build()?;
+    let policy = Policy::builder().lease(LEASE).max_attempts(1000).max_crashes(1000).build()?;
     let settings = einmal::Settings::new(Scope::new("chaos")?).policy(policy);
     let idempotent = Idempotent::new(store, handler, settings)?;
     let worker = Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() })?;
@@ -132,12 +132,12 @@ async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> 
     match &*feed {
         Feed::Kafka(topic) => {
             let (source, _member) = KafkaConsumer::start(&topic.config(topic.member()).build()?, health)?;
-            worker.run(ObservedSource::new(source, &place, no_killer)?, never).await?
+            worker.run(ObservedSource::new(source, &dir, no_killer)?, never).await?
         }
         Feed::Amqp(queue) => {
             let config = AmqpConfig::builder(&queue.address, &queue.name).build()?;
             let (source, _member) = AmqpConsumer::start(&config, health);
-            worker.run(ObservedSource::new(source, &place, no_killer)?, never).await?
+            worker.run(ObservedSource::new(source, &dir, no_killer)?, never).await?
         }
     };
     bail!("the worker's source has ended")
@@ -145,7 +145,7 @@ async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> 
 
 fn send_command(server: &Server, command: &str) -> Result<String> {
     let (mut stream, mut reply) = (TcpStream::connect(("127.0.0.1", server.port))?, String::new());
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(format!("{command}\r\n").as_bytes())?;
     stream.shutdown(std::net::Shutdown::Write)?;
     stream.read_to_string(&mut reply)?;
@@ -184,17 +184,16 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     let producer = match &*feed {
         Feed::Kafka(topic) => produce(topic, settings.rate)?,
         Feed::Amqp(_) => Producer::start(move |pace| {
-            while let (Feed::Amqp(queue), Some(numbers)) = (&*fed, pace.next(settings.rate, LOOK)) {
+            while let (Feed::Amqp(queue), Some(numbers)) = (&*fed, pace.next(settings.rate, POLL_INTERVAL)) {
                 runtime.block_on(queue.publish(numbers))?;
             }
             Ok(())
         }),
     };
-    let place = Place(folder.path().into());
-    let spawn =
-        || AbortOnDropHandle::new(tokio::spawn(work(Arc::clone(&feed), config.clone(), place.clone())));
+    let dir = WorkerDir(folder.path().into());
+    let spawn = || AbortOnDropHandle::new(tokio::spawn(work(Arc::clone(&feed), config.clone(), dir.clone())));
     let (mut workers, mut events, mut log) =
-        ([spawn(), spawn()], EventLog::default(), Tail::of(place.settled()));
+        ([spawn(), spawn()], EventLog::default(), Tail::new(dir.settled()));
     let mut wait = async |events: &mut EventLog,
                           workers: &mut [AbortOnDropHandle<Result<()>>],
                           condition: &dyn Fn(&EventLog) -> bool| {
@@ -203,9 +202,11 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
             if let Some(worker) = workers.iter_mut().find(|worker| worker.is_finished()) {
                 return worker.await?.context("a worker exited unexpectedly");
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             events.read(&mut log)?;
-            progress.is_all(events.settled.len()).with_context(|| format!("{:?}", events.report))?;
+            progress
+                .has_reached_target(events.settled.len())
+                .with_context(|| format!("{:?}", events.report))?;
         }
         Ok(())
     };
@@ -260,8 +261,8 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     }
 
     let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
-    let is_all = |events: &EventLog| events.settled.len() == produced;
-    wait(&mut events, &mut workers, &is_all).await?;
+    let has_reached_target = |events: &EventLog| events.settled.len() == produced;
+    wait(&mut events, &mut workers, &has_reached_target).await?;
     // Send every message again, to new workers. If Redis has lost an outcome, its handler runs again.
     workers = [spawn(), spawn()];
     events.settled.clear();
@@ -269,7 +270,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
         Feed::Kafka(topic) => topic.produce(0..produced)?,
         Feed::Amqp(queue) => queue.publish(0..produced).await?,
     }
-    wait(&mut events, &mut workers, &is_all).await?;
+    wait(&mut events, &mut workers, &has_reached_target).await?;
     let ok = events.report.lost == 0 && events.report.started_after_settled == 0;
     Ok(Report { ok, seed: settings.seed, produced, distinct: events.settled_ids.len(), ..events.report })
 }

@@ -18,9 +18,9 @@ use super::fault::Fault;
 use super::kafka::PARTITIONS;
 use super::ledger::{Exit, Ledger};
 use super::producer::Producer;
-use crate::proxy::{Direction, Flow};
-use crate::running::PATIENCE;
-use crate::witness::Place;
+use crate::running::WAIT_TIMEOUT;
+use crate::worker_files::WorkerDir;
+use einmal_services::proxy::{Direction, Flow};
 
 const LANES: [&str; 3] = ["partition", "key", "none"];
 
@@ -98,7 +98,7 @@ struct Chaos<B> {
     random: StdRng,
     broker: B,
     producer: Option<Producer>,
-    place: Place,
+    dir: WorkerDir,
     ledger: Ledger,
     worker: Worker,
     began: Duration,
@@ -113,17 +113,17 @@ struct Chaos<B> {
 /// If something fails that the injected faults don't explain.
 pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
     let directory = tempfile::tempdir()?;
-    let place = Place(directory.path().to_owned());
-    fs::write(place.pause(), "10")?;
+    let dir = WorkerDir(directory.path().to_owned());
+    fs::write(dir.pause(), "10")?;
     let mut random = StdRng::seed_from_u64(settings.seed);
     let producer = broker.produce(settings.rate)?;
-    let worker = spawn(&settings, &broker, &place, &mut random)?;
+    let worker = spawn(&settings, &broker, &dir, &mut random)?;
     let mut chaos = Chaos {
-        ledger: Ledger::new(place.clone(), PARTITIONS),
+        ledger: Ledger::new(dir.clone(), PARTITIONS),
         random,
         broker,
         producer: Some(producer),
-        place,
+        dir,
         worker,
         began: SystemClock.monotonic(),
         faults: BTreeMap::new(),
@@ -148,16 +148,16 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
     })
 }
 
-fn spawn(settings: &Settings, broker: &impl Broker, place: &Place, random: &mut StdRng) -> Result<Worker> {
+fn spawn(settings: &Settings, broker: &impl Broker, dir: &WorkerDir, random: &mut StdRng) -> Result<Worker> {
     let lanes = LANES.get(random.random_range(0..LANES.len())).copied().unwrap_or("partition");
     let child = Command::new(&settings.worker)
-        .arg(&place.0)
+        .arg(&dir.0)
         .arg(broker.source())
         .args([lanes, "strict"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .env("RUST_LOG", std::env::var("RUST_LOG").as_deref().unwrap_or("warn,einmal_kafka=info"))
-        .stderr(fs::File::create(place.0.join(LOG))?)
+        .stderr(fs::File::create(dir.0.join(LOG))?)
         .spawn()?;
     Ok(Worker { child, lanes })
 }
@@ -170,7 +170,7 @@ impl<B: Broker> Chaos<B> {
     /// Waits until the worker has settled a message since the last fault, and then for a random extra time.
     async fn work(&mut self) -> Result<()> {
         let before = self.ledger.settled();
-        let until = self.elapsed() + PATIENCE;
+        let until = self.elapsed() + WAIT_TIMEOUT;
         let mut resume_at = None;
         loop {
             self.poll()?;
@@ -183,7 +183,7 @@ impl<B: Broker> Chaos<B> {
                 None if now >= until => {
                     let (sent, lanes) = (self.producer.as_ref().map_or(0, Producer::sent), self.worker.lanes);
                     bail!(
-                        "no progress for {PATIENCE:?}: {before} of {sent} settled, faults {:?}, lanes {lanes}",
+                        "no progress for {WAIT_TIMEOUT:?}: {before} of {sent} settled, faults {:?}, lanes {lanes}",
                         self.faults
                     )
                 }
@@ -216,11 +216,11 @@ impl<B: Broker> Chaos<B> {
                 let at = self.elapsed().as_secs();
                 let in_flight = self.ledger.after(Exit::Killed).await?;
                 self.kills.push(Kill { at, in_flight, lanes: self.worker.lanes });
-                self.worker = spawn(&self.settings, &self.broker, &self.place, &mut self.random)?;
+                self.worker = spawn(&self.settings, &self.broker, &self.dir, &mut self.random)?;
             }
             Fault::TerminateWorker => {
                 self.terminate().await?;
-                self.worker = spawn(&self.settings, &self.broker, &self.place, &mut self.random)?;
+                self.worker = spawn(&self.settings, &self.broker, &self.dir, &mut self.random)?;
             }
             Fault::StopWorker => {
                 self.signal_worker(Signal::STOP)?;
@@ -287,8 +287,8 @@ impl<B: Broker> Chaos<B> {
             }
             let stalled_for = self.elapsed() - progress;
             ensure!(
-                stalled_for < PATIENCE,
-                "{last} of {produced} are done, with no progress for {PATIENCE:?}"
+                stalled_for < WAIT_TIMEOUT,
+                "{last} of {produced} are done, with no progress for {WAIT_TIMEOUT:?}"
             );
         }
         self.broker.check(&mut self.ledger).await?;

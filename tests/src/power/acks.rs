@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::witness::lines;
+use crate::worker_files::lines;
 
 /// The number of acknowledged operations of each task.
 pub type Acks = BTreeMap<String, u64>;

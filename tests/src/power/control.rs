@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 
 use super::acks::{self, Acks};
-use super::read_back::Found;
-use crate::witness::Lines;
+use super::read_back::Findings;
+use crate::worker_files::Lines;
 
 /// Each task has its own thread and its own file.
 const TASKS: u32 = 4;
@@ -58,8 +58,8 @@ pub fn write(directory: &Path, synced: bool, acknowledged: &Acks, acks: &Arc<Lin
 ///
 /// # Errors
 /// If a file can't be read.
-pub fn read_back(directory: &Path, acknowledged: &Acks) -> Result<Found> {
-    let mut found = Found { opened: true, ..Found::default() };
+pub fn read_back(directory: &Path, acknowledged: &Acks) -> Result<Findings> {
+    let mut found = Findings { opened: true, ..Findings::default() };
     for (task, count) in acknowledged {
         let file = directory.join(task);
         let text = if file.exists() { fs::read(&file)? } else { Vec::new() };

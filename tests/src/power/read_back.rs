@@ -9,14 +9,14 @@ use einmal::{DedupStoreExt, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::acks::{self, Acks};
-use super::cell::die_with_parent;
 use super::control;
+use super::sandbox::die_with_parent;
 use super::subject::{Embedded, Subject, key, request, result_of, with_store};
 use super::writer::{GROUP, member, tasks};
 
 /// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct Findings {
     /// Whether the store could be opened.
     pub opened: bool,
     /// The kind and message of the `StoreError`, if the store could not be opened.
@@ -37,7 +37,7 @@ pub struct Found {
 ///
 /// # Errors
 /// If anything fails other than opening the store, which is reported in the result.
-pub fn read_back(subject: &Subject, directory: &Path, acks: &Path) -> Result<Found> {
+pub fn read_back(subject: &Subject, directory: &Path, acks: &Path) -> Result<Findings> {
     die_with_parent()?;
     let acknowledged = acks::read(acks)?;
     match subject {
@@ -68,7 +68,7 @@ enum KeyState {
 /// Checks all keys, in the order in which the writer creates them.
 struct Verifier<S> {
     store: S,
-    found: Found,
+    found: Findings,
     /// The number of records that were found, in any state.
     records: u64,
     /// The IDs of the completed keys that must have an effect in the inbox.
@@ -76,8 +76,8 @@ struct Verifier<S> {
 }
 
 impl<S: Embedded> Verifier<S> {
-    async fn verify(directory: &Path, durability: Durability, acknowledged: &Acks) -> Result<Found> {
-        let mut found = Found { acknowledged: keys(acknowledged), ..Found::default() };
+    async fn verify(directory: &Path, durability: Durability, acknowledged: &Acks) -> Result<Findings> {
+        let mut found = Findings { acknowledged: keys(acknowledged), ..Findings::default() };
         let store = match S::open_in(&directory.join("store"), durability).await {
             Ok(store) => store,
             Err(error) => {

@@ -11,11 +11,11 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use super::acks;
-use super::cell::{Cell, run as run_program};
-use super::cut::{Drive, Keeps, RecoveredDrive};
-use super::read_back::Found;
+use super::drive::{Drive, RecoveredDrive, SurvivingWrites};
+use super::read_back::Findings;
+use super::sandbox::{Sandbox, run as run_program};
 use super::subject::Subject;
-use crate::trial::wait_while;
+use crate::kill_test::wait_while;
 
 /// The settings of a power-loss run.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub struct Settings {
     /// The seed for the random choices. It does not make the timing reproducible.
     pub seed: u64,
     /// Whether every power loss happens during the creation of a new database.
-    pub in_the_making: bool,
+    pub during_creation: bool,
     /// The path of the program that writes and verifies.
     pub program: PathBuf,
 }
@@ -36,13 +36,13 @@ pub struct Settings {
 #[derive(Clone, Debug, Serialize)]
 pub struct Cycle {
     /// Which writes the drive kept.
-    pub keeps: Keeps,
+    pub keeps: SurvivingWrites,
     /// The number of earlier power losses of the same database.
     pub age: usize,
     /// How many times the writer was killed before the power loss.
     pub kills: usize,
     /// The result of the verification.
-    pub found: Found,
+    pub found: Findings,
 }
 
 /// The result of all power losses of a run.
@@ -76,7 +76,7 @@ impl Report {
     }
 
     fn add_cycle(&mut self, cycle: Cycle, new_acks: u64) {
-        let Found { opened, error, acknowledged, lost, beyond, wrong, .. } = &cycle.found;
+        let Findings { opened, error, acknowledged, lost, beyond, wrong, .. } = &cycle.found;
         self.acknowledged += new_acks;
         self.lost += if *opened { *lost } else { *acknowledged };
         self.beyond += beyond;
@@ -98,7 +98,7 @@ const MAX_AGE: usize = 4;
 ///
 /// # Errors
 /// If the simulation itself fails. Lost data is reported in the result.
-pub fn run(cell: &Cell, settings: &Settings) -> Result<Report> {
+pub fn run(sandbox: &Sandbox, settings: &Settings) -> Result<Report> {
     let mut random = StdRng::seed_from_u64(settings.seed);
     let mut report = Report {
         subject: settings.subject.name(),
@@ -112,11 +112,11 @@ pub fn run(cell: &Cell, settings: &Settings) -> Result<Report> {
         cycles: Vec::new(),
     };
     let mut before: Option<(RecoveredDrive, usize, u64)> = None;
-    let acks = cell.path().join("acks");
+    let acks = sandbox.path().join("acks");
     for number in 0..settings.cycles {
-        let dir = cell.path().join(format!("{number}"));
+        let dir = sandbox.path().join(format!("{number}"));
         let (drive, age, acknowledged) = match before.take() {
-            Some((left, age, acknowledged)) if age < MAX_AGE && !settings.in_the_making => {
+            Some((left, age, acknowledged)) if age < MAX_AGE && !settings.during_creation => {
                 (left.into_drive(&dir.join("drive"))?, age, acknowledged)
             }
             _ => {
@@ -124,8 +124,8 @@ pub fn run(cell: &Cell, settings: &Settings) -> Result<Report> {
                 (Drive::make(&dir.join("drive"), None)?, 0, 0)
             }
         };
-        remove_older(cell.path(), number)?;
-        let keeps = if number % 2 == 0 { Keeps::Received } else { Keeps::Flushed };
+        remove_older(sandbox.path(), number)?;
+        let keeps = if number % 2 == 0 { SurvivingWrites::Received } else { SurvivingWrites::Flushed };
         let kills = if random.random() { 0 } else { random.random_range(1..4) };
         let launcher = WriterLauncher { settings, acks: &acks, drive: &drive };
         for _ in 0..kills {
@@ -144,9 +144,10 @@ pub fn run(cell: &Cell, settings: &Settings) -> Result<Report> {
 }
 
 /// Removes the files of the previous cycle, because they occupy memory in the tmpfs.
-fn remove_older(cell: &Path, number: usize) -> Result<()> {
+fn remove_older(sandbox: &Path, number: usize) -> Result<()> {
     if let Some(older) = number.checked_sub(1) {
-        fs::remove_dir_all(cell.join(format!("{older}"))).context("could not remove the previous drive")?;
+        fs::remove_dir_all(sandbox.join(format!("{older}")))
+            .context("could not remove the previous drive")?;
     }
     Ok(())
 }
@@ -166,7 +167,7 @@ impl WriterLauncher<'_> {
         let before = acks::length(self.acks)?;
         let mut writer = Writer(program(self.settings, "write", self.drive.path(), self.acks).spawn()?);
         let is_store = matches!(self.settings.subject, Subject::Store(..));
-        if is_store && (self.settings.in_the_making || is_new && random.random_ratio(1, 3)) {
+        if is_store && (self.settings.during_creation || is_new && random.random_ratio(1, 3)) {
             // Return either while the files are being created, or just after the store has marked them as complete.
             let during_creation = random.random();
             let store = self.drive.path().join("store");
@@ -196,7 +197,7 @@ impl Drop for Writer {
     }
 }
 
-fn read_back(settings: &Settings, directory: &Path, acks: &Path) -> Result<Found> {
+fn read_back(settings: &Settings, directory: &Path, acks: &Path) -> Result<Findings> {
     let output =
         run_program(&mut program(settings, "read", directory, acks)).context("the verification failed")?;
     Ok(serde_json::from_str(&output)?)

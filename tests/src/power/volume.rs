@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::cell::run;
+use super::sandbox::run;
 
 /// A mounted file system. Dropping it unmounts it and frees the loop device.
 #[derive(Debug)]

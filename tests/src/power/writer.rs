@@ -10,10 +10,10 @@ use einmal::{DedupStore, DedupStoreExt, Durability, TxAnswer};
 use tokio::task::JoinSet;
 
 use super::acks::{self, Acks};
-use super::cell::die_with_parent;
 use super::control;
+use super::sandbox::die_with_parent;
 use super::subject::{Embedded, Subject, request, result_of, with_store};
-use crate::witness::Lines;
+use crate::worker_files::Lines;
 
 /// Returns the names of the writer's tasks. The first character selects the workload: `s` for single outcomes, `i`
 /// for outcomes with inbox effects, and `g` for ordered groups.

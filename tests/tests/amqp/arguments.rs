@@ -35,7 +35,7 @@ async fn replaced_queue_with_a_low_delivery_limit_loses_no_message() {
         let running = gate.start(AmqpConfig::builder(address, &queue.name), Lanes::Partition, store);
         if during_outage {
             // Without a consumer, the broker does not notify the worker that the queue is deleted.
-            running.until_trouble("while the store is unavailable").await.unwrap();
+            running.until_not_ready("while the store is unavailable").await.unwrap();
         } else {
             queue.until_consumed().await.unwrap();
         }
@@ -100,7 +100,7 @@ async fn queue_with_a_message_ttl_is_consumed_during_a_store_outage() {
             control.until_consumed().await.unwrap();
         }
         store.faults().down(true);
-        other.until_trouble("while the store is unavailable").await.unwrap();
+        other.until_not_ready("while the store is unavailable").await.unwrap();
         assert_eq!(queue.consumers().await.unwrap(), 1, "{kind}");
         send(&queue, 0..1).await;
         queue.until_count(&queue.name, 0).await.unwrap();

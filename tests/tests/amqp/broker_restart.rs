@@ -5,13 +5,13 @@ use einmal::MemoryStore;
 use einmal_amqp::Queues;
 use einmal_services::rabbitmq::Release;
 use einmal_tests::amqp::Queue;
-use einmal_tests::amqp_broker::OwnBroker;
+use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::running::{Running, Runs};
 use rustix::process::Signal;
 
 async fn restarts_with_its_messages(test: &str, release: Release, version: &str) {
-    let broker = OwnBroker::for_test(test, release, "consumer_timeout = 60000").await.unwrap();
+    let broker = DedicatedBroker::for_test(test, release, "consumer_timeout = 60000").await.unwrap();
     let Some(mut broker) = broker else { return };
     let queue = Queue::on(broker.address(), test, Queues::quorum()).await.unwrap();
     assert!(queue.version().await.unwrap().starts_with(version));

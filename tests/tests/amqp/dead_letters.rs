@@ -10,10 +10,10 @@ use einmal::{
 };
 use einmal_amqp::{AmqpConfig, AmqpDeadLetters, DeadLetterQueue};
 use einmal_tests::amqp::{KINDS, Queue, header, properties};
-use einmal_tests::amqp_raw::{Raw, header as header_of, long, properties as raw_properties, short};
-use einmal_tests::points::Point;
+use einmal_tests::amqp_raw::{RawChannel, header as header_of, long, properties as raw_properties, short};
+use einmal_tests::kill_points::KillPoint;
+use einmal_tests::kill_test::KillTest;
 use einmal_tests::running::{Running, Runs};
-use einmal_tests::trial::Trial;
 use futures_util::future::join_all;
 use lapin::types::{AMQPValue, FieldTable};
 
@@ -64,18 +64,18 @@ async fn each_unroutable_dead_letter_fails_among_concurrent_publishes() {
 async fn worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run() {
     const MESSAGES: usize = 1_000;
     let test = "worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run";
-    for (kind, point) in KINDS.into_iter().zip(Point::OF_LETTERS) {
+    for (kind, point) in KINDS.into_iter().zip(KillPoint::DEAD_LETTER) {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         queue.publish(0..MESSAGES).await.unwrap();
         let program = env!("CARGO_BIN_EXE_kill-worker");
-        let trial = Trial::new(program, queue.source(), MESSAGES, "partition", "strict").unwrap();
-        kill_at(&trial, point, [1, 4, 3]);
-        let mut last = trial.spawn(None).unwrap();
-        trial.until_settled(&mut last).unwrap();
+        let kill_test = KillTest::new(program, queue.source(), MESSAGES, "partition", "strict").unwrap();
+        kill_at(&kill_test, point, [1, 4, 3]);
+        let mut last = kill_test.spawn(None).unwrap();
+        kill_test.until_settled(&mut last).unwrap();
         stop_gracefully(last);
         queue.until_empty().await.unwrap();
         let arrived = queue.take(&queue.dead_letters()).await.unwrap();
-        check_dead_letters_after_kills(&trial, point, MESSAGES, &arrived, header);
+        check_dead_letters_after_kills(&kill_test, point, MESSAGES, &arrived, header);
     }
 }
 
@@ -116,7 +116,7 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
         let running = Running::start(
             queue.worker(queue.config()).unwrap().build(MemoryStore::default(), handler).unwrap(),
         );
-        running.until_answered(4).await.unwrap();
+        running.until_processed(4).await.unwrap();
         let summary = running.stop().await.unwrap();
         assert_eq!((summary.ran_ok, summary.ran_failed), (2, 2), "{summary:?}");
         assert_eq!(runs.once().unwrap(), ["after", "before", "empty", "garbage"]);
@@ -169,15 +169,15 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
         let handler = rejects_first_run(&runs);
         let worker = queue.worker(queue.config()).unwrap();
         let running = Running::start(worker.build(store.clone(), handler).unwrap());
-        running.until_answered(1).await.unwrap();
+        running.until_processed(1).await.unwrap();
         let dead_letter = queue.take(&queue.dead_letters()).await.unwrap().pop().unwrap();
         // Until its key is forced, the message is a duplicate of the failed one.
         for _ in 0..2 {
             queue.send(dead_letter.data.clone(), dead_letter.properties.clone()).await.unwrap();
         }
-        running.until_answered(3).await.unwrap();
+        running.until_processed(3).await.unwrap();
         let summary = running.worker().summary();
-        assert_eq!((runs.of("order"), summary.duplicate), (1, 2), "{summary:?}");
+        assert_eq!((runs.count("order"), summary.duplicate), (1, 2), "{summary:?}");
         // Each must return to the dead-letter queue, because it may be the only copy.
         queue.until_count(&queue.dead_letters(), 2).await.unwrap();
         for back in queue.take(&queue.dead_letters()).await.unwrap() {
@@ -190,9 +190,9 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
         for _ in 0..2 {
             queue.send(dead_letter.data.clone(), dead_letter.properties.clone()).await.unwrap();
         }
-        running.until_answered(5).await.unwrap();
+        running.until_processed(5).await.unwrap();
         let summary = running.stop().await.unwrap();
-        assert_eq!((runs.of("order"), summary.ran_ok, summary.duplicate), (2, 1, 3), "{summary:?}");
+        assert_eq!((runs.count("order"), summary.ran_ok, summary.duplicate), (2, 1, 3), "{summary:?}");
         let after = store.get(&key).await.unwrap().unwrap();
         assert!(after.generation > before.generation, "forcing the key must start a new generation");
         assert_eq!(
@@ -212,7 +212,7 @@ async fn message_with_unwritable_properties_is_still_dead_lettered() {
         let nested = [short(b"table"), b"F".to_vec(), long(&header_of(b"a\0b", b"1"))].concat();
         let large = header_of(b"large", &vec![b'x'; 130_900]);
         let sent = [(&b"nul\0"[..], Vec::new()), (b"nested", nested), (b"large", large)];
-        let mut raw = Raw::open(&queue.address).unwrap();
+        let mut raw = RawChannel::open(&queue.address).unwrap();
         for (id, headers) in &sent {
             let all = raw_properties(&[(2, long(headers)), (8, short(id))]);
             raw.publish("", queue.name.as_bytes(), &all, b"bad").unwrap();
@@ -220,7 +220,7 @@ async fn message_with_unwritable_properties_is_still_dead_lettered() {
         let handler = |_: Context| std::future::ready(Err::<(), _>(Failure::reject("bad")));
         let worker = queue.worker(queue.config()).unwrap().build(MemoryStore::default(), handler);
         let running = Running::start(worker.unwrap());
-        running.until_answered(sent.len()).await.unwrap();
+        running.until_processed(sent.len()).await.unwrap();
         running.stop().await.unwrap();
         let arrived = queue.take(&queue.dead_letters()).await.unwrap();
         assert_eq!(arrived.len(), sent.len());

@@ -8,13 +8,13 @@ use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use einmal::worker::{Lanes, Limits, WorkerConfig};
 use einmal::{Context, DedupStore, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
+use einmal_services::proxy::Proxy;
 use einmal_services::rabbitmq::Release;
 use einmal_services::wait::until_async;
 use einmal_testkit::FaultyStore;
 use einmal_tests::amqp::{Queue, declare, header, properties};
-use einmal_tests::amqp_broker::OwnBroker;
-use einmal_tests::proxy::Proxy;
-use einmal_tests::running::{PATIENCE, Running};
+use einmal_tests::amqp_broker::DedicatedBroker;
+use einmal_tests::running::{Running, WAIT_TIMEOUT};
 use lapin::types::{AMQPValue, FieldTable};
 use tokio_util::sync::CancellationToken;
 
@@ -92,13 +92,13 @@ async fn restarts_during_a_store_outage_do_not_count_towards_the_delivery_limit(
         store.faults().down(true);
         for _ in 0..2 {
             let running = start();
-            running.until_trouble("the store ").await.unwrap();
+            running.until_not_ready("the store ").await.unwrap();
             assert_eq!(running.stop().await.unwrap().received, 0);
         }
         let running = start();
-        running.until_trouble("the store ").await.unwrap();
+        running.until_not_ready("the store ").await.unwrap();
         store.faults().down(false);
-        running.until_answered(ids.len()).await.unwrap();
+        running.until_processed(ids.len()).await.unwrap();
         running.until_no_issue().await.unwrap();
         running.stop().await.unwrap();
         assert_eq!(gate.started().into_iter().collect::<BTreeSet<_>>(), ids.into_iter().collect());
@@ -128,9 +128,9 @@ async fn running_worker_has_no_consumer_while_the_store_is_down() {
             .await
             .unwrap();
         faults.down(true);
-        running.until_trouble("while the store is unavailable").await.unwrap();
+        running.until_not_ready("while the store is unavailable").await.unwrap();
         // The broker counts a cancelled consumer until its messages are settled.
-        until_async("the consumer to be removed", PATIENCE, async || {
+        until_async("the consumer to be removed", WAIT_TIMEOUT, async || {
             prefetched > 0 || queue.consumers().await.unwrap() == 0
         })
         .await;
@@ -183,7 +183,7 @@ async fn full_queue_that_refuses_the_republished_message_loses_none() {
         .await
         .unwrap();
     let operator = Operator::new(store);
-    until_async("the backups to be removed", PATIENCE, async || {
+    until_async("the backups to be removed", WAIT_TIMEOUT, async || {
         operator.dead_letters(&Filter::default(), 99).await.unwrap().is_empty()
     })
     .await;
@@ -222,7 +222,7 @@ const MESSAGES: usize = 5;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limit_from_a_policy_and_missing_write_permission_lose_no_message() {
     let test = "limit_from_a_policy_and_missing_write_permission_lose_no_message";
-    let Some(broker) = OwnBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
+    let Some(broker) = DedicatedBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
     let setup = format!(
         r#"rabbit_policy:set(<<"/">>, <<"limit">>, <<".*">>, [{{<<"delivery-limit">>, {POLICY_LIMIT}}}], 0, <<"queues">>, <<"test">>),
         rabbit_auth_backend_internal:add_user(<<"reader">>, <<"secret">>, <<"test">>),
@@ -237,7 +237,7 @@ async fn limit_from_a_policy_and_missing_write_permission_lose_no_message() {
     );
 }
 
-async fn quorum_queue(broker: &OwnBroker, name: &str) -> Queue {
+async fn quorum_queue(broker: &DedicatedBroker, name: &str) -> Queue {
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), text("quorum"));
     declare(&broker.direct(), name, arguments).await.unwrap();
@@ -255,7 +255,7 @@ async fn use_up_deliveries(proxy: &Proxy, running: &Running<AmqpWorker>) {
     }
 }
 
-async fn returned_below_the_limit_keeps_order_and_leaves_no_backup(broker: &OwnBroker) {
+async fn returned_below_the_limit_keeps_order_and_leaves_no_backup(broker: &DedicatedBroker) {
     let queue = quorum_queue(broker, "survives").await;
     let ((proxy, address), gate, store) = (proxy_to(&queue).await, Gate::default(), MemoryStore::default());
     let mut ids = send(&queue, 0..MESSAGES).await;
@@ -267,14 +267,14 @@ async fn returned_below_the_limit_keeps_order_and_leaves_no_backup(broker: &OwnB
     ids.extend(send(&queue, MESSAGES..MESSAGES + 2).await);
     gate.open.cancel();
     running.until("all to run", || Ok(running.worker().summary().ran_ok == ids.len() as u64)).await.unwrap();
-    running.until_answered(ids.len()).await.unwrap();
+    running.until_processed(ids.len()).await.unwrap();
     running.stop().await.unwrap();
     assert_eq!(gate.started(), ids);
     assert_eq!(operator.dead_letters(&Filter::default(), 99).await.unwrap().len(), 0);
 }
 
 async fn dropped_by_the_broker_can_be_redriven(
-    broker: &OwnBroker,
+    broker: &DedicatedBroker,
     name: &str,
     lanes: Lanes,
     login: (&str, &str),
@@ -286,12 +286,13 @@ async fn dropped_by_the_broker_can_be_redriven(
     let running = gate.start(config, lanes, store.clone());
     use_up_deliveries(&proxy, &running).await;
     proxy.down();
-    until_async("the consumer to be removed", PATIENCE, async || queue.consumers().await.unwrap() == 0).await;
+    until_async("the consumer to be removed", WAIT_TIMEOUT, async || queue.consumers().await.unwrap() == 0)
+        .await;
     assert_eq!(queue.count(name).await.unwrap(), 0, "the broker must have dropped all messages");
-    running.until_trouble("not consuming").await.unwrap();
+    running.until_not_ready("not consuming").await.unwrap();
     proxy.resume();
     gate.open.cancel();
-    running.until_answered(MESSAGES).await.unwrap();
+    running.until_processed(MESSAGES).await.unwrap();
 
     let operator = Operator::new(store);
     let selection = operator.select(&Filter::default()).await.unwrap();
@@ -304,7 +305,7 @@ async fn dropped_by_the_broker_can_be_redriven(
     assert_eq!(started, ids);
 }
 
-async fn reply_health_issue_clears_when_its_channel_ends(broker: &OwnBroker) {
+async fn reply_health_issue_clears_when_its_channel_ends(broker: &DedicatedBroker) {
     let (queue, gate) = (quorum_queue(broker, "requests").await, Gate::default());
     queue.send(b"x".to_vec(), properties("a").with_reply_to("client".into())).await.unwrap();
     gate.open.cancel();

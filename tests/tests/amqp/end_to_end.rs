@@ -17,7 +17,7 @@ async fn each_id_runs_once_and_is_acknowledged_with_any_prefetch() {
             let runs = Runs::default();
             let worker = queue.worker(queue.config().prefetch(prefetch)).unwrap();
             let running = Running::start(worker.build(MemoryStore::default(), runs.counter()).unwrap());
-            running.until_answered(messages).await.unwrap();
+            running.until_processed(messages).await.unwrap();
             let summary = running.stop().await.unwrap();
             assert_eq!(runs.once().unwrap(), ids_of(0..messages));
             assert_eq!(summary.ran_ok + summary.duplicate, messages as u64, "{summary:?}");
@@ -51,7 +51,7 @@ async fn messages_of_one_mebibyte_are_consumed_intact() {
         };
         let worker = queue.worker(queue.config().prefetch(8)).unwrap().build(MemoryStore::default(), handler);
         let running = Running::start(worker.unwrap());
-        running.until_answered(MESSAGES).await.unwrap();
+        running.until_processed(MESSAGES).await.unwrap();
         running.stop().await.unwrap();
         assert_eq!(runs.once().unwrap().len(), MESSAGES);
         queue.until_empty().await.unwrap();

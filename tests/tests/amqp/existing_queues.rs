@@ -6,11 +6,11 @@ use std::time::Duration;
 use einmal::worker::{Lanes, Limits, WorkerConfig};
 use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
+use einmal_services::proxy::Proxy;
 use einmal_services::wait::until_async;
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::amqp::{Queue, declare, header, properties};
-use einmal_tests::proxy::Proxy;
-use einmal_tests::running::{PATIENCE, Running, Runs};
+use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::uri::AMQPUri;
 use tokio::sync::watch;
@@ -62,7 +62,7 @@ async fn cut(queue: &Queue, proxy: &Proxy, running: &Running<AmqpWorker>, messag
 /// is lost.
 async fn until_at_least(queue: &Queue, messages: usize) {
     let is_reached = async || queue.count(&queue.name).await.unwrap() as usize >= messages;
-    until_async("the messages to be in the queue", PATIENCE, is_reached).await;
+    until_async("the messages to be in the queue", WAIT_TIMEOUT, is_reached).await;
 }
 
 /// The broker counts each lost connection against all prefetched messages, and drops those that exceed `limit`.

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_amqp::Queues;
+use einmal_services::proxy::{Direction, Flow};
 use einmal_services::rabbitmq::Release;
 use einmal_tests::amqp::{KINDS, Queue, header, properties};
-use einmal_tests::amqp_broker::OwnBroker;
+use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::log_broker::id_of;
-use einmal_tests::proxy::{Direction, Flow};
 use einmal_tests::running::{Running, Runs, until};
 use rustix::process::Signal;
 use tokio::sync::watch;
@@ -21,12 +21,12 @@ use tokio::sync::watch;
 use crate::support::slow_until;
 
 /// Starts a dedicated broker with these settings. Returns `None` if the test is skipped.
-async fn broker(test: &str, release: Release, settings: &str) -> Option<OwnBroker> {
-    OwnBroker::for_test(test, release, settings).await.unwrap()
+async fn broker(test: &str, release: Release, settings: &str) -> Option<DedicatedBroker> {
+    DedicatedBroker::for_test(test, release, settings).await.unwrap()
 }
 
 /// Declares a queue whose worker connects through the broker's proxy, with a heartbeat of one second.
-async fn queue_on(broker: &OwnBroker, test: &str, kind: Queues) -> Queue {
+async fn queue_on(broker: &DedicatedBroker, test: &str, kind: Queues) -> Queue {
     let mut queue = Queue::on(broker.direct(), test, kind).await.unwrap();
     queue.address = format!("{}?heartbeat=1", broker.address());
     queue
@@ -97,7 +97,7 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
     println!("{summary:?}");
     queue.until_empty().await.unwrap();
     for number in 0..MESSAGES {
-        assert_eq!(runs.of(&id_of(number)), 1, "message {number}");
+        assert_eq!(runs.count(&id_of(number)), 1, "message {number}");
     }
 }
 
@@ -267,11 +267,11 @@ async fn deleted_queue_is_declared_again_and_consumed() {
         let worker = queue.worker(queue.config()).unwrap().build(MemoryStore::default(), runs.counter());
         let running = Running::start(worker.unwrap());
         queue.publish(0..100).await.unwrap();
-        running.until_answered(100).await.unwrap();
+        running.until_processed(100).await.unwrap();
         queue.delete().await.unwrap();
         queue.until_consumed().await.unwrap();
         queue.publish(100..200).await.unwrap();
-        running.until_answered(200).await.unwrap();
+        running.until_processed(200).await.unwrap();
         running.stop().await.unwrap();
         assert_eq!(runs.once().unwrap(), ids_of(0..200));
         queue.until_empty().await.unwrap();
@@ -288,11 +288,11 @@ async fn missing_queue_is_reported_until_it_is_created() {
     let runs = Runs::default();
     let worker = einmal_amqp::AmqpWorker::builder(config).build(MemoryStore::default(), runs.counter());
     let running = Running::start(worker.unwrap());
-    let message = running.until_trouble("NOT_FOUND").await.unwrap();
+    let message = running.until_not_ready("NOT_FOUND").await.unwrap();
     assert!(message.contains(&name), "{message}");
-    let late = Queue::on_named(other.address.clone(), name, Queues::classic()).await.unwrap();
+    let late = Queue::with_name(other.address.clone(), name, Queues::classic()).await.unwrap();
     late.publish(0..10).await.unwrap();
-    running.until_answered(10).await.unwrap();
+    running.until_processed(10).await.unwrap();
     until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
     running.stop().await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(0..10));

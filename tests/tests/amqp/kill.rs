@@ -6,25 +6,25 @@
 use einmal_amqp::Queues;
 use einmal_tests::amqp::{KINDS, Queue, header};
 use einmal_tests::crash_loop::{CrashLoop, POISON};
-use einmal_tests::poison::Death;
-use einmal_tests::trial::Trial;
+use einmal_tests::kill_test::KillTest;
+use einmal_tests::poison::CrashKind;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::support::{assert_each_id_ran_once, stop_gracefully};
 
-async fn start(test: &str, kind: Queues, messages: usize, lanes: &'static str) -> Option<(Queue, Trial)> {
+async fn start(test: &str, kind: Queues, messages: usize, lanes: &'static str) -> Option<(Queue, KillTest)> {
     let queue = Queue::for_test(test, kind).await.unwrap()?;
     queue.publish(0..messages).await.unwrap();
     let program = env!("CARGO_BIN_EXE_kill-worker");
-    let trial = Trial::new(program, queue.source(), messages, lanes, "inbox").unwrap();
-    Some((queue, trial))
+    let kill_test = KillTest::new(program, queue.source(), messages, lanes, "inbox").unwrap();
+    Some((queue, kill_test))
 }
 
 /// Runs a worker until all messages are settled, and then shuts it down gracefully.
-async fn run_to_completion(trial: &Trial, queue: &Queue) {
-    let mut child = trial.spawn(None).unwrap();
-    trial.until_settled(&mut child).unwrap();
+async fn run_to_completion(kill_test: &KillTest, queue: &Queue) {
+    let mut child = kill_test.spawn(None).unwrap();
+    kill_test.until_settled(&mut child).unwrap();
     stop_gracefully(child);
     queue.until_empty().await.unwrap();
 }
@@ -34,17 +34,17 @@ async fn random_kills_neither_lose_nor_repeat_an_effect() {
     const MESSAGES: usize = 15_000;
     let test = "random_kills_neither_lose_nor_repeat_an_effect";
     for (kind, lanes) in KINDS.into_iter().zip(["none", "partition"]) {
-        let Some((queue, trial)) = start(test, kind(), MESSAGES, lanes).await else { return };
+        let Some((queue, kill_test)) = start(test, kind(), MESSAGES, lanes).await else { return };
         let mut random = StdRng::seed_from_u64(21);
         let (mut done, mut interrupted) = (0, 0);
         while done < 10 {
-            let cut = trial.kill_at_random(&mut random).unwrap();
+            let cut = kill_test.kill_at_random(&mut random).unwrap();
             done += usize::from(cut > 0);
             interrupted += cut;
         }
         let left = queue.count(&queue.name).await.unwrap();
-        run_to_completion(&trial, &queue).await;
-        trial.all_done_once(interrupted).unwrap();
+        run_to_completion(&kill_test, &queue).await;
+        kill_test.all_done_once(interrupted).unwrap();
         println!("{done} kills interrupted {interrupted} handlers; {left} messages were left after the last");
     }
 }
@@ -55,18 +55,18 @@ async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     const MESSAGES: usize = 10_000;
     let test = "graceful_shutdown_causes_no_redelivery_of_processed_messages";
     for kind in KINDS {
-        let Some((queue, trial)) = start(test, kind(), MESSAGES, "none").await else { return };
+        let Some((queue, kill_test)) = start(test, kind(), MESSAGES, "none").await else { return };
         for _ in 0..5 {
-            let child = trial.spawn_to_work(100).unwrap();
+            let child = kill_test.spawn_to_work(100).unwrap();
             let pid = child.id();
             stop_gracefully(child);
-            assert_eq!(trial.after(pid).unwrap(), 0, "the shutdown interrupted a handler");
-            let settled = trial.place.read_settled().unwrap().len();
+            assert_eq!(kill_test.after(pid).unwrap(), 0, "the shutdown interrupted a handler");
+            let settled = kill_test.dir.read_settled().unwrap().len();
             queue.until_count(&queue.name, MESSAGES - settled).await.unwrap();
         }
-        run_to_completion(&trial, &queue).await;
-        trial.all_done_once(0).unwrap();
-        assert_each_id_ran_once(&trial, MESSAGES);
+        run_to_completion(&kill_test, &queue).await;
+        kill_test.all_done_once(0).unwrap();
+        assert_each_id_ran_once(&kill_test, MESSAGES);
     }
 }
 
@@ -76,10 +76,10 @@ async fn message_that_aborts_the_process_is_dead_lettered() {
     const MESSAGES: usize = 600;
     let test = "message_that_aborts_the_process_is_dead_lettered";
     for kind in KINDS {
-        let Some((queue, trial)) = start(test, kind(), MESSAGES, "none").await else { return };
-        let mut crash_loop = CrashLoop::begin(&trial, Death::Abort).unwrap();
+        let Some((queue, kill_test)) = start(test, kind(), MESSAGES, "none").await else { return };
+        let mut crash_loop = CrashLoop::begin(&kill_test, CrashKind::Abort).unwrap();
         crash_loop.die().unwrap();
-        run_to_completion(&trial, &queue).await;
+        run_to_completion(&kill_test, &queue).await;
         crash_loop.check().await.unwrap();
         let arrived = queue.take(&queue.dead_letters()).await.unwrap();
         assert_eq!(arrived.len(), 1);

@@ -1,7 +1,7 @@
 //! Checks what a RabbitMQ worker writes to its log.
 
 use einmal_tests::amqp::Queue;
-use einmal_tests::trial::Trial;
+use einmal_tests::kill_test::KillTest;
 
 use crate::support::{check_log, trace_log};
 
@@ -13,8 +13,8 @@ async fn log_names_messages_and_shows_no_payload_or_password() {
     let Some(queue) = Queue::for_test(test, einmal_amqp::Queues::quorum()).await.unwrap() else { return };
     queue.publish(0..MESSAGES).await.unwrap();
     let program = env!("CARGO_BIN_EXE_kill-worker");
-    let trial = Trial::new(program, queue.source(), MESSAGES, "partition", "strict").unwrap();
-    let log = trace_log(&trial, |child| trial.until_settled(child).unwrap());
+    let kill_test = KillTest::new(program, queue.source(), MESSAGES, "partition", "strict").unwrap();
+    let log = trace_log(&kill_test, |child| kill_test.until_settled(child).unwrap());
     assert!(log.contains("TRACE") && log.contains("lapin"), "lapin's log lines are missing");
     let password = queue.address.split(['/', ':', '@']).nth(4).unwrap();
     assert!(

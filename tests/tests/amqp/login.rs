@@ -2,9 +2,9 @@
 
 use einmal::{MemoryStore, Password};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
+use einmal_services::proxy::Proxy;
 use einmal_services::{Url, free_port};
 use einmal_tests::amqp::Queue;
-use einmal_tests::proxy::Proxy;
 use einmal_tests::running::{Running, Runs};
 
 async fn proxy(url: &Url) -> Proxy {
@@ -35,7 +35,7 @@ async fn several_hosts_are_tried_in_turn() {
         format!("127.0.0.1:{closed_port},{},{},127.0.0.1:{closed_port}", one.address(), two.address());
     let running = start(config_for(hosts, &queue));
     queue.publish(0..1).await.unwrap();
-    running.until_answered(1).await.unwrap();
+    running.until_processed(1).await.unwrap();
     one.cut();
     drop(one);
     queue.publish(10..11).await.unwrap();
@@ -71,9 +71,9 @@ async fn fail_on_refusal_stops_only_the_first_login_and_a_new_password_is_used()
     // Simulate a password that has changed on the broker but not yet in the file.
     std::fs::write(&file, "outdated").unwrap();
     proxy.cut();
-    running.until_trouble("ACCESS_REFUSED").await.unwrap();
+    running.until_not_ready("ACCESS_REFUSED").await.unwrap();
     std::fs::write(&file, &right).unwrap();
     queue.publish(0..1).await.unwrap();
-    running.until_answered(1).await.unwrap();
+    running.until_processed(1).await.unwrap();
     running.stop().await.unwrap();
 }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use einmal_amqp::Queues;
 use einmal_tests::amqp::{KINDS, Queue};
+use einmal_tests::kill_test::{KillTest, wait_for_all};
 use einmal_tests::log_broker::id_of;
-use einmal_tests::trial::{Trial, wait_for_all};
-use einmal_tests::witness::{Tail, lines};
+use einmal_tests::worker_files::{Tail, lines};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -25,9 +25,9 @@ const MORE: usize = 1_000;
 const KILLS: usize = 10;
 
 /// Returns the IDs of the processes that settled each message, in no particular order.
-fn settled(trials: &[Trial]) -> HashMap<usize, Vec<u32>> {
+fn settled(trials: &[KillTest]) -> HashMap<usize, Vec<u32>> {
     let mut settled: HashMap<usize, Vec<u32>> = HashMap::new();
-    for line in trials.iter().flat_map(|trial| lines(&trial.place.settled()).unwrap()) {
+    for line in trials.iter().flat_map(|kill_test| lines(&kill_test.dir.settled()).unwrap()) {
         // The last line of a killed worker can be incomplete.
         if let Some((Ok(number), Ok(pid))) = line.split_once(' ').map(|(a, b)| (a.parse(), b.parse())) {
             settled.entry(number).or_default().push(pid);
@@ -38,15 +38,15 @@ fn settled(trials: &[Trial]) -> HashMap<usize, Vec<u32>> {
 
 async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
     let Some(queue) = Queue::for_test(test, kind).await.unwrap() else { return };
-    let trial = |_| {
+    let kill_test = |_| {
         let program = env!("CARGO_BIN_EXE_kill-worker");
-        let trial = Trial::new(program, queue.source(), 0, "none", "inbox").unwrap();
+        let kill_test = KillTest::new(program, queue.source(), 0, "none", "inbox").unwrap();
         // Slow down the handlers, so that each kill finds work in flight.
-        std::fs::write(trial.place.pause(), "100").unwrap();
-        trial
+        std::fs::write(kill_test.dir.pause(), "100").unwrap();
+        kill_test
     };
-    let trials: Vec<Trial> = (0..workers).map(trial).collect();
-    let mut children: Vec<Child> = trials.iter().map(|trial| trial.spawn(None).unwrap()).collect();
+    let trials: Vec<KillTest> = (0..workers).map(kill_test).collect();
+    let mut children: Vec<Child> = trials.iter().map(|kill_test| kill_test.spawn(None).unwrap()).collect();
 
     let mut random = StdRng::seed_from_u64(5);
     let (mut killed, mut interrupted, mut sent, mut kills) = (HashSet::new(), 0, 0, 0);
@@ -54,24 +54,24 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
         if kills == KILLS {
             break;
         }
-        let (trial, child) = (&trials[turn % workers], &mut children[turn % workers]);
-        let (pid, mut tail, mut count) = (format!(" {}", child.id()), Tail::of(trial.place.settled()), 0);
+        let (kill_test, child) = (&trials[turn % workers], &mut children[turn % workers]);
+        let (pid, mut tail, mut count) = (format!(" {}", child.id()), Tail::new(kill_test.dir.settled()), 0);
         while count < 100 {
             if usize::try_from(queue.count(&queue.name).await.unwrap()).unwrap() < MORE {
                 queue.publish(sent..sent + MORE).await.unwrap();
                 sent += MORE;
             }
             assert!(child.try_wait().unwrap().is_none(), "the worker exited unexpectedly");
-            count += tail.more().unwrap().iter().filter(|line| line.ends_with(&pid)).count();
+            count += tail.read_new().unwrap().iter().filter(|line| line.ends_with(&pid)).count();
         }
         std::thread::sleep(Duration::from_millis(random.random_range(0..300)));
         child.kill().unwrap();
         child.wait().unwrap();
-        let cut = trial.after(child.id()).unwrap();
+        let cut = kill_test.after(child.id()).unwrap();
         kills += usize::from(cut > 0);
         killed.insert(child.id());
         interrupted += cut;
-        *child = trial.spawn(None).unwrap();
+        *child = kill_test.spawn(None).unwrap();
     }
     let (done, all) = (settled(&trials).len(), sent.max(MESSAGES));
     queue.publish(sent..all).await.unwrap();
@@ -80,9 +80,9 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
     queue.until_empty().await.unwrap();
 
     let mut found = HashSet::new();
-    for trial in &trials {
-        let rows = trial.rows().unwrap();
-        trial.settled_have(&rows).unwrap();
+    for kill_test in &trials {
+        let rows = kill_test.rows().unwrap();
+        kill_test.check_settled_have_rows(&rows).unwrap();
         assert!(rows.values().all(|count| *count == 1), "an effect was applied twice in one store");
         found.extend(rows.into_keys());
     }

@@ -7,7 +7,7 @@ use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpDestination, Queues};
 use einmal_services::rabbitmq::Release;
 use einmal_tests::amqp::{Queue, declare, header};
-use einmal_tests::amqp_broker::OwnBroker;
+use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::running::Running;
 use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions, QueueBindOptions};
 use lapin::types::{AMQPValue, FieldTable};
@@ -188,7 +188,7 @@ async fn invalid_message_fails_without_affecting_other_messages() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relay_survives_a_size_limit_an_outage_and_a_memory_alarm() {
     let test = "relay_survives_a_size_limit_an_outage_and_a_memory_alarm";
-    let broker = OwnBroker::for_test(test, Release::Four, "max_message_size = 20000").await.unwrap();
+    let broker = DedicatedBroker::for_test(test, Release::Four, "max_message_size = 20000").await.unwrap();
     let Some(broker) = broker else { return };
     let queue = Queue::on(broker.direct(), test, Queues::quorum()).await.unwrap();
     let to_queue = || AmqpDestination::queue(broker.address(), &queue.name);

@@ -40,7 +40,7 @@ async fn duplicate_request_gets_the_same_reply() {
         let worker =
             queue.worker(queue.config().replies(true)).unwrap().build(MemoryStore::default(), handler);
         let running = Running::start(worker.unwrap());
-        running.until_answered(2 * REQUESTS + 2).await.unwrap();
+        running.until_processed(2 * REQUESTS + 2).await.unwrap();
         running.stop().await.unwrap();
         assert_eq!(runs.once().unwrap().len(), REQUESTS + 2);
         queue.until_empty().await.unwrap();
@@ -85,7 +85,7 @@ async fn full_reply_queue_blocks_no_other_client() {
     let config = queue.config().replies(true).prefetch(64);
     let running =
         Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), handler).unwrap());
-    running.until_answered(2 * REQUESTS).await.unwrap();
+    running.until_processed(2 * REQUESTS).await.unwrap();
     reply_queue.until_count(&reply_queue.name, REQUESTS).await.unwrap();
     running.until_no_issue().await.unwrap();
     running.stop().await.unwrap();

@@ -33,7 +33,7 @@ async fn long_backoff_is_spent_in_a_delay_queue_and_counts_no_attempt() {
                 assert_eq!(message.exchange, "");
                 assert_eq!(context.payload(), b"once");
                 runs.note(context.key().id().as_str());
-                let nth = runs.of("later");
+                let nth = runs.count("later");
                 assert_eq!(usize::try_from(context.attempt()).unwrap(), nth, "waiting counted as an attempt");
                 std::future::ready(if nth == 1 {
                     Err(Failure::retry_after(SECOND * 4))
@@ -50,9 +50,9 @@ async fn long_backoff_is_spent_in_a_delay_queue_and_counts_no_attempt() {
         let running =
             Running::start(queue.worker(config).unwrap().policy(policy).build(store, handler).unwrap());
         running.until("two requeues", || Ok(running.worker().summary().not_yet >= 2)).await.unwrap();
-        assert_eq!(runs.of("later"), 1);
+        assert_eq!(runs.count("later"), 1);
         clock.advance(SECOND * 4);
-        running.until("the second run", || Ok(runs.of("later") == 2)).await.unwrap();
+        running.until("the second run", || Ok(runs.count("later") == 2)).await.unwrap();
         let summary = running.stop().await.unwrap();
         assert_eq!((summary.ran_ok, summary.duplicate, summary.unsettled), (1, 0, 0), "{summary:?}");
         // The message was requeued right after it failed, and then each time it arrived too early.
@@ -116,7 +116,7 @@ async fn message_waits_in_the_worker_if_its_delay_queue_is_missing() {
         let runs = runs.clone();
         move |context: Context| {
             runs.note(context.key().id().as_str());
-            let first = runs.of("later") == 1;
+            let first = runs.count("later") == 1;
             std::future::ready(if first {
                 Err(Failure::retry_after(SECOND * 2))
             } else {
@@ -128,8 +128,8 @@ async fn message_waits_in_the_worker_if_its_delay_queue_is_missing() {
     let config = AmqpConfig::builder(&queue.address, &queue.name).delays(Delays::new([SECOND * 7]));
     let worker = queue.worker(config).unwrap().policy(policy).build(MemoryStore::default(), handler);
     let running = Running::start(worker.unwrap());
-    running.until("the second run", || Ok(runs.of("later") == 2)).await.unwrap();
-    running.until_answered(1).await.unwrap();
+    running.until("the second run", || Ok(runs.count("later") == 2)).await.unwrap();
+    running.until_processed(1).await.unwrap();
     let summary = running.stop().await.unwrap();
     assert_eq!((summary.received, summary.ran_ok, summary.not_yet), (1, 1, 0), "{summary:?}");
     queue.until_empty().await.unwrap();
@@ -186,7 +186,7 @@ async fn message_with_an_old_x_death_header_returns_from_its_delay_queue() {
             move |context: Context| {
                 let id = context.key().id().as_str();
                 runs.note(id);
-                let first = runs.of(id) == 1;
+                let first = runs.count(id) == 1;
                 std::future::ready(if first {
                     Err(Failure::retry_after(SECOND * 2))
                 } else {

@@ -5,17 +5,17 @@ use std::time::Duration;
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
+use einmal_services::proxy::Direction;
 use einmal_services::rabbitmq::Release;
 use einmal_tests::amqp::{Queue, declare, properties};
-use einmal_tests::amqp_broker::OwnBroker;
-use einmal_tests::proxy::Direction;
+use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::running::{Running, Runs};
 use futures_util::FutureExt;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio_util::sync::CancellationToken;
 
 /// While the leader is suspended, the broker reports that the queue has no consumers.
-async fn slow_leader_causes_no_reconnect(broker: &OwnBroker) {
+async fn slow_leader_causes_no_reconnect(broker: &DedicatedBroker) {
     let mut queue = Queue::on(broker.direct(), "slow-leader", Queues::quorum()).await.unwrap();
     queue.address = broker.address();
     let runs = Runs::default();
@@ -44,8 +44,9 @@ async fn slow_leader_causes_no_reconnect(broker: &OwnBroker) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_leader_and_consumer_timeout_cause_no_reconnect_loop() {
     let test = "slow_leader_and_consumer_timeout_cause_no_reconnect_loop";
-    let broker =
-        OwnBroker::for_test(test, Release::Four, "consumer_timeout = 3000\nheartbeat = 0").await.unwrap();
+    let broker = DedicatedBroker::for_test(test, Release::Four, "consumer_timeout = 3000\nheartbeat = 0")
+        .await
+        .unwrap();
     let Some(broker) = broker else { return };
     // By default the broker checks the timeout once a minute, and the configuration file has no setting for that.
     broker.control(&["eval", "application:set_env(rabbit, channel_tick_interval, 200)."]).await.unwrap();
@@ -57,7 +58,7 @@ async fn slow_leader_and_consumer_timeout_cause_no_reconnect_loop() {
 }
 
 /// The consumer timeout runs for all prefetched messages, although they are processed one at a time.
-async fn consumer_timeout_reduces_the_prefetch(broker: &OwnBroker) {
+async fn consumer_timeout_reduces_the_prefetch(broker: &DedicatedBroker) {
     const MESSAGES: usize = 100;
     let queue = Queue::on(broker.direct(), "in-order", Queues::quorum()).await.unwrap();
     for number in 0..MESSAGES {
@@ -82,7 +83,7 @@ async fn consumer_timeout_reduces_the_prefetch(broker: &OwnBroker) {
     assert!(summary.received < 3 * MESSAGES as u64, "{summary:?}");
 }
 
-async fn long_backoff_is_republished_before_the_consumer_timeout(broker: &OwnBroker) {
+async fn long_backoff_is_republished_before_the_consumer_timeout(broker: &DedicatedBroker) {
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
     declare(&broker.direct(), "waits", arguments).await.unwrap();
@@ -103,7 +104,7 @@ async fn long_backoff_is_republished_before_the_consumer_timeout(broker: &OwnBro
 async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
     const MESSAGES: usize = 100;
     let test = "last_acks_reach_a_slow_quorum_queue_at_shutdown";
-    let Some(broker) = OwnBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
+    let Some(broker) = DedicatedBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
     for kind in [Queues::quorum(), Queues::quorum().single_active_consumer()] {
         let queue = Queue::on(broker.direct(), "last-acks", kind).await.unwrap();
         queue.publish(0..MESSAGES).await.unwrap();

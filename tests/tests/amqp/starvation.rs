@@ -31,7 +31,7 @@ async fn consumer_behind_a_stuck_active_consumer_is_degraded_until_it_receives_m
     let reason = running.until_degraded_by("has received none").await.unwrap();
     assert!(reason.contains("4 messages") && reason.contains("single active consumer"), "{reason}");
     stuck.close(200, "done".into()).await.unwrap();
-    running.until_answered(5).await.unwrap();
+    running.until_processed(5).await.unwrap();
     running.until_no_issue().await.unwrap();
     running.stop().await.unwrap();
     queue.delete().await.unwrap();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use einmal::MemoryStore;
 use einmal_testkit::FaultyStore;
 use einmal_tests::amqp::{KINDS, Queue};
+use einmal_tests::kill_test::KillTest;
 use einmal_tests::running::{Running, Runs};
-use einmal_tests::trial::Trial;
 
 use crate::support::sleeping;
 
@@ -49,9 +49,9 @@ async fn worker_acks_nothing_and_applies_backpressure_while_the_store_is_down() 
         assert!(waiting > 0, "the store went down too late");
 
         faults.down(false);
-        running.until_answered(MESSAGES).await.unwrap();
+        running.until_processed(MESSAGES).await.unwrap();
         running.until("good health", || Ok(health.read().ready)).await.unwrap();
-        assert_eq!(runs.once().unwrap().len(), Trial::distinct(MESSAGES), "each ID must run once");
+        assert_eq!(runs.once().unwrap().len(), KillTest::distinct(MESSAGES), "each ID must run once");
         let summary = running.stop().await.unwrap();
         let done = summary.ran_ok + summary.duplicate;
         assert_eq!((done, summary.unsettled), (MESSAGES as u64, 0), "{summary:?}");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use einmal::MemoryStore;
 use einmal_amqp::{AmqpConfig, AmqpWorker, DeadLetterQueue, Queues};
 use einmal_tests::amqp::{KINDS, Queue, declare};
-use einmal_tests::amqp_raw::{Raw, header, long, properties, short};
+use einmal_tests::amqp_raw::{RawChannel, header, long, properties, short};
 use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::running::{Running, Runs};
 use lapin::types::FieldTable;
@@ -44,7 +44,7 @@ fn contains(all: &[u8], part: &[u8]) -> bool {
 
 /// Asserts that only parsable messages are left in the queue. Redeliveries of processed messages may remain, because
 /// some are settled seconds after the others, and a shutdown before that requeues them.
-async fn all_readable(raw: &mut Raw, queue: &Queue) {
+async fn all_readable(raw: &mut RawChannel, queue: &Queue) {
     for _ in 0..queue.count(&queue.name).await.unwrap() {
         let (_, content) = raw.take(&queue.name).unwrap();
         assert!(content.starts_with(b"payload of"), "an unparsable message is left in the queue");
@@ -64,7 +64,7 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
     for kind in KINDS {
         let test = "unparsable_message_is_dead_lettered_byte_for_byte";
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
-        let mut raw = Raw::open(&queue.address).unwrap();
+        let mut raw = RawChannel::open(&queue.address).unwrap();
         let body = |number: usize| vec![u8::try_from(number).unwrap(); 10_000 * number];
         for (number, (before, headers, after)) in unreadable().into_iter().enumerate() {
             queue.publish(number * 10..number * 10 + 10).await.unwrap();
@@ -118,7 +118,7 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
 async fn unparsable_message_stays_until_the_dead_letter_queue_exists() {
     let test = "unparsable_message_stays_until_the_dead_letter_queue_exists";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
-    let mut raw = Raw::open(&queue.address).unwrap();
+    let mut raw = RawChannel::open(&queue.address).unwrap();
     let message = properties(&[(MESSAGE_ID, short(NOT_UTF8))]);
     raw.publish("", queue.name.as_bytes(), &message, b"content").unwrap();
 
@@ -128,13 +128,13 @@ async fn unparsable_message_stays_until_the_dead_letter_queue_exists() {
         Running::start(builder.build(MemoryStore::default(), Runs::default().counter()).unwrap())
     };
     let without = worker(None);
-    let issue = without.until_trouble("can't read").await.unwrap();
+    let issue = without.until_not_ready("can't read").await.unwrap();
     assert!(issue.contains("no dead-letter queue is configured"), "{issue}");
     without.stop().await.unwrap();
 
     let dead_letters = format!("{}.elsewhere", queue.name);
     let running = worker(Some(DeadLetterQueue::Fixed(dead_letters.clone())));
-    let issue = running.until_trouble("can't read").await.unwrap();
+    let issue = running.until_not_ready("can't read").await.unwrap();
     assert!(issue.contains("no queue for"), "{issue}");
     // The worker must stay unready through the retries in this second.
     let ready = running.until("the worker to become ready", || Ok(running.worker().health().read().ready));
@@ -164,7 +164,7 @@ async fn unparsable_message_stays_until_the_dead_letter_queue_exists() {
 async fn oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue() {
     let test = "oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
-    let mut raw = Raw::open(&queue.address).unwrap();
+    let mut raw = RawChannel::open(&queue.address).unwrap();
     raw.bind(&queue.name, "amq.fanout").unwrap();
     raw.publish("amq.fanout", NOT_UTF8, &properties(&[]), b"no text").unwrap();
     // `full` fills the broker's largest frame, which leaves no space for Einmal's headers. `large` exceeds only the

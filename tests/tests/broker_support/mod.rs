@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use einmal::{Context, Failure, Handler};
+use einmal_tests::kill_points::KillPoint;
+use einmal_tests::kill_test::KillTest;
 use einmal_tests::log_broker::{id_of, is_rejected};
-use einmal_tests::points::Point;
 use einmal_tests::running::Runs;
-use einmal_tests::trial::Trial;
 
 const SIGKILL: i32 = 9;
 
@@ -61,7 +61,7 @@ pub(crate) fn rejects_first_run(runs: &Runs) -> impl Handler + use<> {
     move |context: Context| {
         let id = context.key().id().as_str();
         runs.note(id);
-        std::future::ready(if runs.of(id) == 1 {
+        std::future::ready(if runs.count(id) == 1 {
             Err(Failure::reject("a bug"))
         } else {
             Ok::<(), Failure>(())
@@ -76,9 +76,9 @@ pub(crate) fn stop_gracefully(mut worker: Child) {
 }
 
 /// Starts three workers in turn. Each is killed when it reaches `point` for the given number of times.
-pub(crate) fn kill_at(trial: &Trial, point: Point, occurrences: [usize; 3]) {
+pub(crate) fn kill_at(kill_test: &KillTest, point: KillPoint, occurrences: [usize; 3]) {
     for nth in occurrences {
-        let mut worker = trial.spawn(Some((point, nth))).unwrap();
+        let mut worker = kill_test.spawn(Some((point, nth))).unwrap();
         // `wait` would close standard input, which shuts the worker down.
         let _stdin = worker.stdin.take();
         let status = worker.wait().unwrap();
@@ -87,24 +87,24 @@ pub(crate) fn kill_at(trial: &Trial, point: Point, occurrences: [usize; 3]) {
 }
 
 /// Returns how often the handler has started for each ID.
-pub(crate) fn run_counts(trial: &Trial) -> HashMap<String, usize> {
+pub(crate) fn run_counts(kill_test: &KillTest) -> HashMap<String, usize> {
     let mut runs = HashMap::new();
-    for start in trial.place.read_starts().unwrap() {
+    for start in kill_test.dir.read_starts().unwrap() {
         *runs.entry(start.id).or_default() += 1;
     }
     runs
 }
 
-pub(crate) fn assert_each_id_ran_once(trial: &Trial, messages: usize) {
-    let runs = run_counts(trial);
+pub(crate) fn assert_each_id_ran_once(kill_test: &KillTest, messages: usize) {
+    let runs = run_counts(kill_test);
     assert!((0..messages).all(|number| runs.get(&id_of(number)) == Some(&1)), "each ID must run once");
 }
 
 /// Checks the dead letters that `arrived` after the three kills of [`kill_at`]. Each rejected message must have a
 /// dead letter with a stable ID, and neither its handler nor any effect may be repeated. `header` reads a header as text.
 pub(crate) fn check_dead_letters_after_kills<M>(
-    trial: &Trial,
-    point: Point,
+    kill_test: &KillTest,
+    point: KillPoint,
     messages: usize,
     arrived: &[M],
     header: impl Fn(&M, &str) -> Option<String>,
@@ -119,21 +119,21 @@ pub(crate) fn check_dead_letters_after_kills<M>(
     assert_eq!(dead_letter_ids.keys().cloned().collect::<HashSet<_>>(), rejected, "{point:?}");
     assert!(dead_letter_ids.values().all(|ids| ids.len() == 1), "an ID is not stable: {dead_letter_ids:?}");
     // Each kill after a publish duplicates that dead letter. A kill before the publish does not.
-    let duplicates = if point == Point::AfterPublish { 3 } else { 0 };
+    let duplicates = if point == KillPoint::AfterPublish { 3 } else { 0 };
     assert_eq!(arrived.len(), rejected.len() + duplicates, "{point:?}");
-    let runs = run_counts(trial);
+    let runs = run_counts(kill_test);
     assert!(rejected.iter().all(|id| runs[id] == 1), "{point:?}: a handler ran again");
-    let rows = trial.rows().unwrap();
+    let rows = kill_test.rows().unwrap();
     assert!(rows.values().all(|count| *count == 1));
-    assert_eq!(rows.len(), Trial::distinct(messages) - rejected.len());
+    assert_eq!(rows.len(), KillTest::distinct(messages) - rejected.len());
 }
 
 /// Runs a worker at trace level until `wait_until_done` returns, and returns its log.
-pub(crate) fn trace_log(trial: &Trial, wait_until_done: impl FnOnce(&mut Child)) -> String {
-    let path = trial.place.0.join("log");
+pub(crate) fn trace_log(kill_test: &KillTest, wait_until_done: impl FnOnce(&mut Child)) -> String {
+    let path = kill_test.dir.0.join("log");
     // sled's own trace output shows the data that it stores, as docs/running.md explains.
     let logging = ("trace,sled=warn", File::create(&path).unwrap());
-    let mut worker = trial.spawn_telling(None, Some(logging)).unwrap();
+    let mut worker = kill_test.spawn_with_log(None, Some(logging)).unwrap();
     wait_until_done(&mut worker);
     stop_gracefully(worker);
     std::fs::read_to_string(path).unwrap()

@@ -10,7 +10,7 @@ use einmal::store::queue::{Listed, QueueName, Which};
 use einmal::{
     Backoff, Context, DedupKey, DedupStore, Failure, Idempotent, MemoryStore, MessageId, Scope, Settings,
 };
-use einmal_tests::running::{LOOK, PATIENCE, until};
+use einmal_tests::running::{POLL_INTERVAL, WAIT_TIMEOUT, until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -142,10 +142,10 @@ impl TestRelay {
                 if let Some(listed) = self.list(which).await.into_iter().find(has_error) {
                     return listed;
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        match tokio::time::timeout(PATIENCE, found).await {
+        match tokio::time::timeout(WAIT_TIMEOUT, found).await {
             Ok(listed) => listed,
             Err(_) => panic!("no error contains {expected:?}: {:?}", self.list(which).await),
         }

@@ -9,7 +9,7 @@ use einmal_tests::chaos::amqp::RabbitMq;
 use einmal_tests::chaos::broker::Broker;
 use einmal_tests::chaos::kafka::Kafka;
 use einmal_tests::chaos::run::{Settings, run};
-use einmal_tests::kafka_broker::NONE_OF_ITS_OWN;
+use einmal_tests::kafka_broker::NO_DEDICATED_BROKER;
 
 async fn run_for_two_minutes(broker: impl Broker) {
     let worker = env!("CARGO_BIN_EXE_kill-worker").into();
@@ -25,7 +25,7 @@ async fn random_faults_on_kafka_lose_and_duplicate_nothing() {
     if address_or_skip(Service::Kafka, test).is_some() {
         match Kafka::start().await.unwrap() {
             Some(kafka) => run_for_two_minutes(kafka).await,
-            None => skip(test, Service::Kafka, NONE_OF_ITS_OWN),
+            None => skip(test, Service::Kafka, NO_DEDICATED_BROKER),
         }
     }
 }
@@ -36,7 +36,7 @@ async fn random_faults_on_rabbitmq_lose_and_duplicate_nothing() {
     if address_or_skip(Service::RabbitMq, test).is_some() {
         match RabbitMq::start(Queues::quorum()).await.unwrap() {
             Some(rabbitmq) => run_for_two_minutes(rabbitmq).await,
-            None => skip(test, Service::RabbitMq, NONE_OF_ITS_OWN),
+            None => skip(test, Service::RabbitMq, NO_DEDICATED_BROKER),
         }
     }
 }
@@ -70,7 +70,7 @@ async fn chain_of_three_workers_applies_each_effect_once_and_in_order_under_faul
     match einmal_tests::chaos::chain::run(env!("CARGO_BIN_EXE_outbox-worker").into(), 4500, 7).await.unwrap()
     {
         Some(report) => assert!(report.ok, "{report:#?}"),
-        None => skip(test, Service::Kafka, NONE_OF_ITS_OWN),
+        None => skip(test, Service::Kafka, NO_DEDICATED_BROKER),
     }
 }
 

@@ -3,26 +3,26 @@
 
 use einmal::claim::Phase;
 use einmal_tests::crash_loop::{CrashLoop, POISON};
-use einmal_tests::poison::Death;
-use einmal_tests::trial::Trial;
-use einmal_tests::witness::lines;
+use einmal_tests::kill_test::KillTest;
+use einmal_tests::poison::CrashKind;
+use einmal_tests::worker_files::lines;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
-fn trial(messages: usize, lanes: &'static str) -> Trial {
-    Trial::new(env!("CARGO_BIN_EXE_kill-worker"), messages.to_string(), messages, lanes, "inbox").unwrap()
+fn kill_test(messages: usize, lanes: &'static str) -> KillTest {
+    KillTest::new(env!("CARGO_BIN_EXE_kill-worker"), messages.to_string(), messages, lanes, "inbox").unwrap()
 }
 
-async fn crash_loop(death: Death, lanes: &'static str, store: &'static str) {
-    let trial = trial(600, lanes).on(store);
-    let mut crash_loop = CrashLoop::begin(&trial, death).unwrap();
+async fn crash_loop(death: CrashKind, lanes: &'static str, store: &'static str) {
+    let kill_test = kill_test(600, lanes).on(store);
+    let mut crash_loop = CrashLoop::begin(&kill_test, death).unwrap();
     crash_loop.die().unwrap();
-    let ended = trial.spawn(None).unwrap().wait().unwrap();
+    let ended = kill_test.spawn(None).unwrap().wait().unwrap();
     assert!(ended.success(), "{ended}");
     crash_loop.check().await.unwrap();
     let dead_letters: Vec<Value> =
-        lines(&trial.place.letters()).unwrap().iter().map(|line| line.parse().unwrap()).collect();
+        lines(&kill_test.dir.dead_letters()).unwrap().iter().map(|line| line.parse().unwrap()).collect();
     let payload = format!("payload of {POISON}");
     assert_eq!(
         dead_letters,
@@ -34,7 +34,7 @@ macro_rules! crash_loop_tests {
     ($($name:ident: $death:ident $lanes:literal $store:literal;)*) => {$(
         #[tokio::test]
         async fn $name() {
-            crash_loop(Death::$death, $lanes, $store).await;
+            crash_loop(CrashKind::$death, $lanes, $store).await;
         }
     )*};
 }
@@ -52,23 +52,23 @@ crash_loop_tests! {
 #[tokio::test]
 async fn five_kills_by_an_operator_dead_letter_no_message() {
     const KILLS: u32 = 5;
-    let trial = trial(3_000, "none");
-    std::fs::write(trial.place.pause(), "10").unwrap();
+    let kill_test = kill_test(3_000, "none");
+    std::fs::write(kill_test.dir.pause(), "10").unwrap();
     // The poison ID matches no message. This enables the dead-letter queue without making any handler crash.
-    std::fs::write(trial.place.poison(), "nobody Abort").unwrap();
+    std::fs::write(kill_test.dir.poison(), "nobody Abort").unwrap();
     let mut random = StdRng::seed_from_u64(36);
     let (mut interrupted_runs, mut max_interrupted) = (0, 0);
     for _ in 0..KILLS {
-        let interrupted_now = trial.kill_at_random(&mut random).unwrap();
+        let interrupted_now = kill_test.kill_at_random(&mut random).unwrap();
         (interrupted_runs, max_interrupted) =
             (interrupted_runs + interrupted_now, max_interrupted.max(interrupted_now));
     }
     assert!(max_interrupted > 1, "a kill must interrupt several handlers");
-    assert!(trial.spawn(None).unwrap().wait().unwrap().success());
-    trial.all_done_once(interrupted_runs).unwrap();
-    assert!(lines(&trial.place.letters()).unwrap().is_empty(), "no message may be dead-lettered");
+    assert!(kill_test.spawn(None).unwrap().wait().unwrap().success());
+    kill_test.all_done_once(interrupted_runs).unwrap();
+    assert!(lines(&kill_test.dir.dead_letters()).unwrap().is_empty(), "no message may be dead-lettered");
     let (mut crashes, mut interrupted) = (0, 0);
-    for (id, record) in trial.records().await.unwrap() {
+    for (id, record) in kill_test.records().await.unwrap() {
         assert!(matches!(record.phase, Phase::Completed(_)), "{id}: {}", record.phase_name());
         let counters = record.counters;
         assert_eq!(counters.failures, 0, "{id}");

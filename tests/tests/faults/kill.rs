@@ -5,10 +5,10 @@
 use std::collections::{HashMap, HashSet};
 use std::os::unix::process::ExitStatusExt;
 
+use einmal_tests::kill_points::KillPoint;
+use einmal_tests::kill_test::KillTest;
 use einmal_tests::log_broker::PARTITIONS;
-use einmal_tests::points::Point;
-use einmal_tests::trial::Trial;
-use einmal_tests::witness::lines;
+use einmal_tests::worker_files::lines;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -16,36 +16,37 @@ const SIGKILL: i32 = 9;
 /// The default pipeline depth, which is the number of effects per lane that can repeat after a crash.
 const PIPELINE: usize = 64;
 
-fn trial(store: &'static str, messages: usize, lanes: &'static str, effect: &'static str) -> Trial {
+fn kill_test(store: &'static str, messages: usize, lanes: &'static str, effect: &'static str) -> KillTest {
     let program = env!("CARGO_BIN_EXE_kill-worker");
-    Trial::new(program, messages.to_string(), messages, lanes, effect).unwrap().on(store)
+    KillTest::new(program, messages.to_string(), messages, lanes, effect).unwrap().on(store)
 }
 
 /// Runs a worker until it has processed all messages.
-fn run_to_completion(trial: &Trial) {
-    let ended = trial.spawn(None).unwrap().wait().unwrap();
+fn run_to_completion(kill_test: &KillTest) {
+    let ended = kill_test.spawn(None).unwrap().wait().unwrap();
     assert!(ended.success(), "{ended}");
 }
 
 /// Kills the worker at `point` three times, and then lets it finish.
-fn killed_at(store: &'static str, point: Point, lanes: &'static str) {
+fn killed_at(store: &'static str, point: KillPoint, lanes: &'static str) {
     // At most 1,024 messages are in flight, so 4,000 messages need several batches. Outcomes move from the log to the
     // database one log file at a time, and a file holds up to 192 KiB plus one batch, or 2,400 messages. The three
     // runs fill at most eight files before the last kill.
-    let moves = matches!(point, Point::BeforeMoving | Point::AfterMoving);
-    let trial = trial(store, if moves { 20_000 } else { 4_000 }, lanes, "inbox");
+    let moves = matches!(point, KillPoint::BeforeMoving | KillPoint::AfterMoving);
+    let kill_test = kill_test(store, if moves { 20_000 } else { 4_000 }, lanes, "inbox");
     let mut interrupted = 0;
     // Batches are few and large when many writes are waiting, so the batch points use small counts. The first batch
     // is written when the store opens.
-    let batches = moves || matches!(point, Point::BeforeFlush | Point::AfterFlush | Point::AfterSync);
+    let batches =
+        moves || matches!(point, KillPoint::BeforeFlush | KillPoint::AfterFlush | KillPoint::AfterSync);
     for nth in if batches { [1, 2, 3] } else { [1, 7, 40] } {
-        let mut child = trial.spawn(Some((point, nth))).unwrap();
+        let mut child = kill_test.spawn(Some((point, nth))).unwrap();
         let ended = child.wait().unwrap();
         assert_eq!(ended.signal(), Some(SIGKILL), "{point:?} was not reached {nth} times: {ended}");
-        interrupted += trial.after(child.id()).unwrap();
+        interrupted += kill_test.after(child.id()).unwrap();
     }
-    run_to_completion(&trial);
-    trial.all_done_once(interrupted).unwrap();
+    run_to_completion(&kill_test);
+    kill_test.all_done_once(interrupted).unwrap();
 }
 
 macro_rules! killed {
@@ -55,22 +56,22 @@ macro_rules! killed {
 
             #[test]
             fn ordered() {
-                killed_at("sled", Point::$point, "partition");
+                killed_at("sled", KillPoint::$point, "partition");
             }
 
             #[test]
             fn unordered() {
-                killed_at("sled", Point::$point, "none");
+                killed_at("sled", KillPoint::$point, "none");
             }
 
             #[test]
             fn ordered_on_fjall() {
-                killed_at("fjall", Point::$point, "partition");
+                killed_at("fjall", KillPoint::$point, "partition");
             }
 
             #[test]
             fn unordered_on_fjall() {
-                killed_at("fjall", Point::$point, "none");
+                killed_at("fjall", KillPoint::$point, "none");
             }
         }
     )*};
@@ -101,11 +102,11 @@ fn twenty_random_kills_rerun_no_settled_message_on_fjall() {
 }
 
 fn twenty_kills(store: &'static str) {
-    let trial = trial(store, 400_000, "none", "inbox");
+    let kill_test = kill_test(store, 400_000, "none", "inbox");
     let mut random = StdRng::seed_from_u64(20);
     let (mut kills, mut interrupted) = (0, 0);
     while kills < 20 {
-        let interrupted_now = trial.kill_at_random(&mut random).unwrap();
+        let interrupted_now = kill_test.kill_at_random(&mut random).unwrap();
         kills += usize::from(interrupted_now > 0);
         interrupted += interrupted_now;
     }
@@ -125,20 +126,20 @@ fn pipeline_depth_limits_repeated_effects_without_a_transaction_on_fjall() {
 }
 
 fn check_repeated_effects(store: &'static str) {
-    let trial = trial(store, 4_000, "partition", "file");
+    let kill_test = kill_test(store, 4_000, "partition", "file");
     let kills = [150, 300, 450];
     for nth in kills {
-        let ended = trial.spawn(Some((Point::AfterEffect, nth))).unwrap().wait().unwrap();
+        let ended = kill_test.spawn(Some((KillPoint::AfterEffect, nth))).unwrap().wait().unwrap();
         assert_eq!(ended.signal(), Some(SIGKILL));
     }
-    run_to_completion(&trial);
+    run_to_completion(&kill_test);
     let mut effects: HashMap<String, usize> = HashMap::new();
-    for line in lines(&trial.place.0.join("effects.log")).unwrap() {
+    for line in lines(&kill_test.dir.0.join("effects.log")).unwrap() {
         *effects.entry(line.split(' ').next().unwrap().to_owned()).or_default() += 1;
     }
-    assert_eq!(effects.keys().cloned().collect::<HashSet<_>>(), trial.ids());
+    assert_eq!(effects.keys().cloned().collect::<HashSet<_>>(), kill_test.ids());
     let repeated: usize = effects.values().map(|count| count - 1).sum();
     assert!(repeated <= kills.len() * PIPELINE * PARTITIONS, "{repeated} effects repeated");
-    assert_eq!(trial.place.read_settled().unwrap().len(), 4_000);
-    trial.no_settled_message_ran_again().unwrap();
+    assert_eq!(kill_test.dir.read_settled().unwrap().len(), 4_000);
+    kill_test.no_settled_message_ran_again().unwrap();
 }

@@ -15,7 +15,7 @@ use einmal_kafka::KafkaDestination;
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::chaos::chain::{key_of, open};
 use einmal_tests::kafka::Topic;
-use einmal_tests::running::{LOOK, PATIENCE, Progress, until};
+use einmal_tests::running::{POLL_INTERVAL, Progress, WAIT_TIMEOUT, until};
 use futures_util::future::join_all;
 use rdkafka::Message as _;
 use rdkafka::message::Headers;
@@ -87,8 +87,8 @@ async fn with_relay<T>(
 async fn deliver_remaining(store: &Arc<dyn DedupStore>, topic: &Topic) -> usize {
     let empty = async {
         let mut progress = Progress::new("queued messages", 0);
-        while !progress.is_all(waiting(&**store).await).unwrap() {
-            tokio::time::sleep(5 * LOOK).await;
+        while !progress.has_reached_target(waiting(&**store).await).unwrap() {
+            tokio::time::sleep(5 * POLL_INTERVAL).await;
         }
     };
     with_relay(store, KafkaDestination::new(topic.client(), &topic.name).unwrap(), empty).await;
@@ -131,7 +131,7 @@ async fn drop_schema(store: &str) {
 async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
     let test = "relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id";
     let Some(address) = address_or_skip(Service::Postgres, test) else { return };
-    let trial = async |kind: &str, step: &str| {
+    let kill_test = async |kind: &str, step: &str| {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         let folder = tempfile::tempdir().unwrap();
         let location =
@@ -152,7 +152,7 @@ async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
     };
     for kind in ["sled", "fjall", "postgres"] {
         // The trials run concurrently, because on a shared store each waits for a lease to expire.
-        join_all(["taken", "published", "confirmed", "removed"].map(|step| trial(kind, step))).await;
+        join_all(["taken", "published", "confirmed", "removed"].map(|step| kill_test(kind, step))).await;
     }
 }
 
@@ -186,7 +186,10 @@ async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
         let is_refused =
             move || log.lines().any(|line| line.unwrap().contains("another relay has taken over"));
         assert!(
-            tokio::time::timeout(PATIENCE, tokio::task::spawn_blocking(is_refused)).await.unwrap().unwrap()
+            tokio::time::timeout(WAIT_TIMEOUT, tokio::task::spawn_blocking(is_refused))
+                .await
+                .unwrap()
+                .unwrap()
         );
         assert_eq!(waiting(&*store).await, before);
     };

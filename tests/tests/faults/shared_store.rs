@@ -12,8 +12,8 @@ use einmal_services::skip;
 use einmal_tests::amqp::Queue;
 use einmal_tests::kafka::Topic;
 use einmal_tests::log_broker::id_of;
-use einmal_tests::running::{LOOK, until};
-use einmal_tests::shared::{FAKETIME, Shared};
+use einmal_tests::running::{POLL_INTERVAL, until};
+use einmal_tests::shared_store::{FAKETIME, SharedStoreWorkers};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
@@ -35,7 +35,7 @@ fn name(kills: usize, worker: usize) -> String {
     format!("worker-{worker}-{}", kills / 5)
 }
 
-async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) {
+async fn killed(mut shared: SharedStoreWorkers, feed: impl AsyncFn(std::ops::Range<usize>)) {
     let mut workers: Vec<Child> = (0..3).map(|n| shared.spawn(Some(&name(0, n)), 0).unwrap()).collect();
     let (mut random, mut kills, mut sent, mut interrupted) = (StdRng::seed_from_u64(6), 0, 0, 0);
     let mut fed = HashSet::new();
@@ -52,7 +52,7 @@ async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) 
                 fed.extend((sent..sent + BACKLOG).map(id_of));
                 sent += BACKLOG;
             } else {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         tokio::time::sleep(Duration::from_millis(random.random_range(0..60))).await;
@@ -77,7 +77,9 @@ async fn killed_kafka_workers_with_a_shared_store_lose_and_duplicate_nothing() {
     for effect in ["inbox", "dedup"] {
         let Some(topic) = Topic::for_test(test, 6, &[]).await.unwrap() else { return };
         let source = format!("{}/{}", topic.brokers, topic.name);
-        let Some(shared) = Shared::new(test, PROGRAM, source, effect).await.unwrap() else { return };
+        let Some(shared) = SharedStoreWorkers::new(test, PROGRAM, source, effect).await.unwrap() else {
+            return;
+        };
         killed(shared, async |numbers| topic.produce(numbers).unwrap()).await;
     }
 }
@@ -87,7 +89,10 @@ async fn killed_rabbitmq_workers_with_a_shared_store_lose_and_duplicate_nothing(
     let test = "killed_rabbitmq_workers_with_a_shared_store_lose_and_duplicate_nothing";
     for (kind, effect) in [(Queues::quorum(), "inbox"), (Queues::classic(), "dedup")] {
         let Some(queue) = Queue::for_test(test, kind).await.unwrap() else { return };
-        let Some(shared) = Shared::new(test, PROGRAM, queue.source(), effect).await.unwrap() else { return };
+        let Some(shared) = SharedStoreWorkers::new(test, PROGRAM, queue.source(), effect).await.unwrap()
+        else {
+            return;
+        };
         killed(shared, async |numbers| queue.publish(numbers).await.unwrap()).await;
         queue.until_empty().await.unwrap();
     }
@@ -100,7 +105,7 @@ async fn worker_suspended_for_longer_than_its_lease_commits_nothing() {
     let test = "worker_suspended_for_longer_than_its_lease_commits_nothing";
     let Some(topic) = Topic::for_test(test, 6, &[]).await.unwrap() else { return };
     let source = format!("{}/{}", topic.brokers, topic.name);
-    let Some(shared) = Shared::new(test, PROGRAM, source, "inbox").await.unwrap() else { return };
+    let Some(shared) = SharedStoreWorkers::new(test, PROGRAM, source, "inbox").await.unwrap() else { return };
     topic.produce(0..MESSAGES).unwrap();
     let stopped = shared.spawn(None, 0).unwrap();
     shared.until_starts(&stopped, 0).await.unwrap();
@@ -129,7 +134,10 @@ async fn clock_skew_of_minutes_causes_no_early_takeover() {
     }
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
     // With effects outside the store's transaction, an early takeover shows up as a repeated effect.
-    let Some(mut shared) = Shared::new(test, PROGRAM, queue.source(), "dedup").await.unwrap() else { return };
+    let Some(mut shared) = SharedStoreWorkers::new(test, PROGRAM, queue.source(), "dedup").await.unwrap()
+    else {
+        return;
+    };
     let mut workers: Vec<Child> =
         [0, 300, -300].iter().map(|ahead| shared.spawn(None, *ahead).unwrap()).collect();
     queue.publish(0..MESSAGES).await.unwrap();

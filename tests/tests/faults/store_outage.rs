@@ -11,7 +11,7 @@ use einmal_http::{Body, IdempotencyLayer};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use einmal_services::proxy::Proxy;
 use einmal_services::{Service as Needed, address_or_skip};
-use einmal_tests::running::{LOOK, until};
+use einmal_tests::running::{POLL_INTERVAL, until};
 use futures_util::future::join_all;
 use http::{Request, Response};
 use http_body_util::Full;
@@ -73,7 +73,7 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
     assert_eq!(join_all((0..PAYMENTS).map(&pay)).await, [(409, false); PAYMENTS]);
     let observer = PostgresStore::connect(direct).await.unwrap();
     while observer.expired_claims(PAYMENTS).await.unwrap().len() < PAYMENTS {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 
     network.resume();

@@ -4,8 +4,8 @@ use einmal::Identify;
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::Topic;
-use einmal_tests::kafka_broker::{NONE_OF_ITS_OWN, OwnBroker};
-use einmal_tests::kafka_rights::Resource;
+use einmal_tests::kafka_acls::Resource;
+use einmal_tests::kafka_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
 use einmal_tests::kafka_worker::{Running, ids_of};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -14,8 +14,8 @@ async fn missing_acl_is_reported_until_it_is_granted() {
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
-    let Some(broker) = OwnBroker::start_with_rights().await.unwrap() else {
-        return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
+    let Some(broker) = DedicatedBroker::start_with_acls().await.unwrap() else {
+        return skip(test, Service::Kafka, NO_DEDICATED_BROKER);
     };
     let create = async |name| Topic::create(broker.proxy.address().to_string(), name, 1, &[]).await.unwrap();
     let (open, denied) = (create("open").await, create("denied").await);
@@ -23,8 +23,8 @@ async fn missing_acl_is_reported_until_it_is_granted() {
     denied.produce(10..20).unwrap();
     let (address, group, topic) =
         (broker.proxy.address(), Resource::Group(&open.name), Resource::Topic(&denied.name));
-    group.show_only(address).unwrap();
-    topic.show_only(address).unwrap();
+    group.allow_only_describe(address).unwrap();
+    topic.allow_only_describe(address).unwrap();
 
     let mut client = open.member();
     client.set("statistics.interval.ms", "500");
@@ -32,7 +32,7 @@ async fn missing_acl_is_reported_until_it_is_granted() {
     let config = KafkaConfig::builder(client).topics(topics).build().unwrap();
     let identify = Identify::default().shared_across_origins();
     let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
-    println!("{}", worker.until_trouble("READ ACL on the group").await.unwrap());
+    println!("{}", worker.until_not_ready("READ ACL on the group").await.unwrap());
     assert_eq!(runs.ids(), 0);
     group.open(address).unwrap();
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::worker::{Ack, HealthCell, Source};
 use einmal_kafka::KafkaConsumer;
-use einmal_tests::kafka::{PATIENCE, Topic, until};
+use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, until};
 
 /// The poll thread keeps polling while a handler runs.
 #[tokio::test]
@@ -16,7 +16,7 @@ async fn handler_longer_than_the_poll_interval_keeps_its_partition() {
     client.set("session.timeout.ms", "6000").set("max.poll.interval.ms", "6500");
     let config = topic.config(client).build().unwrap();
     let (mut source, consumer) = KafkaConsumer::start(&config, HealthCell::default()).unwrap();
-    let first = tokio::time::timeout(PATIENCE, source.next()).await.unwrap().unwrap();
+    let first = tokio::time::timeout(WAIT_TIMEOUT, source.next()).await.unwrap().unwrap();
     // This stands for a handler that runs for longer than `max.poll.interval.ms`.
     tokio::time::sleep(Duration::from_millis(9_000)).await;
     assert!(!first.assignment.closing.is_cancelled(), "the partition was revoked");
@@ -36,12 +36,12 @@ async fn backpressure_longer_than_the_poll_interval_keeps_the_partition() {
     client.set("session.timeout.ms", "6000").set("max.poll.interval.ms", "6500");
     let config = topic.config(client).queue(2, 1 << 20).build().unwrap();
     let (mut source, consumer) = KafkaConsumer::start(&config, HealthCell::default()).unwrap();
-    let mut taken = vec![tokio::time::timeout(PATIENCE, source.next()).await.unwrap().unwrap()];
+    let mut taken = vec![tokio::time::timeout(WAIT_TIMEOUT, source.next()).await.unwrap().unwrap()];
     // Take nothing for longer than `max.poll.interval.ms`.
     tokio::time::sleep(Duration::from_millis(9_000)).await;
     assert!(!taken[0].assignment.closing.is_cancelled(), "the partition was revoked");
     for number in 1..20 {
-        let next = tokio::time::timeout(PATIENCE, source.next()).await.unwrap().unwrap();
+        let next = tokio::time::timeout(WAIT_TIMEOUT, source.next()).await.unwrap().unwrap();
         assert_eq!(next.delivery.position().offset(), Some(number), "consumption must continue in order");
         taken.push(next);
     }

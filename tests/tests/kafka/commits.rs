@@ -11,10 +11,10 @@ use einmal_kafka::KafkaWorker;
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_testkit::FaultyStore;
 use einmal_tests::kafka::Topic;
-use einmal_tests::kafka_broker::{NONE_OF_ITS_OWN, OwnBroker};
+use einmal_tests::kafka_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
 use einmal_tests::kafka_worker::{Running, Runs};
+use einmal_tests::kill_test::{KillTest, wait_while};
 use einmal_tests::log_broker::id_of;
-use einmal_tests::trial::{Trial, wait_while};
 use tokio::sync::RwLock;
 
 use crate::support::{run_counts, sleeping, stop_gracefully};
@@ -63,7 +63,7 @@ async fn worker_commits_nothing_and_applies_backpressure_while_the_store_is_down
     faults.down(false);
     running.until_committed(&topic, &[MESSAGES / 4; 4]).await.unwrap();
     running.until("good health", || Ok(health.read().ready)).await.unwrap();
-    assert_eq!(runs.once().unwrap().len(), Trial::distinct(MESSAGES), "each ID must run once");
+    assert_eq!(runs.once().unwrap().len(), KillTest::distinct(MESSAGES), "each ID must run once");
     let summary = running.stop().await.unwrap();
     assert_eq!((summary.ran_ok + summary.duplicate, summary.unsettled), (MESSAGES as u64, 0), "{summary:?}");
 }
@@ -77,28 +77,29 @@ async fn after_a_kill_only_the_stalled_message_runs_again() {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         topic.produce(0..MESSAGES).unwrap();
         let source = format!("{}/{}", topic.brokers, topic.name);
-        let trial = Trial::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, lanes, "inbox").unwrap();
-        std::fs::write(trial.place.stalled(), id_of(10)).unwrap();
-        let mut child = trial.spawn(None).unwrap();
+        let kill_test =
+            KillTest::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, lanes, "inbox").unwrap();
+        std::fs::write(kill_test.dir.stalled(), id_of(10)).unwrap();
+        let mut child = kill_test.spawn(None).unwrap();
         let _stdin = child.stdin.take();
         wait_while(&mut child, "all but the stalled message to be settled", || {
-            Ok(trial.place.read_settled()?.len() == MESSAGES - 1 && topic.committed()? == [10])
+            Ok(kill_test.dir.read_settled()?.len() == MESSAGES - 1 && topic.committed()? == [10])
         })
         .unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(topic.committed().unwrap(), [10], "the commit must stop at the stalled message");
 
-        std::fs::remove_file(trial.place.stalled()).unwrap();
-        let mut second = trial.spawn(None).unwrap();
+        std::fs::remove_file(kill_test.dir.stalled()).unwrap();
+        let mut second = kill_test.spawn(None).unwrap();
         topic.until_committed(&mut second, MESSAGES).unwrap();
         stop_gracefully(second);
-        let runs = run_counts(&trial);
+        let runs = run_counts(&kill_test);
         for number in 0..MESSAGES {
             let id = id_of(number);
             assert_eq!(runs[&id], if number == 10 { 2 } else { 1 }, "{id}, {lanes}");
         }
-        trial.all_done_once(1).unwrap();
+        kill_test.all_done_once(1).unwrap();
     }
 }
 
@@ -110,8 +111,8 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
-    let Some(broker) = OwnBroker::start().await.unwrap() else {
-        return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
+    let Some(broker) = DedicatedBroker::start().await.unwrap() else {
+        return skip(test, Service::Kafka, NO_DEDICATED_BROKER);
     };
     let topic = Topic::create(broker.proxy.address().to_string(), test, 2, &[]).await.unwrap();
     let gate = Arc::new(RwLock::new(()));

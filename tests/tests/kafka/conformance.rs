@@ -3,7 +3,7 @@
 use einmal::worker::Summary;
 use einmal_kafka::{KafkaConfig, KafkaWorker, KafkaWorkerBuilder};
 use einmal_testkit::sources::{Broker, Message};
-use einmal_tests::kafka::{Special, Topic};
+use einmal_tests::kafka::{CustomRecord, Topic};
 use rdkafka::Message as _;
 use tokio_util::sync::CancellationToken;
 
@@ -23,11 +23,11 @@ impl Broker for Kafka {
     }
 
     async fn publish(&self, messages: &[Message]) {
-        let records = messages.iter().map(|Message { id, key, payload, .. }| Special {
+        let records = messages.iter().map(|Message { id, key, payload, .. }| CustomRecord {
             id: id.as_deref(),
             key: Some(key.as_bytes()),
             payload: Some(payload),
-            ..Special::default()
+            ..CustomRecord::default()
         });
         self.topic.send(&records.collect::<Vec<_>>()).unwrap();
     }

@@ -2,23 +2,24 @@
 
 use einmal_tests::crash_loop::{CrashLoop, POISON};
 use einmal_tests::kafka::Topic;
-use einmal_tests::poison::Death;
-use einmal_tests::trial::Trial;
+use einmal_tests::kill_test::KillTest;
+use einmal_tests::poison::CrashKind;
 use rdkafka::Message;
 
 use crate::dead_letters::header;
 use crate::support::stop_gracefully;
 
-async fn crash_loop(test: &str, death: Death, lanes: &'static str) {
+async fn crash_loop(test: &str, death: CrashKind, lanes: &'static str) {
     const MESSAGES: usize = 600;
     let Some(topic) = Topic::for_test(test, 4, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
     topic.produce(0..MESSAGES).unwrap();
     let source = format!("{}/{}", topic.brokers, topic.name);
-    let trial = Trial::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, lanes, "inbox").unwrap();
-    let mut crash_loop = CrashLoop::begin(&trial, death).unwrap();
+    let kill_test =
+        KillTest::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, lanes, "inbox").unwrap();
+    let mut crash_loop = CrashLoop::begin(&kill_test, death).unwrap();
     crash_loop.die().unwrap();
-    let mut last = trial.spawn(None).unwrap();
+    let mut last = kill_test.spawn(None).unwrap();
     topic.until_committed(&mut last, MESSAGES).unwrap();
     stop_gracefully(last);
     crash_loop.check().await.unwrap();
@@ -33,7 +34,7 @@ macro_rules! crash_loop_tests {
     ($($name:ident: $death:ident $lanes:literal;)*) => {$(
         #[tokio::test]
         async fn $name() {
-            crash_loop(stringify!($name), Death::$death, $lanes).await;
+            crash_loop(stringify!($name), CrashKind::$death, $lanes).await;
         }
     )*};
 }

@@ -4,10 +4,10 @@
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, DedupKey, DedupStore, Failure, MemoryStore, MessageId, Scope, SledConfig, SledStore};
 use einmal_kafka::KafkaWorker;
-use einmal_tests::kafka::{PATIENCE, Special, Topic, options};
+use einmal_tests::kafka::{CustomRecord, Topic, WAIT_TIMEOUT, options};
 use einmal_tests::kafka_worker::{Running, Runs};
-use einmal_tests::points::Point;
-use einmal_tests::trial::Trial;
+use einmal_tests::kill_points::KillPoint;
+use einmal_tests::kill_test::KillTest;
 use rdkafka::Message;
 use rdkafka::admin::{AlterConfig, ResourceSpecifier};
 use rdkafka::message::{Headers, OwnedMessage};
@@ -31,18 +31,24 @@ pub(crate) fn header(message: &OwnedMessage, name: &str) -> Option<String> {
 async fn worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run() {
     const MESSAGES: usize = 2_000;
     let test = "worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run";
-    for point in Point::OF_LETTERS {
+    for point in KillPoint::DEAD_LETTER {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         let dead_letters = topic.dead_letters().await.unwrap();
         topic.produce(0..MESSAGES).unwrap();
         let source = format!("{}/{}", topic.brokers, topic.name);
         let program = env!("CARGO_BIN_EXE_kill-worker");
-        let trial = Trial::new(program, source, MESSAGES, "partition", "strict").unwrap();
-        kill_at(&trial, point, [1, 4, 6]);
-        let mut last = trial.spawn(None).unwrap();
+        let kill_test = KillTest::new(program, source, MESSAGES, "partition", "strict").unwrap();
+        kill_at(&kill_test, point, [1, 4, 6]);
+        let mut last = kill_test.spawn(None).unwrap();
         topic.until_committed(&mut last, MESSAGES).unwrap();
         stop_gracefully(last);
-        check_dead_letters_after_kills(&trial, point, MESSAGES, &topic.read(&dead_letters).unwrap(), header);
+        check_dead_letters_after_kills(
+            &kill_test,
+            point,
+            MESSAGES,
+            &topic.read(&dead_letters).unwrap(),
+            header,
+        );
     }
 }
 
@@ -54,12 +60,13 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
         let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
         let dead_letters = topic.dead_letters().await.unwrap();
         let garbage: Vec<u8> = (0..=255).cycle().take(1_000).collect();
-        let one = |id, payload| Special { partition: 1, id: Some(id), payload, ..Special::default() };
+        let one =
+            |id, payload| CustomRecord { partition: 1, id: Some(id), payload, ..CustomRecord::default() };
         let headers = vec![("x", Some(&b"1"[..])), ("x", Some(b"\xff")), ("none", None)];
         topic
             .send(&[
                 one("before", Some(b"{}")),
-                Special { key: Some(b"k\0y"), headers, ..one("garbage", Some(&garbage)) },
+                CustomRecord { key: Some(b"k\0y"), headers, ..one("garbage", Some(&garbage)) },
                 one("null", None),
                 one("after", Some(b"{}")),
             ])
@@ -121,7 +128,9 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
     let test = "resent_dead_letter_runs_only_after_its_key_is_forced";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
-    topic.send(&[Special { id: Some("order"), payload: Some(b"{"), ..Special::default() }]).unwrap();
+    topic
+        .send(&[CustomRecord { id: Some("order"), payload: Some(b"{"), ..CustomRecord::default() }])
+        .unwrap();
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let runs = Runs::default();
@@ -133,14 +142,14 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
     let replay = |count: usize| {
         let headers =
             dead_letter.headers().unwrap().iter().map(|header| (header.key, header.value)).collect();
-        let again = Special { payload: dead_letter.payload(), headers, ..Special::default() };
+        let again = CustomRecord { payload: dead_letter.payload(), headers, ..CustomRecord::default() };
         topic.send(&vec![again; count]).unwrap();
     };
     // Until its key is forced, the message is a duplicate of the failed one.
     replay(2);
     running.until_committed(&topic, &[3]).await.unwrap();
     let summary = running.worker().summary();
-    assert_eq!((runs.of("order"), summary.duplicate), (1, 2), "{summary:?}");
+    assert_eq!((runs.count("order"), summary.duplicate), (1, 2), "{summary:?}");
 
     let key = DedupKey::new(Scope::new(&topic.name).unwrap(), MessageId::new("order").unwrap());
     let before = store.get(&key).await.unwrap().unwrap();
@@ -148,7 +157,7 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
     replay(2);
     running.until_committed(&topic, &[5]).await.unwrap();
     let summary = running.stop().await.unwrap();
-    assert_eq!((runs.of("order"), summary.ran_ok, summary.duplicate), (2, 1, 3), "{summary:?}");
+    assert_eq!((runs.count("order"), summary.ran_ok, summary.duplicate), (2, 1, 3), "{summary:?}");
     let after = store.get(&key).await.unwrap().unwrap();
     assert!(after.generation > before.generation, "forcing the key must start a new generation");
     assert_eq!(topic.read(&dead_letters).unwrap().len(), 1, "there must be no further dead letter");
@@ -167,7 +176,7 @@ async fn dead_letter_of_a_large_compressed_message_is_compressed_to_fit() {
     client.set("compression.type", "gzip").set("message.max.bytes", "10000000");
     let producer: FutureProducer = client.create().unwrap();
     let record: FutureRecord<'_, [u8], [u8]> = FutureRecord::to(&topic.name).payload(&payload);
-    producer.send(record, PATIENCE).await.unwrap();
+    producer.send(record, WAIT_TIMEOUT).await.unwrap();
 
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
@@ -189,7 +198,7 @@ async fn oversized_dead_letter_is_reported_until_its_topic_accepts_it() {
     // headers.
     let mut payload = vec![0; 1_048_500];
     rand::fill(&mut payload[..]);
-    topic.send(&[Special { payload: Some(&payload), ..Special::default() }]).unwrap();
+    topic.send(&[CustomRecord { payload: Some(&payload), ..CustomRecord::default() }]).unwrap();
 
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));

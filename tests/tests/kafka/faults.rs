@@ -8,12 +8,12 @@ use std::time::Duration;
 use einmal::MemoryStore;
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal_kafka::KafkaWorker;
+use einmal_services::proxy::{Direction, Flow};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::Topic;
-use einmal_tests::kafka_broker::{NONE_OF_ITS_OWN, OwnBroker};
+use einmal_tests::kafka_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
 use einmal_tests::kafka_worker::{Running, Runs, ids_of};
 use einmal_tests::log_broker::id_of;
-use einmal_tests::proxy::{Direction, Flow};
 use rustix::process::Signal;
 
 use crate::support::slow_until;
@@ -28,8 +28,8 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
-    let Some(mut broker) = OwnBroker::start().await.unwrap() else {
-        return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
+    let Some(mut broker) = DedicatedBroker::start().await.unwrap() else {
+        return skip(test, Service::Kafka, NO_DEDICATED_BROKER);
     };
     let topic = Topic::create(broker.proxy.address().to_string(), test, PARTITIONS, &[]).await.unwrap();
     topic.produce(0..MESSAGES).unwrap();
@@ -88,7 +88,7 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
     running.until("the commit of everything", || Ok(done() == MESSAGES)).await.unwrap();
     running.stop().await.unwrap();
     for number in 0..MESSAGES {
-        assert_eq!(runs.of(&id_of(number)), 1, "message {number}");
+        assert_eq!(runs.count(&id_of(number)), 1, "message {number}");
     }
 }
 
@@ -99,8 +99,8 @@ async fn corrupt_batch_stops_the_worker_and_is_not_skipped() {
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
-    let Some(mut broker) = OwnBroker::start().await.unwrap() else {
-        return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
+    let Some(mut broker) = DedicatedBroker::start().await.unwrap() else {
+        return skip(test, Service::Kafka, NO_DEDICATED_BROKER);
     };
     let topic = Topic::create(broker.proxy.address().to_string(), test, 2, &[]).await.unwrap();
     // Partition 0 gets the even numbers, so each of its batches has five messages.

@@ -40,7 +40,7 @@ async fn worker_that_misses_a_join_response_fails_readiness_and_rejoins() {
     proxy.delay(&[Api::JoinGroup]);
     tokio::task::spawn_blocking(move || drop(other)).await.unwrap();
     topic.produce(5..10).unwrap();
-    println!("{}", worker.until_trouble(OUTSIDE).await.unwrap());
+    println!("{}", worker.until_not_ready(OUTSIDE).await.unwrap());
     proxy.resume();
 
     worker.until_committed(&topic, &[10]).await.unwrap();

@@ -4,9 +4,9 @@
 use std::os::unix::process::ExitStatusExt;
 
 use einmal_tests::kafka::Topic;
-use einmal_tests::points::Point;
-use einmal_tests::running::PATIENCE;
-use einmal_tests::trial::{Trial, wait};
+use einmal_tests::kill_points::KillPoint;
+use einmal_tests::kill_test::{KillTest, wait};
+use einmal_tests::running::WAIT_TIMEOUT;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -17,17 +17,17 @@ use crate::support::{assert_each_id_ran_once, stop_gracefully};
 const SIGKILL: i32 = 9;
 const PARTITIONS: usize = 4;
 
-async fn start(test: &str, messages: usize, lanes: &'static str) -> Option<(Topic, Trial)> {
+async fn start(test: &str, messages: usize, lanes: &'static str) -> Option<(Topic, KillTest)> {
     let topic = Topic::for_test(test, PARTITIONS, &[]).await.unwrap()?;
     topic.produce(0..messages).unwrap();
     let source = format!("{}/{}", topic.brokers, topic.name);
     let program = env!("CARGO_BIN_EXE_kill-worker");
-    Some((topic, Trial::new(program, source, messages, lanes, "inbox").unwrap()))
+    Some((topic, KillTest::new(program, source, messages, lanes, "inbox").unwrap()))
 }
 
 /// Checks that all committed messages were settled, and that no offset has gone backwards since `before`.
-fn check(trial: &Trial, topic: &Topic, before: &mut Vec<usize>) {
-    let settled = trial.place.read_settled().unwrap();
+fn check(kill_test: &KillTest, topic: &Topic, before: &mut Vec<usize>) {
+    let settled = kill_test.dir.read_settled().unwrap();
     let committed = topic.committed().unwrap();
     for (partition, end) in committed.iter().enumerate() {
         assert!(
@@ -42,27 +42,27 @@ fn check(trial: &Trial, topic: &Topic, before: &mut Vec<usize>) {
 }
 
 /// Runs a worker until all messages are committed, and then shuts it down gracefully.
-fn run_to_completion(trial: &Trial, topic: &Topic, messages: usize) {
-    let mut child = trial.spawn(None).unwrap();
+fn run_to_completion(kill_test: &KillTest, topic: &Topic, messages: usize) {
+    let mut child = kill_test.spawn(None).unwrap();
     topic.until_committed(&mut child, messages).unwrap();
     stop_gracefully(child);
 }
 
 async fn killed(test: &str, lanes: &'static str, kills: usize) {
     const MESSAGES: usize = 30_000;
-    let Some((topic, trial)) = start(test, MESSAGES, lanes).await else { return };
+    let Some((topic, kill_test)) = start(test, MESSAGES, lanes).await else { return };
     let mut random = StdRng::seed_from_u64(21);
     let (mut done, mut interrupted, mut before) = (0, 0, vec![0; PARTITIONS]);
     while done < kills {
-        let cut = trial.kill_at_random(&mut random).unwrap();
+        let cut = kill_test.kill_at_random(&mut random).unwrap();
         done += usize::from(cut > 0);
         interrupted += cut;
-        check(&trial, &topic, &mut before);
+        check(&kill_test, &topic, &mut before);
     }
     let left = MESSAGES - before.iter().sum::<usize>();
-    run_to_completion(&trial, &topic, MESSAGES);
-    check(&trial, &topic, &mut before);
-    trial.all_done_once(interrupted).unwrap();
+    run_to_completion(&kill_test, &topic, MESSAGES);
+    check(&kill_test, &topic, &mut before);
+    kill_test.all_done_once(interrupted).unwrap();
     println!(
         "{done} kills interrupted {interrupted} handlers; {left} messages were uncommitted after the last"
     );
@@ -83,19 +83,19 @@ async fn random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect() {
 async fn worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect() {
     const MESSAGES: usize = 10_000;
     let test = "worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect";
-    let Some((topic, trial)) = start(test, MESSAGES, "partition").await else { return };
+    let Some((topic, kill_test)) = start(test, MESSAGES, "partition").await else { return };
     let (mut interrupted, mut before) = (0, vec![0; PARTITIONS]);
-    let after_settle = [1, 700, 1_500].map(|nth| (Point::AfterSettle, nth));
-    for kill in after_settle.into_iter().chain([(Point::InHandler, 700)]) {
-        let mut child = trial.spawn(Some(kill)).unwrap();
+    let after_settle = [1, 700, 1_500].map(|nth| (KillPoint::AfterSettle, nth));
+    for kill in after_settle.into_iter().chain([(KillPoint::InHandler, 700)]) {
+        let mut child = kill_test.spawn(Some(kill)).unwrap();
         // `wait` would close standard input, which shuts the worker down.
         let _stdin = child.stdin.take();
         assert_eq!(child.wait().unwrap().signal(), Some(SIGKILL));
-        interrupted += trial.after(child.id()).unwrap();
-        check(&trial, &topic, &mut before);
+        interrupted += kill_test.after(child.id()).unwrap();
+        check(&kill_test, &topic, &mut before);
     }
-    run_to_completion(&trial, &topic, MESSAGES);
-    trial.all_done_once(interrupted).unwrap();
+    run_to_completion(&kill_test, &topic, MESSAGES);
+    kill_test.all_done_once(interrupted).unwrap();
 }
 
 /// A graceful shutdown must commit all processed messages.
@@ -103,24 +103,24 @@ async fn worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect() {
 async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     const MESSAGES: usize = 10_000;
     let test = "graceful_shutdown_causes_no_redelivery_of_processed_messages";
-    let Some((topic, trial)) = start(test, MESSAGES, "partition").await else { return };
+    let Some((topic, kill_test)) = start(test, MESSAGES, "partition").await else { return };
     let mut before = vec![0; PARTITIONS];
     for _ in 0..5 {
-        let child = trial.spawn_to_work(100).unwrap();
+        let child = kill_test.spawn_to_work(100).unwrap();
         let pid = child.id();
         stop_gracefully(child);
-        assert_eq!(trial.after(pid).unwrap(), 0, "the shutdown interrupted a handler");
-        check(&trial, &topic, &mut before);
-        let settled = trial.place.read_settled().unwrap().len();
+        assert_eq!(kill_test.after(pid).unwrap(), 0, "the shutdown interrupted a handler");
+        check(&kill_test, &topic, &mut before);
+        let settled = kill_test.dir.read_settled().unwrap().len();
         assert_eq!(
             before.iter().sum::<usize>(),
             settled,
             "in ordered lanes, all settled messages must be committed"
         );
     }
-    run_to_completion(&trial, &topic, MESSAGES);
-    trial.all_done_once(0).unwrap();
-    assert_each_id_ran_once(&trial, MESSAGES);
+    run_to_completion(&kill_test, &topic, MESSAGES);
+    kill_test.all_done_once(0).unwrap();
+    assert_each_id_ran_once(&kill_test, MESSAGES);
 }
 
 /// The group evicts the frozen worker while handlers are running. They finish when it resumes, and their redeliveries
@@ -129,20 +129,23 @@ async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
 async fn worker_frozen_beyond_its_session_timeout_runs_nothing_again() {
     const MESSAGES: usize = 5_000;
     let test = "worker_frozen_beyond_its_session_timeout_runs_nothing_again";
-    let Some((topic, trial)) = start(test, MESSAGES, "none").await else { return };
-    std::fs::write(trial.place.pause(), "100").unwrap();
-    let mut child = trial.spawn_to_work(100).unwrap();
+    let Some((topic, kill_test)) = start(test, MESSAGES, "none").await else { return };
+    std::fs::write(kill_test.dir.pause(), "100").unwrap();
+    let mut child = kill_test.spawn_to_work(100).unwrap();
     let pid = Pid::from_child(&child);
     kill_process(pid, Signal::STOP).unwrap();
     let observer: BaseConsumer = topic.client().create().unwrap();
     let is_evicted = || {
-        let groups = observer.fetch_group_list(Some(&topic.name), PATIENCE)?;
+        let groups = observer.fetch_group_list(Some(&topic.name), WAIT_TIMEOUT)?;
         Ok(groups.groups().iter().all(|group| group.members().is_empty()))
     };
     wait("the group to evict the worker", is_evicted).unwrap();
-    assert!(trial.place.read_settled().unwrap().len() < MESSAGES, "the worker finished before it was frozen");
+    assert!(
+        kill_test.dir.read_settled().unwrap().len() < MESSAGES,
+        "the worker finished before it was frozen"
+    );
     kill_process(pid, Signal::CONT).unwrap();
     topic.until_committed(&mut child, MESSAGES).unwrap();
     stop_gracefully(child);
-    trial.all_done_once(0).unwrap();
+    kill_test.all_done_once(0).unwrap();
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use einmal::worker::{Ack, HealthCell, Source};
 use einmal_kafka::{KafkaConsumer, KafkaWorker};
-use einmal_tests::kafka::{PATIENCE, Topic, send, until};
+use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, send, until};
 use einmal_tests::kafka_proxy::KafkaProxy;
 use einmal_tests::kafka_worker::Running;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
@@ -59,16 +59,16 @@ async fn lag_is_zero_at_rest_despite_markers_and_aborted_or_open_transactions() 
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let producer: ThreadedProducer<DefaultProducerContext> =
         topic.client().set("transactional.id", &topic.name).create().unwrap();
-    producer.init_transactions(PATIENCE).unwrap();
+    producer.init_transactions(WAIT_TIMEOUT).unwrap();
     let begin = |first: usize| {
         producer.begin_transaction().unwrap();
         (first..first + 3).for_each(|number| send(&producer, &topic.name, 0, number, "").unwrap());
-        producer.flush(PATIENCE).unwrap();
+        producer.flush(WAIT_TIMEOUT).unwrap();
     };
     begin(0);
-    producer.commit_transaction(PATIENCE).unwrap();
+    producer.commit_transaction(WAIT_TIMEOUT).unwrap();
     begin(100);
-    producer.abort_transaction(PATIENCE).unwrap();
+    producer.abort_transaction(WAIT_TIMEOUT).unwrap();
     begin(200);
 
     let mut client = topic.member();
@@ -100,10 +100,10 @@ async fn open_transaction_that_blocks_a_partition_is_reported_until_it_ends() {
     let mut client = topic.client();
     client.set("transactional.id", &topic.name).set("transaction.timeout.ms", "300000");
     let producer: ThreadedProducer<DefaultProducerContext> = client.create().unwrap();
-    producer.init_transactions(PATIENCE).unwrap();
+    producer.init_transactions(WAIT_TIMEOUT).unwrap();
     producer.begin_transaction().unwrap();
     send(&producer, &topic.name, 1, 100, "").unwrap();
-    producer.flush(PATIENCE).unwrap();
+    producer.flush(WAIT_TIMEOUT).unwrap();
     topic.produce(4..8).unwrap();
 
     let mut client = topic.member();
@@ -113,7 +113,7 @@ async fn open_transaction_that_blocks_a_partition_is_reported_until_it_ends() {
     assert!(reason.contains(&format!("{} [1] at offset 2", topic.name)), "{reason}");
     assert!(!reason.contains("[0]"), "{reason}");
 
-    producer.abort_transaction(PATIENCE).unwrap();
+    producer.abort_transaction(WAIT_TIMEOUT).unwrap();
     worker.until_committed(&topic, &[4, 5]).await.unwrap();
     worker.until_healthy().await.unwrap();
     worker.stop().await.unwrap();
@@ -153,7 +153,7 @@ async fn partition_whose_fetches_get_no_response_is_reported_until_it_is_read_ag
 
     proxy.delay(&[Api::Fetch]);
     topic.produce(5..12).unwrap();
-    let reason = worker.until_trouble(&format!("{} [0]", topic.name)).await.unwrap();
+    let reason = worker.until_not_ready(&format!("{} [0]", topic.name)).await.unwrap();
     assert!(reason.contains("does not respond"), "{reason}");
     until_lag(&topic, 7).await;
 

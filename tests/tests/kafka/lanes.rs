@@ -8,7 +8,7 @@ use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, DedupKey, DedupStoreExt, Failure, MemoryStore, MessageId, Policy, Scope};
 use einmal_kafka::KafkaWorker;
 use einmal_testkit::FaultyStore;
-use einmal_tests::kafka::{Special, Topic};
+use einmal_tests::kafka::{CustomRecord, Topic};
 use einmal_tests::kafka_worker::{Running, Runs};
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +25,7 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
     let test = "lanes_with_duplicates_of_each_others_messages_do_not_deadlock";
     let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
     let names: Vec<_> = (0..PAIRS).map(|n| (format!("x{n}"), format!("y{n}"))).collect();
-    let one = |partition, id| Special { partition, id: Some(id), ..Special::default() };
+    let one = |partition, id| CustomRecord { partition, id: Some(id), ..CustomRecord::default() };
     let messages: Vec<_> =
         names.iter().flat_map(|(x, y)| [one(0, y), one(1, x), one(0, x), one(1, y)]).collect();
     topic.send(&messages).unwrap();
@@ -49,7 +49,7 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
 async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
     let test = "lane_is_replayed_in_order_when_an_outcome_is_not_stored";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let one = |id, payload| Special { id: Some(id), payload: Some(payload), ..Special::default() };
+    let one = |id, payload| CustomRecord { id: Some(id), payload: Some(payload), ..CustomRecord::default() };
     topic.send(&[one("1", b"pending"), one("2", b"paid"), one("3", b"shipped")]).unwrap();
     let store = FaultyStore::new(MemoryStore::default());
     let (faults, other) = (store.faults(), store.clone());
@@ -113,7 +113,7 @@ async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         // The first 20 messages share the slow key. Each later message has its ID as its key.
         let slow: Vec<_> = (0..20).map(|n| format!("slow-{n}")).collect();
-        let one = |id| Special { id: Some(id), key: Some(b"slow"), ..Special::default() };
+        let one = |id| CustomRecord { id: Some(id), key: Some(b"slow"), ..CustomRecord::default() };
         topic.send(&slow.iter().map(|id| one(id)).collect::<Vec<_>>()).unwrap();
         topic.produce(0..MESSAGES).unwrap();
         let (release, runs) = (CancellationToken::new(), Runs::default());
@@ -145,7 +145,7 @@ async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
         running.until("all other messages to finish", others).await.unwrap();
         assert_eq!(topic.committed().unwrap(), [0]);
         if lanes == Lanes::Key {
-            assert_eq!(runs.of("slow-1"), 0, "a message overtook the first one of its key");
+            assert_eq!(runs.count("slow-1"), 0, "a message overtook the first one of its key");
         }
         release.cancel();
         running.until_committed(&topic, &[MESSAGES + 20]).await.unwrap();

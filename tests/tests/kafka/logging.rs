@@ -1,7 +1,7 @@
 //! Checks what a Kafka worker writes to its log.
 
 use einmal_tests::kafka::Topic;
-use einmal_tests::trial::Trial;
+use einmal_tests::kill_test::KillTest;
 
 use crate::support::{check_log, trace_log};
 
@@ -14,9 +14,9 @@ async fn log_names_messages_and_shows_no_payload() {
     topic.dead_letters().await.unwrap();
     topic.produce(0..MESSAGES).unwrap();
     let source = format!("{}/{}", topic.brokers, topic.name);
-    let trial = Trial::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, "partition", "strict");
-    let trial = trial.unwrap();
-    let log = trace_log(&trial, |child| topic.until_committed(child, MESSAGES).unwrap());
+    let kill_test = KillTest::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, "partition", "strict");
+    let kill_test = kill_test.unwrap();
+    let log = trace_log(&kill_test, |child| topic.until_committed(child, MESSAGES).unwrap());
     assert!(log.contains("DEBUG") && log.contains("einmal_kafka"), "the adapter's log lines are missing");
     check_log(&log, MESSAGES);
 }

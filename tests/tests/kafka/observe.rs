@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use einmal::worker::{Lanes, Summary, WorkerConfig};
 use einmal::{Context, DedupStore, Failure, Mode, ModeSwitch, SledConfig, SledStore};
 use einmal_kafka::KafkaWorker;
-use einmal_tests::kafka::{PATIENCE, Topic, until};
+use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, until};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer, ThreadedProducer};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ fn produce(producer: &ThreadedProducer<DefaultProducerContext>, topic: &Topic, n
             BaseRecord::<(), str>::to(&topic.name).partition(partition).payload(&id).headers(headers);
         producer.send(record).map_err(|(error, _)| error).unwrap();
     }
-    producer.flush(PATIENCE).unwrap();
+    producer.flush(WAIT_TIMEOUT).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

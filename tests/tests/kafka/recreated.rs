@@ -2,7 +2,7 @@
 
 use einmal::worker::{Ack, HealthCell, Source};
 use einmal_kafka::{KafkaConsumer, KafkaWorker};
-use einmal_tests::kafka::{PATIENCE, Topic, until};
+use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, until};
 use einmal_tests::kafka_proxy::KafkaProxy;
 use einmal_tests::kafka_worker::{Running, ids_of};
 use rdkafka::types::RDKafkaApiKey as Api;
@@ -66,7 +66,7 @@ async fn offset_committed_for_the_deleted_topic_is_not_applied_to_the_new_one() 
     let (mut source, consumer) = KafkaConsumer::start(&config, HealthCell::default()).unwrap();
     let mut unsettled = Vec::new();
     while unsettled.len() < 20 {
-        unsettled.push(tokio::time::timeout(PATIENCE, source.next()).await.unwrap().unwrap());
+        unsettled.push(tokio::time::timeout(WAIT_TIMEOUT, source.next()).await.unwrap().unwrap());
     }
 
     proxy.delay(&[Api::Fetch, Api::Metadata]);

@@ -9,7 +9,7 @@ use einmal::{Context, Failure, Identify, MemoryStore, Tombstones};
 use einmal_kafka::{KafkaWorker, SchemaRegistry, SrSettings};
 use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_worker::Running;
-use einmal_tests::running::PATIENCE;
+use einmal_tests::running::WAIT_TIMEOUT;
 use rdkafka::message::{Headers, Message};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use serde_json::{Value, json};
@@ -59,7 +59,7 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
     for payload in good.into_iter().chain(bad.map(|(payload, _)| payload)).chain(good).map(Some).chain([None])
     {
         let record = FutureRecord::<(), [u8]> { payload, ..FutureRecord::to(&topic.name) };
-        producer.send(record, PATIENCE).await.unwrap();
+        producer.send(record, WAIT_TIMEOUT).await.unwrap();
     }
 
     let (is_open, read) = (Arc::<AtomicBool>::default(), Arc::new(Mutex::new(Vec::new())));
@@ -76,7 +76,7 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
         }
     };
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
-    running.until_trouble("401").await.unwrap();
+    running.until_not_ready("401").await.unwrap();
     is_open.store(true, Ordering::SeqCst);
     running.until_committed(&topic, &[12]).await.unwrap();
     let summary = running.stop().await.unwrap();

@@ -10,8 +10,8 @@ use einmal::{Context, Failure, MemoryStore};
 use einmal_kafka::{KafkaDestination, KafkaWorker};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::{Topic, options};
-use einmal_tests::kafka_broker::{NONE_OF_ITS_OWN, OwnBroker};
-use einmal_tests::kafka_rights::Resource;
+use einmal_tests::kafka_acls::Resource;
+use einmal_tests::kafka_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
 use einmal_tests::running::{Running, until};
 use rdkafka::admin::{AlterConfig, ResourceSpecifier};
 use rdkafka::message::{Headers, OwnedMessage};
@@ -161,12 +161,12 @@ async fn missing_acl_and_unavailable_broker_are_reported_and_count_no_attempt() 
     if address_or_skip(Service::Kafka, test).is_none() {
         return;
     }
-    let Some(broker) = OwnBroker::start_with_rights().await.unwrap() else {
-        return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
+    let Some(broker) = DedicatedBroker::start_with_acls().await.unwrap() else {
+        return skip(test, Service::Kafka, NO_DEDICATED_BROKER);
     };
     let address = broker.proxy.address();
     let topic = Topic::create(address.to_string(), "outage", 1, &[]).await.unwrap();
-    Resource::Topic(&topic.name).show_only(address).unwrap();
+    Resource::Topic(&topic.name).allow_only_describe(address).unwrap();
     let test_relay = relay(topic.client(), &topic.name, single_attempt());
     test_relay.send(numbered(0..3000, 30)).await;
     test_relay.until_down("may not write").await;

@@ -2,7 +2,7 @@
 
 use einmal::worker::{HealthCell, Source};
 use einmal_kafka::{KafkaConsumer, KafkaWorker};
-use einmal_tests::kafka::{PATIENCE, Topic};
+use einmal_tests::kafka::{Topic, WAIT_TIMEOUT};
 use einmal_tests::kafka_worker::Running;
 
 /// The session timeout is longer than any wait in this test. So a partition moves only if its owner leaves the group.
@@ -48,7 +48,7 @@ async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_im
 
     // When the dynamic member leaves, the static one gets both partitions.
     drop((held, source));
-    tokio::time::timeout(PATIENCE, second.close()).await.unwrap().unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, second.close()).await.unwrap().unwrap();
     again.until_committed(&topic, &[(produced + 20) / 2; 2]).await.unwrap();
     again.stop().await.unwrap();
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use einmal::{Context, Failure, IdSource, Identify, MemoryStore};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
-use einmal_tests::kafka::{PATIENCE, Special, Topic, options, send, until};
+use einmal_tests::kafka::{CustomRecord, Topic, WAIT_TIMEOUT, options, send, until};
 use einmal_tests::kafka_worker::{Running, Runs, ids_of, sorted};
 use rdkafka::admin::NewPartitions;
 use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer, ThreadedProducer};
@@ -42,7 +42,7 @@ async fn commits_pass_the_gaps_of_a_compacted_topic() {
             producer.send(record).map_err(|(error, _)| error)?;
             sent += 1;
         }
-        producer.flush(PATIENCE)?;
+        producer.flush(WAIT_TIMEOUT)?;
         let left: Vec<_> = topic.read(&topic.name)?.iter().map(Message::offset).collect();
         Ok(sent >= 40 && left.len() + 20 < sent && left.windows(2).any(|two| two[1] > two[0] + 1))
     })
@@ -63,16 +63,19 @@ async fn aborted_records_are_not_delivered_and_commits_pass_transaction_markers(
     let mut client = topic.client();
     client.set("transactional.id", &topic.name);
     let producer: ThreadedProducer<DefaultProducerContext> = client.create().unwrap();
-    producer.init_transactions(PATIENCE).unwrap();
+    producer.init_transactions(WAIT_TIMEOUT).unwrap();
     let transaction = |numbers: std::ops::Range<usize>, commit: bool| {
         producer.begin_transaction().unwrap();
         for number in numbers {
             send(&producer, &topic.name, 0, number, "").unwrap();
         }
         // Flush first, or an abort would remove the records from the producer's queue.
-        producer.flush(PATIENCE).unwrap();
-        let end =
-            if commit { producer.commit_transaction(PATIENCE) } else { producer.abort_transaction(PATIENCE) };
+        producer.flush(WAIT_TIMEOUT).unwrap();
+        let end = if commit {
+            producer.commit_transaction(WAIT_TIMEOUT)
+        } else {
+            producer.abort_transaction(WAIT_TIMEOUT)
+        };
         end.unwrap();
     };
     // These numbers all have distinct IDs, because none of them duplicates a committed message.
@@ -279,7 +282,7 @@ async fn pattern_without_a_match_is_reported_until_a_topic_matches() {
     let prefix = format!("late-{:016x}", rand::random::<u64>());
     let config = KafkaConfig::builder(topic.member()).topics([format!("^{prefix}.*")]).build().unwrap();
     let (worker, runs) = Running::counting(KafkaWorker::builder(config)).unwrap();
-    worker.until_trouble(&prefix).await.unwrap();
+    worker.until_not_ready(&prefix).await.unwrap();
     let late = Topic::create(topic.brokers.clone(), &prefix, 1, &[]).await.unwrap();
     late.produce(0..3).unwrap();
     worker.until("the messages", || Ok(runs.ids() == 3)).await.unwrap();
@@ -294,7 +297,7 @@ async fn pattern_subscription_excludes_the_dead_letter_topic() {
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
     let worker = start_with_pattern(&topic, None);
-    let no_id = Special { payload: Some(b"no id"), ..Special::default() };
+    let no_id = CustomRecord { payload: Some(b"no id"), ..CustomRecord::default() };
     for sent in 1..=3 {
         topic.send(std::slice::from_ref(&no_id)).unwrap();
         worker.until_committed(&topic, &[sent]).await.unwrap();
@@ -311,7 +314,7 @@ async fn dead_letters_matched_by_a_pattern_are_not_dead_lettered_again() {
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
     let other = Topic::create(topic.brokers.clone(), "another", 1, &[]).await.unwrap();
-    topic.send(&[Special { payload: Some(b"no id"), ..Special::default() }]).unwrap();
+    topic.send(&[CustomRecord { payload: Some(b"no id"), ..CustomRecord::default() }]).unwrap();
     let worker = start_with_pattern(&topic, Some(other.dead_letters().await.unwrap()));
     worker.until_degraded("leave it out of the pattern").await.unwrap();
     worker.until_committed(&topic, &[1]).await.unwrap();

@@ -23,7 +23,7 @@ type Arguments<'a> = &'a [(&'a str, AMQPValue)];
 
 /// Declares a queue with `arguments`, and returns the warnings that a worker logs when it checks that queue.
 async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue: bool) -> Vec<String> {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     // The name is short, because the broker truncates its error messages.
     let queue = format!("q-{:08x}", rand::random::<u32>());
     let table = |arguments: Arguments<'_>| {
@@ -112,7 +112,7 @@ async fn argument_probe_does_not_create_a_missing_queue() {
 async fn backed_up_message_that_is_not_redelivered_is_reported_and_reconnects_repeat_no_warning() {
     let test = "backed_up_message_that_is_not_redelivered_is_reported_and_reconnects_repeat_no_warning";
     let Some(address) = address_or_skip(Service::RabbitMq, test) else { return };
-    let (logs, name) = (Logs::keep(), format!("q-{:08x}", rand::random::<u32>()));
+    let (logs, name) = (Logs::capture(), format!("q-{:08x}", rand::random::<u32>()));
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), text("quorum"));
     arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(4));

@@ -4,8 +4,8 @@ use einmal::MemoryStore;
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues, Tls};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::amqp::Queue;
-use einmal_tests::amqp_broker::NONE_OF_ITS_OWN;
-use einmal_tests::amqp_raw::{Raw, properties, short};
+use einmal_tests::amqp_broker::NO_DEDICATED_BROKER;
+use einmal_tests::amqp_raw::{RawChannel, properties, short};
 use einmal_tests::amqp_secure::SecureBroker;
 use einmal_tests::kafka_secure::USER;
 use einmal_tests::kafka_worker::ids_of;
@@ -16,7 +16,7 @@ async fn broker(test: &str, requires_client_certificate: bool) -> Option<SecureB
     address_or_skip(Service::RabbitMq, test)?;
     let broker = SecureBroker::start(requires_client_certificate).await.unwrap();
     if broker.is_none() {
-        skip(test, Service::RabbitMq, NONE_OF_ITS_OWN);
+        skip(test, Service::RabbitMq, NO_DEDICATED_BROKER);
     }
     broker
 }
@@ -45,7 +45,7 @@ async fn assert_consumes(queue: &Queue, config: AmqpConfigBuilder) {
 /// Asserts that the worker stays live, runs no handler, and reports a health issue that contains `expected`.
 async fn assert_refused(expected: &str, config: AmqpConfigBuilder) {
     let (worker, runs) = worker(config);
-    let reason = worker.until_trouble(expected).await.unwrap();
+    let reason = worker.until_not_ready(expected).await.unwrap();
     println!("{reason}");
     assert!(worker.worker().health().read().live);
     assert_eq!(runs.ids(), 0);
@@ -54,7 +54,7 @@ async fn assert_refused(expected: &str, config: AmqpConfigBuilder) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "tls_verifies_the_broker_and_the_password_is_never_logged";
     let Some(broker) = broker(test, false).await else { return };
     let (queue, password) = (queue(&broker, "tls").await, broker.secure.password());
@@ -75,7 +75,7 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
     assert_consumes(&queue, config.clone()).await;
 
     // A message that the AMQP client can't decode is read over a separate connection, which must use TLS too.
-    let mut raw = Raw::open(&queue.address).unwrap();
+    let mut raw = RawChannel::open(&queue.address).unwrap();
     raw.publish("", queue.name.as_bytes(), &properties(&[(8, short(b"\xff"))]), b"content").unwrap();
     let (worker, _) = worker(config);
     queue.until_filled(&queue.dead_letters()).await.unwrap();
@@ -91,7 +91,7 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_presents_its_certificate_for_mutual_tls() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "client_presents_its_certificate_for_mutual_tls";
     let Some(broker) = broker(test, true).await else { return };
     let (queue, password) = (queue(&broker, "mutual").await, broker.secure.password());

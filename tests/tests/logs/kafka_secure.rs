@@ -7,8 +7,8 @@ use einmal::{Context, Failure, MemoryStore, Password, Tls};
 use einmal_kafka::{DeadLetterTopic, KafkaWorker};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::{Topic, until};
-use einmal_tests::kafka_broker::OwnBroker;
-use einmal_tests::kafka_secure::Secure;
+use einmal_tests::kafka_broker::DedicatedBroker;
+use einmal_tests::kafka_secure::SecureListeners;
 use einmal_tests::kafka_worker::{Running, Runs, ids_of};
 use einmal_tests::logs::Logs;
 use rdkafka::ClientConfig;
@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 const REFUSED: &str = "handshake with the broker failed";
 
-async fn broker(test: &str, secure: &Secure) -> Option<OwnBroker> {
+async fn broker(test: &str, secure: &SecureListeners) -> Option<DedicatedBroker> {
     address_or_skip(Service::Kafka, test)?;
-    let broker = OwnBroker::start_with(Some(secure)).await.unwrap();
+    let broker = DedicatedBroker::start_with(Some(secure)).await.unwrap();
     if broker.is_none() {
         let reason =
             ": this test starts its own broker, which needs `cargo xtask services up --from programs`";
@@ -28,7 +28,7 @@ async fn broker(test: &str, secure: &Secure) -> Option<OwnBroker> {
 }
 
 /// Creates a topic with ten unread messages.
-async fn topic(broker: &OwnBroker, name: &str) -> Topic {
+async fn topic(broker: &DedicatedBroker, name: &str) -> Topic {
     let topic = Topic::create(broker.proxy.address().to_string(), name, 1, &[]).await.unwrap();
     topic.produce(0..10).unwrap();
     topic
@@ -41,7 +41,7 @@ fn member(topic: &Topic, settings: impl FnOnce(&mut ClientConfig)) -> (Running, 
     Running::counting(KafkaWorker::builder(topic.config(client).build().unwrap())).unwrap()
 }
 
-async fn assert_consumes(broker: &OwnBroker, name: &str, settings: impl FnOnce(&mut ClientConfig)) {
+async fn assert_consumes(broker: &DedicatedBroker, name: &str, settings: impl FnOnce(&mut ClientConfig)) {
     let topic = topic(broker, name).await;
     let (worker, runs) = member(&topic, settings);
     worker.until_committed(&topic, &[10]).await.unwrap();
@@ -51,14 +51,14 @@ async fn assert_consumes(broker: &OwnBroker, name: &str, settings: impl FnOnce(&
 
 /// Asserts that the worker stays live, runs no handler, and fails readiness with a reason that contains `expected`.
 async fn assert_refused(
-    broker: &OwnBroker,
+    broker: &DedicatedBroker,
     name: &str,
     expected: &str,
     settings: impl FnOnce(&mut ClientConfig),
 ) {
     let topic = topic(broker, name).await;
     let (worker, runs) = member(&topic, settings);
-    let reason = worker.until_trouble(expected).await.unwrap();
+    let reason = worker.until_not_ready(expected).await.unwrap();
     println!("{name}: {reason}");
     let health = worker.worker().health().read();
     assert!(health.live && !health.ready, "{health:?}");
@@ -69,9 +69,9 @@ async fn assert_refused(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_are_checked_on_both_sides() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "certificates_are_checked_on_both_sides";
-    let secure = Secure::new().unwrap();
+    let secure = SecureListeners::new().unwrap();
     let Some(broker) = broker(test, &secure).await else { return };
 
     assert_consumes(&broker, "tls", |client| secure.over_tls(client)).await;
@@ -119,9 +119,9 @@ async fn certificates_are_checked_on_both_sides() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passwords_are_verified_and_never_logged() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "passwords_are_verified_and_never_logged";
-    let secure = Secure::new().unwrap();
+    let secure = SecureListeners::new().unwrap();
     let Some(mut broker) = broker(test, &secure).await else { return };
 
     assert_consumes(&broker, "scram", |client| secure.over_sasl(client, "SCRAM-SHA-512")).await;
@@ -177,7 +177,7 @@ async fn passwords_are_verified_and_never_logged() {
 }
 
 /// Checks that both the consumer and the dead-letter producer pick up a rotated password.
-async fn check_password_rotation(broker: &mut OwnBroker, secure: &Secure) {
+async fn check_password_rotation(broker: &mut DedicatedBroker, secure: &SecureListeners) {
     let (topic, file) = (topic(broker, "rotated").await, tempfile::NamedTempFile::new().unwrap());
     topic.dead_letters().await.unwrap();
     std::fs::write(&file, secure.password()).unwrap();
@@ -198,7 +198,7 @@ async fn check_password_rotation(broker: &mut OwnBroker, secure: &Secure) {
 
     let new = format!("new-{}", secure.password());
     broker.restart_with(secure.password(), &new).await.unwrap();
-    worker.until_trouble("Invalid username or password").await.unwrap();
+    worker.until_not_ready("Invalid username or password").await.unwrap();
     std::fs::write(&file, new + "\n").unwrap();
     topic.produce(10..20).unwrap();
     worker.until_committed(&topic, &[20]).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaWorker};
-use einmal_tests::kafka::{Special, Topic, options, until};
+use einmal_tests::kafka::{CustomRecord, Topic, options, until};
 use einmal_tests::kafka_worker::Running;
 use einmal_tests::logs::Logs;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
@@ -21,7 +21,7 @@ fn start_worker(config: KafkaConfig) -> Running {
 
 #[tokio::test]
 async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let kinds: [(&str, &[(&str, &str)]); 6] = [
         ("longer", &[("retention.ms", "3600001")]),
         ("no-limit", &[("retention.ms", "-1")]),
@@ -70,7 +70,7 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
 
 #[tokio::test]
 async fn missing_dead_letter_topic_logs_one_warning() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "missing_dead_letter_topic_logs_one_warning";
     let Some(with) = Topic::for_test(&format!("{test}-with"), 1, &[]).await.unwrap() else { return };
     let Some(without) = Topic::for_test(&format!("{test}-without"), 1, &[]).await.unwrap() else { return };
@@ -92,7 +92,7 @@ async fn missing_dead_letter_topic_logs_one_warning() {
 
 #[tokio::test]
 async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "dead_letter_topic_with_too_small_a_message_limit_logs_a_warning";
     let less = [("max.message.bytes", "900000")];
     let Some(large) = Topic::for_test(&format!("{test}-large"), 1, &[]).await.unwrap() else { return };
@@ -123,13 +123,15 @@ async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
 
 #[tokio::test]
 async fn compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_keyless_record() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_keyless_record";
     for policy in ["compact", "delete,compact"] {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         let settings = [("cleanup.policy", policy)];
         let compacted = Topic::create(topic.brokers.clone(), test, 1, &settings).await.unwrap();
-        topic.send(&[Special { payload: Some(b"no ID and no key"), ..Special::default() }]).unwrap();
+        topic
+            .send(&[CustomRecord { payload: Some(b"no ID and no key"), ..CustomRecord::default() }])
+            .unwrap();
         let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
         let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
             .dead_letters(Some(DeadLetterTopic::Fixed(compacted.name.clone())))
@@ -145,7 +147,7 @@ async fn compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_key
 
 #[tokio::test]
 async fn retention_warning_covers_topics_subscribed_by_pattern() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "retention_warning_covers_topics_subscribed_by_pattern";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let pattern = format!("^{}$", topic.name);
@@ -158,7 +160,7 @@ async fn retention_warning_covers_topics_subscribed_by_pattern() {
 /// The mock cluster does not support topic settings.
 #[tokio::test]
 async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let mock = MockCluster::new(1).unwrap();
     let name = format!(
         "worker_keeps_running_if_the_broker_reports_no_topic_settings-{:016x}",
@@ -180,7 +182,7 @@ async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
 /// Covers records that were deleted before the group read them, and a committed offset beyond the end of the log.
 #[tokio::test]
 async fn offset_reset_warns_about_skipped_or_reread_messages() {
-    let logs = Logs::keep();
+    let logs = Logs::capture();
     let test = "offset_reset_warns_about_skipped_or_reread_messages";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let warned = |part: &str| {

@@ -10,14 +10,14 @@ use einmal_services::rabbitmq::Release;
 use einmal_services::redis::{Flavour, Server};
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::amqp::Queue;
-use einmal_tests::amqp_broker::OwnBroker;
+use einmal_tests::amqp_broker::DedicatedBroker;
 use einmal_tests::kafka::Topic;
 use einmal_tests::logs::Logs;
-use einmal_tests::running::{Running, Runs, Works};
+use einmal_tests::running::{BrokerWorker, Running, Runs};
 use rdkafka::mocking::MockCluster;
 
 fn warnings(scope: &str) -> Vec<String> {
-    Logs::keep().lines(&["WARN", "different origins", &format!("the scope {scope:?}")])
+    Logs::capture().lines(&["WARN", "different origins", &format!("the scope {scope:?}")])
 }
 
 fn kafka(topic: &Topic, scope: &str, store: impl DedupStore) -> Running<KafkaWorker> {
@@ -33,7 +33,7 @@ async fn amqp(queue: &Queue, address: &str, scope: &str, store: impl DedupStore)
     Running::start(worker.build(store, Runs::default().counter()).unwrap())
 }
 
-async fn stop_after_one_message<W: Works>(running: Running<W>) {
+async fn stop_after_one_message<W: BrokerWorker>(running: Running<W>) {
     let is_done = || {
         let summary = running.worker().summary();
         Ok(summary.ran_ok + summary.duplicate > 0)
@@ -42,7 +42,7 @@ async fn stop_after_one_message<W: Works>(running: Running<W>) {
     running.stop().await.unwrap();
 }
 
-async fn assert_degraded_by<W: Works>(running: Running<W>, scope: &str, parts: &[&str]) {
+async fn assert_degraded_by<W: BrokerWorker>(running: Running<W>, scope: &str, parts: &[&str]) {
     let names_all = |text: &String| parts.iter().all(|part| text.contains(part));
     let is_reported = || Ok(running.worker().health().read().reasons.iter().any(names_all));
     running.until("the health issue", is_reported).await.unwrap();
@@ -53,7 +53,7 @@ async fn assert_degraded_by<W: Works>(running: Running<W>, scope: &str, parts: &
 
 /// Gives each worker its own connection to the store, so that they share no memory, like separate processes.
 async fn assert_reported_across_processes<S: DedupStore>(test: &str, connect: impl AsyncFn() -> S) {
-    Logs::keep();
+    Logs::capture();
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     stop_after_one_message(kafka(&topic, test, connect().await)).await;
@@ -96,7 +96,7 @@ async fn topic_and_queue_in_one_scope_are_reported_through_redis() {
 async fn another_kafka_cluster_is_reported_and_another_bootstrap_list_is_not() {
     let (test, _, store) = (
         "another_kafka_cluster_is_reported_and_another_bootstrap_list_is_not",
-        Logs::keep(),
+        Logs::capture(),
         MemoryStore::default(),
     );
     let Some(mut topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
@@ -121,12 +121,12 @@ async fn another_kafka_cluster_is_reported_and_another_bootstrap_list_is_not() {
 async fn another_rabbitmq_cluster_is_reported_and_another_address_is_not() {
     let (test, _, store) = (
         "another_rabbitmq_cluster_is_reported_and_another_address_is_not",
-        Logs::keep(),
+        Logs::capture(),
         MemoryStore::default(),
     );
     let Some(elsewhere) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
-    let Some(broker) = OwnBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
-    let queue = Queue::on_named(broker.direct(), elsewhere.name.clone(), Queues::classic()).await.unwrap();
+    let Some(broker) = DedicatedBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
+    let queue = Queue::with_name(broker.direct(), elsewhere.name.clone(), Queues::classic()).await.unwrap();
     for address in [broker.direct(), broker.address()] {
         stop_after_one_message(amqp(&queue, &address, test, store.clone()).await).await;
     }

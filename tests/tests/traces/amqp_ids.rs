@@ -118,7 +118,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
         .on_span(continue_trace)
         .build(MemoryStore::default(), handler);
     let running = Running::start(worker.unwrap());
-    running.until_answered(MESSAGES.len()).await.unwrap();
+    running.until_processed(MESSAGES.len()).await.unwrap();
     let summary = running.stop().await.unwrap();
 
     let ran = MESSAGES.iter().enumerate().filter_map(|(number, sent)| Some((number, sent.4?)));

@@ -7,7 +7,7 @@ use crate::common::{
 };
 use einmal::{Context, Failure, FingerprintPolicy, MemoryStore};
 use einmal_kafka::{DeadLetterTopic, KafkaWorker};
-use einmal_tests::kafka::{PATIENCE, Topic, until};
+use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, until};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::{Header, Headers, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer, ThreadedProducer};
@@ -69,7 +69,7 @@ fn send(topic: &Topic) {
         let record = BaseRecord::to(&topic.name).partition(0).key("customer").payload(*payload).headers(all);
         producer.send(record).map_err(|(error, _)| error).unwrap();
     }
-    producer.flush(PATIENCE).unwrap();
+    producer.flush(WAIT_TIMEOUT).unwrap();
 }
 
 /// Returns the ID of the producer's span for a message.
@@ -86,7 +86,7 @@ fn headers_in(topic: &Topic, count: usize) -> Vec<Vec<(String, String)>> {
     list.add_partition_offset(&topic.name, 0, Offset::Beginning).unwrap();
     reader.assign(&list).unwrap();
     let read = || {
-        let message = reader.poll(PATIENCE).unwrap().unwrap();
+        let message = reader.poll(WAIT_TIMEOUT).unwrap().unwrap();
         let text = |header: Header<'_, &[u8]>| {
             (header.key.to_owned(), String::from_utf8_lossy(header.value.unwrap_or_default()).into_owned())
         };

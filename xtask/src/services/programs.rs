@@ -132,7 +132,7 @@ pub(super) fn wait_until_ready(
     for _ in 0..MAX_POLLS {
         interrupt::check()?;
         check_processes()?;
-        match probe::ask(service, address) {
+        match probe::server_version(service, address) {
             Ok(version) => return Ok(version),
             Err(error) => last = Some(error),
         }

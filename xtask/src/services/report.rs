@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
-use einmal_services::{Exempt, Service, shown};
+use einmal_services::{Service, SkipAllowlist, redact_url};
 
 /// A service that responds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl Report {
 
     /// Prints the report to standard error. Standard output is reserved for the `export` lines.
     pub(crate) fn print(&self) {
-        let exempt = Exempt::from_env();
+        let exempt = SkipAllowlist::from_env();
         if self.0.is_empty() && exempt.names().is_empty() {
             return;
         }
@@ -50,7 +50,7 @@ impl Report {
             .iter()
             .map(|(service, outcome)| match outcome {
                 Availability::Available(RunningService { address, version, origin }) => {
-                    format!("{service:<9} real, {version}, from {origin}, at {}", shown(address))
+                    format!("{service:<9} real, {version}, from {origin}, at {}", redact_url(address))
                 }
                 Availability::Missing(reason) => format!("{service:<9} MISSING: {reason}"),
                 Availability::Failed(reason) => format!("{service:<9} FAILED: {reason}"),
@@ -79,7 +79,7 @@ impl Report {
     }
 
     /// Fails if a service has failed, or if a service is missing while services are required.
-    pub(crate) fn ensure_available(&self, exempt: &Exempt) -> Result<()> {
+    pub(crate) fn ensure_available(&self, exempt: &SkipAllowlist) -> Result<()> {
         let failures = self.failures(exempt, required());
         if !failures.is_empty() {
             let names: Vec<_> = failures.iter().map(|service| service.name()).collect();
@@ -88,7 +88,7 @@ impl Report {
         Ok(())
     }
 
-    fn failures(&self, exempt: &Exempt, required: bool) -> Vec<Service> {
+    fn failures(&self, exempt: &SkipAllowlist, required: bool) -> Vec<Service> {
         self.0
             .iter()
             .filter(|(service, outcome)| match outcome {
@@ -146,11 +146,11 @@ mod tests {
 
     #[test]
     fn missing_service_fails_only_if_services_are_required() {
-        let none = Exempt::default();
+        let none = SkipAllowlist::default();
         assert_eq!(report().failures(&none, false), [Service::Kafka]);
         assert_eq!(report().failures(&none, true), [Service::Kafka, Service::Redis]);
-        assert_eq!(report().failures(&Exempt::parse("redis"), true), [Service::Kafka]);
-        assert_eq!(report().failures(&Exempt::parse("redis,kafka"), true), []);
+        assert_eq!(report().failures(&SkipAllowlist::parse("redis"), true), [Service::Kafka]);
+        assert_eq!(report().failures(&SkipAllowlist::parse("redis,kafka"), true), []);
     }
 
     #[test]

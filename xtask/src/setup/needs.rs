@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use einmal_services::images::KAFKA_VERSION;
-use einmal_services::rabbitmq::{PACKAGE_OF_FOUR, Release};
+use einmal_services::rabbitmq::{Release, V4_PACKAGE};
 use einmal_services::redis::Flavour;
 use einmal_services::{Service, which};
 
@@ -93,8 +93,8 @@ pub(super) fn missing(root: &Path, postgres_18: Option<&Path>) -> Vec<Need> {
     if !has_kafka_jars(root) {
         needs.push(required(Service::Kafka.name(), Source::Maven));
     }
-    if !Release::Four.is_here() {
-        needs.push(required("rabbitmq-4", Source::CondaForge(PACKAGE_OF_FOUR, Release::folder_of_four())));
+    if !Release::Four.is_installed() {
+        needs.push(required("rabbitmq-4", Source::CondaForge(V4_PACKAGE, Release::v4_dir())));
     }
     for flavour in Flavour::ALL.into_iter().filter(|flavour| flavour.program().is_none()) {
         let (_, name, package) = flavour.names();

@@ -10,19 +10,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use einmal_services::Exempt;
+use einmal_services::SkipAllowlist;
 
 /// The skipped tests of one run.
 pub(super) struct Skips {
     file: PathBuf,
-    exempt: Exempt,
+    exempt: SkipAllowlist,
     /// Whether a test that is not exempt fails instead of returning early.
     is_strict: bool,
 }
 
 impl Skips {
     /// Starts a run, and removes the lines of the previous run.
-    pub(super) fn begin(root: &Path, exempt: Exempt, is_strict: bool) -> Result<Self> {
+    pub(super) fn begin(root: &Path, exempt: SkipAllowlist, is_strict: bool) -> Result<Self> {
         // The file is always under the workspace root, so that tests find it even if cargo builds elsewhere.
         let folder = root.join("target");
         let file = folder.join("skipped-tests.txt");
@@ -32,7 +32,7 @@ impl Skips {
         Ok(Self { file, exempt, is_strict })
     }
 
-    pub(super) const fn exempt(&self) -> &Exempt {
+    pub(super) const fn exempt(&self) -> &SkipAllowlist {
         &self.exempt
     }
 
@@ -80,7 +80,7 @@ mod tests {
 
     fn result_of(lines: &str, exempt: &str, is_strict: bool) -> Result<Option<String>> {
         let folder = tempfile::tempdir().unwrap();
-        let skips = Skips::begin(folder.path(), Exempt::parse(exempt), is_strict).unwrap();
+        let skips = Skips::begin(folder.path(), SkipAllowlist::parse(exempt), is_strict).unwrap();
         fs::write(&skips.file, lines).unwrap();
         skips.result()
     }
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn a_run_starts_without_the_skips_of_the_last() {
         let folder = tempfile::tempdir().unwrap();
-        let begin = || Skips::begin(folder.path(), Exempt::default(), true).unwrap();
+        let begin = || Skips::begin(folder.path(), SkipAllowlist::default(), true).unwrap();
         fs::write(begin().file, "old: no broker\n").unwrap();
         assert_eq!(begin().result().unwrap(), None);
     }
@@ -115,7 +115,7 @@ mod tests {
             return einmal_services::skip("inner", missing, "");
         }
         let folder = tempfile::tempdir().unwrap();
-        let skips = Skips::begin(folder.path(), Exempt::parse("loop-devices"), true).unwrap();
+        let skips = Skips::begin(folder.path(), SkipAllowlist::parse("loop-devices"), true).unwrap();
         let passes = |missing| {
             let mut test = Command::new(std::env::current_exe().unwrap());
             test.arg("test_with_a_missing_requirement")

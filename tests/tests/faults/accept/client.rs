@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use einmal_tests::running::{LOOK, PATIENCE};
+use einmal_tests::running::{POLL_INTERVAL, WAIT_TIMEOUT};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -79,7 +79,9 @@ impl Client {
             (response.body, self.stream) = (String::from_utf8(body).unwrap(), Some(stream));
             Ok(response)
         };
-        tokio::time::timeout(PATIENCE, exchange).await.unwrap_or_else(|_| panic!("no response to {request}"))
+        tokio::time::timeout(WAIT_TIMEOUT, exchange)
+            .await
+            .unwrap_or_else(|_| panic!("no response to {request}"))
     }
 
     /// Sends a request to a server that is expected to stay up, and panics on an I/O error.
@@ -111,10 +113,10 @@ impl Client {
                 if status["status"] != "running" || is_expected(&status) {
                     return status;
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(PATIENCE, polls).await.expect("the operation did not end in time")
+        tokio::time::timeout(WAIT_TIMEOUT, polls).await.expect("the operation did not end in time")
     }
 
     /// Waits for the operation to end, and returns its final status, such as "succeeded".

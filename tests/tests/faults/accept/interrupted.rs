@@ -67,18 +67,18 @@ async fn recover_supplies_the_response_after_a_kill_in_the_handler() {
 
 #[tokio::test]
 async fn operation_that_must_not_run_twice_is_not_rerun_after_a_power_loss() {
-    use einmal_tests::power::cell;
-    use einmal_tests::power::cut::{Drive, Keeps};
+    use einmal_tests::power::drive::{Drive, SurvivingWrites};
+    use einmal_tests::power::sandbox;
 
     let test = "accept::interrupted::operation_that_must_not_run_twice_is_not_rerun_after_a_power_loss";
-    let Some(cell) = cell::enter(test) else { return };
+    let Some(sandbox) = sandbox::enter(test) else { return };
     for (kind, syncs_starts, expected) in [
         ("sled", true, ("interrupted", 1)),
         ("fjall", true, ("interrupted", 1)),
         // Control case: without the sync, the record of the start is lost and the handler runs again.
         ("fjall", false, ("succeeded", 2)),
     ] {
-        let folder = tempfile::tempdir_in(cell.path()).unwrap();
+        let folder = tempfile::tempdir_in(sandbox.path()).unwrap();
         let config = async |on| {
             let config = ServerConfig::new(StoreLocation::make(kind, on).await.unwrap(), folder.path());
             ServerConfig { on_interruption: OnInterruption::Park, syncs_starts, ..config }
@@ -87,7 +87,7 @@ async fn operation_that_must_not_run_twice_is_not_rerun_after_a_power_loss() {
         let drive = Drive::make(&before, None).unwrap();
         let on = drive.path().to_owned();
         let (mut server, (status, _)) = start_and_halt_in_handler(&config(&on).await).await;
-        let left = drive.cut(Keeps::Flushed, &mut server.child, &acks, &after).unwrap();
+        let left = drive.cut(SurvivingWrites::Flushed, &mut server.child, &acks, &after).unwrap();
 
         let on = left.path().to_owned();
         let config = config(&on).await;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use einmal_tests::running::{LOOK, PATIENCE, until};
+use einmal_tests::running::{POLL_INTERVAL, WAIT_TIMEOUT, until};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
@@ -68,7 +68,7 @@ fn request_body(number: usize) -> String {
 
 /// One test run. The requests are split into one round per step, and the server is killed in the middle of each
 /// round.
-struct Trial {
+struct KillTest {
     config: ServerConfig,
     requests: usize,
     next: AtomicUsize,
@@ -85,7 +85,7 @@ struct Observations {
     truncated: HashSet<usize>,
 }
 
-impl Trial {
+impl KillTest {
     const fn round_of(&self, number: usize) -> usize {
         number * STEPS.len() / self.requests
     }
@@ -141,7 +141,7 @@ impl Trial {
                 if number >= self.requests {
                     return;
                 }
-                Caller { trial: self, number, connection: &mut connection }.call().await;
+                Caller { kill_test: self, number, connection: &mut connection }.call().await;
             }
         };
         join_all((0..CLIENTS).map(|_| client())).await;
@@ -150,7 +150,7 @@ impl Trial {
 
 /// Sends all requests for one idempotency key.
 struct Caller<'a> {
-    trial: &'a Trial,
+    kill_test: &'a KillTest,
     number: usize,
     /// The open connection, and the round in which it was opened.
     connection: &'a mut Option<(usize, Client)>,
@@ -159,18 +159,19 @@ struct Caller<'a> {
 impl Caller<'_> {
     /// Sends the request again until a server responds.
     async fn call_server(&mut self, method: &str, path: &str, body: &str) -> HttpResponse {
-        let (trial, number) = (self.trial, self.number);
+        let (kill_test, number) = (self.kill_test, self.number);
         let (whole, mut serving) =
-            (request(method, path, &number.to_string(), body), trial.serving.subscribe());
+            (request(method, path, &number.to_string(), body), kill_test.serving.subscribe());
         loop {
-            let has_begun = |now: &Option<_>| now.is_some_and(|(round, _)| round >= trial.round_of(number));
+            let has_begun =
+                |now: &Option<_>| now.is_some_and(|(round, _)| round >= kill_test.round_of(number));
             let (round, server) = serving.wait_for(has_begun).await.unwrap().unwrap();
             self.connection.take_if(|(opened_in, _)| *opened_in != round);
             let (_, client) = self.connection.get_or_insert_with(|| (round, Client::new(server)));
             let stalls = STEPS.get(round).is_some_and(|entry| entry.0 == Step::InBody)
-                && number == trial.victim(round);
+                && number == kill_test.victim(round);
             let on_head = |response: &HttpResponse| {
-                trial
+                kill_test
                     .observed
                     .lock()
                     .unwrap()
@@ -192,7 +193,7 @@ impl Caller<'_> {
     /// Records a response, and returns whether it is the result rather than a 202. It must match earlier responses of
     /// its kind.
     fn record(&self, response: &HttpResponse) -> bool {
-        let (mut observed, number) = (self.trial.observed.lock().unwrap(), self.number);
+        let (mut observed, number) = (self.kill_test.observed.lock().unwrap(), self.number);
         if response.status == 201 {
             assert_eq!(
                 *observed.results.entry(number).or_insert_with(|| response.body.clone()),
@@ -233,10 +234,10 @@ impl Caller<'_> {
         let number = self.number;
         let polls = async {
             while !is_done(self).await {
-                tokio::time::sleep(3 * LOOK).await;
+                tokio::time::sleep(3 * POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(PATIENCE, polls).await.unwrap_or_else(|_| panic!("{number} never finished"));
+        tokio::time::timeout(WAIT_TIMEOUT, polls).await.unwrap_or_else(|_| panic!("{number} never finished"));
     }
 
     async fn call(mut self) {
@@ -244,7 +245,7 @@ impl Caller<'_> {
         if self.post().await {
             return;
         }
-        let (status, result) = self.trial.observed.lock().unwrap().addresses[&self.number].clone();
+        let (status, result) = self.kill_test.observed.lock().unwrap().addresses[&self.number].clone();
         match Behaviour::for_request(self.number) {
             Behaviour::Disconnects => *self.connection = None,
             Behaviour::ResendsImmediately => drop(self.post().await),
@@ -252,7 +253,7 @@ impl Caller<'_> {
                 self.poll(async |caller| caller.status(&status).await["progress"].is_number()).await;
                 assert!(!self.post().await, "the handler is still paused");
                 self.post_another().await;
-                self.trial.config.resume(&self.number.to_string());
+                self.kill_test.config.resume(&self.number.to_string());
             }
             Behaviour::ResendsAfterRun => {
                 self.poll(async |caller| caller.result(&result).await).await;
@@ -301,40 +302,42 @@ async fn check(server: &Server, observed: &Observations, requests: usize) {
     assert_eq!(server.read("/record/0").await, format!("completed {}", RETENTION.as_secs()));
 }
 
-async fn trial(kind: &str, requests: usize) {
+async fn kill_test(kind: &str, requests: usize) {
     let folder = tempfile::tempdir().unwrap();
     let Some(location) = StoreLocation::make(kind, folder.path()).await else { return };
     let requests = std::env::var(REQUESTS).map_or(requests, |requests| requests.parse().unwrap());
     assert!(requests >= 40 * STEPS.len(), "each half of a round needs clients with each behaviour");
     let (config, serving) = (ServerConfig::new(location, folder.path()), watch::Sender::new(None));
-    let trial = Trial { config, requests, next: AtomicUsize::new(0), serving, observed: Mutex::default() };
-    let (server, ()) = tokio::join!(trial.kill_at_each_step(), trial.clients());
+    let kill_test =
+        KillTest { config, requests, next: AtomicUsize::new(0), serving, observed: Mutex::default() };
+    let (server, ()) = tokio::join!(kill_test.kill_at_each_step(), kill_test.clients());
     server.wait_until_drained().await;
     server.kill();
 
     // This server has no worker, which proves that all operations finished without their clients polling for them.
-    let server = ServerConfig { runs_worker: false, ..trial.config.clone() }.start().await;
-    let (runs, observed) = (trial.config.runs(), std::mem::take(&mut *trial.observed.lock().unwrap()));
+    let server = ServerConfig { runs_worker: false, ..kill_test.config.clone() }.start().await;
+    let (runs, observed) =
+        (kill_test.config.runs(), std::mem::take(&mut *kill_test.observed.lock().unwrap()));
     check(&server, &observed, requests).await;
     let interrupted =
-        trial.victim(STEPS.iter().position(|entry| entry.0 == Step::InHandler).unwrap()).to_string();
+        kill_test.victim(STEPS.iter().position(|entry| entry.0 == Step::InHandler).unwrap()).to_string();
     assert!(runs.iter().filter(|(id, _)| *id == interrupted).count() > 1);
     println!("{kind}: {requests} requests, {} with a 202, {} runs", observed.addresses.len(), runs.len());
     server.stop().await;
-    trial.config.location.remove().await;
+    kill_test.config.location.remove().await;
 }
 
 #[tokio::test]
 async fn accepted_requests_take_effect_once_after_a_kill_at_each_step_on_fjall() {
-    trial("fjall", 10_000).await;
+    kill_test("fjall", 10_000).await;
 }
 
 #[tokio::test]
 async fn accepted_requests_take_effect_once_after_a_kill_at_each_step_on_sled() {
-    trial("sled", 1_000).await;
+    kill_test("sled", 1_000).await;
 }
 
 #[tokio::test]
 async fn accepted_requests_take_effect_once_after_a_kill_at_each_step_on_postgres() {
-    trial("postgres", 400).await;
+    kill_test("postgres", 400).await;
 }

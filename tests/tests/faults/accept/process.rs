@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use einmal_postgres::{PostgresConfig, migrate};
 use einmal_services::{Service, address_or_skip};
-use einmal_tests::running::{LOOK, Progress, until};
-use einmal_tests::shared::LEASE;
-use einmal_tests::witness::lines;
+use einmal_tests::running::{POLL_INTERVAL, Progress, until};
+use einmal_tests::shared_store::LEASE;
+use einmal_tests::worker_files::lines;
 use serde::{Deserialize, Serialize};
 
 use super::client::Client;
@@ -176,8 +176,8 @@ impl Server {
     /// Waits until the queue is empty, without polling any single operation.
     pub(super) async fn wait_until_drained(&self) {
         let mut progress = Progress::new("queued requests", 0);
-        while !progress.is_all(self.read("/waiting").await.parse().unwrap()).unwrap() {
-            tokio::time::sleep(2 * LOOK).await;
+        while !progress.has_reached_target(self.read("/waiting").await.parse().unwrap()).unwrap() {
+            tokio::time::sleep(2 * POLL_INTERVAL).await;
         }
     }
 

@@ -21,7 +21,7 @@ use einmal::{
 use einmal_http::{Accept, Accepting, Cancelled, IdempotencyLayer, Inbox, Operation, Progress, Respond};
 use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_tests::power::subject::Embedded;
-use einmal_tests::running::LOOK;
+use einmal_tests::running::POLL_INTERVAL;
 use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
@@ -114,7 +114,7 @@ async fn order<S: Ledger>(
         while progress.report(pid).await.is_err() {}
         let resume = async {
             while !app.config.resume_file(id).exists() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal_tests::running::{PATIENCE, until};
+use einmal_tests::running::{WAIT_TIMEOUT, until};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
@@ -41,7 +41,7 @@ async fn both_servers_see_an_operation_right_after_its_202_and_share_the_work() 
         }
         sent
     };
-    let sent = tokio::time::timeout(PATIENCE, join_all((0..8).map(client)))
+    let sent = tokio::time::timeout(WAIT_TIMEOUT, join_all((0..8).map(client)))
         .await
         .expect("one server does all the work");
     servers[0].wait_until_drained().await;

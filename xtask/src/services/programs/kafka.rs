@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use einmal_services::images::{KAFKA_SETTINGS, KAFKA_VERSION};
-use einmal_services::{BRIEF_JAVA, Service};
+use einmal_services::{SHORT_LIVED_JVM_OPTIONS, Service};
 
 use super::super::state::folder;
 use super::{Launcher, SpawnedService, free_port, which};
@@ -118,7 +118,7 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
             .args(["-Xms64m", "-Xmx512m", "-XX:+UseSerialGC", "-Djava.awt.headless=true"])
             // Performance data would leave a file in the shared temporary directory.
             .arg("-XX:-UsePerfData")
-            .args(if launcher.is_for_tests { &BRIEF_JAVA[..] } else { &[] })
+            .args(if launcher.is_for_tests { &SHORT_LIVED_JVM_OPTIONS[..] } else { &[] })
             .arg(format!("-Dlog4j2.configurationFile={}", logging.display()))
             .args(["-cp", &classpath, class]);
         command

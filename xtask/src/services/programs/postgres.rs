@@ -7,14 +7,14 @@ use einmal_services::postgres::Programs;
 use super::{Launcher, SpawnedService, free_port};
 
 pub(super) fn missing() -> Vec<&'static str> {
-    if Programs::are_here() { Vec::new() } else { vec!["postgresql"] }
+    if Programs::are_installed() { Vec::new() } else { vec!["postgresql"] }
 }
 
 pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     let programs = Programs::find().context(
         "initdb and postgres are not installed, or you are root and there is no user `postgres` to run them as",
     )?;
-    programs.give(&launcher.dir).with_context(|| launcher.dir.display().to_string())?;
+    programs.chown_dir(&launcher.dir).with_context(|| launcher.dir.display().to_string())?;
     let data = launcher.dir.join("data");
     launcher.run(
         programs

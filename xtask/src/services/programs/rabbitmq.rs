@@ -6,21 +6,23 @@ use std::process::Child;
 use std::thread::sleep;
 
 use anyhow::{Context, Result, bail, ensure};
-use einmal_services::rabbitmq::{Node, PACKAGE_OF_FOUR as PACKAGE, Release};
+use einmal_services::rabbitmq::{Node, Release, V4_PACKAGE as PACKAGE};
 
 use super::super::interrupt;
 use super::{Launcher, MAX_POLLS, POLL_INTERVAL, SpawnedService, free_port, tail};
 
 pub(super) fn missing() -> Vec<&'static str> {
-    if Release::System.is_here() { Vec::new() } else { vec!["rabbitmq-server"] }
+    if Release::System.is_installed() { Vec::new() } else { vec!["rabbitmq-server"] }
 }
 
 /// Installs RabbitMQ 4 from conda-forge, because Debian has no package for it. Without it, the tests that need it are
 /// skipped, or fail if services are required.
 fn fetch_rabbitmq_4(launcher: &Launcher<'_>) {
-    let folder = Release::folder_of_four();
+    let folder = Release::v4_dir();
     let install = crate::command::conda_forge(PACKAGE, &folder);
-    let Some(mut install) = install.filter(|_| launcher.fetch && !Release::Four.is_here()) else { return };
+    let Some(mut install) = install.filter(|_| launcher.fetch && !Release::Four.is_installed()) else {
+        return;
+    };
     eprintln!("fetching {PACKAGE} with micromamba");
     if let Err(error) = launcher.run(&mut install) {
         eprintln!("could not install {PACKAGE}: {error:#}{}", tail(&launcher.log));
@@ -31,8 +33,8 @@ fn fetch_rabbitmq_4(launcher: &Launcher<'_>) {
 
 pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     fetch_rabbitmq_4(launcher);
-    let release = if Release::Four.is_here() { Release::Four } else { Release::System };
-    ensure!(release.is_here(), "rabbitmq-server or epmd is not installed");
+    let release = if Release::Four.is_installed() { Release::Four } else { Release::System };
+    ensure!(release.is_installed(), "rabbitmq-server or epmd is not installed");
     let (port, distribution, epmd) = (free_port()?, free_port()?, free_port()?);
     let node = Node { release, dir: &launcher.dir, port, distribution, epmd };
 

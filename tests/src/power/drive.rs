@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
 use super::acks;
-use super::cell::run;
+use super::sandbox::run;
 use super::volume::Volume;
 
 /// The size of the inner volume, in MiB. Its image must fit into the outer volume.
@@ -24,7 +24,7 @@ const OUTER: u64 = 224;
 /// Which writes survive the power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Keeps {
+pub enum SurvivingWrites {
     /// All writes that the drive has received, as if it had no volatile cache. The writer is not stopped first, so
     /// the power loss can interrupt a sync.
     Received,
@@ -73,19 +73,25 @@ impl Drive {
     ///
     /// # Errors
     /// If a command fails, or the writer has already exited.
-    pub fn cut(self, keeps: Keeps, writer: &mut Child, acks: &Path, dir: &Path) -> Result<RecoveredDrive> {
+    pub fn cut(
+        self,
+        keeps: SurvivingWrites,
+        writer: &mut Child,
+        acks: &Path,
+        dir: &Path,
+    ) -> Result<RecoveredDrive> {
         fs::create_dir_all(dir)?;
         let ended = writer.try_wait()?;
         ensure!(ended.is_none(), "the writer exited unexpectedly: {ended:?}");
         let (image, acknowledged) = match keeps {
-            Keeps::Received => {
+            SurvivingWrites::Received => {
                 // Read the log before copying. Operations that are acknowledged later need not be in the copy.
                 let acknowledged = acks::length(acks)?;
                 let image = dir.join("inner.img");
                 frozen_copy(&self.outer, self.inner.image(), &image)?;
                 (image, acknowledged)
             }
-            Keeps::Flushed => {
+            SurvivingWrites::Flushed => {
                 stop(writer)?;
                 let acknowledged = acks::length(acks)?;
                 let image = dir.join("outer.img");
@@ -98,8 +104,8 @@ impl Drive {
         acks::truncate(acks, acknowledged)?;
         drop(self);
         let outer = match keeps {
-            Keeps::Received => None,
-            Keeps::Flushed => Some(Volume::open(&image, &dir.join("outer"))?),
+            SurvivingWrites::Received => None,
+            SurvivingWrites::Flushed => Some(Volume::open(&image, &dir.join("outer"))?),
         };
         let image = outer.as_ref().map_or(image, |outer| outer.path().join("inner.img"));
         let inner = Volume::open(&image, &dir.join("inner"))?;

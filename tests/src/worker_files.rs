@@ -54,7 +54,7 @@ pub struct Tail {
 impl Tail {
     /// Starts at the beginning of the file.
     #[must_use]
-    pub const fn of(path: PathBuf) -> Self {
+    pub const fn new(path: PathBuf) -> Self {
         Self { path, read: 0, lines: 0 }
     }
 
@@ -72,7 +72,7 @@ impl Tail {
     /// # Errors
     /// If the file can't be read.
     pub fn count(&mut self) -> Result<usize> {
-        self.more()?;
+        self.read_new()?;
         Ok(self.lines)
     }
 
@@ -80,7 +80,7 @@ impl Tail {
     ///
     /// # Errors
     /// If the file can't be read.
-    pub fn more(&mut self) -> Result<Vec<String>> {
+    pub fn read_new(&mut self) -> Result<Vec<String>> {
         if !self.path.exists() {
             return Ok(Vec::new());
         }
@@ -98,9 +98,9 @@ impl Tail {
 
 /// The directory with a worker's store, logs and control files.
 #[derive(Clone, Debug)]
-pub struct Place(pub PathBuf);
+pub struct WorkerDir(pub PathBuf);
 
-impl Place {
+impl WorkerDir {
     /// Returns the path of the store.
     #[must_use]
     pub fn store(&self) -> PathBuf {
@@ -126,7 +126,7 @@ impl Place {
     }
 
     /// Returns the path of an optional file with the ID of a poison message and its [kind of
-    /// crash](crate::poison::Death).
+    /// crash](crate::poison::CrashKind).
     #[must_use]
     pub fn poison(&self) -> PathBuf {
         self.0.join("poison")
@@ -135,14 +135,14 @@ impl Place {
     /// Returns the path of the log of crashes. Each line has the process ID, the attempt, and the number of other
     /// running handlers.
     #[must_use]
-    pub fn deaths(&self) -> PathBuf {
+    pub fn crashes(&self) -> PathBuf {
         self.0.join("deaths.log")
     }
 
     /// Returns the path of the file-based broker's dead letters. Each line is JSON with the reason, ID, payload and
     /// attempts.
     #[must_use]
-    pub fn letters(&self) -> PathBuf {
+    pub fn dead_letters(&self) -> PathBuf {
         self.0.join("dead-letters.log")
     }
 

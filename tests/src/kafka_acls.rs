@@ -29,7 +29,7 @@ impl Resource<'_> {
     ///
     /// # Errors
     /// If the broker refuses.
-    pub fn show_only(self, broker: SocketAddr) -> Result<()> {
+    pub fn allow_only_describe(self, broker: SocketAddr) -> Result<()> {
         self.send_request(broker, CREATE)
     }
 

@@ -16,10 +16,10 @@ use einmal::{Clock, DedupKey, DedupStore, MessageId, Scope, SystemClock};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use crate::kill_points::KillPoint;
 use crate::log_broker::id_of;
-use crate::points::Point;
-use crate::running::{LOOK, PATIENCE, Progress};
-use crate::witness::{Place, Start, Tail, lines, started_by};
+use crate::running::{POLL_INTERVAL, Progress, WAIT_TIMEOUT};
+use crate::worker_files::{Start, Tail, WorkerDir, lines, started_by};
 
 const SIGKILL: i32 = 9;
 
@@ -28,9 +28,9 @@ pub const SCOPE: &str = "kill";
 
 /// A series of worker processes that use the same directory, one after another.
 #[derive(Debug)]
-pub struct Trial {
+pub struct KillTest {
     /// The directory with the workers' store and logs.
-    pub place: Place,
+    pub dir: WorkerDir,
     program: &'static str,
     /// The store's name: `sled` or `fjall`.
     store: &'static str,
@@ -41,7 +41,7 @@ pub struct Trial {
     _directory: tempfile::TempDir,
 }
 
-impl Trial {
+impl KillTest {
     /// Prepares a test in which `program` consumes `messages` messages from `source`. The store is sled by default.
     ///
     /// # Errors
@@ -54,8 +54,8 @@ impl Trial {
         effect: &'static str,
     ) -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let place = Place(directory.path().to_owned());
-        Ok(Self { place, program, store: "sled", source, messages, lanes, effect, _directory: directory })
+        let dir = WorkerDir(directory.path().to_owned());
+        Ok(Self { dir, program, store: "sled", source, messages, lanes, effect, _directory: directory })
     }
 
     /// Selects the store: `sled` or `fjall`.
@@ -69,8 +69,8 @@ impl Trial {
     ///
     /// # Errors
     /// If the process can't be started.
-    pub fn spawn(&self, kill: Option<(Point, usize)>) -> Result<Child> {
-        self.spawn_telling(kill, None)
+    pub fn spawn(&self, kill: Option<(KillPoint, usize)>) -> Result<Child> {
+        self.spawn_with_log(kill, None)
     }
 
     /// Starts a worker like [`spawn`](Self::spawn). `log` gives a `RUST_LOG` filter and the file for the worker's
@@ -78,11 +78,15 @@ impl Trial {
     ///
     /// # Errors
     /// If the process can't be started.
-    pub fn spawn_telling(&self, kill: Option<(Point, usize)>, log: Option<(&str, File)>) -> Result<Child> {
+    pub fn spawn_with_log(
+        &self,
+        kill: Option<(KillPoint, usize)>,
+        log: Option<(&str, File)>,
+    ) -> Result<Child> {
         let mut command = Command::new(self.program);
         command
             .args(["--store", self.store])
-            .arg(&self.place.0)
+            .arg(&self.dir.0)
             .arg(&self.source)
             .args([self.lanes, self.effect]);
         if let Some((point, nth)) = kill {
@@ -100,8 +104,8 @@ impl Trial {
     /// If the store can't be read.
     pub fn rows(&self) -> Result<HashMap<String, usize>> {
         match self.store {
-            "fjall" => rows::<Fjall>(&self.place.store()),
-            _ => rows::<Sled>(&self.place.store()),
+            "fjall" => rows::<Fjall>(&self.dir.store()),
+            _ => rows::<Sled>(&self.dir.store()),
         }
     }
 
@@ -129,7 +133,7 @@ impl Trial {
     }
 
     async fn records_in<E: Engine>(&self) -> Result<HashMap<String, Record>> {
-        let store = EmbeddedStore::<E>::open(EmbeddedConfig::new(self.place.store())?).await?;
+        let store = EmbeddedStore::<E>::open(EmbeddedConfig::new(self.dir.store())?).await?;
         let mut records = HashMap::new();
         for id in self.ids() {
             let key = DedupKey::new(Scope::new(SCOPE)?, MessageId::new(id.clone())?);
@@ -145,7 +149,7 @@ impl Trial {
     /// # Errors
     /// If the worker can't be started, or exits too early.
     pub fn spawn_to_work(&self, more: usize) -> Result<Child> {
-        let mut starts = Tail::from_end(self.place.starts())?;
+        let mut starts = Tail::from_end(self.dir.starts())?;
         let mut child = self.spawn(None)?;
         wait_while(&mut child, "the first handlers", || Ok(starts.count()? > more))?;
         Ok(child)
@@ -155,7 +159,7 @@ impl Trial {
     /// were interrupted before their effect.
     ///
     /// # Errors
-    /// If the worker exits too early, or the [checks after the kill](Trial::after) fail.
+    /// If the worker exits too early, or the [checks after the kill](KillTest::after) fail.
     pub fn kill_at_random(&self, random: &mut StdRng) -> Result<usize> {
         let mut child = self.spawn_to_work(0)?;
         std::thread::sleep(Duration::from_micros(random.random_range(0..60_000)));
@@ -170,9 +174,10 @@ impl Trial {
     /// # Errors
     /// If the worker exits, or stops making progress.
     pub fn until_settled(&self, child: &mut Child) -> Result<()> {
-        let (mut tail, mut settled) = (Tail::of(self.place.settled()), HashSet::new());
+        let (mut tail, mut settled) = (Tail::new(self.dir.settled()), HashSet::new());
         wait_for_all(child, "settled", self.messages, || {
-            settled.extend(tail.more()?.iter().filter_map(|line| Some(line.split_once(' ')?.0.to_owned())));
+            settled
+                .extend(tail.read_new()?.iter().filter_map(|line| Some(line.split_once(' ')?.0.to_owned())));
             Ok(settled.len())
         })
     }
@@ -184,8 +189,8 @@ impl Trial {
     /// # Errors
     /// If a check fails.
     pub fn after(&self, pid: u32) -> Result<usize> {
-        let (rows, starts) = (self.rows()?, self.place.read_starts()?);
-        self.settled_have(&rows)?;
+        let (rows, starts) = (self.rows()?, self.dir.read_starts()?);
+        self.check_settled_have_rows(&rows)?;
         self.no_settled_message_is_in(&starts)?;
         Ok(started_by(&starts, pid).into_iter().filter(|id| !rows.contains_key(*id)).count())
     }
@@ -194,8 +199,8 @@ impl Trial {
     ///
     /// # Errors
     /// If the check fails.
-    pub fn settled_have(&self, rows: &HashMap<String, usize>) -> Result<()> {
-        let settled = self.place.read_settled()?;
+    pub fn check_settled_have_rows(&self, rows: &HashMap<String, usize>) -> Result<()> {
+        let settled = self.dir.read_settled()?;
         let without = settled.keys().filter(|number| !rows.contains_key(&id_of(**number))).count();
         ensure!(without == 0, "{without} messages were settled without an outcome");
         Ok(())
@@ -206,13 +211,13 @@ impl Trial {
     /// # Errors
     /// If the check fails.
     pub fn no_settled_message_ran_again(&self) -> Result<()> {
-        self.no_settled_message_is_in(&self.place.read_starts()?)
+        self.no_settled_message_is_in(&self.dir.read_starts()?)
     }
 
     fn no_settled_message_is_in(&self, starts: &[Start]) -> Result<()> {
         // Find the process that first settled each ID.
         let mut settled: HashMap<String, u32> = HashMap::new();
-        for line in lines(&self.place.settled())? {
+        for line in lines(&self.dir.settled())? {
             let (number, pid) = line.split_once(' ').context("incomplete log line")?;
             settled.entry(id_of(number.parse()?)).or_insert(pid.parse()?);
         }
@@ -254,9 +259,9 @@ impl Trial {
             "some IDs have no row, or a row has an unexpected ID"
         );
         ensure!(rows.values().all(|count| *count == 1), "some IDs have more than one row");
-        let settled = self.place.read_settled()?.len();
+        let settled = self.dir.read_settled()?.len();
         ensure!(settled == self.messages, "{settled} of {} were settled", self.messages);
-        let starts = self.place.read_starts()?;
+        let starts = self.dir.read_starts()?;
         let claims: HashSet<(&str, u64)> = starts.iter().map(|s| (s.id.as_str(), s.fence)).collect();
         let expected_runs = ids.len() + interrupted;
         let runs = claims.len();
@@ -312,9 +317,9 @@ pub fn wait_for_all(
     mut count: impl FnMut() -> Result<usize>,
 ) -> Result<()> {
     let mut progress = Progress::new(description, all);
-    while !progress.is_all(count()?)? {
+    while !progress.has_reached_target(count()?)? {
         ensure!(child.try_wait()?.is_none(), "the worker exited before all messages were {description}");
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -328,7 +333,7 @@ pub fn wait(description: &str, mut condition: impl FnMut() -> Result<bool>) -> R
     const TICK: Duration = Duration::from_millis(2);
     let started = SystemClock.monotonic();
     while !condition()? {
-        ensure!(SystemClock.monotonic() - started < PATIENCE, "timed out waiting for {description}");
+        ensure!(SystemClock.monotonic() - started < WAIT_TIMEOUT, "timed out waiting for {description}");
         std::thread::sleep(TICK);
     }
     Ok(())

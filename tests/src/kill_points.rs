@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 /// A step at which the process can be killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Point {
+pub enum KillPoint {
     /// The claim was acquired; the handler has not started.
     AfterClaim,
     /// The handler has started; nothing has been written.
@@ -32,7 +32,7 @@ pub enum Point {
     AfterPublish,
 }
 
-impl Point {
+impl KillPoint {
     /// The points that a successful message passes, in order.
     pub const ALL: [Self; 10] = [
         Self::AfterClaim,
@@ -48,14 +48,14 @@ impl Point {
     ];
 
     /// The points that only a dead letter passes.
-    pub const OF_LETTERS: [Self; 2] = [Self::BeforePublish, Self::AfterPublish];
+    pub const DEAD_LETTER: [Self; 2] = [Self::BeforePublish, Self::AfterPublish];
 }
 
-impl FromStr for Point {
+impl FromStr for KillPoint {
     type Err = anyhow::Error;
 
     fn from_str(name: &str) -> anyhow::Result<Self> {
-        let found = Self::ALL.into_iter().chain(Self::OF_LETTERS).find(|point| format!("{point:?}") == name);
+        let found = Self::ALL.into_iter().chain(Self::DEAD_LETTER).find(|point| format!("{point:?}") == name);
         found.ok_or_else(|| anyhow::anyhow!("unknown kill point {name}"))
     }
 }
@@ -63,7 +63,7 @@ impl FromStr for Point {
 /// Kills this process when a kill point is reached for the nth time.
 #[derive(Debug)]
 pub struct Killer {
-    point: Option<Point>,
+    point: Option<KillPoint>,
     remaining: AtomicI64,
 }
 
@@ -71,12 +71,12 @@ impl Killer {
     /// Creates a killer that fires the `nth` time that `point` is reached, counting from 1. With `None`, it never
     /// fires.
     #[must_use]
-    pub const fn new(point: Option<Point>, nth: i64) -> Self {
+    pub const fn new(point: Option<KillPoint>, nth: i64) -> Self {
         Self { point, remaining: AtomicI64::new(nth) }
     }
 
     /// Reports that `point` was reached. Does not return if the killer fires.
-    pub fn pass(&self, point: Point) {
+    pub fn pass(&self, point: KillPoint) {
         if self.point == Some(point) && self.remaining.fetch_sub(1, Ordering::SeqCst) == 1 {
             die();
         }

@@ -21,11 +21,11 @@ pub const NEEDED: &str = "loop-devices";
 
 /// The sandbox's private tmpfs.
 #[derive(Debug)]
-pub struct Cell {
+pub struct Sandbox {
     directory: tempfile::TempDir,
 }
 
-impl Cell {
+impl Sandbox {
     /// Mounts the tmpfs. The process must have been started with [`command`].
     ///
     /// # Errors
@@ -47,7 +47,7 @@ impl Cell {
     }
 }
 
-impl Drop for Cell {
+impl Drop for Sandbox {
     fn drop(&mut self) {
         // Mounts that are still in use are released when the process exits. The mount point is empty and can be
         // removed.
@@ -55,7 +55,7 @@ impl Drop for Cell {
     }
 }
 
-/// Returns a command that runs `program` in a private mount namespace. The program must call [`Cell::begin`].
+/// Returns a command that runs `program` in a private mount namespace. The program must call [`Sandbox::begin`].
 #[must_use]
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("unshare");
@@ -79,9 +79,9 @@ pub fn is_inside() -> bool {
 /// If the test fails in the child process.
 #[must_use]
 #[allow(clippy::expect_used, clippy::panic, reason = "test helpers report errors by panicking")]
-pub fn enter(test: &str) -> Option<Cell> {
+pub fn enter(test: &str) -> Option<Sandbox> {
     if is_inside() {
-        return Some(Cell::begin().expect("could not create the sandbox"));
+        return Some(Sandbox::begin().expect("could not create the sandbox"));
     }
     if let Some(reason) = missing() {
         skip(test, NEEDED, &format!(": {reason}"));

@@ -9,11 +9,11 @@ use einmal_postgres::{PostgresConfig, migrate};
 use einmal_services::{Service, address_or_skip};
 use tokio_postgres::{Client, NoTls};
 
-use crate::running::{LOOK, PATIENCE, Progress};
+use crate::running::{POLL_INTERVAL, Progress, WAIT_TIMEOUT};
 
 /// A group of `shared-worker` processes with their own schema. The schema is not dropped if the test fails.
 #[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
-pub struct Shared {
+pub struct SharedStoreWorkers {
     program: &'static str,
     address: String,
     schema: String,
@@ -23,7 +23,7 @@ pub struct Shared {
     killed: HashSet<u32>,
 }
 
-impl Shared {
+impl SharedStoreWorkers {
     /// Creates a schema for workers that consume `source`. Returns `None` if there is no PostgreSQL, in which case
     /// the test is skipped.
     ///
@@ -101,7 +101,7 @@ impl Shared {
             }
             anyhow::Ok(())
         };
-        tokio::time::timeout(PATIENCE, more).await.context("the worker started no further handler")?
+        tokio::time::timeout(WAIT_TIMEOUT, more).await.context("the worker started no further handler")?
     }
 
     /// Waits until `ids` message IDs have an effect.
@@ -110,9 +110,9 @@ impl Shared {
     /// If the workers stop making progress.
     pub async fn until_done(&self, ids: usize) -> Result<()> {
         let mut progress = Progress::new("IDs with an effect", ids);
-        while !progress.is_all(self.done().await?)? {
+        while !progress.has_reached_target(self.done().await?)? {
             // Poll rarely, because each count scans the whole table and takes CPU time from the workers.
-            tokio::time::sleep(10 * LOOK).await;
+            tokio::time::sleep(10 * POLL_INTERVAL).await;
         }
         Ok(())
     }
