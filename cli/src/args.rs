@@ -8,11 +8,11 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 use einmal::{DedupKey, MessageId, Scope};
 
-use crate::decide::{DecideArgs, EitherArgs, MoveArgs};
+use crate::change::{DecisionArgs, KeyOrDirectoryArgs, ArchiveArgs};
 use crate::exit::{self, Exit};
-use crate::output::remark;
-use crate::store::may_hold_password;
-use crate::text::safe_within;
+use crate::output::errln;
+use crate::store::may_contain_password;
+use crate::text::sanitize_with_limit;
 
 /// Shows what stands in a store of Einmal's, and puts dead letters back, while workers run.
 ///
@@ -21,7 +21,7 @@ use crate::text::safe_within;
 #[command(name = "einmal", version, after_help = exit::HELP)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalArgs,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -29,7 +29,7 @@ pub(crate) struct Args {
 // Not `Debug`: the address holds a password. EINMAL_STORE is read by `store`, for clap would show it in the help.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Store and output")]
-pub(crate) struct Global {
+pub(crate) struct GlobalArgs {
     /// postgres://…, redis://…, rediss://… or an embedded store's directory. Unless given, EINMAL_STORE.
     #[arg(long, global = true, value_name = "ADDRESS")]
     pub(crate) store: Option<OsString>,
@@ -60,25 +60,25 @@ pub(crate) enum Command {
     /// The same, anew each second. With --json, a line a second.
     Watch,
     /// All that is known of one message: its state, its dead letters, and what operators did with it.
-    Get(crate::look::GetArgs),
+    Get(crate::inspect::GetArgs),
     /// The message ids that are in one state.
-    List(crate::look::ListArgs),
+    List(crate::inspect::ListArgs),
     /// Dead letters, grouped by scope, reason and error.
-    DeadLetters(crate::letters::LettersArgs),
+    DeadLetters(crate::dead_letters::DeadLettersArgs),
     /// Gives dead letters back to their workers. What was done meanwhile does not run again.
     #[command(after_help = exit::HELP)]
     Redrive(Box<crate::redrive::RedriveArgs>),
     /// Moves dead letters out of sight, into the archive.
-    Archive(MoveArgs),
+    Archive(ArchiveArgs),
     /// Moves letters back from the archive.
-    Unarchive(MoveArgs),
+    Unarchive(ArchiveArgs),
     /// Removes letters from the archive for good.
-    Delete(MoveArgs),
+    Delete(ArchiveArgs),
     /// Takes the record of one message id away: its next delivery is a new operation.
     #[command(
         override_usage = "einmal forget [OPTIONS] <SCOPE> <ID>\n       einmal forget <DIRECTORY> <SCOPE> <ID>"
     )]
-    Forget(EitherArgs),
+    Forget(KeyOrDirectoryArgs),
     /// Has one message id run again when it is next delivered, as a new generation.
     #[command(
         override_usage = "einmal force [OPTIONS] <SCOPE> <ID>\n       einmal force <DIRECTORY> <SCOPE> <ID>"
@@ -88,22 +88,22 @@ pub(crate) enum Command {
         #[arg(long, value_name = "HOURS", default_value = "24", value_parser = hours)]
         retention: Duration,
         #[command(flatten)]
-        either: EitherArgs,
+        target: KeyOrDirectoryArgs,
     },
     /// Gives one message id up: its next delivery does not run, and becomes a dead letter.
-    Fail(DecideArgs),
+    Fail(DecisionArgs),
     /// Ends the back-off or the lapsed claim of one message id: its next delivery runs at once.
-    Release(DecideArgs),
+    Release(DecisionArgs),
     /// Who changed what, when and why; the newest first.
-    Audit(crate::look::AuditArgs),
+    Audit(crate::inspect::AuditArgs),
     /// Brings dead letters that only a broker has into the store, from where they are redriven.
     #[command(subcommand)]
     Collect(crate::collect::Broker),
     /// Serves the page for operators: what these commands do, in a browser.
     #[cfg(feature = "serve")]
-    Serve(crate::serve::Serve),
+    Serve(crate::serve::ServeArgs),
     #[command(flatten)]
-    Alone(Alone),
+    Offline(OfflineCommand),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -115,7 +115,7 @@ pub(crate) enum EngineArg {
 
 /// Those that need an embedded store for themselves.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Alone {
+pub(crate) enum OfflineCommand {
     /// Reads every entry, and says what is there and what is wrong.
     Verify {
         /// The store's directory.
@@ -156,7 +156,7 @@ pub(crate) enum Alone {
         #[command(flatten)]
         key: KeyArgs,
     },
-    // These three share their names with commands for all stores: see `Command::alone`.
+    // These three share their names with commands for all stores: see `Command::resolve_offline`.
     #[command(skip)]
     Stats { directory: PathBuf },
     #[command(skip)]
@@ -167,14 +167,14 @@ pub(crate) enum Alone {
 
 impl Command {
     /// The same, or what it means with a directory as its argument.
-    pub(crate) fn alone(self) -> Result<Self> {
-        let alone = match &self {
-            Self::Stats { directory } => directory.clone().map(|directory| Alone::Stats { directory }),
-            Self::Forget(either) => either.alone(None)?,
-            Self::Force { either, retention } => either.alone(Some(*retention))?,
+    pub(crate) fn resolve_offline(self) -> Result<Self> {
+        let offline = match &self {
+            Self::Stats { directory } => directory.clone().map(|directory| OfflineCommand::Stats { directory }),
+            Self::Forget(target) => target.to_offline(None)?,
+            Self::Force { target, retention } => target.to_offline(Some(*retention))?,
             _ => None,
         };
-        Ok(alone.map_or(self, Self::Alone))
+        Ok(offline.map_or(self, Self::Offline))
     }
 }
 
@@ -199,31 +199,31 @@ impl Args {
         Self::try_parse().map_err(|error| {
             if !error.use_stderr() {
                 drop(error.print());
-                return Exit::Done;
+                return Exit::Success;
             }
-            let mut said = error.render().to_string();
+            let mut message = error.render().to_string();
             for argument in std::env::args_os().skip(1) {
                 let argument = argument.to_string_lossy();
                 let value = argument.strip_prefix("--").and_then(|option| option.split_once('='));
                 let value = value.map_or(&*argument, |(_, value)| value);
-                if may_hold_password(value) {
-                    said = said.replace(value, "(an address)");
+                if may_contain_password(value) {
+                    message = message.replace(value, "(an address)");
                 }
             }
-            said.lines().for_each(|line| remark!("{}", safe_within(line.as_bytes(), 1_000)));
+            message.lines().for_each(|line| errln!("{}", sanitize_with_limit(line.as_bytes(), 1_000)));
             Exit::Failed
         })
     }
 }
 
-impl Global {
+impl GlobalArgs {
     pub(crate) fn engine(&self, directory: &Path) -> EngineArg {
-        self.engine.unwrap_or_else(|| found(directory))
+        self.engine.unwrap_or_else(|| detect_engine(directory))
     }
 }
 
 /// sled's database is a file of this name, and fjall's a directory.
-fn found(directory: &Path) -> EngineArg {
+fn detect_engine(directory: &Path) -> EngineArg {
     #[cfg(feature = "fjall")]
     if directory.join("db").is_dir() {
         return EngineArg::Fjall;
@@ -232,7 +232,7 @@ fn found(directory: &Path) -> EngineArg {
     EngineArg::Sled
 }
 
-impl Alone {
+impl OfflineCommand {
     pub(crate) fn directory(&self) -> &Path {
         match self {
             Self::Verify { directory }

@@ -20,12 +20,12 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use einmal::Scope;
 
-use crate::args::Global;
-use crate::ask::{ActorArgs, Consent};
+use crate::args::GlobalArgs;
+use crate::confirm::{ActorArgs, ConfirmArgs};
 use crate::exit::Exit;
-use crate::output::remark;
-use crate::store::{Store, may_hold_password};
-use crate::text::letters;
+use crate::output::errln;
+use crate::store::{Store, may_contain_password};
+use crate::text::count_dead_letters;
 
 // Not `Debug`, and the environment is not read by clap, which would show it in the help: passwords.
 #[derive(clap::Subcommand)]
@@ -54,7 +54,7 @@ pub(crate) struct KafkaArgs {
     #[arg(long)]
     scope: Option<String>,
     #[command(flatten)]
-    by: ActorArgs,
+    audit: ActorArgs,
 }
 
 #[derive(clap::Args)]
@@ -73,10 +73,10 @@ pub(crate) struct RabbitmqArgs {
     #[arg(long)]
     any_queue: bool,
     #[command(flatten)]
-    consent: Consent,
+    confirmation: ConfirmArgs,
 }
 
-pub(crate) async fn run(global: &Global, broker: Broker) -> Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, broker: Broker) -> Result<Exit> {
     match broker {
         #[cfg(feature = "kafka")]
         Broker::Kafka(args) => Box::pin(kafka::run(global, args)).await,
@@ -96,7 +96,7 @@ pub(crate) async fn run(global: &Global, broker: Broker) -> Result<Exit> {
 async fn remove_copies(store: &Store) -> Result<()> {
     let copies = store.operator.remove_copies().await?;
     if copies > 0 {
-        remark!("The store had {} already, and keeps each once.", letters(copies));
+        errln!("The store had {} already, and keeps each once.", count_dead_letters(copies));
     }
     Ok(())
 }
@@ -110,9 +110,9 @@ fn from_environment(name: &str) -> Option<String> {
 }
 
 /// An address alone is taken for the name, and errors repeat names.
-fn check_name(name: &str, what: &str) -> Result<()> {
-    if may_hold_password(name) {
-        bail!("the {what} of the letters must be named behind the broker's address");
+fn check_name(name: &str, description: &str) -> Result<()> {
+    if may_contain_password(name) {
+        bail!("the {description} of the letters must be named behind the broker's address");
     }
     Ok(())
 }

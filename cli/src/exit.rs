@@ -16,35 +16,35 @@ Exit codes:
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    Done = 0,
-    No = 1,
+    Success = 0,
+    NotDone = 1,
     Failed = 2,
-    Partly = 3,
-    Away = 4,
-    Left = 130,
+    Partial = 3,
+    Unavailable = 4,
+    Interrupted = 130,
 }
 
 /// What was asked for can't be in any store.
 #[derive(Debug)]
-pub(crate) struct NotThere(pub(crate) String);
+pub(crate) struct NotFound(pub(crate) String);
 
-impl std::fmt::Display for NotThere {
+impl std::fmt::Display for NotFound {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for NotThere {}
+impl std::error::Error for NotFound {}
 
 impl Exit {
-    pub(crate) fn of(error: &anyhow::Error) -> Self {
+    pub(crate) fn for_error(error: &anyhow::Error) -> Self {
         let kind = error.chain().find_map(|cause| match cause.downcast_ref() {
             Some(OperatorError::Store(error)) => Some(error.kind()),
             _ => cause.downcast_ref().map(StoreError::kind),
         });
         match kind {
-            Some(StoreErrorKind::Unavailable | StoreErrorKind::Locked | StoreErrorKind::Closed) => Self::Away,
-            _ if error.is::<NotThere>() => Self::No,
+            Some(StoreErrorKind::Unavailable | StoreErrorKind::Locked | StoreErrorKind::Closed) => Self::Unavailable,
+            _ if error.is::<NotFound>() => Self::NotDone,
             _ => Self::Failed,
         }
     }

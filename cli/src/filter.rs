@@ -7,7 +7,7 @@ use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime};
 use einmal::operator::Filter;
 use einmal::{Clock, MessageId, Scope, SystemClock, Timestamp};
 
-use crate::exit::NotThere;
+use crate::exit::NotFound;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Which letters (all, unless given)")]
@@ -34,10 +34,10 @@ pub(crate) struct FilterArgs {
     #[arg(long, value_name = "NAME[=VALUE]")]
     header: Vec<OsString>,
     /// Given up then or later: an age (2h), a time (2026-03-01T03:00:00+01:00) or a date. Local unless it has an offset.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| time(text, NaiveTime::MIN))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, NaiveTime::MIN))]
     since: Option<Timestamp>,
     /// Given up then or earlier. A date counts to its end.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| time(text, END_OF_DAY))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, END_OF_DAY))]
     until: Option<Timestamp>,
     /// Only the first so many.
     #[arg(long, value_name = "N")]
@@ -74,7 +74,7 @@ impl FilterArgs {
 
 pub(crate) fn id(text: &OsStr) -> Result<MessageId> {
     MessageId::from_bytes(text.as_encoded_bytes()).map_err(|problem| {
-        NotThere(format!(
+        NotFound(format!(
             "no record can have this id: {problem}. A message with it is a dead letter with the reason bad_id: find it by \
              `einmal dead-letters --list --header NAME=ID`"
         ))
@@ -94,26 +94,26 @@ fn header(text: &OsStr) -> Result<(String, Option<Vec<u8>>)> {
     Ok((name.context("--header needs a name, in UTF-8")?.to_owned(), parts.next().map(<[u8]>::to_vec)))
 }
 
-/// A date is taken at `of_day`.
-fn time(text: &str, of_day: NaiveTime) -> Result<Timestamp, &'static str> {
+/// A date is taken at `time_of_day`.
+fn parse_time(text: &str, time_of_day: NaiveTime) -> Result<Timestamp, &'static str> {
     let text = text.trim();
     if let Ok(age) = humantime::parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
         let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
         return Ok(Timestamp::from_micros(SystemClock.wall().as_micros().saturating_sub(age)));
     }
     let text = text.to_uppercase().replacen('T', " ", 1);
-    let at = ["%F %T%.f", "%F %R"].iter().find_map(|form| {
-        if let Ok(at) = DateTime::parse_from_str(&text, &format!("{form}%#z")) {
-            return Some(at.timestamp_micros());
+    let instant = ["%F %T%.f", "%F %R"].iter().find_map(|pattern| {
+        if let Ok(instant) = DateTime::parse_from_str(&text, &format!("{pattern}%#z")) {
+            return Some(instant.timestamp_micros());
         }
-        let local = NaiveDateTime::parse_from_str(&text, form);
+        let local = NaiveDateTime::parse_from_str(&text, pattern);
         let local =
-            local.or_else(|_| NaiveDate::parse_from_str(&text, "%F").map(|date| date.and_time(of_day)));
+            local.or_else(|_| NaiveDate::parse_from_str(&text, "%F").map(|date| date.and_time(time_of_day)));
         Some(local.ok()?.and_local_timezone(Local).earliest()?.timestamp_micros())
     });
     // Also what is read as the year 1 or 26, from a date in another order.
-    let at = at.and_then(|at| u64::try_from(at).ok());
-    at.map(Timestamp::from_micros)
+    let instant = instant.and_then(|instant| u64::try_from(instant).ok());
+    instant.map(Timestamp::from_micros)
         .ok_or("write an age as 2h, a date as 2026-03-01, or a time as 2026-03-01T03:00:00+01:00")
 }
 
@@ -122,13 +122,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_they_are_typed() {
-        let seconds = |text| time(text, NaiveTime::MIN).map(|at| at.as_micros() / 1_000_000);
+    fn ages_dates_and_timestamps_are_parsed() {
+        let seconds = |text| parse_time(text, NaiveTime::MIN).map(|instant| instant.as_micros() / 1_000_000);
         for text in ["1970-01-02T00:00:00Z", "1970-01-02t01:00:00.5+01:00", "1970-01-01 18:30-0530"] {
             assert_eq!(seconds(text), Ok(86_400), "{text}");
         }
         assert_eq!(seconds("2026-01-05"), seconds("2026-01-05 00:00"));
-        assert!(time("2026-01-05", END_OF_DAY) > time("2026-01-05 23:59:59", END_OF_DAY));
+        assert!(parse_time("2026-01-05", END_OF_DAY) > parse_time("2026-01-05 23:59:59", END_OF_DAY));
         assert!((seconds("1h ago").unwrap() - seconds("2h").unwrap()).abs_diff(3_600) < 5);
         ["", "2", "01-03-26", "2026-02-30"]
             .into_iter()

@@ -31,23 +31,23 @@ pub(crate) fn to_json(value: &impl Serialize) -> Result<String> {
 }
 
 /// An answer.
-macro_rules! say {
-    ($($words:tt)*) => { $crate::output::line(std::io::stdout(), format_args!($($words)*))? };
+macro_rules! outln {
+    ($($arguments:tt)*) => { $crate::output::line(std::io::stdout(), format_args!($($arguments)*))? };
 }
 
 /// What is said beside the answer. Nobody is left to tell if that fails.
-macro_rules! remark {
-    ($($words:tt)*) => { drop($crate::output::line(std::io::stderr(), format_args!($($words)*))) };
+macro_rules! errln {
+    ($($arguments:tt)*) => { drop($crate::output::line(std::io::stderr(), format_args!($($arguments)*))) };
 }
 
-pub(crate) use {remark, say};
+pub(crate) use {errln, outln};
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_seen_is_escaped_and_stays_the_same_json() {
+    fn json_escapes_invisible_characters_without_changing_the_value() {
         let text = "ä \u{3164}\u{a0}\u{e0041}";
         let json = to_json(&text).unwrap();
         assert_eq!(json, r#""ä \u3164\u00a0\udb40\udc41""#);

@@ -9,13 +9,13 @@ use einmal::operator::{OperatorError, Preview, Redrive, RedriveOptions, Started}
 use serde::Serialize;
 
 pub(crate) use self::status::table;
-use crate::args::Global;
-use crate::ask::Consent;
+use crate::args::GlobalArgs;
+use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
 use crate::filter::FilterArgs;
-use crate::output::{json, remark, say};
+use crate::output::{json, errln, outln};
 use crate::store::{self, Store};
-use crate::{letters, text};
+use crate::{dead_letters, text};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RedriveArgs {
@@ -37,7 +37,7 @@ pub(crate) struct RedriveArgs {
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
-    consent: Consent,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
     filter: FilterArgs,
 }
@@ -57,7 +57,7 @@ enum Command {
         /// Only this one.
         id: Option<String>,
         #[command(flatten)]
-        consent: Consent,
+        confirmation: ConfirmArgs,
     },
 }
 
@@ -66,109 +66,109 @@ fn percent(text: &str) -> Result<u8, &'static str> {
 }
 
 #[derive(Default, Serialize)]
-struct Answer {
+struct RedriveOutput {
     preview: Preview,
     started: Started,
     redrives: Vec<Redrive>,
 }
 
-pub(crate) async fn run(global: &Global, args: &RedriveArgs) -> Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: &RedriveArgs) -> Result<Exit> {
     let work = async |store: &mut Store| {
-        letters::check_queue(store)?;
+        dead_letters::check_queue(store)?;
         match &args.command {
             // `redrive --scope a stop` must not stop those of all scopes, nor `--dry-run stop` any.
             Some(_) if args.dry_run || args.filter.filter(false)? != Default::default() => {
                 Err(anyhow!("status and stop take a redrive's id, and no filter or --dry-run"))
             }
             Some(Command::Status { id, wait }) => status::status(global, store, id.as_deref(), *wait).await,
-            Some(Command::Stop { id, consent }) => status::stop(global, store, id.as_deref(), consent).await,
+            Some(Command::Stop { id, confirmation }) => status::stop(global, store, id.as_deref(), confirmation).await,
             None => {
-                let mut answer = Answer::default();
-                let exit = redrive(global, args, store, &mut answer).await?;
+                let mut output = RedriveOutput::default();
+                let exit = redrive(global, args, store, &mut output).await?;
                 match (global.json, args.dry_run) {
-                    (true, true) => json(&answer.preview)?,
-                    (true, false) => json(&answer)?,
-                    (false, _) => table(&answer.redrives, store.operator.now()).print()?,
+                    (true, true) => json(&output.preview)?,
+                    (true, false) => json(&output)?,
+                    (false, _) => table(&output.redrives, store.operator.now()).print()?,
                 }
                 Ok(exit)
             }
         }
     };
-    store::with(global, work).await
+    store::with_store(global, work).await
 }
 
 async fn redrive(
-    global: &Global,
+    global: &GlobalArgs,
     args: &RedriveArgs,
     store: &mut Store,
-    answer: &mut Answer,
+    output: &mut RedriveOutput,
 ) -> Result<Exit> {
     let filter = args.filter.filter(false)?;
     let options = RedriveOptions { rate: args.rate, max_failed: args.max_failed, as_id: args.as_id.clone() };
     let selection = store.operator.select(&filter).await?;
     if selection.is_empty() {
-        return letters::say_none(store, &filter).await.map(|()| Exit::No);
+        return dead_letters::explain_no_match(store, &filter).await.map(|()| Exit::NotDone);
     }
-    answer.preview = store.operator.preview(&selection, &options).await.map_err(|error| match error {
+    output.preview = store.operator.preview(&selection, &options).await.map_err(|error| match error {
         OperatorError::Invalid(_) => {
             anyhow!("--as is for exactly one letter, which has no id of its own: pick it by --letter")
         }
         error => error.into(),
     })?;
-    let Preview { run, run_as_new, answered, resent, foreign, .. } = answer.preview;
+    let Preview { run, run_as_new, answered, resent, foreign, .. } = output.preview;
     let preview = format!(
         "Store: {}\n{} selected:\n{}",
         store.name,
-        text::letters(selection.len()),
-        explain(&answer.preview)
+        text::count_dead_letters(selection.len()),
+        explain(&output.preview)
     );
     match (args.dry_run, global.json) {
         (true, true) => {}
-        (true, false) => say!("{preview}"),
-        (false, _) => remark!("{preview}"),
+        (true, false) => outln!("{preview}"),
+        (false, _) => errln!("{preview}"),
     }
     for open in store.operator.redrives().await?.iter().filter(|redrive| !redrive.state.has_ended()) {
-        let (id, scope, who) = (&open.id, text::safe(status::scope(open)), text::safe(&open.actor.who));
-        remark!(
+        let (id, scope, who) = (&open.id, text::sanitize(status::scope(open)), text::sanitize(&open.actor.who));
+        errln!(
             "Redrive {id} of \"{scope}\", by {who}, is open. Letters that it has too will be counted as gone."
         );
     }
     if args.dry_run {
-        remark!("A dry run: nothing was changed.");
-        return Ok(Exit::Done);
+        errln!("A dry run: nothing was changed.");
+        return Ok(Exit::Success);
     }
     if run + run_as_new + foreign + answered + resent == 0 {
-        remark!("None of them can be given back. Nothing was changed.");
-        return Ok(Exit::No);
+        errln!("None of them can be given back. Nothing was changed.");
+        return Ok(Exit::NotDone);
     }
     if run + run_as_new + foreign > 0 {
-        remark!(
+        errln!(
             "It begins slowly, goes up to {} a second, and halts when more than {} % fail again.",
             args.rate,
             args.max_failed
         );
     }
-    if !store.ask(global, &args.consent, "Give them back?").await? {
-        return Ok(Exit::No);
+    if !store.confirm(global, &args.confirmation, "Give them back?").await? {
+        return Ok(Exit::NotDone);
     }
-    answer.started = store.operator.redrive(&selection, &options, &args.consent.by.actor()).await?;
-    let Started { redrives: ids, resent, left, .. } = &answer.started;
+    output.started = store.operator.redrive(&selection, &options, &args.confirmation.audit.actor()).await?;
+    let Started { redrives: ids, resent, left, .. } = &output.started;
     if *resent > 0 {
-        remark!("Back in their relay's queue: {}.", text::letters(resent));
+        errln!("Back in their relay's queue: {}.", text::count_dead_letters(resent));
     }
-    ids.iter().for_each(|id| remark!("Redrive {id} is started."));
+    ids.iter().for_each(|id| errln!("Redrive {id} is started."));
     let exit = if args.detach {
-        answer.redrives = store.operator.redrives().await?;
-        answer.redrives.retain(|redrive| ids.contains(&redrive.id));
-        remark!("{}", follow::GOES_ON);
-        Exit::Done
+        output.redrives = store.operator.redrives().await?;
+        output.redrives.retain(|redrive| ids.contains(&redrive.id));
+        errln!("{}", follow::DETACHED_HINT);
+        Exit::Success
     } else {
-        follow::follow(global, store, ids, &mut answer.redrives).await?
+        follow::follow(global, store, ids, &mut output.redrives).await?
     };
     if *left > 0 {
-        remark!("Left in the store, without an id or unreadable: {}.", text::letters(left));
+        errln!("Left in the store, without an id or unreadable: {}.", text::count_dead_letters(left));
     }
-    Ok(if *left > 0 && exit == Exit::Done { Exit::Partly } else { exit })
+    Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
 }
 
 fn explain(preview: &Preview) -> String {
@@ -194,7 +194,7 @@ fn explain(preview: &Preview) -> String {
         (resent, "were given up by a relay: they are sent again, all at once"),
         (gone, "were just taken away by somebody else"),
     ];
-    let shown = meanings.iter().enumerate().filter(|(at, (count, _))| *at == 0 || *count > 0);
+    let shown = meanings.iter().enumerate().filter(|(index, (count, _))| *index == 0 || *count > 0);
     let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
     if run + run_as_new + foreign + resent > 0 {
         lines.push(

@@ -8,16 +8,16 @@ use anyhow::{Context, Result, bail};
 use einmal_admin::{Admin, Role};
 use tokio::net::TcpListener;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::exit::Exit;
-use crate::output::{remark, say};
-use crate::store::{self, Stay};
+use crate::output::{errln, outln};
+use crate::store::{self, OpenMode};
 
 const TOKEN: &str = "EINMAL_ADMIN_TOKEN";
 
 // The token is no argument: every user of the machine could read that.
 #[derive(clap::Args)]
-pub(crate) struct Serve {
+pub(crate) struct ServeArgs {
     /// Address and port. With port 0 a free one is taken. Beyond loopback it needs --host, and a proxy for TLS.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7411")]
     listen: SocketAddr,
@@ -35,13 +35,13 @@ pub(crate) struct Serve {
     show_payloads: bool,
 }
 
-pub(crate) async fn run(global: &Global, serve: Serve) -> Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, serve: ServeArgs) -> Result<Exit> {
     if !serve.listen.ip().is_loopback() && serve.host.is_empty() {
         bail!("--listen beyond loopback needs --host: the name or address that browsers ask for");
     }
     let given = given_token(&serve)?;
     let token = given.clone().unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
-    let store = store::open(global, Stay::Long).await?;
+    let store = store::open(global, OpenMode::LongRunning).await?;
 
     let admin = serve.host.iter().fold(Admin::new(store.operator.clone(), &store.name), Admin::host);
     let (admin, role) = match serve.read_only {
@@ -52,23 +52,23 @@ pub(crate) async fn run(global: &Global, serve: Serve) -> Result<Exit> {
 
     let listener = TcpListener::bind(serve.listen).await;
     let listener = listener.with_context(|| format!("can't listen on {}; see --listen", serve.listen))?;
-    let (url, made) = (format!("http://{}/", listener.local_addr()?), given.is_none().then_some(token));
+    let (url, generated) = (format!("http://{}/", listener.local_addr()?), given.is_none().then_some(token));
     if global.json {
-        say!("{}", serde_json::json!({ "url": url, "token": made }));
+        outln!("{}", serde_json::json!({ "url": url, "token": generated }));
     } else {
-        say!("{url}");
-        made.inspect(|token| remark!("Log in with this token: {token}"));
-        remark!("The page of {} is served until Ctrl-C.", store.name);
+        outln!("{url}");
+        generated.inspect(|token| errln!("Log in with this token: {token}"));
+        errln!("The page of {} is served until Ctrl-C.", store.name);
     }
     let serving = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
     tokio::select! {
         served = serving.into_future() => served?,
         signal = tokio::signal::ctrl_c() => signal?,
     }
-    Ok(Exit::Left)
+    Ok(Exit::Interrupted)
 }
 
-fn given_token(serve: &Serve) -> Result<Option<String>> {
+fn given_token(serve: &ServeArgs) -> Result<Option<String>> {
     let token = match (&serve.token_file, env::var(TOKEN)) {
         (Some(path), _) => {
             std::fs::read_to_string(path).with_context(|| format!("can't read {}", path.display()))?

@@ -10,11 +10,11 @@ use einmal::operator::{Overview, Queue, Redrive, Report};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::exit::Exit;
-use crate::output::{json, say, to_json};
-use crate::store::{self, Stay, Store};
-use crate::table::{Table, is_smart};
+use crate::output::{json, outln, to_json};
+use crate::store::{self, OpenMode, Store};
+use crate::table::{Table, supports_ansi};
 use crate::{redrive, text};
 
 #[derive(Serialize)]
@@ -32,7 +32,7 @@ struct Stats {
 
 /// Or a sentence on why they are not known: asking needs the right to write, and looking must work without.
 pub(crate) async fn workers(store: &Store) -> Result<Vec<Report>, String> {
-    if store.is_held() {
+    if store.holds_files() {
         return Ok(Vec::new());
     }
     if !store.operator.has_queue() {
@@ -40,16 +40,16 @@ pub(crate) async fn workers(store: &Store) -> Result<Vec<Report>, String> {
     }
     let workers = store.operator.workers().await;
     workers.map_err(|error| {
-        format!("The workers can't be asked, which needs the right to write: {}", text::error(&error.into()))
+        format!("The workers can't be asked, which needs the right to write: {}", text::error_chain(&error.into()))
     })
 }
 
-pub(crate) fn place(report: &Report) -> String {
+pub(crate) fn host_and_pid(report: &Report) -> String {
     format!("{}:{}", report.host, report.pid)
 }
 
 impl Stats {
-    async fn of(store: &Store) -> Result<Self> {
+    async fn read(store: &Store) -> Result<Self> {
         let (workers, overview) = (workers(store).await, store.operator.overview().await?);
         let mut redrives = store.operator.redrives().await?;
         redrives.retain(|redrive| !redrive.state.has_ended());
@@ -60,17 +60,17 @@ impl Stats {
 
     fn lines(&self) -> Vec<String> {
         let Overview { store, records, bytes_on_disk, queues, archived, .. } = &self.overview;
-        let dead = |queue: &Queue| queue.dead_letters.values().sum::<u64>();
+        let dead_letter_count = |queue: &Queue| queue.dead_letters.values().sum::<u64>();
         let mut lines = vec![format!("store          {} ({store})", self.address)];
         lines.extend(records.map(|records| format!("records        {records}")));
         lines.extend(bytes_on_disk.map(|bytes| format!("bytes on disk  {bytes}")));
-        lines.push(format!("dead letters   {}", queues.iter().map(dead).sum::<u64>()));
+        lines.push(format!("dead letters   {}", queues.iter().map(dead_letter_count).sum::<u64>()));
         lines.push(format!("archived       {archived}"));
 
         let age = |seconds: Option<f64>| {
             seconds
                 .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
-                .map(text::span)
+                .map(text::short_duration)
                 .unwrap_or_default()
         };
         let queues = queues.iter().map(|queue| {
@@ -83,7 +83,7 @@ impl Stats {
         let workers = self.workers.iter().flatten().map(|report| {
             [
                 report.scope.as_str().to_owned(),
-                place(report),
+                host_and_pid(report),
                 format!("{:.0}", report.per_second),
                 report.in_flight.to_string(),
                 report.waiting.to_string(),
@@ -98,7 +98,7 @@ impl Stats {
                 },
             ]
         });
-        let heads = [
+        let headings = [
             "SCOPE",
             "WORKER",
             "PER S",
@@ -110,7 +110,7 @@ impl Stats {
             "DEAD",
             "STATE",
         ];
-        let mut workers = Table::new(heads, workers).lines();
+        let mut workers = Table::new(headings, workers).lines();
         if workers.is_empty() {
             workers.push(self.workers_error.as_deref().unwrap_or("No worker answers.").to_owned());
         }
@@ -122,36 +122,36 @@ impl Stats {
     }
 }
 
-pub(crate) async fn stats(global: &Global) -> Result<Exit> {
-    let stats = store::with(global, async |store| Stats::of(store).await).await?;
+pub(crate) async fn stats(global: &GlobalArgs) -> Result<Exit> {
+    let stats = store::with_store(global, async |store| Stats::read(store).await).await?;
     if global.json {
         json(&stats)?;
     } else {
-        say!("{}", stats.lines().join("\n"));
+        outln!("{}", stats.lines().join("\n"));
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-pub(crate) async fn watch(global: &Global) -> Result<Exit> {
-    let store = store::open(global, Stay::Long).await?;
+pub(crate) async fn watch(global: &GlobalArgs) -> Result<Exit> {
+    let store = store::open(global, OpenMode::LongRunning).await?;
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     seconds.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         seconds.tick().await;
-        let lines = match Stats::of(&store).await {
+        let lines = match Stats::read(&store).await {
             Ok(stats) if global.json => vec![to_json(&stats)?],
             Ok(stats) => stats.lines(),
-            Err(error) if Exit::of(&error) != Exit::Away => return Err(error),
+            Err(error) if Exit::for_error(&error) != Exit::Unavailable => return Err(error),
             Err(error) if global.json => {
-                let (at, error) = (store.operator.now(), text::error(&error));
+                let (at, error) = (store.operator.now(), text::error_chain(&error));
                 vec![to_json(&serde_json::json!({ "address": store.name, "at": at, "error": error }))?]
             }
-            Err(error) => vec![format!("{} can't be reached now: {}", store.name, text::error(&error))],
+            Err(error) => vec![format!("{} can't be reached now: {}", store.name, text::error_chain(&error))],
         };
         let frame = match Term::stdout().size_checked() {
             _ if global.json => lines.concat() + "\n",
             // Drawn over the last one: clearing first would flicker.
-            Some((rows, columns)) if is_smart(&io::stdout()) => {
+            Some((rows, columns)) if supports_ansi(&io::stdout()) => {
                 let lines = lines.iter().take(usize::from(rows).saturating_sub(1));
                 let width = usize::from(columns).saturating_sub(1);
                 let lines: String = lines.map(|line| truncate_str(line, width, "") + "\x1b[K\n").collect();
@@ -161,7 +161,7 @@ pub(crate) async fn watch(global: &Global) -> Result<Exit> {
         };
         match io::stdout().write_all(frame.as_bytes()).and_then(|()| io::stdout().flush()) {
             // Its reader has enough.
-            Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(Exit::Done),
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(Exit::Success),
             written => written?,
         }
     }

@@ -4,23 +4,23 @@ use std::io::{self, IsTerminal};
 
 use console::{Color, Term, measure_text_width, pad_str, style, truncate_str};
 
-use crate::text::safe;
+use crate::text::sanitize;
 
 /// The last column is cut to fit, but not below this.
-const NARROWEST: usize = 24;
+const MIN_LAST_COLUMN_WIDTH: usize = 24;
 
 /// Whether `stream` is a terminal that obeys escape codes.
-pub(crate) fn is_smart(stream: &impl IsTerminal) -> bool {
+pub(crate) fn supports_ansi(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
 fn has_colour() -> bool {
-    is_smart(&io::stdout()) && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+    supports_ansi(&io::stdout()) && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// A word that tells how something stands has a colour.
-fn colour_of(word: &str) -> Option<Color> {
-    match word {
+fn state_colour(state: &str) -> Option<Color> {
+    match state {
         "completed" | "done" | "ready" => Some(Color::Green),
         "in progress" | "running" => Some(Color::Cyan),
         "released" | "waiting" | "stopping" | "stopped" | "interrupted" => Some(Color::Yellow),
@@ -30,53 +30,53 @@ fn colour_of(word: &str) -> Option<Color> {
 }
 
 pub(crate) struct Table<const N: usize> {
-    heads: [&'static str; N],
+    headings: [&'static str; N],
     rows: Vec<[String; N]>,
 }
 
 impl<const N: usize> Table<N> {
-    pub(crate) fn new(heads: [&'static str; N], rows: impl IntoIterator<Item = [String; N]>) -> Self {
-        Self { heads, rows: rows.into_iter().map(|row| row.map(safe)).collect() }
+    pub(crate) fn new(headings: [&'static str; N], rows: impl IntoIterator<Item = [String; N]>) -> Self {
+        Self { headings, rows: rows.into_iter().map(|row| row.map(sanitize)).collect() }
     }
 
     /// For standard output. A pipe gets all, a row a line.
     pub(crate) fn lines(&self) -> Vec<String> {
         let width = Term::stdout().size_checked().map(|(_, columns)| columns.into());
-        self.within(width.unwrap_or(usize::MAX), has_colour())
+        self.render(width.unwrap_or(usize::MAX), has_colour())
     }
 
     pub(crate) fn print(&self) -> io::Result<()> {
         self.lines().iter().try_for_each(|line| crate::output::line(io::stdout(), format_args!("{line}")))
     }
 
-    fn within(&self, width: usize, has_colour: bool) -> Vec<String> {
+    fn render(&self, width: usize, has_colour: bool) -> Vec<String> {
         // A column that is empty in all rows is left out.
         let mut widths = [0; N];
         for row in &self.rows {
-            for ((most, cell), head) in
-                widths.iter_mut().zip(row).zip(self.heads).filter(|((_, cell), _)| !cell.is_empty())
+            for ((max_width, cell), heading) in
+                widths.iter_mut().zip(row).zip(self.headings).filter(|((_, cell), _)| !cell.is_empty())
             {
-                *most = measure_text_width(cell).max(head.len()).max(*most);
+                *max_width = measure_text_width(cell).max(heading.len()).max(*max_width);
             }
         }
         let before: usize =
             widths.iter().rev().skip(1).filter(|width| **width > 0).map(|width| width + 2).sum();
-        let (room, last) = (width.saturating_sub(before), widths.last().copied().unwrap_or_default());
-        if before.saturating_sub(2) > width || room < last.min(NARROWEST) {
+        let (available, last) = (width.saturating_sub(before), widths.last().copied().unwrap_or_default());
+        if before.saturating_sub(2) > width || available < last.min(MIN_LAST_COLUMN_WIDTH) {
             return self.stacked();
         }
-        let line = |cells: &[String; N], is_head: bool| {
+        let line = |cells: &[String; N], is_heading: bool| {
             let mut line = String::new();
-            for (at, ((cell, width), head)) in cells.iter().zip(widths).zip(self.heads).enumerate() {
-                let cell = match at + 1 == N {
+            for (index, ((cell, width), heading)) in cells.iter().zip(widths).zip(self.headings).enumerate() {
+                let cell = match index + 1 == N {
                     _ if width == 0 => continue,
-                    true if measure_text_width(cell) > room => truncate_str(cell, room, "…"),
+                    true if measure_text_width(cell) > available => truncate_str(cell, available, "…"),
                     true => cell.into(),
                     false => pad_str(cell, width + 2, console::Alignment::Left, None),
                 };
                 let styled = style(&cell).force_styling(has_colour);
-                let styled = match colour_of(cell.trim_end()).filter(|_| head == "STATE") {
-                    _ if is_head => styled.bold(),
+                let styled = match state_colour(cell.trim_end()).filter(|_| heading == "STATE") {
+                    _ if is_heading => styled.bold(),
                     Some(colour) => styled.fg(colour),
                     None => styled,
                 };
@@ -84,15 +84,15 @@ impl<const N: usize> Table<N> {
             }
             line.trim_end().to_owned()
         };
-        let head = self.rows.first().map(|_| line(&self.heads.map(str::to_owned), true));
-        head.into_iter().chain(self.rows.iter().map(|row| line(row, false))).collect()
+        let heading = self.rows.first().map(|_| line(&self.headings.map(str::to_owned), true));
+        heading.into_iter().chain(self.rows.iter().map(|row| line(row, false))).collect()
     }
 
     /// Where the columns don't fit. An id that was cut would be of no use.
     fn stacked(&self) -> Vec<String> {
         let block = |row: &[String; N]| {
-            let cells = self.heads.iter().zip(row).filter(|(_, cell)| !cell.is_empty());
-            cells.map(|(head, cell)| format!("{}: {cell}", head.to_lowercase())).collect::<Vec<_>>()
+            let cells = self.headings.iter().zip(row).filter(|(_, cell)| !cell.is_empty());
+            cells.map(|(heading, cell)| format!("{}: {cell}", heading.to_lowercase())).collect::<Vec<_>>()
         };
         self.rows.iter().map(block).collect::<Vec<_>>().join(&String::new())
     }
@@ -103,13 +103,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_fits_its_terminal() {
+    fn table_is_truncated_or_stacked_to_fit_the_terminal() {
         let table =
             Table::new(["ID", "NONE", "ERROR"], [["日本\r".to_owned(), String::new(), "e".repeat(40)]]);
         assert_eq!(
-            table.within(33, false),
+            table.render(33, false),
             ["ID      ERROR".to_owned(), format!("日本\\r  {}…", "e".repeat(24))]
         );
-        assert_eq!(table.within(20, false), ["id: 日本\\r".to_owned(), format!("error: {}", "e".repeat(40))]);
+        assert_eq!(table.render(20, false), ["id: 日本\\r".to_owned(), format!("error: {}", "e".repeat(40))]);
     }
 }

@@ -5,21 +5,21 @@ use std::time::Duration;
 use einmal::operator::is_unseen;
 
 /// The most bytes that are shown of one text. An id has up to 255 bytes, and must stay whole.
-const LONGEST: usize = 600;
+const MAX_SHOWN_BYTES: usize = 600;
 
 fn push(to: &mut String, c: char) {
     if is_unseen(c) { to.extend(c.escape_default()) } else { to.push(c) }
 }
 
 /// On one line, and cut when it is long.
-pub(crate) fn safe(text: impl AsRef<[u8]>) -> String {
-    safe_within(text.as_ref(), LONGEST)
+pub(crate) fn sanitize(text: impl AsRef<[u8]>) -> String {
+    sanitize_with_limit(text.as_ref(), MAX_SHOWN_BYTES)
 }
 
-/// As [`safe`], of about `most` bytes. Those that are no UTF-8 are shown as `\xff`.
-pub(crate) fn safe_within(bytes: &[u8], most: usize) -> String {
-    let is_inside = |at: usize| bytes.get(at).is_some_and(|byte| byte & 0xc0 == 0x80);
-    let end = (most..most.saturating_add(3)).find(|at| !is_inside(*at)).unwrap_or(most.saturating_add(3));
+/// As [`sanitize`], of about `limit` bytes. Those that are no UTF-8 are shown as `\xff`.
+pub(crate) fn sanitize_with_limit(bytes: &[u8], limit: usize) -> String {
+    let is_continuation_byte = |index: usize| bytes.get(index).is_some_and(|byte| byte & 0xc0 == 0x80);
+    let end = (limit..limit.saturating_add(3)).find(|index| !is_continuation_byte(*index)).unwrap_or(limit.saturating_add(3));
     let mut shown = String::new();
     for chunk in bytes.get(..end).unwrap_or(bytes).utf8_chunks() {
         chunk.valid().chars().for_each(|c| push(&mut shown, c));
@@ -32,18 +32,18 @@ pub(crate) fn safe_within(bytes: &[u8], most: usize) -> String {
 }
 
 /// With its causes. A server's words can repeat a user's.
-pub(crate) fn error(error: &anyhow::Error) -> String {
-    safe_within(format!("{error:#}").as_bytes(), 4_000)
+pub(crate) fn error_chain(error: &anyhow::Error) -> String {
+    sanitize_with_limit(format!("{error:#}").as_bytes(), 4_000)
 }
 
 /// For a sentence.
-pub(crate) fn key(key: &einmal::DedupKey) -> String {
-    format!("\"{}\" in the scope \"{}\"", safe(key.id().as_str()), safe(key.scope().as_str()))
+pub(crate) fn describe_key(key: &einmal::DedupKey) -> String {
+    format!("\"{}\" in the scope \"{}\"", sanitize(key.id().as_str()), sanitize(key.scope().as_str()))
 }
 
 /// In one unit, rounded down: `90s`, `5m`, `47h`, `3d`.
-pub(crate) fn span(span: Duration) -> String {
-    match span.as_secs() {
+pub(crate) fn short_duration(duration: Duration) -> String {
+    match duration.as_secs() {
         seconds @ ..120 => format!("{seconds}s"),
         seconds @ ..7_200 => format!("{}m", seconds / 60),
         seconds @ ..172_800 => format!("{}h", seconds / 3_600),
@@ -52,12 +52,12 @@ pub(crate) fn span(span: Duration) -> String {
 }
 
 /// `5m ago` or `in 5m`.
-pub(crate) fn when(at: einmal::Timestamp, now: einmal::Timestamp) -> String {
-    if at > now { format!("in {}", span(at.since(now))) } else { format!("{} ago", span(now.since(at))) }
+pub(crate) fn relative_time(at: einmal::Timestamp, now: einmal::Timestamp) -> String {
+    if at > now { format!("in {}", short_duration(at.since(now))) } else { format!("{} ago", short_duration(now.since(at))) }
 }
 
 /// `1 letter`, `2 letters`.
-pub(crate) fn letters(count: impl std::fmt::Display) -> String {
+pub(crate) fn count_dead_letters(count: impl std::fmt::Display) -> String {
     let count = count.to_string();
     if count == "1" { "1 letter".to_owned() } else { format!("{count} letters") }
 }
@@ -67,10 +67,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_left_that_a_terminal_obeys() {
-        assert_eq!(safe("a\r\x1b[2J\u{9b}\u{202e}ä\\"), r"a\r\u{1b}[2J\u{9b}\u{202e}ä\");
-        assert_eq!(safe(b"a\xff"), r"a\xff");
-        assert_eq!(safe_within("äöü".as_bytes(), 3), "äö… (6 bytes)");
-        assert_eq!(safe_within("äö".as_bytes(), 3), "äö");
+    fn sanitize_escapes_control_characters_and_truncates() {
+        assert_eq!(sanitize("a\r\x1b[2J\u{9b}\u{202e}ä\\"), r"a\r\u{1b}[2J\u{9b}\u{202e}ä\");
+        assert_eq!(sanitize(b"a\xff"), r"a\xff");
+        assert_eq!(sanitize_with_limit("äöü".as_bytes(), 3), "äö… (6 bytes)");
+        assert_eq!(sanitize_with_limit("äö".as_bytes(), 3), "äö");
     }
 }

@@ -2,27 +2,27 @@
 
 use anyhow::{Context, Result, bail};
 use einmal_kafka::rdkafka::ClientConfig;
-use einmal_kafka::{CollectError, Copied, KafkaConfig, collect_letters};
+use einmal_kafka::{CollectError, Copied, KafkaConfig, collect_dead_letters};
 use serde_json::json;
 
 use super::{KafkaArgs, check_name, from_environment, scope};
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::exit::Exit;
-use crate::output::{self, remark, say};
+use crate::output::{self, errln, outln};
 use crate::store;
-use crate::text::{letters, safe};
+use crate::text::{count_dead_letters, sanitize};
 
-const HOSTS: &str = "bootstrap.servers";
+const BOOTSTRAP_SERVERS: &str = "bootstrap.servers";
 
-pub(super) async fn run(global: &Global, args: KafkaArgs) -> Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, args: KafkaArgs) -> Result<Exit> {
     check_name(&args.topic, "topic")?;
     let (config, scope) = (config(&args)?, scope(args.scope.as_deref())?);
-    store::with(global, async |store| {
-        remark!("Copying the letters of the topic {} into {}.", safe(&args.topic), store.name);
-        let what = format!("copy the letters of the topic {}", args.topic);
-        store.operator.record(&args.by.actor(), "collect", what, None).await?;
+    store::with_store(global, async |store| {
+        errln!("Copying the letters of the topic {} into {}.", sanitize(&args.topic), store.name);
+        let description = format!("copy the letters of the topic {}", args.topic);
+        store.operator.record(&args.audit.actor(), "collect", description, None).await?;
         let Copied { stored, known, without_scope, .. } =
-            match collect_letters(&config, &store.operator, scope.as_ref()).await {
+            match collect_dead_letters(&config, &store.operator, scope.as_ref()).await {
                 // The exit code is found by its type.
                 Err(CollectError::Store(error)) => return Err(error.into()),
                 copied => copied?,
@@ -31,13 +31,13 @@ pub(super) async fn run(global: &Global, args: KafkaArgs) -> Result<Exit> {
         if global.json {
             output::json(&json!({ "stored": stored, "known": known, "without_scope": without_scope }))?;
         } else {
-            say!("Stored {}; {known} had been collected before.", letters(stored));
+            outln!("Stored {}; {known} had been collected before.", count_dead_letters(stored));
         }
         if without_scope == 0 {
-            return Ok(Exit::Done);
+            return Ok(Exit::Success);
         }
-        remark!("Left out: {} without a scope. Say by --scope whose they are.", letters(without_scope));
-        Ok(Exit::Partly)
+        errln!("Left out: {} without a scope. Say by --scope whose they are.", count_dead_letters(without_scope));
+        Ok(Exit::Partial)
     })
     .await
 }
@@ -55,13 +55,13 @@ fn config(args: &KafkaArgs) -> Result<KafkaConfig> {
         }
     }
     args.settings.iter().try_for_each(|setting| set(&mut client, setting)).context("-X")?;
-    let of_settings = || client.get(HOSTS).or(client.get("metadata.broker.list")).map(str::to_owned);
-    let hosts = args.hosts.clone().or_else(of_settings).or_else(|| from_environment("EINMAL_KAFKA_BROKERS"));
+    let from_settings = || client.get(BOOTSTRAP_SERVERS).or(client.get("metadata.broker.list")).map(str::to_owned);
+    let hosts = args.hosts.clone().or_else(from_settings).or_else(|| from_environment("EINMAL_KAFKA_BROKERS"));
     let hosts = hosts.context("which broker? Name it before the topic, or in EINMAL_KAFKA_BROKERS")?;
-    client.remove("metadata.broker.list").set(HOSTS, hosts);
+    client.remove("metadata.broker.list").set(BOOTSTRAP_SERVERS, hosts);
     KafkaConfig::builder(client).topics([&args.topic]).build().map_err(|error| {
         if error.to_string().contains("of einmal-kafka") {
-            remark!("For TLS, SASL and zstd: cargo install --path cli --features kafka-tls");
+            errln!("For TLS, SASL and zstd: cargo install --path cli --features kafka-tls");
         }
         error.into()
     })

@@ -9,106 +9,106 @@ use einmal::operator::{Redrive, RedriveCounts, RedriveState};
 use einmal::{Clock, SystemClock};
 
 use super::status::scope;
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::exit::Exit;
-use crate::output::remark;
-use crate::store::{self, Stay, Store};
-use crate::table::is_smart;
-use crate::text::{self, safe};
+use crate::output::errln;
+use crate::store::{self, OpenMode, Store};
+use crate::table::supports_ansi;
+use crate::text::{self, sanitize};
 
-pub(super) const GOES_ON: &str = "Workers carry it out without this command. `einmal redrive status --wait` follows it, `einmal redrive stop` stops it.";
+pub(super) const DETACHED_HINT: &str = "Workers carry it out without this command. `einmal redrive status --wait` follows it, `einmal redrive stop` stops it.";
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A worker that runs has seen a new redrive by then.
-const SEEN_WITHIN: Duration = Duration::from_secs(3);
+const PICKUP_TIME: Duration = Duration::from_secs(3);
 /// For so long the store can be away.
-const PATIENCE: Duration = Duration::from_secs(600);
+const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Where a line can't be drawn anew, there is one so often.
-const LOG_EVERY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps in `seen` how those with these `ids` stood last.
+/// Keeps in `latest` how those with these `ids` stood last.
 pub(super) async fn follow(
-    global: &Global,
+    global: &GlobalArgs,
     store: &mut Store,
     ids: &[String],
-    seen: &mut Vec<Redrive>,
+    latest: &mut Vec<Redrive>,
 ) -> Result<Exit> {
     if ids.is_empty() {
-        return Ok(Exit::Done);
+        return Ok(Exit::Success);
     }
-    let mut line = Line::default();
+    let mut line = ProgressLine::default();
     let ended = tokio::select! {
         biased;
         Ok(()) = tokio::signal::ctrl_c() => None,
-        ended = until_ended(global, store, ids, seen, &mut line) => Some(ended),
+        ended = until_ended(global, store, ids, latest, &mut line) => Some(ended),
     };
     line.clear();
     if !matches!(ended, Some(Ok(()))) {
-        remark!("The redrive goes on. {GOES_ON}");
+        errln!("The redrive goes on. {DETACHED_HINT}");
     }
-    ended.map_or(Ok(Exit::Left), |ended| ended.map(|()| verdict(seen)))
+    ended.map_or(Ok(Exit::Interrupted), |ended| ended.map(|()| report_results(latest)))
 }
 
 async fn until_ended(
-    global: &Global,
+    global: &GlobalArgs,
     store: &mut Store,
     ids: &[String],
-    seen: &mut Vec<Redrive>,
-    line: &mut Line,
+    latest: &mut Vec<Redrive>,
+    line: &mut ProgressLine,
 ) -> Result<()> {
-    let (mut answered, mut moved) = (SystemClock.monotonic(), SystemClock.monotonic());
+    let (mut last_response, mut last_running) = (SystemClock.monotonic(), SystemClock.monotonic());
     loop {
         let now = SystemClock.monotonic();
         match store.operator.redrives().await.map_err(anyhow::Error::from) {
             Ok(mut all) => {
                 let running: Vec<_> = all
                     .iter()
-                    .filter(|of| of.state == RedriveState::Running)
-                    .map(|of| (of.queue.clone(), of.id.clone()))
+                    .filter(|redrive| redrive.state == RedriveState::Running)
+                    .map(|redrive| (redrive.queue.clone(), redrive.id.clone()))
                     .collect();
                 all.retain(|redrive| ids.contains(&redrive.id));
                 if all.len() < ids.len() {
                     bail!("the redrive is no longer in the store: see `einmal redrive status`");
                 }
-                (*seen, answered) = (all, now);
-                let mut open = seen.iter().filter(|redrive| !redrive.state.has_ended()).peekable();
+                (*latest, last_response) = (all, now);
+                let mut open = latest.iter().filter(|redrive| !redrive.state.has_ended()).peekable();
                 if open.peek().is_none() {
                     return Ok(());
                 }
                 match open.find(|redrive| redrive.state != RedriveState::Running) {
-                    Some(waiting) if now.saturating_sub(moved) > SEEN_WITHIN => {
+                    Some(waiting) if now.saturating_sub(last_running) > PICKUP_TIME => {
                         line.note(match running.iter().find(|(queue, _)| *queue == waiting.queue) {
                             Some((_, earlier)) => format!("Waiting for the end of redrive {earlier}."),
                             None => format!(
                                 "Waiting for a worker of \"{}\" on this store, in the mode Enforce.",
-                                safe(scope(waiting))
+                                sanitize(scope(waiting))
                             ),
                         });
                     }
                     Some(_) => {}
-                    None => (moved, line.noted) = (now, String::new()),
+                    None => (last_running, line.last_note) = (now, String::new()),
                 }
-                line.show(progress(seen), now);
+                line.show(progress(latest), now);
             }
-            Err(error) if Exit::of(&error) == Exit::Away && now.saturating_sub(answered) < PATIENCE => {
-                line.note(format!("Waiting for the store: {}", text::error(&error)));
+            Err(error) if Exit::for_error(&error) == Exit::Unavailable && now.saturating_sub(last_response) < STORE_OUTAGE_TIMEOUT => {
+                line.note(format!("Waiting for the store: {}", text::error_chain(&error)));
             }
             Err(error) => return Err(error),
         }
-        if store.is_held() {
+        if store.holds_files() {
             // The worker that is needed could not start.
             line.clear();
             store.close().await?;
-            *store = store::open(global, Stay::Long).await?;
-            (answered, moved) = (SystemClock.monotonic(), SystemClock.monotonic());
+            *store = store::open(global, OpenMode::LongRunning).await?;
+            (last_response, last_running) = (SystemClock.monotonic(), SystemClock.monotonic());
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 fn progress(redrives: &[Redrive]) -> String {
-    let sum = |of: fn(&RedriveCounts) -> u32| {
-        redrives.iter().map(|redrive| u64::from(of(&redrive.counts))).sum::<u64>()
+    let sum = |count: fn(&RedriveCounts) -> u32| {
+        redrives.iter().map(|redrive| u64::from(count(&redrive.counts))).sum::<u64>()
     };
     let total: u64 = redrives.iter().map(|redrive| redrive.total as u64).sum();
     let ended = total.saturating_sub(sum(|counts| counts.left + counts.under_way));
@@ -123,65 +123,65 @@ fn progress(redrives: &[Redrive]) -> String {
 }
 
 /// Says how those that have ended did.
-pub(super) fn verdict(redrives: &[Redrive]) -> Exit {
-    let mut exit = Exit::Done;
-    remark!("{}.", progress(redrives));
+pub(super) fn report_results(redrives: &[Redrive]) -> Exit {
+    let mut exit = Exit::Success;
+    errln!("{}.", progress(redrives));
     for Redrive { id, state, counts, .. } in redrives {
-        let left = text::letters(counts.left);
+        let left = text::count_dead_letters(counts.left);
         match state {
             RedriveState::Halted => {
-                remark!("Redrive {id} has halted: too many failed again. Not touched: {left}.")
+                errln!("Redrive {id} has halted: too many failed again. Not touched: {left}.")
             }
-            RedriveState::Stopped => remark!("Redrive {id} was stopped. Not touched: {left}."),
+            RedriveState::Stopped => errln!("Redrive {id} was stopped. Not touched: {left}."),
             _ if counts.failed + counts.refused > 0 => {
-                remark!("Redrive {id} has ended, but not all is done.")
+                errln!("Redrive {id} has ended, but not all is done.")
             }
             _ => continue,
         }
-        exit = Exit::Partly;
+        exit = Exit::Partial;
     }
-    if exit == Exit::Partly {
-        remark!("`einmal dead-letters` shows what is left.");
+    if exit == Exit::Partial {
+        errln!("`einmal dead-letters` shows what is left.");
     }
     exit
 }
 
 /// The line of progress, and notes above it.
 #[derive(Default)]
-struct Line {
+struct ProgressLine {
     shown: String,
-    at: Option<Duration>,
-    noted: String,
+    shown_at: Option<Duration>,
+    last_note: String,
 }
 
-impl Line {
+impl ProgressLine {
     fn show(&mut self, progress: String, now: Duration) {
         if progress == self.shown {
             return;
         }
-        if is_smart(&io::stderr()) {
+        if supports_ansi(&io::stderr()) {
             let width = usize::from(Term::stderr().size().1).saturating_sub(1);
             drop(write!(io::stderr(), "\r{}\x1b[K", truncate_str(&progress, width, "")));
-        } else if self.at.is_none_or(|at| now.saturating_sub(at) >= LOG_EVERY) {
-            remark!("{progress}");
+        } else if self.shown_at.is_none_or(|shown_at| now.saturating_sub(shown_at) >= LOG_INTERVAL) {
+            errln!("{progress}");
         } else {
             return;
         }
-        (self.shown, self.at) = (progress, Some(now));
+        (self.shown, self.shown_at) = (progress, Some(now));
     }
 
     fn clear(&mut self) {
-        if is_smart(&io::stderr()) && !std::mem::take(&mut self.shown).is_empty() {
+        if supports_ansi(&io::stderr()) && !std::mem::take(&mut self.shown).is_empty() {
             drop(write!(io::stderr(), "\r\x1b[K"));
         }
     }
 
     /// Once for as long as it holds.
     fn note(&mut self, note: String) {
-        if note != self.noted {
+        if note != self.last_note {
             self.clear();
-            remark!("{note}");
-            self.noted = note;
+            errln!("{note}");
+            self.last_note = note;
         }
     }
 }

@@ -4,16 +4,16 @@ use anyhow::Result;
 use einmal::Timestamp;
 use einmal::operator::{Redrive, RedriveState};
 
-use super::follow::{follow, verdict};
-use crate::args::Global;
-use crate::ask::Consent;
+use super::follow::{follow, report_results};
+use crate::args::GlobalArgs;
+use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
-use crate::output::{json, remark};
+use crate::output::{json, errln};
 use crate::store::Store;
 use crate::table::Table;
-use crate::text::{safe, when};
+use crate::text::{sanitize, relative_time};
 
-const fn word(state: RedriveState) -> &'static str {
+const fn state_label(state: RedriveState) -> &'static str {
     match state {
         RedriveState::Waiting => "waiting",
         RedriveState::Stopping => "stopping",
@@ -33,24 +33,24 @@ pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
     let cells = |redrive: &Redrive| {
         let (counts, actor) = (redrive.counts, &redrive.actor);
         // What is nothing in all rows then has no column.
-        let rare = |count: u32| if count > 0 { count.to_string() } else { String::new() };
+        let blank_if_zero = |count: u32| if count > 0 { count.to_string() } else { String::new() };
         [
             redrive.id.clone(),
             scope(redrive).to_owned(),
-            word(redrive.state).to_owned(),
+            state_label(redrive.state).to_owned(),
             redrive.total.to_string(),
             counts.done.to_string(),
-            rare(counts.answered),
-            rare(counts.failed),
-            rare(counts.refused),
-            rare(counts.gone),
-            rare(counts.under_way),
-            rare(counts.left),
-            when(redrive.at, now),
+            blank_if_zero(counts.answered),
+            blank_if_zero(counts.failed),
+            blank_if_zero(counts.refused),
+            blank_if_zero(counts.gone),
+            blank_if_zero(counts.under_way),
+            blank_if_zero(counts.left),
+            relative_time(redrive.at, now),
             if actor.why.is_empty() { actor.who.clone() } else { format!("{}: {}", actor.who, actor.why) },
         ]
     };
-    let heads = [
+    let headings = [
         "REDRIVE",
         "SCOPE",
         "STATE",
@@ -65,7 +65,7 @@ pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
         "BEGUN",
         "BY",
     ];
-    Table::new(heads, redrives.iter().map(cells))
+    Table::new(headings, redrives.iter().map(cells))
 }
 
 async fn find(store: &Store, id: Option<&str>) -> Result<Vec<Redrive>> {
@@ -73,30 +73,30 @@ async fn find(store: &Store, id: Option<&str>) -> Result<Vec<Redrive>> {
     redrives.retain(|redrive| id.is_none_or(|id| id == redrive.id));
     match id {
         _ if !redrives.is_empty() => {}
-        Some(id) => remark!("There is no redrive \"{}\" in {}.", safe(id), store.name),
-        None => remark!("There is no redrive in {}.", store.name),
+        Some(id) => errln!("There is no redrive \"{}\" in {}.", sanitize(id), store.name),
+        None => errln!("There is no redrive in {}.", store.name),
     }
     Ok(redrives)
 }
 
-fn print(global: &Global, store: &Store, redrives: &[Redrive]) -> Result<()> {
+fn print(global: &GlobalArgs, store: &Store, redrives: &[Redrive]) -> Result<()> {
     Ok(if global.json { json(&redrives) } else { table(redrives, store.operator.now()).print() }?)
 }
 
 pub(super) async fn status(
-    global: &Global,
+    global: &GlobalArgs,
     store: &mut Store,
     id: Option<&str>,
-    waits: bool,
+    wait: bool,
 ) -> Result<Exit> {
     let mut redrives = find(store, id).await?;
     let open = redrives.iter().filter(|redrive| !redrive.state.has_ended());
     let open: Vec<_> = open.map(|redrive| redrive.id.clone()).collect();
     let exit = match redrives.first() {
-        None => Exit::No,
-        Some(_) if !waits => Exit::Done,
+        None => Exit::NotDone,
+        Some(_) if !wait => Exit::Success,
         // It may have ended just before: a script must learn the same then.
-        Some(newest) if open.is_empty() => verdict(std::slice::from_ref(newest)),
+        Some(newest) if open.is_empty() => report_results(std::slice::from_ref(newest)),
         Some(_) => {
             redrives.retain(|redrive| open.contains(&redrive.id));
             follow(global, store, &open, &mut redrives).await?
@@ -106,36 +106,36 @@ pub(super) async fn status(
 }
 
 pub(super) async fn stop(
-    global: &Global,
+    global: &GlobalArgs,
     store: &mut Store,
     id: Option<&str>,
-    consent: &Consent,
+    confirmation: &ConfirmArgs,
 ) -> Result<Exit> {
     let found = find(store, id).await?;
     let open: Vec<_> = found.iter().filter(|redrive| !redrive.state.has_ended()).collect();
     if open.is_empty() {
         if !found.is_empty() {
-            remark!("There is nothing to stop in {}: it has ended.", store.name);
+            errln!("There is nothing to stop in {}: it has ended.", store.name);
         }
-        return print(global, store, &[]).map(|()| Exit::No);
+        return print(global, store, &[]).map(|()| Exit::NotDone);
     }
-    remark!("Store: {}", store.name);
+    errln!("Store: {}", store.name);
     for redrive in &open {
-        remark!(
+        errln!(
             "About to stop redrive {} of \"{}\", with {} left.",
             redrive.id,
-            safe(scope(redrive)),
+            sanitize(scope(redrive)),
             redrive.counts.left
         );
     }
-    remark!("What is under way still runs. The others stay dead letters.");
-    if !store.ask(global, consent, "Go on?").await? {
-        return Ok(Exit::No);
+    errln!("What is under way still runs. The others stay dead letters.");
+    if !store.confirm(global, confirmation, "Go on?").await? {
+        return Ok(Exit::NotDone);
     }
     for redrive in &open {
-        store.operator.stop_redrive(redrive, &consent.by.actor()).await?;
+        store.operator.stop_redrive(redrive, &confirmation.audit.actor()).await?;
     }
     let mut now = store.operator.redrives().await?;
     now.retain(|redrive| open.iter().any(|stopped| stopped.id == redrive.id));
-    print(global, store, &now).map(|()| Exit::Done)
+    print(global, store, &now).map(|()| Exit::Success)
 }

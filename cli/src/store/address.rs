@@ -9,10 +9,10 @@ use std::sync::OnceLock;
 use anyhow::{Context, Result, bail};
 use einmal::connect::unquoted;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 
 /// A file that is longer holds something else.
-const LONGEST_FILE: u64 = 64 * 1024;
+const MAX_FILE_SIZE: u64 = 64 * 1024;
 
 pub(super) enum Address {
     Directory(PathBuf),
@@ -23,7 +23,7 @@ pub(super) enum Address {
 }
 
 /// Whether an argument is better not repeated.
-pub(crate) fn may_hold_password(text: &str) -> bool {
+pub(crate) fn may_contain_password(text: &str) -> bool {
     let text = text.to_lowercase();
     text.contains("://")
         || text.split_once(':').is_some_and(|(_, rest)| rest.contains('@'))
@@ -32,27 +32,27 @@ pub(crate) fn may_hold_password(text: &str) -> bool {
 
 impl Address {
     /// Read once: a pipe can't be read again, and the store must stay the one that was asked about.
-    pub(super) fn of(global: &Global) -> Result<&'static Self> {
-        static FOUND: OnceLock<Address> = OnceLock::new();
-        if let Some(found) = FOUND.get() {
-            return Ok(found);
+    pub(super) fn resolve(global: &GlobalArgs) -> Result<&'static Self> {
+        static RESOLVED: OnceLock<Address> = OnceLock::new();
+        if let Some(resolved) = RESOLVED.get() {
+            return Ok(resolved);
         }
         let address = Self::read(&given(global)?)?;
-        Ok(FOUND.get_or_init(|| address))
+        Ok(RESOLVED.get_or_init(|| address))
     }
 
     fn read(given: &OsStr) -> Result<Self> {
         let Some(text) = given.to_str().filter(|_| !Path::new(given).is_dir()).map(unquoted) else {
             return Ok(Self::Directory(given.into()));
         };
-        let is_path = text.starts_with(['/', '.']) && !may_hold_password(text) || Path::new(text).is_dir();
+        let is_path = text.starts_with(['/', '.']) && !may_contain_password(text) || Path::new(text).is_dir();
         let has_port =
             text.rsplit_once(':').is_some_and(|(_, rest)| rest.starts_with(|c: char| c.is_ascii_digit()));
-        match text.split_once("://").map(|(start, _)| start.to_lowercase()) {
+        match text.split_once("://").map(|(scheme, _)| scheme.to_lowercase()) {
             _ if text.is_empty() => bail!("the store's address is empty"),
-            Some(start) if start.contains("postgres") => Self::postgres(text),
-            Some(start) if start.contains("redis") || start.contains("valkey") => Self::redis(text),
-            Some(start) if !start.contains('=') => {
+            Some(scheme) if scheme.contains("postgres") => Self::postgres(text),
+            Some(scheme) if scheme.contains("redis") || scheme.contains("valkey") => Self::redis(text),
+            Some(scheme) if !scheme.contains('=') => {
                 bail!(
                     "the store's address must begin with postgres://, redis:// or rediss://, or be a directory"
                 )
@@ -61,7 +61,7 @@ impl Address {
             _ if text.split_once('=').is_some_and(|(name, _)| !name.contains([':', '@'])) => {
                 Self::postgres(text)
             }
-            _ if has_port || may_hold_password(text) => Self::redis(text),
+            _ if has_port || may_contain_password(text) => Self::redis(text),
             _ => Ok(Self::Directory(text.into())),
         }
     }
@@ -81,17 +81,17 @@ impl Address {
     }
 }
 
-fn given(global: &Global) -> Result<OsString> {
+fn given(global: &GlobalArgs) -> Result<OsString> {
     match (&global.store, &global.store_file) {
         (Some(_), Some(_)) => bail!("give --store or --store-file, not both"),
         (Some(store), None) => Ok(store.clone()),
-        (None, Some(path)) if !path.exists() && may_hold_password(&path.to_string_lossy()) => {
+        (None, Some(path)) if !path.exists() && may_contain_password(&path.to_string_lossy()) => {
             bail!("--store-file takes a file's name; an address goes behind --store")
         }
         (None, Some(path)) => {
             let mut bytes = Vec::new();
-            let read = File::open(path).and_then(|file| file.take(LONGEST_FILE).read_to_end(&mut bytes));
-            let line = read.map_err(Into::into).and_then(|_| line_of(&bytes));
+            let read = File::open(path).and_then(|file| file.take(MAX_FILE_SIZE).read_to_end(&mut bytes));
+            let line = read.map_err(Into::into).and_then(|_| address_in_file(&bytes));
             Ok(line.with_context(|| format!("{} can't be read", path.display()))?.into())
         }
         (None, None) => std::env::var_os("EINMAL_STORE")
@@ -101,7 +101,7 @@ fn given(global: &Global) -> Result<OsString> {
 }
 
 /// The address in a file, as editors and shells save one.
-fn line_of(bytes: &[u8]) -> Result<String> {
+fn address_in_file(bytes: &[u8]) -> Result<String> {
     use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
     // A byte order mark overrides this.
     let encoding = match bytes {
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_spelling_finds_its_kind_of_store() {
+    fn store_kind_is_detected_from_address() {
         let kind = |text: &str| match Address::read(text.as_ref()) {
             Ok(Address::Directory(_)) => "directory",
             Ok(Address::Postgres(_)) => "postgres",
@@ -159,15 +159,15 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_as_people_save_them() {
+    fn address_file_tolerates_encodings_quotes_and_comments() {
         for text in
             ["a b", "\u{feff}a b\r\n", "\n \"a b\" \n\n", "# prod\ra b\r", "export EINMAL_STORE='a b'\n"]
         {
             let wide = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
             for bytes in [text.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
-                assert_eq!(line_of(&bytes).unwrap(), "a b", "{bytes:?}");
+                assert_eq!(address_in_file(&bytes).unwrap(), "a b", "{bytes:?}");
             }
         }
-        [&b"\n"[..], b"a\nb", b"a\xe4"].iter().for_each(|bytes| assert!(line_of(bytes).is_err()));
+        [&b"\n"[..], b"a\nb", b"a\xe4"].iter().for_each(|bytes| assert!(address_in_file(bytes).is_err()));
     }
 }

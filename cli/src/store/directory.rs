@@ -10,17 +10,17 @@ use anyhow::{Result, bail};
 use einmal::StoreError;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 
-use super::{Stay, Store};
+use super::{OpenMode, Store};
 use crate::args::EngineArg;
 use crate::exit::Exit;
-use crate::output::remark;
-use crate::text::safe;
+use crate::output::errln;
+use crate::text::sanitize;
 
-pub(super) type Closing = Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>>;
+pub(super) type CloseFuture = Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>>;
 
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// A worker that starts has the files before it listens, and another command has them for a moment.
-const TRIES: u32 = 10;
+const MAX_RETRIES: u32 = 10;
 
 /// Whether anything of a store is there, damaged or not: a mistyped path is no damage, and nothing is made there.
 pub(crate) fn has_store(directory: &Path) -> bool {
@@ -28,7 +28,7 @@ pub(crate) fn has_store(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|entries| entries.flatten().any(|entry| is_ours(&entry.file_name())))
 }
 
-pub(super) async fn open(path: &Path, engine: EngineArg, stay: Stay) -> Result<Store> {
+pub(super) async fn open(path: &Path, engine: EngineArg, mode: OpenMode) -> Result<Store> {
     let name = std::path::absolute(path)?.display().to_string();
     match fs::metadata(path.join("einmal.started")) {
         Ok(_) => {}
@@ -40,39 +40,39 @@ pub(super) async fn open(path: &Path, engine: EngineArg, stay: Stay) -> Result<S
         }
         Err(_) => bail!("there is no store in {name}"),
     }
-    let mut tries = 0_u32;
+    let mut retries = 0_u32;
     loop {
         #[cfg(unix)]
         if let Some(store) = einmal::store::embedded::SocketStore::connect(path).await? {
             return Ok(Store::new(store, &name));
         }
-        if stay == Stay::Briefly {
+        if mode == OpenMode::Short {
             let opened = match engine {
-                EngineArg::Sled => directly::<einmal::store::sled::Sled>(path, &name).await,
+                EngineArg::Sled => open_directly::<einmal::store::sled::Sled>(path, &name).await,
                 #[cfg(feature = "fjall")]
-                EngineArg::Fjall => directly::<einmal::store::fjall::Fjall>(path, &name).await,
+                EngineArg::Fjall => open_directly::<einmal::store::fjall::Fjall>(path, &name).await,
             };
             match opened {
-                Err(error) if tries < TRIES && Exit::of(&error) == Exit::Away => {}
+                Err(error) if retries < MAX_RETRIES && Exit::for_error(&error) == Exit::Unavailable => {}
                 opened => return opened,
             }
         } else if cfg!(not(unix)) {
             bail!("only on Unix can a store in a directory be reached beside its worker");
-        } else if tries == 0 {
-            remark!("Waiting for a worker to open {}.", safe(&name));
+        } else if retries == 0 {
+            errln!("Waiting for a worker to open {}.", sanitize(&name));
         }
-        tries = tries.saturating_add(1);
-        tokio::time::sleep(PAUSE).await;
+        retries = retries.saturating_add(1);
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn directly<E: Engine>(path: &Path, name: &str) -> Result<Store> {
+async fn open_directly<E: Engine>(path: &Path, name: &str) -> Result<Store> {
     // The worker's bounds are not known here, and are not stored. A store beyond the usual ones must take an audit entry.
-    const KEYS: usize = 1_000_000_000;
+    const MAX_KEYS: usize = 1_000_000_000;
     let config =
-        EmbeddedConfig::<E>::builder(path).max_keys(KEYS).max_keys_per_scope(KEYS).max_bytes(16 << 40);
+        EmbeddedConfig::<E>::builder(path).max_keys(MAX_KEYS).max_keys_per_scope(MAX_KEYS).max_bytes(16 << 40);
     // With a socket, others would take this command for a worker.
     let store = EmbeddedStore::open(config.socket(false).build()?).await?;
     let opened = Store::new(store.clone(), name);
-    Ok(Store { held: Some(Box::pin(async move { store.close().await })), ..opened })
+    Ok(Store { close_files: Some(Box::pin(async move { store.close().await })), ..opened })
 }

@@ -4,9 +4,9 @@ use anyhow::{Context, Result, bail};
 use einmal_postgres::{PostgresConfig, PostgresStore};
 
 use super::Store;
-use crate::args::Global;
+use crate::args::GlobalArgs;
 
-pub(super) async fn open(address: &str, global: &Global) -> Result<Store> {
+pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
     // Each process brings its own bound. The workers' is not known here, and can be above the usual one.
     let mut config = PostgresConfig::builder(address).max_keys(1_000_000_000_000).allow_read_only(true);
     if let Some(schema) = &global.schema {

@@ -4,9 +4,9 @@ use anyhow::{Context, Result, bail};
 use einmal_redis::{Placement, RedisConfig, RedisStore};
 
 use super::Store;
-use crate::args::Global;
+use crate::args::GlobalArgs;
 
-pub(super) async fn open(address: &str, global: &Global) -> Result<Store> {
+pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
     if global.schema.is_some() {
         bail!("--schema is for PostgreSQL; a store on Redis has a --prefix");
     }
@@ -14,14 +14,14 @@ pub(super) async fn open(address: &str, global: &Global) -> Result<Store> {
     if let Some(prefix) = &global.prefix {
         config = config.prefix(prefix);
     }
-    let (mut placement, mut waits) = (Placement::OneNode, true);
+    let (mut placement, mut wait_for_disk) = (Placement::OneNode, true);
     loop {
-        let config = config.clone().placement(placement).wait_for_disk(waits).build()?;
+        let config = config.clone().placement(placement).wait_for_disk(wait_for_disk).build()?;
         let name = config.to_string();
         // Its errors name the setting that is in the way.
         match RedisStore::connect(config).await {
             Ok(store) => return Ok(Store::new(store, &name)),
-            Err(error) if waits && error.to_string().contains("`wait_for_disk(false)`") => waits = false,
+            Err(error) if wait_for_disk && error.to_string().contains("`wait_for_disk(false)`") => wait_for_disk = false,
             Err(error) if error.to_string().contains("`must_exist`") => match placement {
                 Placement::OneNode => placement = Placement::ById,
                 Placement::ById => {

@@ -4,4 +4,4 @@
 mod kafka;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
-mod site;
+mod fixture;

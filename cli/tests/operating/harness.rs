@@ -21,7 +21,7 @@ pub(crate) enum Kind {
     Redis,
 }
 
-pub(crate) struct Scene {
+pub(crate) struct Deployment {
     pub(crate) kind: Kind,
     /// For `--store`.
     pub(crate) address: String,
@@ -32,16 +32,16 @@ pub(crate) struct Scene {
 }
 
 /// Waits for a condition. No test is as slow as its limit.
-pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
+pub(crate) fn until(description: &str, mut condition: impl FnMut() -> bool) {
+    let started_at = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < Duration::from_secs(240), "it never came to this: {what}");
+        assert!(started_at.elapsed() < Duration::from_secs(240), "it never came to this: {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// How many letters the large tests have.
-pub(crate) fn many() -> usize {
+pub(crate) fn dead_letter_count() -> usize {
     std::env::var("EINMAL_TEST_LETTERS").map_or(1_000, |count| count.parse().unwrap())
 }
 
@@ -50,35 +50,35 @@ pub(crate) fn id(number: usize) -> String {
     format!("order-{number}")
 }
 
-impl Scene {
+impl Deployment {
     /// With an empty store. `None`, and the test is skipped, where its server is not installed.
     pub(crate) fn new(kind: Kind) -> Option<Self> {
-        worker::work_if_asked();
+        worker::run_if_child_process();
         let folder = tempfile::tempdir().unwrap();
         let address = folder.path().join("store").to_str().unwrap().to_owned();
-        let mut scene = Self { kind, address, workers: Vec::new(), postgres: None, redis: None, folder };
+        let mut deployment = Self { kind, address, workers: Vec::new(), postgres: None, redis: None, folder };
         match kind {
             Kind::Sled | Kind::Fjall => {}
             Kind::Postgres => {
-                let Some(server) = Cluster::make(scene.folder.path()).unwrap() else {
+                let Some(server) = Cluster::make(deployment.folder.path()).unwrap() else {
                     einmal_services::skip("operating", "PostgreSQL's programs", "install postgresql");
                     return None;
                 };
                 server.start(&[]).unwrap();
-                (scene.address, scene.postgres) = (server.address(), Some(server));
+                (deployment.address, deployment.postgres) = (server.address(), Some(server));
             }
             Kind::Redis => {
                 let mut server =
-                    Server::new(&Flavour::ALL[0].program_or_skip()?, scene.folder.path(), &[]).unwrap();
+                    Server::new(&Flavour::ALL[0].program_or_skip()?, deployment.folder.path(), &[]).unwrap();
                 server.start().unwrap();
-                (scene.address, scene.redis) = (server.address(), Some(server));
+                (deployment.address, deployment.redis) = (server.address(), Some(server));
             }
         }
-        Some(scene)
+        Some(deployment)
     }
 
     /// Has `count` messages fail for good, and then half of them done in another way. Before any worker starts.
-    pub(crate) fn make_letters(&self, count: usize) {
+    pub(crate) fn create_dead_letters(&self, count: usize) {
         assert!(self.command(&format!("fail {count}")).status().unwrap().success());
     }
 
@@ -130,11 +130,11 @@ impl Scene {
     pub(crate) fn assert_each_once(&mut self, count: usize) {
         self.kill_workers();
         let (runs, mut ids) = (std::fs::read_to_string(self.path("runs")).unwrap(), BTreeSet::new());
-        for (id, was_cut_off) in runs.lines().map(|line| line.split_once(' ').unwrap()) {
-            let is_again = !ids.insert(id.to_owned());
+        for (id, was_interrupted) in runs.lines().map(|line| line.split_once(' ').unwrap()) {
+            let is_rerun = !ids.insert(id.to_owned());
             // A crash of PostgreSQL can forget a start, together with its effect.
-            let is_told = was_cut_off == "true" || self.kind == Kind::Postgres;
-            assert!(!is_again || is_told, "{id} ran again after a run that had ended");
+            let is_explained = was_interrupted == "true" || self.kind == Kind::Postgres;
+            assert!(!is_rerun || is_explained, "{id} ran again after a run that had ended");
         }
         let mut all: Vec<_> = (0..count).map(id).collect();
         all.sort();
@@ -161,13 +161,13 @@ impl Scene {
     fn command(&self, task: &str) -> Command {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let folder = self.folder.path().display();
-        command.args(["--exact", "proof::on_sled", "--nocapture"]).stdout(Stdio::null());
+        command.args(["--exact", "redrive_with_crashes::redrive_survives_crashes_on_sled", "--nocapture"]).stdout(Stdio::null());
         command.env(worker::TASK, format!("{:?}\n{}\n{folder}\n{task}", self.kind, self.address));
         command
     }
 }
 
-impl Drop for Scene {
+impl Drop for Deployment {
     fn drop(&mut self) {
         self.kill_workers();
     }

@@ -13,6 +13,6 @@
 mod brokers;
 mod harness;
 #[cfg(feature = "serve")]
-mod page;
-mod proof;
+mod admin_ui;
+mod redrive_with_crashes;
 mod terminal;

@@ -1,7 +1,7 @@
 //! Each command, as people and scripts call it, beside a worker that runs in this process.
 
-mod deciding;
-mod showing;
+mod changes;
+mod output;
 mod stores;
 
 use std::process::{Command, Output, Stdio};
@@ -26,26 +26,26 @@ use crate::harness::until;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_einmal");
 
 /// A worker of the scope `orders`, whose handler has a bug until it is fixed.
-struct Desk {
+struct TestWorker {
     address: String,
     is_fixed: Arc<AtomicBool>,
     /// The ids that were done.
     effects: Arc<Mutex<Vec<String>>>,
-    worker: Option<(Hand, CancellationToken, JoinHandle<()>)>,
+    running: Option<(Hand, CancellationToken, JoinHandle<()>)>,
     sled: Option<SledStore>,
     offset: i64,
     runtime: Runtime,
     folder: TempDir,
 }
 
-impl Desk {
+impl TestWorker {
     fn empty() -> Self {
         let folder = tempfile::tempdir().unwrap();
         Self {
             address: folder.path().join("store").to_str().unwrap().to_owned(),
             is_fixed: Arc::default(),
             effects: Arc::default(),
-            worker: None,
+            running: None,
             sled: None,
             offset: 0,
             runtime: Runtime::new().unwrap(),
@@ -54,11 +54,11 @@ impl Desk {
     }
 
     /// On an embedded store, with a letter for each of `ids`.
-    fn with(ids: &[&str]) -> Self {
-        let mut desk = Self::empty();
-        desk.start();
-        ids.iter().for_each(|id| desk.deliver(id));
-        desk
+    fn with_dead_letters(ids: &[&str]) -> Self {
+        let mut worker = Self::empty();
+        worker.start();
+        ids.iter().for_each(|id| worker.deliver(id));
+        worker
     }
 
     fn start(&mut self) {
@@ -94,11 +94,11 @@ impl Desk {
         let ((hand, source), stop) = (hand_source(), CancellationToken::new());
         let stopped = stop.clone();
         let task = self.runtime.spawn(async move { drop(worker.run(source, stopped).await) });
-        self.worker = Some((hand, stop, task));
+        self.running = Some((hand, stop, task));
     }
 
     fn stop(&mut self) {
-        let (_hand, stop, task) = self.worker.take().unwrap();
+        let (_hand, stop, task) = self.running.take().unwrap();
         stop.cancel();
         self.runtime.block_on(task).unwrap();
         self.runtime.block_on(self.sled.take().unwrap().close()).unwrap();
@@ -112,7 +112,7 @@ impl Desk {
         self.offset += 1;
         let delivery = Delivery::new(Position::in_log("orders", 0, self.offset), Some("PAYLOAD\x1b".into()));
         let header = ("message-id".into(), Some(Bytes::copy_from_slice(id.as_ref())));
-        self.worker.as_mut().unwrap().0.push(delivery.with_headers(vec![header]))
+        self.running.as_mut().unwrap().0.push(delivery.with_headers(vec![header]))
     }
 
     fn deliver(&mut self, id: impl AsRef<[u8]>) {
@@ -134,8 +134,8 @@ impl Desk {
     }
 
     #[track_caller]
-    fn ends(&self, code: i32, line: &str) -> String {
-        ends(code, &mut self.command(line))
+    fn expect_exit(&self, code: i32, line: &str) -> String {
+        expect_exit(code, &mut self.command(line))
     }
 
     #[track_caller]
@@ -152,26 +152,26 @@ impl Desk {
 #[track_caller]
 fn run(code: i32, command: &mut Command) -> Output {
     let output = command.output().unwrap();
-    let said = said(&output);
-    assert_eq!(output.status.code(), Some(code), "{said}");
-    assert!(!said.contains(['\r', '\x1b', '\u{9b}', '\u{202e}']), "{said:?}");
-    assert!(!said.contains("hunter2"), "{said}");
+    let printed = printed(&output);
+    assert_eq!(output.status.code(), Some(code), "{printed}");
+    assert!(!printed.contains(['\r', '\x1b', '\u{9b}', '\u{202e}']), "{printed:?}");
+    assert!(!printed.contains("hunter2"), "{printed}");
     output
 }
 
-fn said(output: &Output) -> String {
+fn printed(output: &Output) -> String {
     String::from_utf8([&output.stdout[..], &output.stderr].concat()).unwrap()
 }
 
 /// What it says, having ended with `code`: never a password, or what a terminal obeys.
 #[track_caller]
-fn ends(code: i32, command: &mut Command) -> String {
-    said(&run(code, command))
+fn expect_exit(code: i32, command: &mut Command) -> String {
+    printed(&run(code, command))
 }
 
 #[track_caller]
-fn has(said: &str, parts: &[&str]) {
+fn assert_contains(printed: &str, parts: &[&str]) {
     for part in parts {
-        assert!(said.contains(part), "{part:?} is not in:\n{said}");
+        assert!(printed.contains(part), "{part:?} is not in:\n{printed}");
     }
 }

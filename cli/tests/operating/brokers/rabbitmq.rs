@@ -18,13 +18,13 @@ use futures_util::StreamExt;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::site::{Site, assert_fails, own_headers};
-use crate::harness::many;
+use super::fixture::{Fixture, assert_fails, original_headers};
+use crate::harness::dead_letter_count;
 use crate::harness::{id, until};
 
 struct Rabbit {
     url: String,
-    site: Site,
+    fixture: Fixture,
     channel: Channel,
     _connection: Connection,
 }
@@ -51,19 +51,19 @@ impl Rabbit {
         let connection = AmqpConfig::builder(&url, "none").build().unwrap().connect().await.unwrap();
         let channel = connection.create_channel().await.unwrap();
         channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
-        Some(Self { url, site: Site::new().await, channel, _connection: connection })
+        Some(Self { url, fixture: Fixture::new().await, channel, _connection: connection })
     }
 
     fn config(&self) -> AmqpConfigBuilder {
-        AmqpConfig::builder(&self.url, &self.site.name).declare(Queues::quorum())
+        AmqpConfig::builder(&self.url, &self.fixture.name).declare(Queues::quorum())
     }
 
     fn start(&self, worker: AmqpWorkerBuilder) -> Arc<AmqpWorker> {
-        let worker = Arc::new(worker.build(self.site.store.clone(), self.site.shop.handler()).unwrap());
+        let worker = Arc::new(worker.build(self.fixture.store.clone(), self.fixture.handler.as_handler()).unwrap());
         let running = Arc::clone(&worker);
         // Else it is ready before it has begun. Its consumer takes this back when it has the queue.
         worker.health().trouble("consumer", "not started".to_owned());
-        self.site
+        self.fixture
             .workers
             .lock()
             .unwrap()
@@ -90,50 +90,50 @@ impl Rabbit {
 
     /// Until so many letters wait, or any number, and nobody consumes them.
     async fn until_waiting(&self, count: Option<u32>) {
-        let (queue, passive) = (self.site.dead_letters(), QueueDeclareOptions::default().passive());
-        let look = || tokio::runtime::Handle::current().block_on(self.declare(&queue, passive, table([])));
-        let is_so = |(waiting, consumers)| consumers == 0 && count.is_none_or(|count| count == waiting);
-        tokio::task::block_in_place(|| until("the letters wait", || is_so(look())));
+        let (queue, passive) = (self.fixture.dead_letter_queue(), QueueDeclareOptions::default().passive());
+        let queue_stats = || tokio::runtime::Handle::current().block_on(self.declare(&queue, passive, table([])));
+        let matches = |(waiting, consumers)| consumers == 0 && count.is_none_or(|count| count == waiting);
+        tokio::task::block_in_place(|| until("the letters wait", || matches(queue_stats())));
     }
 
     fn collect(&self) -> u64 {
-        let arguments = ["collect", "rabbitmq", &self.url, &self.site.dead_letters(), "--yes"];
-        self.site.answer(&arguments, 0)["stored"].as_u64().unwrap()
+        let arguments = ["collect", "rabbitmq", &self.url, &self.fixture.dead_letter_queue(), "--yes"];
+        self.fixture.run_json(&arguments, 0)["stored"].as_u64().unwrap()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_many_letters_in_a_queue_to_each_effect_once() {
+async fn interrupted_collect_from_queue_and_redrive_apply_each_effect_once() {
     let Some(rabbit) = Rabbit::new().await else { return };
-    let (site, count, began) = (&rabbit.site, many(), Instant::now());
+    let (fixture, count, started_at) = (&rabbit.fixture, dead_letter_count(), Instant::now());
     let worker = rabbit.start(AmqpWorker::builder(rabbit.config().build().unwrap()));
-    rabbit.send_all(&site.name, 0..count).await;
+    rabbit.send_all(&fixture.name, 0..count).await;
     until("all have failed", || worker.summary().ran_failed == count as u64);
-    assert!(site.letters().await.is_empty(), "only the broker has them");
-    site.shop.fix();
-    site.force_half(count).await;
-    rabbit.send_all(&site.name, (0..count).step_by(2)).await;
-    until("half are done", || site.shop.effects() == count / 2);
+    assert!(fixture.stored_dead_letters().await.is_empty(), "only the broker has them");
+    fixture.handler.fix();
+    fixture.force_half(count).await;
+    rabbit.send_all(&fixture.name, (0..count).step_by(2)).await;
+    until("half are done", || fixture.handler.effects() == count / 2);
 
-    site.kill_on_the_way(&["collect", "rabbitmq", &rabbit.url, &site.dead_letters(), "--yes"], count);
+    fixture.kill_collect_midway(&["collect", "rabbitmq", &rabbit.url, &fixture.dead_letter_queue(), "--yes"], count);
     rabbit.until_waiting(None).await;
     eprintln!("the kill had left {}", rabbit.collect());
     // The broker can be late in taking back what the killed one had.
     rabbit.collect();
-    site.redrive_from_the_terminal(count, began).await;
+    fixture.redrive_and_assert_each_once(count, started_at).await;
     assert_eq!(rabbit.collect(), 0);
 }
 
 /// Collected from the broker, kept beside it, and kept in its place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_comes_back_as_it_first_came_and_a_second_failure_stays_in_the_store() {
-    for (has_queue, keeps) in [(true, false), (true, true), (false, true)] {
+async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
+    for (has_queue, stores_dead_letters) in [(true, false), (true, true), (false, true)] {
         let Some(rabbit) = Rabbit::new().await else { return };
-        let site = &rabbit.site;
+        let fixture = &rabbit.fixture;
         let config = rabbit.config().order_key(OrderKey::Header("tenant".into())).build().unwrap();
         let worker = AmqpWorker::builder(config).dead_letters(has_queue.then(Default::default));
-        let worker = rabbit.start(if keeps { worker.keep_letters() } else { worker });
-        let (queue, key) = (site.name.as_str(), format!("{}.eu", site.name));
+        let worker = rabbit.start(if stores_dead_letters { worker.keep_letters() } else { worker });
+        let (queue, key) = (fixture.name.as_str(), format!("{}.eu", fixture.name));
         let (options, none) = (Default::default(), table([]));
         rabbit
             .channel
@@ -150,20 +150,20 @@ async fn a_message_comes_back_as_it_first_came_and_a_second_failure_stays_in_the
         let sent = sent.with_headers(table(typed));
         rabbit.send("amq.direct", &key, sent.clone()).await;
         until("it has failed", || worker.summary().ran_failed == 1);
-        if !keeps {
+        if !stores_dead_letters {
             assert_eq!(rabbit.collect(), 1);
         }
 
-        site.redrive().await;
-        assert_eq!(site.letters().await.iter().map(|letter| letter.redrives).collect::<Vec<_>>(), [1]);
+        fixture.redrive().await;
+        assert_eq!(fixture.stored_dead_letters().await.iter().map(|dead_letter| dead_letter.redrives).collect::<Vec<_>>(), [1]);
         if has_queue {
-            rabbit.until_waiting(Some(keeps.into())).await;
+            rabbit.until_waiting(Some(stores_dead_letters.into())).await;
         }
-        site.shop.fix();
-        site.redrive().await;
+        fixture.handler.fix();
+        fixture.redrive().await;
         rabbit.send("amq.direct", &key, sent.clone().with_message_id(id(1).into())).await;
-        until("its twin has run", || site.shop.effects() == 2);
-        let (again, twin) = (site.shop.once(0), site.shop.once(1));
+        until("its twin has run", || fixture.handler.effects() == 2);
+        let (again, reference) = (fixture.handler.only_delivery(0), fixture.handler.only_delivery(1));
         let message = again.original::<AmqpMessage>().unwrap();
         assert_eq!(
             (&*message.exchange, &message.routing_key, &message.properties),
@@ -171,31 +171,31 @@ async fn a_message_comes_back_as_it_first_came_and_a_second_failure_stays_in_the
         );
         assert_eq!(
             (again.key(), again.sent_at(), again.position()),
-            (twin.key(), twin.sent_at(), twin.position())
+            (reference.key(), reference.sent_at(), reference.position())
         );
-        assert_eq!(own_headers(&again)[1..], twin.headers()[1..], "all but the id");
+        assert_eq!(original_headers(&again)[1..], reference.headers()[1..], "all but the id");
         assert!(worker.health().read().ready);
-        site.assert_no_false_warning();
+        fixture.assert_no_false_warning();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_letter_of_the_release_runs_and_what_is_refused_takes_nothing() {
+async fn version_0_1_0_dead_letter_is_redriven_and_refused_collect_removes_nothing() {
     let Some(rabbit) = Rabbit::new().await else { return };
-    let (site, queue) = (&rabbit.site, rabbit.site.dead_letters());
-    let fails = |arguments: &[&str], words| {
-        let mut command = site.einmal(&[&["collect", "rabbitmq"], arguments].concat());
-        assert_fails(&command.env("EINMAL_AMQP_URL", &rabbit.url).output().unwrap(), 2, words);
+    let (fixture, queue) = (&rabbit.fixture, rabbit.fixture.dead_letter_queue());
+    let fails = |arguments: &[&str], message| {
+        let mut command = fixture.einmal(&[&["collect", "rabbitmq"], arguments].concat());
+        assert_fails(&command.env("EINMAL_AMQP_URL", &rabbit.url).output().unwrap(), 2, message);
     };
     fails(&[&queue, "--yes"], "there is no queue");
     rabbit.start(AmqpWorker::builder(rabbit.config().build().unwrap()));
-    let mut all = site.headers_of_the_release();
-    all.extend([("einmal-queue", site.name.clone()), ("einmal-exchange", "shop".into())]);
+    let mut all = fixture.version_0_1_0_headers();
+    all.extend([("einmal-queue", fixture.name.clone()), ("einmal-exchange", "shop".into())]);
     all.push(("einmal-routing-key", "eu".into()));
     let headers = table(all.iter().map(|(name, value)| (*name, text(value))));
     rabbit.send("", &queue, properties(0).with_headers(headers)).await;
 
-    let live = format!("{}.live", site.name);
+    let live = format!("{}.live", fixture.name);
     rabbit.declare(&live, QueueDeclareOptions::durable(), table([])).await;
     rabbit.send("", &live, properties(1)).await;
     fails(&[&live, "--yes"], "--any-queue");
@@ -204,7 +204,7 @@ async fn a_letter_of_the_release_runs_and_what_is_refused_takes_nothing() {
     fails(&[&wrong, &queue, "--yes"], "check user, password");
     fails(&[&wrong], "the queue of the letters");
     assert_eq!(rabbit.collect(), 1);
-    let delivery = site.runs_that_of_the_release().await;
+    let delivery = fixture.redrive_version_0_1_0_dead_letter().await;
     let message = delivery.original::<AmqpMessage>().unwrap();
     assert_eq!(
         (&*message.exchange, &*message.routing_key, &message.properties),
@@ -214,13 +214,13 @@ async fn a_letter_of_the_release_runs_and_what_is_refused_takes_nothing() {
 
 /// The letters are the broker's own, in a queue with its default limit of 20 deliveries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_is_away_costs_no_letter_of_a_quorum_queue() {
+async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     let Some(rabbit) = Rabbit::new().await else { return };
-    let (site, queue, durable) = (&rabbit.site, rabbit.site.dead_letters(), QueueDeclareOptions::durable());
+    let (fixture, queue, durable) = (&rabbit.fixture, rabbit.fixture.dead_letter_queue(), QueueDeclareOptions::durable());
     rabbit.declare(&queue, durable, table([("x-queue-type", text("quorum"))])).await;
-    let source = format!("{}-source", site.name);
-    let to_letters = [("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text(&queue))];
-    let expires = to_letters.into_iter().chain([("x-message-ttl", AMQPValue::LongInt(0))]);
+    let source = format!("{}-source", fixture.name);
+    let dead_letter_arguments = [("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text(&queue))];
+    let expires = dead_letter_arguments.into_iter().chain([("x-message-ttl", AMQPValue::LongInt(0))]);
     rabbit.declare(&source, durable, table(expires)).await;
     rabbit.send_all(&source, 0..5).await;
     rabbit.until_waiting(Some(5)).await;

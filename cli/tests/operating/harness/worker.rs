@@ -27,28 +27,28 @@ use super::{SCOPE, id};
 pub(super) const TASK: &str = "EINMAL_TEST_WORKER";
 
 /// Does not return in a process that a scene has started.
-pub(super) fn work_if_asked() {
-    let Ok(asked) = std::env::var(TASK) else { return };
-    let [kind, address, folder, task] = asked.lines().collect::<Vec<_>>()[..] else { panic!("{asked}") };
+pub(super) fn run_if_child_process() {
+    let Ok(task_spec) = std::env::var(TASK) else { return };
+    let [kind, address, folder, task] = task_spec.lines().collect::<Vec<_>>()[..] else { panic!("{task_spec}") };
     let folder = Path::new(folder);
-    let book = Book(Arc::new(File::options().create(true).append(true).open(folder.join("runs")).unwrap()));
+    let handler = FixedHandler(Arc::new(File::options().create(true).append(true).open(folder.join("runs")).unwrap()));
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         match kind {
-            "Sled" => embedded::<Sled>(address, folder, task, book).await,
-            "Fjall" => embedded::<Fjall>(address, folder, task, book).await,
-            "Postgres" => postgres(address, folder, task, book).await,
+            "Sled" => embedded::<Sled>(address, folder, task, handler).await,
+            "Fjall" => embedded::<Fjall>(address, folder, task, handler).await,
+            "Postgres" => postgres(address, folder, task, handler).await,
             _ => {
                 let store = RedisStore::connect(RedisConfig::new(address).unwrap()).await.unwrap();
-                let handler = move |context: Context| std::future::ready(book.begin(&context).map(drop));
+                let handler = move |context: Context| std::future::ready(handler.begin(&context).map(drop));
                 let fixed = Idempotent::new(store.clone(), handler, settings()).unwrap();
-                carry_out(store, Worker::new(&fixed, config(task)).unwrap(), folder, task).await;
+                run_task(store, Worker::new(&fixed, config(task)).unwrap(), folder, task).await;
             }
         }
     });
     std::process::exit(0);
 }
 
-async fn embedded<E: Engine>(address: &str, folder: &Path, task: &str, book: Book) {
+async fn embedded<E: Engine>(address: &str, folder: &Path, task: &str, handler: FixedHandler) {
     let store = EmbeddedStore::<E>::open(EmbeddedConfig::new(address).unwrap()).await.unwrap();
     if task == "effects" {
         let (view, mut after, mut lines) = (store.view("effects").unwrap(), None::<bytes::Bytes>, Vec::new());
@@ -58,11 +58,11 @@ async fn embedded<E: Engine>(address: &str, folder: &Path, task: &str, book: Boo
         }
         return std::fs::write(folder.join("effects"), lines).unwrap();
     }
-    in_tx(store.clone(), folder, task, book).await;
+    in_tx(store.clone(), folder, task, handler).await;
     store.close().await.unwrap();
 }
 
-async fn postgres(address: &str, folder: &Path, task: &str, book: Book) {
+async fn postgres(address: &str, folder: &Path, task: &str, handler: FixedHandler) {
     einmal_postgres::migrate(&PostgresConfig::new(address).unwrap()).await.unwrap();
     let (client, connection) = tokio_postgres::connect(address, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
@@ -72,16 +72,16 @@ async fn postgres(address: &str, folder: &Path, task: &str, book: Book) {
         let lines: String = rows.iter().map(|row| row.get::<_, &str>(0)).collect();
         return std::fs::write(folder.join("effects"), lines).unwrap();
     }
-    in_tx(PostgresStore::connect(PostgresConfig::new(address).unwrap()).await.unwrap(), folder, task, book)
+    in_tx(PostgresStore::connect(PostgresConfig::new(address).unwrap()).await.unwrap(), folder, task, handler)
         .await;
 }
 
-async fn in_tx<S: TransactionalStore + Clone>(store: S, folder: &Path, task: &str, book: Book)
+async fn in_tx<S: TransactionalStore + Clone>(store: S, folder: &Path, task: &str, handler: FixedHandler)
 where
-    Book: TxHandler<S>,
+    FixedHandler: TxHandler<S>,
 {
-    let fixed = Idempotent::in_tx(store.clone(), book, settings()).unwrap();
-    carry_out(store, Worker::new(&fixed, config(task)).unwrap(), folder, task).await;
+    let fixed = Idempotent::in_tx(store.clone(), handler, settings()).unwrap();
+    run_task(store, Worker::new(&fixed, config(task)).unwrap(), folder, task).await;
 }
 
 fn settings() -> Settings {
@@ -104,7 +104,7 @@ fn delivery(offset: usize, id: &str) -> Delivery {
     .with_headers(vec![("message-id".into(), Some(id.to_owned().into()))])
 }
 
-async fn carry_out(store: impl DedupStore + Clone, fixed: Worker, folder: &Path, task: &str) {
+async fn run_task(store: impl DedupStore + Clone, fixed: Worker, folder: &Path, task: &str) {
     let Some(count) = task.strip_prefix("fail ").map(|count| count.parse().unwrap()) else {
         let (mut hand, source) = hand_source();
         std::fs::write(folder.join(format!("ready-{}", std::process::id())), "").unwrap();
@@ -144,9 +144,9 @@ async fn deliver(worker: &Worker, numbers: impl Iterator<Item = usize>) {
 
 /// The handler without the bug. It notes each run of a letter's id in a file, and has its effect in the transaction.
 #[derive(Clone)]
-struct Book(Arc<File>);
+struct FixedHandler(Arc<File>);
 
-impl Book {
+impl FixedHandler {
     /// The id, unless it is a new message's.
     fn begin<'a>(&self, context: &'a Context) -> Result<Option<&'a str>, Failure> {
         let id = context.key().id().as_str();
@@ -162,7 +162,7 @@ impl Book {
 }
 
 #[async_trait]
-impl<E: Engine> TxHandler<EmbeddedStore<E>> for Book {
+impl<E: Engine> TxHandler<EmbeddedStore<E>> for FixedHandler {
     async fn handle(&self, context: Context, tx: &mut EmbeddedTx) -> Result<Reply, Failure> {
         if let Some(id) = self.begin(&context)? {
             tx.append("effects", id.to_owned())?;
@@ -172,7 +172,7 @@ impl<E: Engine> TxHandler<EmbeddedStore<E>> for Book {
 }
 
 #[async_trait]
-impl TxHandler<PostgresStore> for Book {
+impl TxHandler<PostgresStore> for FixedHandler {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         if let Some(id) = self.begin(&context)? {
             tx.execute("INSERT INTO effects VALUES ($1)", &[&id]).await?;

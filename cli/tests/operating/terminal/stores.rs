@@ -4,83 +4,83 @@ use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::redis::{Flavour, Server};
 
-use super::{Desk, ends, has};
-use crate::harness::{Kind, Scene};
+use super::{TestWorker, expect_exit, assert_contains};
+use crate::harness::{Kind, Deployment};
 
-fn short_pass(desk: &mut Desk, options: &str) {
-    desk.deliver("a-1");
-    desk.fix();
-    has(&desk.ends(0, &format!("{options} list failed")), &["a-1"]);
-    has(&desk.ends(0, &format!("{options} redrive --yes")), &["1 of 1: 1 ran"]);
-    has(&desk.ends(0, &format!("{options} get a-1")), &["completed", "redrive"]);
-    desk.ends(0, &format!("{options} forget orders a-1 --yes"));
-    assert_eq!(desk.effects(), ["a-1"]);
+fn list_redrive_and_forget(worker: &mut TestWorker, options: &str) {
+    worker.deliver("a-1");
+    worker.fix();
+    assert_contains(&worker.expect_exit(0, &format!("{options} list failed")), &["a-1"]);
+    assert_contains(&worker.expect_exit(0, &format!("{options} redrive --yes")), &["1 of 1: 1 ran"]);
+    assert_contains(&worker.expect_exit(0, &format!("{options} get a-1")), &["completed", "redrive"]);
+    worker.expect_exit(0, &format!("{options} forget orders a-1 --yes"));
+    assert_eq!(worker.effects(), ["a-1"]);
 }
 
 #[test]
-fn on_postgres() {
-    let Some(scene) = Scene::new(Kind::Postgres) else { return };
-    let mut desk = Desk::empty();
-    let config = PostgresConfig::builder(&scene.address).schema("shop").build().unwrap();
-    let connect = tokio_postgres::connect(&scene.address, tokio_postgres::NoTls);
-    let (client, connection) = desk.runtime.block_on(connect).unwrap();
-    desk.runtime.spawn(connection);
-    let server: tokio_postgres::Config = scene.address.parse().unwrap();
+fn commands_work_on_postgres_with_custom_schema_and_read_only_role() {
+    let Some(deployment) = Deployment::new(Kind::Postgres) else { return };
+    let mut worker = TestWorker::empty();
+    let config = PostgresConfig::builder(&deployment.address).schema("shop").build().unwrap();
+    let connect = tokio_postgres::connect(&deployment.address, tokio_postgres::NoTls);
+    let (client, connection) = worker.runtime.block_on(connect).unwrap();
+    worker.runtime.spawn(connection);
+    let server: tokio_postgres::Config = deployment.address.parse().unwrap();
     let (port, database) = (server.get_ports()[0], server.get_dbname().unwrap());
-    desk.runtime.block_on(einmal_postgres::migrate(&config)).unwrap();
+    worker.runtime.block_on(einmal_postgres::migrate(&config)).unwrap();
     let roles = "CREATE ROLE ada LOGIN SUPERUSER PASSWORD 'hunter2';
         CREATE ROLE reader LOGIN PASSWORD 'hunter2' IN ROLE pg_read_all_data";
-    desk.runtime.block_on(client.batch_execute(roles)).unwrap();
-    let store = desk.runtime.block_on(PostgresStore::connect(config)).unwrap();
-    desk.start_on(store);
+    worker.runtime.block_on(client.batch_execute(roles)).unwrap();
+    let store = worker.runtime.block_on(PostgresStore::connect(config)).unwrap();
+    worker.start_on(store);
 
-    desk.address = format!("postgresql://ada:hunter2@127.0.0.1:{port}/nowhere");
-    has(&ends_badly(&desk, "stats"), &["nowhere"]);
-    desk.address = format!("host=127.0.0.1 port={port} user=ada password=hunter2 dbname={database}");
-    has(&ends_badly(&desk, "stats --schema other"), &["schema other"]);
-    let made = desk.runtime.block_on(client.query("SELECT FROM pg_namespace WHERE nspname = 'other'", &[]));
-    assert!(made.unwrap().is_empty());
-    short_pass(&mut desk, "--schema shop");
+    worker.address = format!("postgresql://ada:hunter2@127.0.0.1:{port}/nowhere");
+    assert_contains(&expect_failure(&worker, "stats"), &["nowhere"]);
+    worker.address = format!("host=127.0.0.1 port={port} user=ada password=hunter2 dbname={database}");
+    assert_contains(&expect_failure(&worker, "stats --schema other"), &["schema other"]);
+    let created = worker.runtime.block_on(client.query("SELECT FROM pg_namespace WHERE nspname = 'other'", &[]));
+    assert!(created.unwrap().is_empty());
+    list_redrive_and_forget(&mut worker, "--schema shop");
 
-    desk.is_fixed.store(false, std::sync::atomic::Ordering::SeqCst);
-    desk.deliver("a-2");
-    desk.address = desk.address.replace("ada", "reader");
+    worker.is_fixed.store(false, std::sync::atomic::Ordering::SeqCst);
+    worker.deliver("a-2");
+    worker.address = worker.address.replace("ada", "reader");
     for line in ["dead-letters", "get a-2", "list failed", "redrive --dry-run", "redrive status", "audit"] {
-        desk.ends(0, &format!("--schema shop {line}"));
+        worker.expect_exit(0, &format!("--schema shop {line}"));
     }
-    assert!(!ends_badly(&desk, "dead-letters --payload --schema shop").contains("PAYLOAD"));
-    has(&desk.ends(0, "stats --schema shop"), &["dead letters   1", "workers can't be asked"]);
+    assert!(!expect_failure(&worker, "dead-letters --payload --schema shop").contains("PAYLOAD"));
+    assert_contains(&worker.expect_exit(0, "stats --schema shop"), &["dead letters   1", "workers can't be asked"]);
 }
 
-fn ends_badly(desk: &Desk, line: &str) -> String {
-    let code = desk.command(line).output().unwrap().status.code().unwrap();
+fn expect_failure(worker: &TestWorker, line: &str) -> String {
+    let code = worker.command(line).output().unwrap().status.code().unwrap();
     assert!([2, 4].contains(&code));
-    desk.ends(code, line)
+    worker.expect_exit(code, line)
 }
 
 #[test]
-fn on_redis_without_a_log() {
+fn commands_work_on_redis_with_custom_prefix_and_no_aof() {
     let Some(program) = Flavour::ALL[0].program_or_skip() else { return };
-    let mut desk = Desk::empty();
-    let mut server = Server::new(&program, desk.folder.path(), &["appendonly no"]).unwrap();
+    let mut worker = TestWorker::empty();
+    let mut server = Server::new(&program, worker.folder.path(), &["appendonly no"]).unwrap();
     server.start().unwrap();
     let config = RedisConfig::builder(server.address()).prefix("shop").wait_for_disk(false).build().unwrap();
-    let store = desk.runtime.block_on(RedisStore::connect(config)).unwrap();
-    desk.start_on(store);
-    desk.address = server.address();
+    let store = worker.runtime.block_on(RedisStore::connect(config)).unwrap();
+    worker.start_on(store);
+    worker.address = server.address();
     // The second finds none either.
     for _ in 0..2 {
-        has(&desk.ends(2, "dead-letters"), &["there is no store", "prefix einmal"]);
+        assert_contains(&worker.expect_exit(2, "dead-letters"), &["there is no store", "prefix einmal"]);
     }
-    short_pass(&mut desk, "--prefix shop");
+    list_redrive_and_forget(&mut worker, "--prefix shop");
     server.kill();
-    desk.address = desk.address.replace("://", "://ada:hunter2@");
-    desk.ends(4, "stats --prefix shop");
+    worker.address = worker.address.replace("://", "://ada:hunter2@");
+    worker.expect_exit(4, "stats --prefix shop");
 }
 
 #[test]
-fn a_password_in_the_wrong_place_is_not_repeated() {
-    let mut desk = Desk::empty();
+fn misplaced_password_is_never_printed() {
+    let mut worker = TestWorker::empty();
     // None of these can be read as an address, so nothing is connected to.
     for address in [
         "postgres://a:hunter2@db:port/x",
@@ -88,8 +88,8 @@ fn a_password_in_the_wrong_place_is_not_repeated() {
         "mysql://a:hunter2@db",
         "password=hunter2",
     ] {
-        desk.address = address.to_owned();
-        has(&desk.ends(0, "--help"), &["EINMAL_STORE", "Exit codes"]);
+        worker.address = address.to_owned();
+        assert_contains(&worker.expect_exit(0, "--help"), &["EINMAL_STORE", "Exit codes"]);
         for line in [
             "stats",
             "@ stats",
@@ -99,29 +99,29 @@ fn a_password_in_the_wrong_place_is_not_repeated() {
             "watch --stor=@",
             "audit --limit=@",
         ] {
-            desk.ends(2, &line.replace('@', address));
+            worker.expect_exit(2, &line.replace('@', address));
         }
     }
 }
 
 #[test]
-fn a_directory_is_never_made_and_works_as_an_argument_as_it_did() {
-    let mut desk = Desk::empty();
+fn missing_store_is_not_created_and_directory_arguments_work() {
+    let mut worker = TestWorker::empty();
     for line in ["stats", "watch", "dead-letters", "redrive --yes"] {
-        has(&desk.ends(2, line), &["there is no store", &desk.address]);
+        assert_contains(&worker.expect_exit(2, line), &["there is no store", &worker.address]);
     }
-    assert_eq!(std::fs::read_dir(desk.folder.path()).unwrap().count(), 0);
-    has(&ends(2, desk.command("stats").env_remove("EINMAL_STORE")), &["which store?"]);
-    desk.start();
-    desk.deliver("a-1");
-    desk.stop();
+    assert_eq!(std::fs::read_dir(worker.folder.path()).unwrap().count(), 0);
+    assert_contains(&expect_exit(2, worker.command("stats").env_remove("EINMAL_STORE")), &["which store?"]);
+    worker.start();
+    worker.deliver("a-1");
+    worker.stop();
 
     let (directory, file) =
-        (std::mem::replace(&mut desk.address, "mysql://".into()), desk.folder.path().join("file"));
+        (std::mem::replace(&mut worker.address, "mysql://".into()), worker.folder.path().join("file"));
     let text = format!("\u{feff}\"{directory}\"\r\n");
     std::fs::write(&file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
-    has(&ends(0, desk.command("dead-letters --store-file").arg(&file)), &["a-1"]);
-    assert!(desk.ends(0, &format!("stats {directory}")).starts_with("records        1\n"));
-    has(&desk.ends(0, &format!("force {directory} orders a-1")), &["runs, as generation"]);
-    has(&desk.ends(0, &format!("forget {directory} orders a-1")), &["forgotten"]);
+    assert_contains(&expect_exit(0, worker.command("dead-letters --store-file").arg(&file)), &["a-1"]);
+    assert!(worker.expect_exit(0, &format!("stats {directory}")).starts_with("records        1\n"));
+    assert_contains(&worker.expect_exit(0, &format!("force {directory} orders a-1")), &["runs, as generation"]);
+    assert_contains(&worker.expect_exit(0, &format!("forget {directory} orders a-1")), &["forgotten"]);
 }

@@ -4,29 +4,29 @@ use std::process::{Child, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::Scene;
+use crate::harness::Deployment;
 
 pub(super) const TOKEN: &str = "the-token-of-these-tests";
 
 pub(super) struct Server {
     pub(super) url: String,
-    pub(super) made_token: Option<String>,
+    pub(super) generated_token: Option<String>,
     process: Child,
 }
 
 impl Server {
-    pub(super) fn start(scene: &Scene, arguments: &[&str], token: Option<&str>) -> Self {
-        let mut command = scene.einmal(&["serve", "--listen", "127.0.0.1:0", "--json"]);
+    pub(super) fn start(deployment: &Deployment, arguments: &[&str], token: Option<&str>) -> Self {
+        let mut command = deployment.einmal(&["serve", "--listen", "127.0.0.1:0", "--json"]);
         command
             .args(arguments)
             .env_remove("EINMAL_ADMIN_TOKEN")
             .envs(token.map(|token| ("EINMAL_ADMIN_TOKEN", token)));
         let process = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut server = Self { url: String::new(), made_token: None, process };
+        let mut server = Self { url: String::new(), generated_token: None, process };
         let output = serde_json::Deserializer::from_reader(server.process.stdout.take().unwrap());
-        let said: Value = output.into_iter().next().expect("it has ended").unwrap();
-        server.url = said["url"].as_str().unwrap().to_owned();
-        server.made_token = said["token"].as_str().map(str::to_owned);
+        let printed: Value = output.into_iter().next().expect("it has ended").unwrap();
+        server.url = printed["url"].as_str().unwrap().to_owned();
+        server.generated_token = printed["token"].as_str().map(str::to_owned);
         server
     }
 }

@@ -87,44 +87,44 @@ impl Browser {
         self.fill("[name=token]", token).await;
         self.fill("[name=who]", "ada").await;
         self.click("main button").await;
-        self.has(".who").await;
+        self.wait_for_element(".who").await;
     }
 
     /// The value of an expression in the page.
-    pub(super) async fn ask(&self, expression: &str) -> Value {
+    pub(super) async fn evaluate(&self, expression: &str) -> Value {
         self.client.execute(&format!("return {expression}"), Vec::new()).await.unwrap()
     }
 
-    pub(super) async fn waits(&self, what: &str, condition: &str) {
-        let (began, script) =
+    pub(super) async fn wait_for_script(&self, description: &str, condition: &str) {
+        let (started_at, script) =
             (Instant::now(), format!("return document.readyState == 'complete' && {condition}"));
         // It fails while one page makes way for the next.
         while !self.client.execute(&script, Vec::new()).await.is_ok_and(|holds| holds == true) {
-            if began.elapsed() > Duration::from_secs(180) {
-                panic!("it never came to this: {what}\n{}", self.ask("document.body.innerText").await);
+            if started_at.elapsed() > Duration::from_secs(180) {
+                panic!("it never came to this: {description}\n{}", self.evaluate("document.body.innerText").await);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    pub(super) async fn has(&self, selector: &str) {
-        self.waits(selector, &format!("!!document.querySelector({})", json!(selector))).await;
+    pub(super) async fn wait_for_element(&self, selector: &str) {
+        self.wait_for_script(selector, &format!("!!document.querySelector({})", json!(selector))).await;
     }
 
     /// Waits until the first element of `selector` has just this text.
-    pub(super) async fn sees(&self, selector: &str, text: &str) {
+    pub(super) async fn wait_for_text(&self, selector: &str, text: &str) {
         let condition =
             format!("document.querySelector({})?.textContent === {}", json!(selector), json!(text));
-        self.waits(&condition, &condition).await;
+        self.wait_for_script(&condition, &condition).await;
     }
 
     pub(super) async fn click(&self, selector: &str) {
-        self.has(selector).await;
+        self.wait_for_element(selector).await;
         self.client.find(Locator::Css(selector)).await.unwrap().click().await.unwrap();
     }
 
     pub(super) async fn fill(&self, selector: &str, text: &str) {
-        self.has(selector).await;
+        self.wait_for_element(selector).await;
         let field = self.client.find(Locator::Css(selector)).await.unwrap();
         field.clear().await.unwrap();
         field.send_keys(text).await.unwrap();
@@ -138,9 +138,9 @@ impl Browser {
     }
 
     pub(super) async fn tab_to(&self, selector: &str) {
-        self.has(selector).await;
+        self.wait_for_element(selector).await;
         for _ in 0..40 {
-            if self.ask(&format!("document.activeElement.matches({})", json!(selector))).await == true {
+            if self.evaluate(&format!("document.activeElement.matches({})", json!(selector))).await == true {
                 return;
             }
             self.press(&Key::Tab.to_string()).await;
@@ -148,25 +148,25 @@ impl Browser {
         panic!("the keyboard does not reach {selector}");
     }
 
-    pub(super) async fn without_script(&self) {
+    pub(super) async fn disable_scripts(&self) {
         self.emulate("setScriptExecutionDisabled", json!({ "value": true })).await;
     }
 
     /// Wide and narrow, light and dark. No page is wider than its screen.
-    pub(super) async fn pictures(&self, name: &str) {
+    pub(super) async fn take_screenshots(&self, name: &str) {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         std::fs::create_dir_all(&folder).unwrap();
         for (screen, width) in [("phone", 390), ("desktop", 1280)] {
             self.screen(width, 600).await;
             let size = self
-                .ask("[document.documentElement.scrollWidth, document.documentElement.scrollHeight]")
+                .evaluate("[document.documentElement.scrollWidth, document.documentElement.scrollHeight]")
                 .await;
             self.screen(width, size[1].as_u64().unwrap().min(1800)).await;
             for scheme in ["dark", "light"] {
                 let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
                 self.emulate("setEmulatedMedia", features).await;
-                let picture = self.client.screenshot().await.unwrap();
-                std::fs::write(folder.join(format!("{name}-{screen}-{scheme}.png")), picture).unwrap();
+                let screenshot = self.client.screenshot().await.unwrap();
+                std::fs::write(folder.join(format!("{name}-{screen}-{scheme}.png")), screenshot).unwrap();
             }
             assert!(size[0].as_u64().unwrap() <= width, "{name} is too wide for a {screen}");
         }
@@ -177,8 +177,8 @@ impl Browser {
         self.emulate("setDeviceMetricsOverride", metrics).await;
     }
 
-    async fn emulate(&self, what: &str, params: Value) {
-        let command = DevTools(json!({ "cmd": format!("Emulation.{what}"), "params": params }));
+    async fn emulate(&self, description: &str, params: Value) {
+        let command = DevTools(json!({ "cmd": format!("Emulation.{description}"), "params": params }));
         self.client.issue_cmd(command).await.unwrap();
     }
 }

@@ -10,37 +10,37 @@ use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::{DedupStore, FailReason, Failed, StoredResult, Timestamp};
 
 use crate::args::KeyArgs;
-use crate::output::say;
+use crate::output::outln;
 
-pub(crate) fn stats<E: Engine>(directory: &Path) -> Result<ExitCode> {
-    with::<E, _>(directory, async |store| {
+pub(super) fn stats<E: Engine>(directory: &Path) -> Result<ExitCode> {
+    with_existing_store::<E, _>(directory, async |store| {
         let stats = store.stats().await?;
-        say!("records        {}", stats.keys);
-        say!("interrupted    {}", stats.claims.unwrap_or_default());
+        outln!("records        {}", stats.keys);
+        outln!("interrupted    {}", stats.claims.unwrap_or_default());
         if let Some(bytes) = stats.bytes_on_disk {
-            say!("bytes on disk  {bytes}");
+            outln!("bytes on disk  {bytes}");
         }
         Ok(ExitCode::SUCCESS)
     })
 }
 
-pub(crate) fn show<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCode> {
+pub(super) fn show<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCode> {
     let key = key.key()?;
-    with::<E, _>(directory, async |store| {
+    with_existing_store::<E, _>(directory, async |store| {
         let Some(record) = store.get(&key).await? else {
-            say!("nothing is known of {key}");
+            outln!("nothing is known of {key}");
             return Ok(ExitCode::from(1));
         };
-        print(&record)?;
+        print_record(&record)?;
         Ok(ExitCode::SUCCESS)
     })
 }
 
-fn print(record: &Record) -> Result<()> {
+fn print_record(record: &Record) -> Result<()> {
     let state = match &record.phase {
         Phase::InProgress { started: true, .. } => "its handler was interrupted; it runs again".to_owned(),
         Phase::InProgress { .. } => "claimed, and never started; it runs again".to_owned(),
-        Phase::Released { not_before } => format!("released; it may run again from {}", at(*not_before)),
+        Phase::Released { not_before } => format!("released; it may run again from {}", format_time(*not_before)),
         Phase::Owed(reason) => format!("given up ({}); its dead letter is owed", reason.code()),
         Phase::Completed(outcome) => {
             let result = match &outcome.result {
@@ -48,53 +48,53 @@ fn print(record: &Record) -> Result<()> {
                 StoredResult::Kept(bytes) => format!("a result of {} bytes", bytes.len()),
                 StoredResult::NotKept { len } => format!("a result of {len} bytes, too long to be kept"),
             };
-            format!("completed by attempt {} at {}, with {result}", outcome.attempt, at(outcome.at))
+            format!("completed by attempt {} at {}, with {result}", outcome.attempt, format_time(outcome.at))
         }
         Phase::Failed(failed) => {
-            format!("given up ({}), and dead-lettered at {}", failed.reason.code(), at(failed.at))
+            format!("given up ({}), and dead-lettered at {}", failed.reason.code(), format_time(failed.at))
         }
     };
     let counters = record.counters;
-    say!("state          {state}");
+    outln!("state          {state}");
     if let Phase::Owed(reason) | Phase::Failed(Failed { reason, .. }) = &record.phase {
-        say!("reason         {}", words(reason));
+        outln!("reason         {}", describe_reason(reason));
     }
-    say!("failures       {}", counters.failures);
-    say!("interruptions  {}", counters.interruptions);
-    say!("crashes        {}", counters.crashes);
-    say!("generation     {}", record.generation.get());
-    say!("fence          {}", record.fence.get());
-    say!("first claimed  {}", at(record.first_at));
-    say!("remembered to  {}", at(record.expires_at));
+    outln!("failures       {}", counters.failures);
+    outln!("interruptions  {}", counters.interruptions);
+    outln!("crashes        {}", counters.crashes);
+    outln!("generation     {}", record.generation.get());
+    outln!("fence          {}", record.fence.get());
+    outln!("first claimed  {}", format_time(record.first_at));
+    outln!("remembered to  {}", format_time(record.expires_at));
     Ok(())
 }
 
 /// On one line, and without what a terminal would obey.
-fn words(reason: &FailReason) -> String {
-    let words = match reason {
+fn describe_reason(reason: &FailReason) -> String {
+    let text = match reason {
         FailReason::Attempts => "its handler failed as often as it may",
         FailReason::CrashLoop => "its process died each time that it ran alone",
         other => other.detail().unwrap_or(other.code()),
     };
-    words
+    text
         .chars()
         .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
         .collect()
 }
 
 /// In the store's time, which lags behind the wall's where a machine was off and did not know for how long.
-fn at(time: Timestamp) -> String {
+fn format_time(time: Timestamp) -> String {
     const END_OF_9999: Duration = Duration::from_secs(253_402_300_799);
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_micros(time.as_micros()).min(END_OF_9999))
         .to_string()
 }
 
-pub(crate) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCode> {
+pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCode> {
     let key = key.key()?;
-    with::<E, _>(directory, async |store| {
+    with_existing_store::<E, _>(directory, async |store| {
         match store.forget(&key).await? {
-            ForgetAnswer::Forgotten => say!("forgotten: the next delivery of {key} runs"),
-            ForgetAnswer::Absent => say!("nothing is known of {key}"),
+            ForgetAnswer::Forgotten => outln!("forgotten: the next delivery of {key} runs"),
+            ForgetAnswer::Absent => outln!("nothing is known of {key}"),
             ForgetAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
             ForgetAnswer::RefusedOwed => bail!("the dead letter of {key} is not published yet"),
         }
@@ -102,14 +102,14 @@ pub(crate) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
     })
 }
 
-pub(crate) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Duration) -> Result<ExitCode> {
+pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Duration) -> Result<ExitCode> {
     let key = key.key()?;
-    with::<E, _>(directory, async |store| {
+    with_existing_store::<E, _>(directory, async |store| {
         match store.force(&key, retention).await? {
             ForceAnswer::Forced(fence) => {
-                say!("the next delivery of {key} runs, as generation {}", fence.get());
+                outln!("the next delivery of {key} runs, as generation {}", fence.get());
             }
-            ForceAnswer::Absent => say!("nothing is known of {key}: its next delivery runs anyway"),
+            ForceAnswer::Absent => outln!("nothing is known of {key}: its next delivery runs anyway"),
             ForceAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
         }
         Ok(ExitCode::SUCCESS)
@@ -117,7 +117,7 @@ pub(crate) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
 }
 
 /// Opens a store that is there, has `work` done, and closes it.
-fn with<E: Engine, F>(directory: &Path, work: F) -> Result<ExitCode>
+fn with_existing_store<E: Engine, F>(directory: &Path, work: F) -> Result<ExitCode>
 where
     F: AsyncFnOnce(&EmbeddedStore<E>) -> Result<ExitCode>,
 {
@@ -127,8 +127,8 @@ where
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("no runtime")?.block_on(async {
         let store = EmbeddedStore::<E>::open(EmbeddedConfig::new(directory)?).await?;
-        let done = work(&store).await;
+        let result = work(&store).await;
         store.close().await?;
-        done
+        result
     })
 }

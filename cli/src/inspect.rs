@@ -10,13 +10,13 @@ use einmal::store::{RecordQuery, State};
 use einmal::{DedupKey, MessageId, Timestamp};
 use serde::Serialize;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::exit::Exit;
-use crate::output::{json, remark, say};
+use crate::output::{json, errln, outln};
 use crate::store::{self, Store};
 use crate::table::Table;
-use crate::text::{self, safe, span, when};
-use crate::{filter, letters, stats};
+use crate::text::{self, sanitize, short_duration, relative_time};
+use crate::{dead_letters, filter, stats};
 
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "einmal get [OPTIONS] [SCOPE] <ID>")]
@@ -65,7 +65,7 @@ pub(crate) struct AuditArgs {
     limit: NonZeroUsize,
 }
 
-pub(crate) const fn word(state: State) -> &'static str {
+pub(crate) const fn state_label(state: State) -> &'static str {
     match state {
         State::InProgress => "in progress",
         State::Interrupted => "interrupted",
@@ -76,41 +76,41 @@ pub(crate) const fn word(state: State) -> &'static str {
     }
 }
 
-/// The first `most` keys that `query` asks for.
-async fn keys(operator: &Operator, mut query: RecordQuery, most: usize) -> Result<Vec<Key>> {
+/// The first `limit` keys that `query` asks for.
+async fn keys(operator: &Operator, mut query: RecordQuery, limit: usize) -> Result<Vec<Key>> {
     // A scan can come by a key twice.
     let (mut keys, mut seen) = (Vec::new(), BTreeSet::new());
     loop {
-        query.limit = (most - keys.len()).min(1_000);
+        query.limit = (limit - keys.len()).min(1_000);
         let page = operator.keys(query.clone()).await?;
         keys.extend(page.keys.into_iter().filter(|key| seen.insert(key.key.clone())));
         query.after = page.next;
-        if query.after.is_none() || keys.len() >= most {
-            keys.truncate(most);
+        if query.after.is_none() || keys.len() >= limit {
+            keys.truncate(limit);
             return Ok(keys);
         }
     }
 }
 
 /// A letter, and an entry of the audit log, can outlive their record.
-async fn in_all_scopes(operator: &Operator, id: MessageId) -> Result<BTreeSet<DedupKey>> {
+async fn find_in_all_scopes(operator: &Operator, id: MessageId) -> Result<BTreeSet<DedupKey>> {
     let query = RecordQuery { id: Some(id.clone()), ..RecordQuery::default() };
     let mut found: BTreeSet<_> =
         keys(operator, query, usize::MAX).await?.into_iter().map(|key| key.key).collect();
     for archived in [false, true] {
         let filter = Filter { ids: vec![id.as_str().to_owned()], archived, ..Filter::default() };
-        found.extend(operator.letters(&filter, 1_000).await?.into_iter().filter_map(|letter| letter.key));
+        found.extend(operator.letters(&filter, 1_000).await?.into_iter().filter_map(|dead_letter| dead_letter.key));
     }
     found.extend(operator.audit(usize::MAX).await?.into_iter().filter_map(|entry| entry.key));
     found.retain(|key| *key.id() == id);
     Ok(found)
 }
 
-pub(crate) async fn get(global: &Global, args: &GetArgs) -> Result<Exit> {
+pub(crate) async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     #[derive(Serialize)]
-    struct Found {
+    struct MessageHistory {
         #[serde(flatten)]
-        of: DedupKey,
+        dedup_key: DedupKey,
         #[serde(flatten)]
         history: KeyHistory,
     }
@@ -119,46 +119,46 @@ pub(crate) async fn get(global: &Global, args: &GetArgs) -> Result<Exit> {
     let work = async |store: &mut Store| {
         let keys = match scope {
             Some(scope) => [DedupKey::new(scope, id.clone())].into(),
-            None => in_all_scopes(&store.operator, id.clone()).await?,
+            None => find_in_all_scopes(&store.operator, id.clone()).await?,
         };
         let mut found = Vec::new();
-        for of in keys {
-            found.push(Found { history: store.operator.history(&of).await?, of });
+        for dedup_key in keys {
+            found.push(MessageHistory { history: store.operator.history(&dedup_key).await?, dedup_key });
         }
         Ok((found, store.name.clone(), store.operator.now()))
     };
-    let (mut found, name, now) = store::with(global, work).await?;
-    let is_there = |found: &Found| found.history.key.is_some() || !found.history.letters.is_empty();
-    found.retain(|found| is_there(found) || !found.history.audit.is_empty());
+    let (mut found, name, now) = store::with_store(global, work).await?;
+    let exists = |found: &MessageHistory| found.history.key.is_some() || !found.history.letters.is_empty();
+    found.retain(|found| exists(found) || !found.history.audit.is_empty());
     if global.json {
         json(&found)?;
     }
-    for (at, Found { of, history }) in found.iter().enumerate().filter(|_| !global.json) {
-        say!("{}{}", if at == 0 { "" } else { "\n" }, text::key(of));
-        for (name, value) in history.key.as_ref().map_or(vec![("state", "no record".to_owned())], facts) {
-            say!("  {name:<15}{}", safe(value));
+    for (index, MessageHistory { dedup_key, history }) in found.iter().enumerate().filter(|_| !global.json) {
+        outln!("{}{}", if index == 0 { "" } else { "\n" }, text::describe_key(dedup_key));
+        for (name, value) in history.key.as_ref().map_or(vec![("state", "no record".to_owned())], fields) {
+            outln!("  {name:<15}{}", sanitize(value));
         }
         if !history.letters.is_empty() {
-            say!("\nDead letters");
-            letters::table(&history.letters, now).print()?;
+            outln!("\nDead letters");
+            dead_letters::table(&history.letters, now).print()?;
         }
         if !history.audit.is_empty() {
-            say!("\nAudit log");
+            outln!("\nAudit log");
             audit_table(&history.audit, now).print()?;
         }
     }
-    if found.iter().any(is_there) {
-        return Ok(Exit::Done);
+    if found.iter().any(exists) {
+        return Ok(Exit::Success);
     }
-    remark!("Nothing is known of \"{}\" in {name}: it never came, or is forgotten.", safe(id.as_str()));
-    Ok(Exit::No)
+    errln!("Nothing is known of \"{}\" in {name}: it never came, or is forgotten.", sanitize(id.as_str()));
+    Ok(Exit::NotDone)
 }
 
-fn facts(key: &Key) -> Vec<(&'static str, String)> {
-    let at = |at: Option<Timestamp>| at.map(|at| when(at, key.now));
+fn fields(key: &Key) -> Vec<(&'static str, String)> {
+    let at = |at: Option<Timestamp>| at.map(|at| relative_time(at, key.now));
     let count = |count: u32| (count > 0).then(|| count.to_string());
-    let facts = [
-        ("state", Some(word(key.state).to_owned())),
+    let fields = [
+        ("state", Some(state_label(key.state).to_owned())),
         ("reason", reason(key)),
         ("owner", key.owner.clone()),
         ("lease ends", at(key.lease_until)),
@@ -172,7 +172,7 @@ fn facts(key: &Key) -> Vec<(&'static str, String)> {
         ("ended", at(key.ended_at)),
         ("forgotten", at(key.expires_at)),
     ];
-    facts.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
 fn reason(key: &Key) -> Option<String> {
@@ -180,10 +180,10 @@ fn reason(key: &Key) -> Option<String> {
 }
 
 fn may_run(key: &Key) -> Option<String> {
-    key.not_before.map(|at| if at > key.now { when(at, key.now) } else { "now".to_owned() })
+    key.not_before.map(|at| if at > key.now { relative_time(at, key.now) } else { "now".to_owned() })
 }
 
-pub(crate) async fn list(global: &Global, args: &ListArgs) -> Result<Exit> {
+pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
     #[derive(Serialize)]
     struct Row {
         #[serde(flatten)]
@@ -199,23 +199,23 @@ pub(crate) async fn list(global: &Global, args: &ListArgs) -> Result<Exit> {
         StateArg::Failed => State::Failed,
         StateArg::Completed => State::Completed,
     };
-    let (scope, most) = (args.scope.as_deref().map(filter::scope).transpose()?, args.limit.get());
+    let (scope, limit) = (args.scope.as_deref().map(filter::scope).transpose()?, args.limit.get());
     let work = async |store: &mut Store| {
         let query = RecordQuery { scope, state: Some(state), ..RecordQuery::default() };
-        let keys = keys(&store.operator, query, most.saturating_add(1)).await?;
+        let keys = keys(&store.operator, query, limit.saturating_add(1)).await?;
         // Asking takes two seconds.
         let has_owner = keys.iter().any(|key| key.lease_until.is_some_and(|until| until > key.now));
         let workers = if has_owner { stats::workers(store).await } else { Ok(Vec::new()) };
-        let workers = workers.inspect_err(|why| remark!("{why}")).unwrap_or_default();
+        let workers = workers.inspect_err(|message| errln!("{message}")).unwrap_or_default();
         Ok((keys, workers, store.name.clone()))
     };
-    let (mut keys, workers, name) = store::with(global, work).await?;
-    let (has_more, is_empty) = (keys.len() > most, keys.is_empty());
-    keys.truncate(most);
+    let (mut keys, workers, name) = store::with_store(global, work).await?;
+    let (has_more, is_empty) = (keys.len() > limit, keys.is_empty());
+    keys.truncate(limit);
     keys.sort_by_key(|key| key.first_at);
     let rows = keys.into_iter().map(|key| {
         let owner = workers.iter().find(|report: &&Report| key.owner.as_ref() == Some(&report.process));
-        Row { worker: owner.map(stats::place), key }
+        Row { worker: owner.map(stats::host_and_pid), key }
     });
     if global.json {
         json(&rows.collect::<Vec<_>>())?;
@@ -223,52 +223,52 @@ pub(crate) async fn list(global: &Global, args: &ListArgs) -> Result<Exit> {
         let cells = |Row { key, worker }| {
             let lease = key
                 .lease_until
-                .map(|until| if until > key.now { span(until.since(key.now)) } else { "none".into() });
+                .map(|until| if until > key.now { short_duration(until.since(key.now)) } else { "none".into() });
             [
                 Some(key.key.scope().as_str().to_owned()),
                 Some(key.key.id().as_str().to_owned()),
-                Some(span(key.now.since(key.first_at))),
+                Some(short_duration(key.now.since(key.first_at))),
                 worker.or_else(|| key.owner.clone()),
                 lease,
                 may_run(&key),
-                key.ended_at.map(|at| when(at, key.now)),
+                key.ended_at.map(|at| relative_time(at, key.now)),
                 Some(key.counters.failures.to_string()),
                 reason(&key),
             ]
             .map(Option::unwrap_or_default)
         };
-        let heads = ["SCOPE", "ID", "AGE", "OWNER", "LEASE LEFT", "MAY RUN", "ENDED", "FAILURES", "REASON"];
-        Table::new(heads, rows.map(cells)).print()?;
+        let headings = ["SCOPE", "ID", "AGE", "OWNER", "LEASE LEFT", "MAY RUN", "ENDED", "FAILURES", "REASON"];
+        Table::new(headings, rows.map(cells)).print()?;
     }
     if has_more {
-        remark!("There are more than these {most}: raise --limit.");
+        errln!("There are more than these {limit}: raise --limit.");
     } else if is_empty && !global.json {
-        remark!("Nothing is {} in {name}.", word(state));
+        errln!("Nothing is {} in {name}.", state_label(state));
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-pub(crate) async fn audit(global: &Global, args: &AuditArgs) -> Result<Exit> {
+pub(crate) async fn audit(global: &GlobalArgs, args: &AuditArgs) -> Result<Exit> {
     let work = async |store: &mut Store| {
-        letters::check_queue(store)?;
+        dead_letters::check_queue(store)?;
         Ok((store.operator.audit(args.limit.get()).await?, store.name.clone(), store.operator.now()))
     };
-    let (entries, name, now) = store::with(global, work).await?;
+    let (entries, name, now) = store::with_store(global, work).await?;
     if global.json {
         json(&entries)?;
     } else if entries.is_empty() {
-        remark!("The audit log of {name} is empty.");
+        errln!("The audit log of {name} is empty.");
     } else {
         audit_table(&entries, now).print()?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn audit_table(entries: &[AuditEntry], now: Timestamp) -> Table<7> {
     let cells = |AuditEntry { at, actor, action, what, key, .. }: &AuditEntry| {
         let (scope, id) =
             key.as_ref().map(|key| (key.scope().as_str(), key.id().as_str())).unwrap_or_default();
-        [&*when(*at, now), &actor.who, action, scope, id, what, &actor.why].map(str::to_owned)
+        [&*relative_time(*at, now), &actor.who, action, scope, id, what, &actor.why].map(str::to_owned)
     };
     Table::new(["WHEN", "WHO", "ACTION", "SCOPE", "ID", "WHAT", "WHY"], entries.iter().map(cells))
 }

@@ -35,24 +35,24 @@ impl Write for Warnings {
 
 /// A handler that rejects all until it is fixed, and keeps the deliveries of its effects.
 #[derive(Clone, Default)]
-pub(super) struct Shop {
+pub(super) struct BuggyHandler {
     is_fixed: Arc<AtomicBool>,
     effects: Arc<Mutex<BTreeMap<String, Vec<Delivery>>>>,
 }
 
-impl Shop {
+impl BuggyHandler {
     pub(super) fn fix(&self) {
         self.is_fixed.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn handler(&self) -> impl Fn(Context) -> std::future::Ready<Result<(), Failure>> + use<> {
-        let shop = self.clone();
+    pub(super) fn as_handler(&self) -> impl Fn(Context) -> std::future::Ready<Result<(), Failure>> + use<> {
+        let handler = self.clone();
         move |context| {
-            if !shop.is_fixed.load(Ordering::SeqCst) {
+            if !handler.is_fixed.load(Ordering::SeqCst) {
                 return std::future::ready(Err(Failure::reject("no tax rate")));
             }
             let id = context.key().id().as_str().to_owned();
-            shop.effects.lock().unwrap().entry(id).or_default().push(context.delivery().clone());
+            handler.effects.lock().unwrap().entry(id).or_default().push(context.delivery().clone());
             std::future::ready(Ok(()))
         }
     }
@@ -62,25 +62,25 @@ impl Shop {
     }
 
     /// The delivery of the one effect of this message.
-    pub(super) fn once(&self, number: usize) -> Delivery {
+    pub(super) fn only_delivery(&self, number: usize) -> Delivery {
         let effects = self.effects.lock().unwrap();
         let [delivery] = &effects[&id(number)][..] else { panic!("{number} had several effects") };
         delivery.clone()
     }
 }
 
-pub(super) struct Site {
+pub(super) struct Fixture {
     /// Unique: for a topic, a queue, and the scope.
     pub(super) name: String,
     pub(super) store: SledStore,
     pub(super) operator: Operator,
-    pub(super) shop: Shop,
+    pub(super) handler: BuggyHandler,
     /// They end before the store's files go.
     pub(super) workers: Mutex<JoinSet<Summary>>,
     folder: TempDir,
 }
 
-impl Site {
+impl Fixture {
     pub(super) async fn new() -> Self {
         let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
         let _ = warnings.with_writer(|| Warnings).try_init();
@@ -91,13 +91,13 @@ impl Site {
             name,
             operator: Operator::new(store.clone()),
             store,
-            shop: Shop::default(),
+            handler: BuggyHandler::default(),
             workers: Mutex::default(),
             folder,
         }
     }
 
-    pub(super) fn dead_letters(&self) -> String {
+    pub(super) fn dead_letter_queue(&self) -> String {
         format!("{}.dead-letter", self.name)
     }
 
@@ -107,23 +107,23 @@ impl Site {
         command
     }
 
-    pub(super) fn answer(&self, arguments: &[&str], code: i32) -> Value {
+    pub(super) fn run_json(&self, arguments: &[&str], code: i32) -> Value {
         let output = self.einmal(arguments).output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
-    pub(super) async fn letters(&self) -> Vec<Letter> {
+    pub(super) async fn stored_dead_letters(&self) -> Vec<Letter> {
         self.operator.letters(&Filter::default(), usize::MAX).await.unwrap()
     }
 
     /// For who blocks.
-    fn wait<T>(future: impl Future<Output = T>) -> T {
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(future))
     }
 
     pub(super) fn until_stored(&self, count: u64) {
-        let queues = || Self::wait(self.operator.overview()).unwrap().queues;
+        let queues = || Self::block_on(self.operator.overview()).unwrap().queues;
         until("letters are stored", || {
             queues().iter().flat_map(|queue| queue.dead_letters.values()).sum::<u64>() >= count
         });
@@ -133,7 +133,7 @@ impl Site {
     pub(super) async fn redrive(&self) {
         let all = self.operator.select(&Filter::default()).await.unwrap();
         self.operator.redrive(&all, &RedriveOptions::default(), &Actor::new("ada", "")).await.unwrap();
-        let redrives = || Self::wait(self.operator.redrives()).unwrap();
+        let redrives = || Self::block_on(self.operator.redrives()).unwrap();
         until("the redrive ends", || redrives().iter().all(|redrive| redrive.state.has_ended()));
     }
 
@@ -147,30 +147,30 @@ impl Site {
     }
 
     /// Starts `collect`, and kills it when it has stored a tenth of `count`.
-    pub(super) fn kill_on_the_way(&self, collect: &[&str], count: usize) {
+    pub(super) fn kill_collect_midway(&self, collect: &[&str], count: usize) {
         let mut command = self.einmal(collect).stdout(Stdio::null()).spawn().unwrap();
         self.until_stored(count as u64 / 10);
         command.kill().unwrap();
-        command.wait().unwrap();
+        command.block_on().unwrap();
     }
 
     /// From `count` letters in the store, of which half are done, to each effect once.
-    pub(super) async fn redrive_from_the_terminal(&self, count: usize, began: Instant) {
-        assert_eq!(self.letters().await.len(), count, "letters were lost");
-        eprintln!("{count} letters are collected after {:?}", began.elapsed());
+    pub(super) async fn redrive_and_assert_each_once(&self, count: usize, started_at: Instant) {
+        assert_eq!(self.stored_dead_letters().await.len(), count, "letters were lost");
+        eprintln!("{count} letters are collected after {:?}", started_at.elapsed());
         let output = self.einmal(&["redrive", "--yes", "--rate", "5000"]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let counts = self.operator.redrives().await.unwrap()[0].counts;
         assert_eq!([counts.done, counts.answered].map(|count| count as usize), [count / 2; 2], "{counts:?}");
-        (0..count).for_each(|number| drop(self.shop.once(number)));
-        assert!(self.letters().await.is_empty());
+        (0..count).for_each(|number| drop(self.handler.only_delivery(number)));
+        assert!(self.stored_dead_letters().await.is_empty());
         let audit = self.operator.audit(10).await.unwrap();
         assert!(audit.iter().any(|entry| entry.action == "collect"), "{audit:?}");
-        eprintln!("all is done after {:?}", began.elapsed());
+        eprintln!("all is done after {:?}", started_at.elapsed());
     }
 
     /// The headers that 85aafa9 gave a letter on each broker.
-    pub(super) fn headers_of_the_release(&self) -> Vec<(&'static str, String)> {
+    pub(super) fn version_0_1_0_headers(&self) -> Vec<(&'static str, String)> {
         let all = [
             ("einmal-letter-id", &*"5f".repeat(32)),
             ("einmal-reason", "rejected"),
@@ -186,15 +186,15 @@ impl Site {
     }
 
     /// The one letter says what those headers do, and runs. Its delivery.
-    pub(super) async fn runs_that_of_the_release(&self) -> Delivery {
-        let [letter] = &self.letters().await[..] else { panic!("not one letter") };
-        assert_eq!((letter.kind, &letter.id), (LetterKind::Operation, &"5f".repeat(32)));
-        assert_eq!((&*letter.reason, letter.error.as_deref()), ("rejected", Some("no tax rate")));
+    pub(super) async fn redrive_version_0_1_0_dead_letter(&self) -> Delivery {
+        let [dead_letter] = &self.stored_dead_letters().await[..] else { panic!("not one letter") };
+        assert_eq!((dead_letter.kind, &dead_letter.id), (LetterKind::Operation, &"5f".repeat(32)));
+        assert_eq!((&*dead_letter.reason, dead_letter.error.as_deref()), ("rejected", Some("no tax rate")));
         let at = |seconds: u64| Timestamp::from_micros(seconds * 1_000_000);
-        assert_eq!((letter.attempts, letter.first_at, letter.at), (3, Some(at(2)), at(3)));
-        self.shop.fix();
+        assert_eq!((dead_letter.attempts, dead_letter.first_at, dead_letter.at), (3, Some(at(2)), at(3)));
+        self.handler.fix();
         self.redrive().await;
-        let delivery = self.shop.once(0);
+        let delivery = self.handler.only_delivery(0);
         assert_eq!((delivery.sent_at(), &**delivery.position().source()), (Some(at(1)), &*self.name));
         delivery
     }
@@ -207,20 +207,20 @@ impl Site {
             .filter(|line| line.contains(&self.name) && line.contains("dead letter"))
             .partition(|line| line.contains("dead letter published"));
         // That a letter near the topic's limit would not fit is true.
-        let is_true = |line: &&str| line.contains("max.message.bytes");
-        assert!(!published.is_empty() && others.iter().all(is_true), "{others:?}");
+        let is_expected = |line: &&str| line.contains("max.message.bytes");
+        assert!(!published.is_empty() && others.iter().all(is_expected), "{others:?}");
     }
 }
 
 /// Without those that a redrive adds.
-pub(super) fn own_headers(delivery: &Delivery) -> Vec<einmal::Header> {
+pub(super) fn original_headers(delivery: &Delivery) -> Vec<einmal::Header> {
     let added = [einmal::DeadLetter::REDRIVES, einmal::DeadLetter::FAILED_BEFORE];
     delivery.headers().iter().filter(|(name, _)| !added.contains(&&**name)).cloned().collect()
 }
 
 /// It has failed so, in these words, and shows no password.
-pub(super) fn assert_fails(output: &Output, code: i32, words: &str) {
-    let said = String::from_utf8_lossy(&output.stderr);
+pub(super) fn assert_fails(output: &Output, code: i32, message: &str) {
+    let printed = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(code) && output.stdout.is_empty(), "{output:?}");
-    assert!(said.contains(words) && !said.contains("hunter2"), "{said}");
+    assert!(printed.contains(message) && !printed.contains("hunter2"), "{printed}");
 }

@@ -6,58 +6,58 @@ use einmal::{DedupKey, DedupStoreExt, Delivery, MessageId, Policy, Position, Sco
 
 use super::browser::Browser;
 use super::server::{Server, TOKEN};
-use crate::harness::{Kind, Scene};
+use crate::harness::{Kind, Deployment};
 
 /// It would end an attribute, make an element, run, and turn the line around.
 const MARKUP: &str = "\"'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}";
 const SHOWN: &str = r#""'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}"#;
 
-async fn fill_store(scene: &Scene) {
-    let words = format!("{MARKUP}\x1b[31m\r\n");
-    let bytes = [words.as_bytes(), b"\xff\0", &[b'x'; 1 << 20]].concat();
+async fn fill_store(deployment: &Deployment) {
+    let message = format!("{MARKUP}\x1b[31m\r\n");
+    let bytes = [message.as_bytes(), b"\xff\0", &[b'x'; 1 << 20]].concat();
     let headers = [
         ("einmal-scope", MARKUP.as_bytes()),
         ("einmal-id", MARKUP.as_bytes()),
         ("einmal-letter-id", MARKUP.as_bytes()),
         ("einmal-reason", b"rejected"),
-        ("einmal-detail", words.as_bytes()),
-        ("einmal-queue", words.as_bytes()),
+        ("einmal-detail", message.as_bytes()),
+        ("einmal-queue", message.as_bytes()),
         ("message-id", MARKUP.as_bytes()),
-        (&words, &bytes[..5000]),
+        (&message, &bytes[..5000]),
     ];
     let headers = headers.map(|(name, value)| (name.into(), Some(value.to_vec().into())));
-    let letter = Delivery::new(Position::in_queue("dead"), Some(bytes.into())).with_headers(headers.into());
+    let dead_letter = Delivery::new(Position::in_queue("dead"), Some(bytes.into())).with_headers(headers.into());
 
-    let store = SledStore::open(SledConfig::new(&scene.address).unwrap()).await.unwrap();
+    let store = SledStore::open(SledConfig::new(&deployment.address).unwrap()).await.unwrap();
     let key = DedupKey::new(Scope::new(MARKUP).unwrap(), MessageId::new(MARKUP).unwrap());
     let (token, rules) = (Token::random(), Policy::default().rules());
     let request = ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
     let Ok(ClaimAnswer::Acquired(claim)) = store.claim(request).await else { panic!("it is taken") };
     let _ = store.complete(&claim, None).await.unwrap();
-    Operator::new(store.clone()).collect(&[letter], None, Reading::Moves).await.unwrap();
+    Operator::new(store.clone()).collect(&[dead_letter], None, Reading::Moves).await.unwrap();
     store.close().await.unwrap();
 }
 
 /// The script could not run in any case, so it is the element that tells whether text was escaped.
-async fn is_text(browser: &Browser, selector: &str) {
-    browser.has(selector).await;
-    assert_eq!(browser.ask("!!document.querySelector('#mine, body script') || 'ran' in window").await, false);
-    let text = browser.ask("document.body.textContent").await;
+async fn assert_escaped(browser: &Browser, selector: &str) {
+    browser.wait_for_element(selector).await;
+    assert_eq!(browser.evaluate("!!document.querySelector('#mine, body script') || 'ran' in window").await, false);
+    let text = browser.evaluate("document.body.textContent").await;
     let text = text.as_str().unwrap();
     assert!(text.contains(SHOWN) && text.len() < 100_000, "{selector}: {text}");
     assert!(!text.contains(['\u{202e}', '\x1b', '\r', '\0', '\u{fffd}']), "{selector}: {text:?}");
 }
 
 #[tokio::test]
-async fn hostile_text_stays_text() {
-    let Some(browser) = Browser::start("page::text").await else { return };
-    let mut scene = Scene::new(Kind::Sled).unwrap();
-    fill_store(&scene).await;
-    scene.start_worker();
-    let server = Server::start(&scene, &["--show-payloads"], Some(TOKEN));
+async fn untrusted_text_is_escaped_on_every_page() {
+    let Some(browser) = Browser::start("admin_ui::escaping").await else { return };
+    let mut deployment = Deployment::new(Kind::Sled).unwrap();
+    fill_store(&deployment).await;
+    deployment.start_worker();
+    let server = Server::start(&deployment, &["--show-payloads"], Some(TOKEN));
     browser.log_in(&server.url, TOKEN).await;
     // Also after the script has had it in its hands.
-    is_text(&browser, "#workers .badge").await;
+    assert_escaped(&browser, "#workers .badge").await;
 
     // Each link is followed, and so must carry the text unharmed.
     for (link, then) in [
@@ -67,14 +67,14 @@ async fn hostile_text_stays_text() {
         ("#look", "pre"),
     ] {
         browser.click(link).await;
-        is_text(&browser, then).await;
+        assert_escaped(&browser, then).await;
     }
-    let payload = browser.ask("document.querySelector('pre').textContent").await;
+    let payload = browser.evaluate("document.querySelector('pre').textContent").await;
     assert!(payload.as_str().unwrap().starts_with(&format!("{SHOWN}\\u{{1b}}[31m\\r\n\\xff\\u{{0}}xxx")));
-    browser.pictures("letter").await;
+    browser.take_screenshots("letter").await;
 
     browser.click("#redrive").await;
-    is_text(&browser, "#confirm").await;
+    assert_escaped(&browser, "#confirm").await;
     browser.fill("[name=why]", MARKUP).await;
     for (link, then) in [
         ("#confirm", ".redrive"),
@@ -84,10 +84,10 @@ async fn hostile_text_stays_text() {
         ("#forget", "#confirm"),
     ] {
         browser.click(link).await;
-        is_text(&browser, then).await;
+        assert_escaped(&browser, then).await;
     }
     let query = [("state", "completed"), ("scope", MARKUP)];
     browser.open(url::Url::parse_with_params(&format!("{}keys", server.url), query).unwrap().as_str()).await;
-    is_text(&browser, "tbody").await;
-    browser.pictures("keys").await;
+    assert_escaped(&browser, "tbody").await;
+    browser.take_screenshots("keys").await;
 }

@@ -1,0 +1,156 @@
+//! What an operator decides: of one key, or of letters and the archive.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use einmal::DedupKey;
+use einmal::operator::{Decided, Decision};
+use serde_json::json;
+
+use crate::args::{OfflineCommand, GlobalArgs, KeyArgs};
+use crate::confirm::ConfirmArgs;
+use crate::exit::Exit;
+use crate::filter::{self, FilterArgs};
+use crate::output::{json, errln, outln};
+use crate::store::{self, Store};
+use crate::{dead_letters, inspect, text};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DecisionArgs {
+    /// The scope: by default a consumer's group or queue.
+    #[arg(allow_hyphen_values = true)]
+    scope: OsString,
+    /// The message id.
+    #[arg(allow_hyphen_values = true)]
+    id: OsString,
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
+}
+
+/// `forget` and `force` also take `DIRECTORY SCOPE ID`. Then each argument has the meaning of the one before it.
+#[derive(Debug, clap::Args)]
+pub(crate) struct KeyOrDirectoryArgs {
+    #[command(flatten)]
+    pub(crate) args: DecisionArgs,
+    #[arg(hide = true, value_name = "ID", allow_hyphen_values = true)]
+    third: Option<OsString>,
+}
+
+impl KeyOrDirectoryArgs {
+    /// The command, if it has a directory. It is `force` with a retention.
+    pub(crate) fn to_offline(&self, retention: Option<Duration>) -> Result<Option<OfflineCommand>> {
+        let (DecisionArgs { scope: directory, id: scope, confirmation }, Some(id)) = (&self.args, &self.third)
+        else {
+            return Ok(None);
+        };
+        if confirmation.yes || confirmation.audit.is_given() {
+            bail!(
+                "with a directory as the argument nothing is asked or logged: name the store by --store, and quote an id with spaces"
+            );
+        }
+        let scope = scope.to_str().context("the scope can't be one: it is no UTF-8")?.to_owned();
+        let id = id.to_str().context("the message id can't be one: it is no UTF-8")?.to_owned();
+        let (directory, key) = (directory.into(), KeyArgs { scope, id });
+        Ok(Some(match retention {
+            Some(retention) => OfflineCommand::Force { directory, key, retention },
+            None => OfflineCommand::Forget { directory, key },
+        }))
+    }
+}
+
+pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decision: Decision) -> Result<Exit> {
+    let key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
+    let (action, key_name) = (decision.name(), text::describe_key(&key));
+    let work = async |store: &mut Store| {
+        let Some(current) = store.operator.key(&key).await? else {
+            return Ok((Some(Decided::Absent), store.name.clone()));
+        };
+        errln!("Store: {}\nAbout to {action} {key_name}, which is {}.", store.name, inspect::state_label(current.state));
+        errln!("{}", decision.effect());
+        if !store.operator.has_queue() {
+            errln!("This store keeps no audit log.");
+        }
+        let decided = match store.confirm(global, &args.confirmation, "Go on?").await? {
+            true => Some(store.operator.decide(&key, decision, &args.confirmation.audit.actor()).await?),
+            false => None,
+        };
+        Ok((decided, store.name.clone()))
+    };
+    let (Some(decided), name) = store::with_store(global, work).await? else { return Ok(Exit::NotDone) };
+    let (result, reason) = match decided {
+        Decided::Done => ("done", None),
+        Decided::Absent => ("absent", None),
+        Decided::Refused(reason) => ("refused", Some(reason)),
+    };
+    if global.json {
+        json(&json!({ "action": action, "key": key, "result": result, "refusal": reason }))?;
+    }
+    match decided {
+        Decided::Done if global.json => {}
+        Decided::Done => outln!("Done: {action} {key_name}."),
+        Decided::Absent => errln!("Nothing is known of {key_name} in {name}."),
+        Decided::Refused(reason) => errln!("Nothing was changed: {reason}."),
+    }
+    Ok(if decided == Decided::Done { Exit::Success } else { Exit::NotDone })
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ArchiveArgs {
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
+    #[command(flatten)]
+    filter: FilterArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ArchiveAction {
+    Archive,
+    Unarchive,
+    Delete,
+}
+
+pub(crate) async fn move_dead_letters(global: &GlobalArgs, args: &ArchiveArgs, archive_action: ArchiveAction) -> Result<Exit> {
+    let (action, past_tense, effect) = match archive_action {
+        ArchiveAction::Archive => {
+            ("archive", "Archived", "Their keys stay failed. `einmal unarchive` brings them back.")
+        }
+        ArchiveAction::Unarchive => {
+            ("unarchive", "Unarchived", "They are dead letters again. Nothing runs until they are redriven.")
+        }
+        ArchiveAction::Delete => {
+            ("delete", "Deleted", "They leave the archive with their payloads. This can't be undone.")
+        }
+    };
+    let (filter, actor) = (args.filter.filter(archive_action != ArchiveAction::Archive)?, args.confirmation.audit.actor());
+    let work = async |store: &mut Store| {
+        dead_letters::check_queue(store)?;
+        let selection = store.operator.select(&filter).await?;
+        if selection.is_empty() {
+            dead_letters::explain_no_match(store, &filter).await?;
+            return Ok((0, 0));
+        }
+        errln!("Store: {}\nAbout to {action} {}.\n{effect}", store.name, text::count_dead_letters(selection.len()));
+        let count = match archive_action {
+            _ if !store.confirm(global, &args.confirmation, "Go on?").await? => 0,
+            ArchiveAction::Archive => store.operator.archive(&selection, &actor).await?,
+            ArchiveAction::Unarchive => store.operator.unarchive(&selection, &actor).await?,
+            ArchiveAction::Delete => store.operator.delete(&selection, &actor).await?,
+        };
+        Ok((selection.len() as u64, count))
+    };
+    let (selected, count) = store::with_store(global, work).await?;
+    if global.json {
+        json(&json!({ "action": action, "selected": selected, "count": count }))?;
+    } else if count > 0 {
+        outln!("{past_tense} {}.", text::count_dead_letters(count));
+    }
+    Ok(match count {
+        0 => Exit::NotDone,
+        _ if count < selected => {
+            errln!("Somebody else had taken {} away.", text::count_dead_letters(selected - count));
+            Exit::Partial
+        }
+        _ => Exit::Success,
+    })
+}

@@ -1,0 +1,48 @@
+//! The commands that take a directory as their argument. They need the store for themselves, and ask nothing.
+
+mod atomic_file;
+mod keys;
+mod maintenance;
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use einmal::store::embedded::Engine;
+use einmal::store::sled::Sled;
+
+use crate::args::{OfflineCommand, EngineArg, GlobalArgs};
+use crate::store::{has_store, may_contain_password};
+
+pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitCode> {
+    let directory = command.directory();
+    if !directory.exists() && may_contain_password(&directory.to_string_lossy()) {
+        bail!("a directory is needed here; an address goes behind --store");
+    }
+    if global.json || global.store.is_some() || global.store_file.is_some() {
+        bail!("with a directory as the argument there is no --store, --store-file or --json");
+    }
+    if !matches!(command, OfflineCommand::Import { .. }) && !has_store(directory) {
+        bail!("there is no store in {}", directory.display());
+    }
+    match global.engine(directory) {
+        EngineArg::Sled => run_with_engine::<Sled>(directory, command),
+        #[cfg(feature = "fjall")]
+        EngineArg::Fjall => run_with_engine::<einmal::store::fjall::Fjall>(directory, command),
+    }
+}
+
+fn run_with_engine<E: Engine>(directory: &Path, command: &OfflineCommand) -> Result<ExitCode> {
+    match command {
+        OfflineCommand::Verify { .. } => maintenance::verify::<E>(directory),
+        OfflineCommand::Export { to, .. } => maintenance::export::<E>(directory, to),
+        OfflineCommand::Import { from, accept_incomplete, .. } => {
+            maintenance::import::<E>(directory, from, *accept_incomplete)
+        }
+        OfflineCommand::Reset { .. } => maintenance::reset::<E>(directory),
+        OfflineCommand::Stats { .. } => keys::stats::<E>(directory),
+        OfflineCommand::Show { key, .. } => keys::show::<E>(directory, key),
+        OfflineCommand::Forget { key, .. } => keys::forget::<E>(directory, key),
+        OfflineCommand::Force { key, retention, .. } => keys::force::<E>(directory, key, *retention),
+    }
+}

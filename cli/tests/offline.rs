@@ -1,0 +1,169 @@
+//! The program on stores that are whole, damaged, moved from one database to another, and given up.
+
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test says what is wrong by failing")]
+
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Rules, Token, Verb};
+use einmal::{
+    Clock, DedupKey, DedupStoreExt, FailReason, MessageId, Scope, SledConfig, SledStore, SystemClock,
+};
+
+fn key(id: &str) -> DedupKey {
+    DedupKey::new(Scope::new("orders").unwrap(), MessageId::new(id).unwrap())
+}
+
+fn request(id: &str) -> ClaimRequest {
+    let long = Duration::from_secs(3_600);
+    let rules = Rules {
+        lease: long,
+        retention: long,
+        max_failures: 5,
+        max_crashes: 5,
+        max_delay: long,
+        max_result: 100,
+    };
+    ClaimRequest {
+        key: key(id),
+        token: Token::random(),
+        fingerprint: None,
+        rules,
+        started: true,
+        group: None,
+    }
+}
+
+async fn fill(directory: &Path) {
+    let store = SledStore::open(SledConfig::new(directory).unwrap()).await.unwrap();
+    for id in ["a", "b", "c"] {
+        let ClaimAnswer::Acquired(claim) = store.claim(request(id)).await.unwrap() else { panic!() };
+        if id != "c" {
+            store.complete(&claim, Some(Bytes::from_static(b"SECRET"))).await.unwrap();
+        }
+    }
+    store.close().await.unwrap();
+}
+
+fn einmal(arguments: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_einmal")).args(arguments).output().unwrap()
+}
+
+fn printed(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
+}
+
+/// What it says, having ended with `code`.
+fn expect_exit(code: i32, arguments: &[&str]) -> String {
+    let output = einmal(arguments);
+    let printed = printed(&output);
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {printed}");
+    assert!(!printed.contains("SECRET"), "{printed}");
+    printed
+}
+
+#[tokio::test]
+async fn offline_commands_inspect_export_import_and_reset_a_store() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    let (store, file, other, back) = (path("store"), path("file"), path("other"), path("back"));
+    for command in ["stats", "verify", "export"] {
+        assert!(expect_exit(2, &[command, &store]).contains("there is no store"));
+    }
+    assert!(!Path::new(&store).exists(), "asking makes none");
+    fill(Path::new(&store)).await;
+
+    assert!(expect_exit(0, &["verify", &store]).contains("nothing is wrong"));
+    assert!(expect_exit(0, &["stats", &store]).contains("records        3"));
+    assert!(expect_exit(0, &["show", &store, "orders", "a"]).contains("with a result of 6 bytes"));
+    assert!(expect_exit(0, &["show", &store, "orders", "c"]).contains("was interrupted"));
+    assert!(expect_exit(1, &["show", &store, "orders", "d"]).contains("nothing is known"));
+    assert!(expect_exit(2, &["show", &store, "orders", ""]).contains("the message id can't be one"));
+
+    assert!(expect_exit(0, &["export", &store, "--to", &file]).contains("exported 2 records"));
+    assert!(expect_exit(2, &["export", &store, "--to", &file]).contains("can't be made"), "nothing is overwritten");
+    // From one database to the other, and back.
+    let engine = if cfg!(feature = "fjall") { "fjall" } else { "sled" };
+    assert!(expect_exit(0, &["import", &other, "--from", &file, "--engine", engine]).contains("imported 2 records"));
+    assert!(expect_exit(0, &["verify", &other]).contains("interrupted     1"));
+    std::fs::remove_file(&file).unwrap();
+    expect_exit(0, &["export", &other, "--to", &file]);
+    expect_exit(0, &["import", &back, "--from", &file]);
+    assert!(expect_exit(2, &["import", &back, "--from", &file]).contains("its directory is not empty"));
+    assert!(expect_exit(0, &["show", &back, "orders", "b"]).contains("completed by attempt 1"));
+
+    assert!(expect_exit(0, &["forget", &back, "orders", "a"]).contains("forgotten"));
+    assert!(expect_exit(0, &["forget", &back, "orders", "a"]).contains("nothing is known"));
+    assert!(expect_exit(0, &["force", &back, "orders", "b"]).contains("runs, as generation"));
+    assert!(expect_exit(0, &["show", &back, "orders", "b"]).contains("released"));
+
+    expect_exit(2, &["reset", &back]);
+    assert!(expect_exit(0, &["reset", &back, "--forget-all-outcomes"]).contains("the old files are in"));
+    assert!(expect_exit(0, &["stats", &back]).contains("records        0"));
+}
+
+#[tokio::test]
+async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
+    let folder = tempfile::tempdir().unwrap();
+    let directory = folder.path().join("store");
+    let (store, file) = (directory.to_str().unwrap(), folder.path().join("file"));
+    fill(&directory).await;
+    let held = SledStore::open(SledConfig::new(&directory).unwrap()).await.unwrap();
+    for command in ["verify", "stats", "export"] {
+        assert!(expect_exit(2, &[command, store]).contains("is open elsewhere"));
+    }
+    expect_exit(2, &["export", store, "--to", file.to_str().unwrap()]);
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "what fails leaves no file");
+    held.close().await.unwrap();
+
+    expect_exit(0, &["export", store, "--to", file.to_str().unwrap()]);
+    let whole = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &whole[..whole.len() - 1]).unwrap();
+    let half = folder.path().join("half");
+    let arguments = ["import", half.to_str().unwrap(), "--from", file.to_str().unwrap()];
+    assert!(expect_exit(2, &arguments).contains("the export ends too early"));
+    assert!(expect_exit(2, &arguments).contains("was not finished there"));
+    assert!(expect_exit(2, &["stats", half.to_str().unwrap()]).contains("there is no store"));
+
+    std::fs::write(directory.join("einmal.started"), "not ours").unwrap();
+    assert!(expect_exit(1, &["verify", store]).contains("wrong: "));
+    let file = folder.path().join("incomplete");
+    assert!(expect_exit(1, &["export", store, "--to", file.to_str().unwrap()]).contains("missing: "));
+    let arguments = ["import", folder.path().join("new").to_str().unwrap(), "--from", file.to_str().unwrap()]
+        .map(str::to_owned);
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    assert!(expect_exit(2, &arguments).contains("not whole and was not accepted"));
+    std::fs::remove_dir_all(folder.path().join("new")).unwrap();
+    let accepted = [&arguments[..], &["--accept-incomplete"]].concat();
+    assert!(expect_exit(1, &accepted).contains("imported 2 records"));
+}
+
+#[tokio::test]
+async fn show_handles_hyphenated_ids_control_characters_and_closed_stdout() {
+    let folder = tempfile::tempdir().unwrap();
+    let (ids, path) = (["-Nx3_a", "-42", "--x"], folder.path().to_str().unwrap());
+    let store = SledStore::open(SledConfig::new(path).unwrap()).await.unwrap();
+    for id in ids {
+        let ClaimAnswer::Acquired(claim) = store.claim(request(id)).await.unwrap() else { panic!() };
+        let reason = FailReason::Rejected("the bank's \"no\"\n\x1b[2J".into());
+        store.settle(&claim, Verb::Fail(Failing::ForGood(reason))).await.unwrap();
+    }
+    store.close().await.unwrap();
+    for id in ids {
+        let printed = expect_exit(0, &["show", path, "orders", id, "--engine", "sled"]);
+        assert!(printed.contains(r#"the bank's "no"\n\u{1b}[2J"#), "{printed}");
+        let date = printed.lines().find_map(|line| line.strip_prefix("first claimed  ")).unwrap();
+        let date = humantime::parse_rfc3339(date).unwrap().duration_since(std::time::UNIX_EPOCH).unwrap();
+        assert!(date.as_secs().abs_diff(SystemClock.wall().as_micros() / 1_000_000) < 86_400, "{printed}");
+    }
+    expect_exit(0, &["force", path, "--retention", "1", "orders", "-42"]);
+    for (code, arguments) in
+        [(0, &["verify", path][..]), (0, &["stats", path]), (1, &["show", path, "no", "no"])]
+    {
+        let (_, gone) = std::io::pipe().unwrap();
+        let ended = Command::new(env!("CARGO_BIN_EXE_einmal")).args(arguments).stdout(gone).output().unwrap();
+        assert_eq!((ended.status.code(), printed(&ended)), (Some(code), String::new()));
+    }
+}

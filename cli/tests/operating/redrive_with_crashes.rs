@@ -1,0 +1,69 @@
+//! From many dead letters to all done and none twice: half are done meanwhile, and the command, the workers and the server
+//! are killed on the way.
+
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Kind, Deployment, dead_letter_count, until};
+
+fn run_json(deployment: &Deployment, arguments: &[&str]) -> Value {
+    let output = deployment.einmal(arguments).arg("--json").output().unwrap();
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{arguments:?}: {output:?}"))
+}
+
+fn assert_redrive_survives_crashes(kind: Kind) {
+    let Some(mut deployment) = Deployment::new(kind) else { return };
+    let workers = if matches!(kind, Kind::Sled | Kind::Fjall) { 1 } else { 2 };
+    let (total, half, rate) = (dead_letter_count(), dead_letter_count() / 2, (dead_letter_count() / 10).to_string());
+    deployment.create_dead_letters(total);
+    (0..workers).for_each(|_| deployment.start_worker());
+
+    let groups = run_json(&deployment, &["dead-letters"]);
+    assert_eq!((groups.as_array().unwrap().len(), &groups[0]["count"]), (1, &json!(total)), "{groups}");
+    assert_eq!(groups[0]["error"], "no tax rate for #");
+    let preview = run_json(&deployment, &["redrive", "--dry-run"]);
+    assert_eq!([&preview["run"], &preview["answered"], &preview["refused"]], [half, half, 0], "{preview}");
+    assert_eq!(deployment.runs(), half, "a dry run runs nothing");
+
+    let arguments = ["redrive", "--group", groups[0]["id"].as_str().unwrap(), "--rate", &rate, "--yes"];
+    let mut command = deployment.einmal(&arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    until("the first letters run", || deployment.runs() > half + 10);
+    command.kill().unwrap();
+    command.wait().unwrap();
+    for runs in [half + half / 5, half + half / 2] {
+        until("more letters run", || deployment.runs() > runs);
+        deployment.kill_workers();
+        if runs == half + half / 2 {
+            deployment.crash_server();
+        }
+        (0..workers).for_each(|_| deployment.start_worker());
+    }
+
+    let status = &run_json(&deployment, &["redrive", "status", "--wait"])[0];
+    let counts = ["total", "done", "answered", "failed", "refused", "gone", "left"].map(|name| &status[name]);
+    assert_eq!(counts, [total, half, half, 0, 0, 0, 0], "{status}");
+    assert_eq!(status["state"], "done");
+    assert_eq!(run_json(&deployment, &["dead-letters"]), json!([]));
+    deployment.assert_each_once(total);
+}
+
+#[test]
+fn redrive_survives_crashes_on_sled() {
+    assert_redrive_survives_crashes(Kind::Sled);
+}
+
+#[test]
+fn redrive_survives_crashes_on_fjall() {
+    assert_redrive_survives_crashes(Kind::Fjall);
+}
+
+#[test]
+fn redrive_survives_crashes_on_postgres() {
+    assert_redrive_survives_crashes(Kind::Postgres);
+}
+
+#[test]
+fn redrive_survives_crashes_on_redis() {
+    assert_redrive_survives_crashes(Kind::Redis);
+}

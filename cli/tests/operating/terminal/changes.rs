@@ -1,0 +1,109 @@
+//! The commands that change something.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use super::{TestWorker, expect_exit, assert_contains};
+
+#[test]
+fn dry_run_writes_nothing_and_predicts_the_redrive() {
+    let mut worker = TestWorker::with_dead_letters(&["a-1", "a-2", "a-3", ""]);
+    worker.fix();
+    worker.expect_exit(0, "force orders a-2 --yes");
+    worker.deliver("a-2");
+    // The writer notes a batch after its answer, and before it takes the next call.
+    worker.expect_exit(0, "dead-letters");
+    // Its head counts the batches that were written.
+    let log = || std::fs::read(format!("{}/einmal.started", worker.address)).unwrap();
+    let before = log();
+    assert_contains(&worker.expect_exit(0, "redrive --dry-run"), &[&worker.address, "2 will run", "1 were done", "comes after"]);
+    let preview = worker.json(0, "redrive --dry-run");
+    assert_contains(&worker.expect_exit(2, "redrive"), &["say --yes"]);
+    assert!(before == log());
+
+    let output = worker.json(3, "redrive --yes --why fixed --who ada");
+    assert!(before != log());
+    assert_eq!(output["preview"], preview);
+    let redrive = &output["redrives"][0];
+    assert_eq!([&redrive["done"], &redrive["answered"], &output["started"]["left"]], [2, 1, 1], "{answer}");
+    assert_contains(&worker.expect_exit(1, "redrive --yes"), &["None of them"]);
+    assert_contains(&worker.expect_exit(0, "redrive --reason bad_id --as -b --yes"), &["1 of 1: 1 ran"]);
+    assert_eq!(worker.effects(), ["-b", "a-1", "a-2", "a-3"]);
+    assert_contains(&worker.expect_exit(0, "redrive status"), &["done", "ada: fixed"]);
+    assert_contains(&worker.expect_exit(1, "redrive --yes"), &[".keep_letters()", "einmal collect"]);
+}
+
+#[test]
+fn redrive_halts_when_messages_fail_again() {
+    let worker = TestWorker::with_dead_letters(&["a-1", "a-2", "a-3", "a-4", "a-5"]);
+    assert_contains(&worker.expect_exit(3, "redrive --yes"), &["has halted"]);
+    assert_eq!(worker.json(3, "redrive status --wait")[0]["state"], "halted");
+    assert_eq!(worker.json(0, "dead-letters")[0]["count"], 5);
+}
+
+#[test]
+fn redrive_waits_for_a_worker_and_outlives_its_command() {
+    let mut worker = TestWorker::with_dead_letters(&["a-1", "a-2"]);
+    worker.stop();
+    worker.fix();
+    let waiting = |line: &str| {
+        let mut child = worker.command(line).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+        assert!(lines.any(|line| line.contains("Waiting for a worker")));
+        (child, lines)
+    };
+    let (mut interrupted, mut lines) = waiting("redrive --id a-1 --yes");
+    kill_process(Pid::from_child(&interrupted), Signal::INT).unwrap();
+    assert!(lines.any(|line| line.contains("goes on")));
+    assert_eq!(interrupted.wait().unwrap().code(), Some(130));
+
+    let id = worker.json(0, "redrive --id a-2 --yes --detach")["redrives"][0]["id"].take();
+    let id = id.as_str().unwrap();
+    worker.expect_exit(2, "redrive --dry-run stop --yes");
+    assert_eq!(worker.json(0, &format!("redrive stop {id} --yes"))[0]["state"], "stopped");
+    let (mut follower, _lines) = waiting("redrive status --wait");
+    worker.start();
+    assert_eq!(follower.wait().unwrap().code(), Some(0));
+    worker.expect_exit(3, &format!("redrive status {id} --wait"));
+    assert_eq!(worker.effects(), ["a-1"]);
+    worker.expect_exit(1, "redrive stop --yes");
+    worker.expect_exit(1, "redrive status nothing");
+}
+
+#[test]
+fn key_commands_apply_unless_the_handler_is_running() {
+    let mut worker = TestWorker::with_dead_letters(&["-a b"]);
+    let _open = [worker.push("later"), worker.push("slow")];
+    worker.until_listed("released");
+    assert_contains(&worker.expect_exit(0, "list released"), &["MAY RUN", "later", "in 3m"]);
+    worker.until_listed("in-progress");
+    assert_contains(&worker.expect_exit(0, "list in-progress"), &["LEASE LEFT", "slow", &format!(":{}", std::process::id())]);
+    for action in ["forget", "force", "fail", "release"] {
+        assert_contains(&worker.expect_exit(2, &format!("{action} orders later")), &[&worker.address, "say --yes"]);
+        assert_contains(&worker.expect_exit(1, &format!("{action} orders slow --yes")), &["its handler may be running"]);
+        assert_eq!(worker.json(1, &format!("{action} orders none --yes"))["result"], "absent");
+    }
+    worker.expect_exit(0, "release orders later --yes");
+    worker.expect_exit(0, "fail orders later --yes --why enough");
+    assert_contains(&worker.expect_exit(0, "list owed"), &["later", "parked", "enough"]);
+    expect_exit(0, worker.command("forget --yes orders").args(["-a b"]).env("SUDO_USER", "grace"));
+    assert_contains(&expect_exit(0, worker.command("get").args(["-a b"])), &["no record", "no rate for -a b", "grace@", "forget"]);
+    assert_eq!(worker.json(0, "audit --limit 1")[0]["action"], "forget");
+}
+
+#[test]
+fn dead_letters_can_be_archived_unarchived_and_deleted() {
+    let worker = TestWorker::with_dead_letters(&["a-1", "a-2", "a-3"]);
+    assert_contains(&worker.expect_exit(1, "delete --yes"), &["is empty"]);
+    worker.expect_exit(2, "archive");
+    worker.expect_exit(1, "archive --until 1h --yes");
+    assert_contains(&worker.expect_exit(0, "archive --since 2020-01-01 --error RATE --yes"), &["Archived 3 letters"]);
+    assert_eq!(worker.json(0, "dead-letters"), json!([]));
+    assert_eq!(worker.json(0, "unarchive --header message-id=a-1 --yes")["count"], 1);
+    assert_contains(&worker.expect_exit(0, "delete --limit 1 --yes"), &["can't be undone", "Deleted 1 letter."]);
+    assert_eq!(worker.json(0, "dead-letters --archived")[0]["count"], 1);
+    assert_eq!(worker.json(0, "dead-letters --list")[0]["key"]["id"], "a-1");
+}

@@ -1,0 +1,96 @@
+//! The commands that look, in pipes and on a real terminal.
+
+use std::ffi::OsStr;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use super::{TestWorker, PROGRAM, expect_exit, assert_contains};
+
+#[test]
+fn untrusted_text_is_escaped_in_all_output() {
+    let mut worker = TestWorker::with_dead_letters(&["evil", "<b>\u{202e}x", "\x1b[2J\r"]);
+    worker.deliver(b"a\xff");
+    worker.deliver(vec![b'x'; 1 << 20]);
+    for line in ["dead-letters", "dead-letters --list", "dead-letters --payload", "list failed", "get evil"] {
+        let printed = worker.expect_exit(0, line);
+        assert_contains(&printed, &[r"<script>\r\u{1b}[2J\u{9b}\u{202e}"]);
+        assert!(printed.len() < 10_000 && printed.contains("PAYLOAD") == line.contains("payload"), "{printed}");
+        worker.json(0, line);
+    }
+    assert_eq!(worker.json(0, "get orders evil")[0]["key"]["detail"], "<script>\r\x1b[2J\u{9b}\u{202e}");
+    assert_eq!(worker.json(0, "audit")[0]["action"], "view");
+
+    assert_contains(&expect_exit(1, worker.command("get").arg(OsStr::from_bytes(b"a\xff"))), &["bad_id", "--header"]);
+    let header = OsStr::from_bytes(b"message-id=a\xff");
+    assert_contains(&expect_exit(0, worker.command("dead-letters --payload --header").arg(header)), &[r"message-id=a\xff"]);
+    assert_contains(&expect_exit(0, worker.command("dead-letters --payload --json --header").arg(header)), &[r#"{"hex":"61ff"}"#]);
+    expect_exit(2, worker.command("list").arg("\x1b[2J\r\u{202e}"));
+    assert_contains(&worker.expect_exit(1, "get none"), &["Nothing is known"]);
+}
+
+#[test]
+fn watch_does_not_lock_the_store_and_exits_when_stdout_closes() {
+    let mut worker = TestWorker::with_dead_letters(&["a-1"]);
+    worker.stop();
+    assert_contains(&worker.expect_exit(0, "stats"), &["dead letters   1", "No worker answers"]);
+    let mut watch =
+        worker.command("watch --json").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut stderr_lines = BufReader::new(watch.stderr.take().unwrap()).lines();
+    assert_contains(&stderr_lines.next().unwrap().unwrap(), &["Waiting for a worker"]);
+    worker.start();
+    let lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let mut lines = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap()).take(60);
+    assert!(lines.any(|line| line["workers"][0]["scope"] == "orders"));
+    assert_contains(&worker.expect_exit(0, "stats"), &["1 rejected", &format!(":{}", std::process::id())]);
+    worker.stop();
+    assert!(lines.any(|line| line["error"].is_string()));
+    drop(lines);
+    assert!(watch.wait().unwrap().success());
+}
+
+/// What a terminal shows of a shell's `line`. At the question, `reply` gives what is typed.
+fn on_terminal(worker: &TestWorker, line: &str, reply: impl FnOnce() -> &'static str) -> (Option<i32>, String) {
+    let mut script = Command::new("script");
+    script.args(["-qec", line, "/dev/null"]).env("E", PROGRAM).env("EINMAL_STORE", &worker.address);
+    script.env("SHELL", "/bin/sh").env("TERM", "xterm").env_remove("NO_COLOR");
+    let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let (mut shown, mut reply) = (Vec::new(), Some(reply));
+    for byte in BufReader::new(script.stdout.take().unwrap()).bytes() {
+        shown.push(byte.unwrap());
+        if let Some(reply) = reply.take_if(|_| shown.ends_with(b"[y/N] ")) {
+            script.stdin.as_mut().unwrap().write_all(reply().as_bytes()).unwrap();
+        }
+    }
+    (script.wait().unwrap().code(), String::from_utf8(shown).unwrap())
+}
+
+#[test]
+fn terminal_gets_prompts_colours_and_tables_that_fit() {
+    if !Command::new("script").arg("--version").output().is_ok_and(|output| output.status.success()) {
+        return einmal_services::skip("operating", "script", "install util-linux");
+    }
+    let mut worker = TestWorker::with_dead_letters(&["a-1"]);
+    let shown = |line: &str| on_terminal(&worker, line, || "").1;
+    assert_contains(&shown("stty cols 120 rows 40; $E dead-letters"), &["\x1b[1mGROUP"]);
+    for plain in ["NO_COLOR=0 $E dead-letters", "TERM=dumb $E dead-letters", "$E dead-letters | cat"] {
+        let shown = shown(plain);
+        assert!(shown.contains("GROUP") && !shown.contains('\x1b'), "{shown:?}");
+    }
+    assert_contains(&shown("stty cols 20 rows 40; $E dead-letters"), &["count: 1\r\n", "example: a-1\r\n"]);
+    assert_contains(&shown("$E archive <&-"), &["say --yes"]);
+
+    worker.stop();
+    let (code, shown) = on_terminal(&worker, "$E archive", || "\n");
+    assert_eq!(code, Some(1), "{shown}");
+    assert_contains(&shown, &[&worker.address, "archive 1 letter", "Nothing was changed"]);
+    // The directory is free while the question stands.
+    let (code, shown) = on_terminal(&worker, "$E archive", || {
+        worker.expect_exit(0, &format!("verify {}", worker.address));
+        "y\n"
+    });
+    assert_eq!(code, Some(0), "{shown}");
+    assert_contains(&shown, &["Archived 1 letter."]);
+}
