@@ -1,4 +1,5 @@
-//! What can be asked for.
+//! The command line's definition. Doc comments on clap items are the `--help` text, and the names of their fields and
+//! variants are the released flags and subcommands.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -14,9 +15,10 @@ use crate::output::errln;
 use crate::store::may_contain_password;
 use crate::text::sanitize_with_limit;
 
-/// Shows what stands in a store of Einmal's, and puts dead letters back, while workers run.
+/// Inspects an Einmal store and manages its dead letters while workers are running.
 ///
-/// Commands that take a directory as their argument need that embedded store for themselves: stop its worker first.
+/// Commands that take a directory as their argument need exclusive access to that embedded store, so stop its worker
+/// first.
 #[derive(Parser)]
 #[command(name = "einmal", version, after_help = exit::HELP)]
 pub(crate) struct Args {
@@ -26,80 +28,81 @@ pub(crate) struct Args {
     pub(crate) command: Command,
 }
 
-// Not `Debug`: the address holds a password. EINMAL_STORE is read by `store`, for clap would show it in the help.
+// Not `Debug`, because the address can contain a password. For the same reason, the `store` module reads EINMAL_STORE
+// itself: clap would show the variable's value in the help.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Store and output")]
 pub(crate) struct GlobalArgs {
-    /// postgres://…, redis://…, rediss://… or an embedded store's directory. Unless given, EINMAL_STORE.
+    /// The store: postgres://…, redis://…, rediss://… or an embedded store's directory. Defaults to EINMAL_STORE.
     #[arg(long, global = true, value_name = "ADDRESS")]
     pub(crate) store: Option<OsString>,
-    /// A file that holds the address, which keeps its password out of the list of processes.
+    /// Read the store's address from this file, which keeps the password out of the process list.
     #[arg(long, global = true, value_name = "PATH")]
     pub(crate) store_file: Option<PathBuf>,
-    /// PostgreSQL: the store's schema, if it is not einmal.
+    /// The store's PostgreSQL schema. Defaults to einmal.
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) schema: Option<String>,
-    /// Redis: what the store's keys begin with, if not with einmal. PostgreSQL: what its tables begin with.
+    /// The store's key prefix on Redis (defaults to einmal), or its table prefix on PostgreSQL.
     #[arg(long, global = true, value_name = "TEXT")]
     pub(crate) prefix: Option<String>,
-    /// An embedded store's database. Unless given, the one that is in the directory; sled for a new store.
+    /// The embedded store's engine. Detected from the directory by default; a new store uses sled.
     #[arg(long, global = true, value_enum)]
     engine: Option<EngineArg>,
-    /// For scripts: JSON on standard output, and nothing else. Times are microseconds since 1970.
+    /// Print only JSON on standard output. Times are microseconds since the Unix epoch.
     #[arg(long, global = true)]
     pub(crate) json: bool,
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// How much the store holds, and what its workers do.
+    /// Show statistics about the store and its workers.
     Stats {
-        /// In place of --store: an embedded store that no worker has open. Only its size is told.
+        /// Read this embedded store instead of --store, and show only its size. No worker may have it open.
         directory: Option<PathBuf>,
     },
-    /// The same, anew each second. With --json, a line a second.
+    /// Show the statistics and refresh them every second. With --json, print one line per second.
     Watch,
-    /// All that is known of one message: its state, its dead letters, and what operators did with it.
+    /// Show one message's state, dead letters and audit log entries.
     Get(crate::inspect::GetArgs),
-    /// The message ids that are in one state.
+    /// List the message IDs that are in a given state.
     List(crate::inspect::ListArgs),
-    /// Dead letters, grouped by scope, reason and error.
+    /// Show dead letters, grouped by scope, reason and error.
     DeadLetters(crate::dead_letters::DeadLettersArgs),
-    /// Gives dead letters back to their workers. What was done meanwhile does not run again.
+    /// Have workers process dead letters again. Messages that were completed in the meantime do not run again.
     #[command(after_help = exit::HELP)]
     Redrive(Box<crate::redrive::RedriveArgs>),
-    /// Moves dead letters out of sight, into the archive.
+    /// Move dead letters to the archive, which hides them from listings and redrives.
     Archive(ArchiveArgs),
-    /// Moves letters back from the archive.
+    /// Restore dead letters from the archive.
     Unarchive(ArchiveArgs),
-    /// Removes letters from the archive for good.
+    /// Permanently delete archived dead letters.
     Delete(ArchiveArgs),
-    /// Takes the record of one message id away: its next delivery is a new operation.
+    /// Delete the record of a message ID, so that its next delivery is a new operation.
     #[command(
         override_usage = "einmal forget [OPTIONS] <SCOPE> <ID>\n       einmal forget <DIRECTORY> <SCOPE> <ID>"
     )]
     Forget(KeyOrDirectoryArgs),
-    /// Has one message id run again when it is next delivered, as a new generation.
+    /// Make a message ID run again on its next delivery, as a new generation.
     #[command(
         override_usage = "einmal force [OPTIONS] <SCOPE> <ID>\n       einmal force <DIRECTORY> <SCOPE> <ID>"
     )]
     Force {
-        /// How long the next delivery is waited for, in hours.
+        /// How many hours to wait for the next delivery.
         #[arg(long, value_name = "HOURS", default_value = "24", value_parser = hours)]
         retention: Duration,
         #[command(flatten)]
         target: KeyOrDirectoryArgs,
     },
-    /// Gives one message id up: its next delivery does not run, and becomes a dead letter.
+    /// Mark a message ID as failed, so that its next delivery is dead-lettered without running.
     Fail(DecisionArgs),
-    /// Ends the back-off or the lapsed claim of one message id: its next delivery runs at once.
+    /// End the backoff or expired claim of a message ID, so that its next delivery runs immediately.
     Release(DecisionArgs),
-    /// Who changed what, when and why; the newest first.
+    /// Show the audit log: who changed what, when and why. The newest entry comes first.
     Audit(crate::inspect::AuditArgs),
-    /// Brings dead letters that only a broker has into the store, from where they are redriven.
+    /// Import dead letters from a broker into the store, so that they can be redriven.
     #[command(subcommand)]
     Collect(crate::collect::Broker),
-    /// Serves the page for operators: what these commands do, in a browser.
+    /// Serve the admin UI, which offers these commands in a browser.
     #[cfg(feature = "serve")]
     Serve(crate::serve::ServeArgs),
     #[command(flatten)]
@@ -113,50 +116,51 @@ pub(crate) enum EngineArg {
     Fjall,
 }
 
-/// Those that need an embedded store for themselves.
+/// The commands that need exclusive access to an embedded store.
 #[derive(Debug, Subcommand)]
 pub(crate) enum OfflineCommand {
-    /// Reads every entry, and says what is there and what is wrong.
+    /// Read every entry of an embedded store, and report its contents and any damage.
     Verify {
         /// The store's directory.
         directory: PathBuf,
     },
-    /// Writes all that the store holds to a file. What can't be read is left out, and said.
+    /// Export an embedded store to a file. Data that can't be read is skipped and reported.
     Export {
         /// The store's directory.
         directory: PathBuf,
-        /// The file to write, which must not be there; - for standard output.
+        /// The file to create, which must not exist, or - for standard output.
         #[arg(long, default_value = "-")]
         to: PathBuf,
     },
-    /// Makes a store, in an empty directory, of what was exported: from this database or another one.
+    /// Create an embedded store in an empty directory from an export of either engine.
     Import {
         /// The new store's directory.
         directory: PathBuf,
-        /// The file to read; - for standard input.
+        /// The file to read, or - for standard input.
         #[arg(long, default_value = "-")]
         from: PathBuf,
-        /// Take an export from which something is missing: messages whose outcomes are missing run again.
+        /// Accept an incomplete export. Messages whose outcomes are missing run again if they are redelivered.
         #[arg(long)]
         accept_incomplete: bool,
     },
-    /// Moves the store's files aside and begins an empty one. It forgets every outcome: what is delivered again
-    /// runs again.
+    /// Replace an embedded store with an empty one, and keep the old files. All outcomes are forgotten, so
+    /// redelivered messages run again.
     Reset {
         /// The store's directory.
         directory: PathBuf,
-        /// That this is meant.
+        /// Confirm that all outcomes may be forgotten.
         #[arg(long, required = true)]
         forget_all_outcomes: bool,
     },
-    /// What is known of one message id. Never its payload; of its result, the length.
+    /// Show the record of a message ID in an embedded store. Never shows the payload, and only the size of the
+    /// result.
     Show {
         /// The store's directory.
         directory: PathBuf,
         #[command(flatten)]
         key: KeyArgs,
     },
-    // These three share their names with commands for all stores: see `Command::resolve_offline`.
+    // These three share their names with commands that work on every store. `Command::resolve_offline` creates them.
     #[command(skip)]
     Stats { directory: PathBuf },
     #[command(skip)]
@@ -166,7 +170,8 @@ pub(crate) enum OfflineCommand {
 }
 
 impl Command {
-    /// The same, or what it means with a directory as its argument.
+    /// Converts `stats`, `forget` and `force` to their offline forms if they have a directory argument. Returns any
+    /// other command unchanged.
     pub(crate) fn resolve_offline(self) -> Result<Self> {
         let offline = match &self {
             Self::Stats { directory } => directory.clone().map(|directory| OfflineCommand::Stats { directory }),
@@ -180,21 +185,21 @@ impl Command {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct KeyArgs {
-    /// The scope: by default a consumer's group or queue.
+    /// The scope, which by default is the consumer's group or queue.
     #[arg(allow_hyphen_values = true)]
     pub(crate) scope: String,
-    /// The message id.
+    /// The message ID.
     #[arg(allow_hyphen_values = true)]
     pub(crate) id: String,
 }
 
 fn hours(text: &str) -> Result<Duration, String> {
     let hours = text.parse().ok().filter(|hours| (1..=87_600).contains(hours));
-    hours.map(|hours: u64| Duration::from_secs(hours * 3_600)).ok_or("1 to 87600 hours".to_owned())
+    hours.map(|hours: u64| Duration::from_secs(hours * 3_600)).ok_or("must be from 1 to 87600 hours".to_owned())
 }
 
 impl Args {
-    /// As `parse`, but an argument in the wrong place is not repeated where it can hold a password.
+    /// Parses the command line like `parse`, but redacts arguments that may contain a password from usage errors.
     pub(crate) fn read() -> Result<Self, Exit> {
         Self::try_parse().map_err(|error| {
             if !error.use_stderr() {
@@ -207,7 +212,7 @@ impl Args {
                 let value = argument.strip_prefix("--").and_then(|option| option.split_once('='));
                 let value = value.map_or(&*argument, |(_, value)| value);
                 if may_contain_password(value) {
-                    message = message.replace(value, "(an address)");
+                    message = message.replace(value, "(redacted address)");
                 }
             }
             message.lines().for_each(|line| errln!("{}", sanitize_with_limit(line.as_bytes(), 1_000)));
@@ -217,12 +222,13 @@ impl Args {
 }
 
 impl GlobalArgs {
+    /// Returns the engine that `--engine` selects, or else the engine of the store in `directory`.
     pub(crate) fn engine(&self, directory: &Path) -> EngineArg {
         self.engine.unwrap_or_else(|| detect_engine(directory))
     }
 }
 
-/// sled's database is a file of this name, and fjall's a directory.
+/// Detects the engine from the entry `db`, which is a file for sled and a directory for fjall.
 fn detect_engine(directory: &Path) -> EngineArg {
     #[cfg(feature = "fjall")]
     if directory.join("db").is_dir() {
@@ -249,7 +255,7 @@ impl OfflineCommand {
 
 impl KeyArgs {
     pub(crate) fn key(&self) -> Result<DedupKey> {
-        let scope = Scope::new(&self.scope).context("the scope can't be one")?;
-        Ok(DedupKey::new(scope, MessageId::new(&self.id).context("the message id can't be one")?))
+        let scope = Scope::new(&self.scope).context("invalid scope")?;
+        Ok(DedupKey::new(scope, MessageId::new(&self.id).context("invalid message ID")?))
     }
 }

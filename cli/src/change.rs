@@ -1,4 +1,5 @@
-//! What an operator decides: of one key, or of letters and the archive.
+//! The commands that change one key (`forget`, `force`, `fail`, `release`), and those that manage the dead-letter
+//! archive (`archive`, `unarchive`, `delete`). Each describes the change and asks for confirmation.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -18,17 +19,18 @@ use crate::{dead_letters, inspect, text};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DecisionArgs {
-    /// The scope: by default a consumer's group or queue.
+    /// The scope, which by default is the consumer's group or queue.
     #[arg(allow_hyphen_values = true)]
     scope: OsString,
-    /// The message id.
+    /// The message ID.
     #[arg(allow_hyphen_values = true)]
     id: OsString,
     #[command(flatten)]
     confirmation: ConfirmArgs,
 }
 
-/// `forget` and `force` also take `DIRECTORY SCOPE ID`. Then each argument has the meaning of the one before it.
+/// The arguments of `forget` and `force`, which take either `SCOPE ID` or `DIRECTORY SCOPE ID`. In the second form,
+/// the field `scope` holds the directory, `id` holds the scope, and `third` holds the ID.
 #[derive(Debug, clap::Args)]
 pub(crate) struct KeyOrDirectoryArgs {
     #[command(flatten)]
@@ -38,7 +40,8 @@ pub(crate) struct KeyOrDirectoryArgs {
 }
 
 impl KeyOrDirectoryArgs {
-    /// The command, if it has a directory. It is `force` with a retention.
+    /// Returns the offline command if there are three arguments: `force` if `retention` is set, and `forget`
+    /// otherwise.
     pub(crate) fn to_offline(&self, retention: Option<Duration>) -> Result<Option<OfflineCommand>> {
         let (DecisionArgs { scope: directory, id: scope, confirmation }, Some(id)) = (&self.args, &self.third)
         else {
@@ -46,11 +49,11 @@ impl KeyOrDirectoryArgs {
         };
         if confirmation.yes || confirmation.audit.is_given() {
             bail!(
-                "with a directory as the argument nothing is asked or logged: name the store by --store, and quote an id with spaces"
+                "--yes, --who and --why can't be used with a directory argument: pass the store with --store, and quote an ID that contains spaces"
             );
         }
-        let scope = scope.to_str().context("the scope can't be one: it is no UTF-8")?.to_owned();
-        let id = id.to_str().context("the message id can't be one: it is no UTF-8")?.to_owned();
+        let scope = scope.to_str().context("invalid scope: it is not UTF-8")?.to_owned();
+        let id = id.to_str().context("invalid message ID: it is not UTF-8")?.to_owned();
         let (directory, key) = (directory.into(), KeyArgs { scope, id });
         Ok(Some(match retention {
             Some(retention) => OfflineCommand::Force { directory, key, retention },
@@ -59,6 +62,7 @@ impl KeyOrDirectoryArgs {
     }
 }
 
+/// Runs `forget`, `force`, `fail` or `release`.
 pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decision: Decision) -> Result<Exit> {
     let key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
     let (action, key_name) = (decision.name(), text::describe_key(&key));
@@ -66,12 +70,12 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         let Some(current) = store.operator.key(&key).await? else {
             return Ok((Some(Decided::Absent), store.name.clone()));
         };
-        errln!("Store: {}\nAbout to {action} {key_name}, which is {}.", store.name, inspect::state_label(current.state));
+        errln!("Store: {}\nAbout to {action} {key_name} (state: {}).", store.name, inspect::state_label(current.state));
         errln!("{}", decision.effect());
         if !store.operator.has_queue() {
-            errln!("This store keeps no audit log.");
+            errln!("This store has no audit log.");
         }
-        let decided = match store.confirm(global, &args.confirmation, "Go on?").await? {
+        let decided = match store.confirm(global, &args.confirmation, "Continue?").await? {
             true => Some(store.operator.decide(&key, decision, &args.confirmation.audit.actor()).await?),
             false => None,
         };
@@ -89,7 +93,7 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
     match decided {
         Decided::Done if global.json => {}
         Decided::Done => outln!("Done: {action} {key_name}."),
-        Decided::Absent => errln!("Nothing is known of {key_name} in {name}."),
+        Decided::Absent => errln!("There is no record of {key_name} in {name}."),
         Decided::Refused(reason) => errln!("Nothing was changed: {reason}."),
     }
     Ok(if decided == Decided::Done { Exit::Success } else { Exit::NotDone })
@@ -110,16 +114,17 @@ pub(crate) enum ArchiveAction {
     Delete,
 }
 
+/// Runs `archive`, `unarchive` or `delete`.
 pub(crate) async fn move_dead_letters(global: &GlobalArgs, args: &ArchiveArgs, archive_action: ArchiveAction) -> Result<Exit> {
     let (action, past_tense, effect) = match archive_action {
         ArchiveAction::Archive => {
-            ("archive", "Archived", "Their keys stay failed. `einmal unarchive` brings them back.")
+            ("archive", "Archived", "Their keys stay failed. `einmal unarchive` restores them.")
         }
         ArchiveAction::Unarchive => {
-            ("unarchive", "Unarchived", "They are dead letters again. Nothing runs until they are redriven.")
+            ("unarchive", "Unarchived", "They are restored from the archive, and do not run until they are redriven.")
         }
         ArchiveAction::Delete => {
-            ("delete", "Deleted", "They leave the archive with their payloads. This can't be undone.")
+            ("delete", "Deleted", "They are deleted from the archive, including their payloads. This can't be undone.")
         }
     };
     let (filter, actor) = (args.filter.filter(archive_action != ArchiveAction::Archive)?, args.confirmation.audit.actor());
@@ -132,7 +137,7 @@ pub(crate) async fn move_dead_letters(global: &GlobalArgs, args: &ArchiveArgs, a
         }
         errln!("Store: {}\nAbout to {action} {}.\n{effect}", store.name, text::count_dead_letters(selection.len()));
         let count = match archive_action {
-            _ if !store.confirm(global, &args.confirmation, "Go on?").await? => 0,
+            _ if !store.confirm(global, &args.confirmation, "Continue?").await? => 0,
             ArchiveAction::Archive => store.operator.archive(&selection, &actor).await?,
             ArchiveAction::Unarchive => store.operator.unarchive(&selection, &actor).await?,
             ArchiveAction::Delete => store.operator.delete(&selection, &actor).await?,
@@ -148,7 +153,7 @@ pub(crate) async fn move_dead_letters(global: &GlobalArgs, args: &ArchiveArgs, a
     Ok(match count {
         0 => Exit::NotDone,
         _ if count < selected => {
-            errln!("Somebody else had taken {} away.", text::count_dead_letters(selected - count));
+            errln!("Someone else had already removed {}.", text::count_dead_letters(selected - count));
             Exit::Partial
         }
         _ => Exit::Success,

@@ -1,4 +1,5 @@
-//! `einmal collect`: brings dead letters that only a broker has into the store.
+//! `einmal collect`: imports dead letters from a broker into the store. This module has the arguments and shared
+//! helpers, and each broker has a submodule.
 
 #![cfg_attr(
     not(all(feature = "kafka", feature = "rabbitmq")),
@@ -6,7 +7,7 @@
         dead_code,
         unused_variables,
         clippy::unused_async,
-        reason = "the help names both brokers in each build"
+        reason = "the help lists both brokers in every build"
     )
 )]
 
@@ -27,30 +28,31 @@ use crate::output::errln;
 use crate::store::{Store, may_contain_password};
 use crate::text::count_dead_letters;
 
-// Not `Debug`, and the environment is not read by clap, which would show it in the help: passwords.
+// The arguments can contain passwords. They are therefore not `Debug`, and clap does not read the environment
+// variables, because it would show their values in the help.
 #[derive(clap::Subcommand)]
 pub(crate) enum Broker {
-    /// Copies the letters of a topic. The store remembers them, so that each comes once.
+    /// Copy dead letters from a Kafka topic. The store remembers them, so each is imported only once.
     #[command(allow_missing_positional = true)]
     Kafka(KafkaArgs),
-    /// Moves the letters of a queue. Each leaves it when the store has it.
+    /// Move dead letters from a RabbitMQ queue. Each is removed from the queue once it is stored.
     #[command(allow_missing_positional = true)]
     Rabbitmq(RabbitmqArgs),
 }
 
 #[derive(clap::Args)]
 pub(crate) struct KafkaArgs {
-    /// host:port, between commas. Unless given, bootstrap.servers of the settings, or EINMAL_KAFKA_BROKERS.
+    /// Comma-separated host:port pairs. Defaults to the bootstrap.servers setting, or else EINMAL_KAFKA_BROKERS.
     hosts: Option<String>,
-    /// The topic of the letters, such as orders.dead-letter.
+    /// The dead-letter topic, such as orders.dead-letter.
     topic: String,
-    /// A setting of librdkafka. It goes before those of the file.
+    /// A librdkafka setting. It takes precedence over --config-file.
     #[arg(short = 'X', value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// Such settings, one a line. A file keeps passwords out of the list of processes.
+    /// A file with one librdkafka setting per line, which keeps passwords out of the process list.
     #[arg(long, value_name = "PATH")]
     config_file: Option<PathBuf>,
-    /// Whose the letters are that don't say so: the worker's scope, by default its group.
+    /// The scope for dead letters that name none. Use the worker's scope, which by default is its consumer group.
     #[arg(long)]
     scope: Option<String>,
     #[command(flatten)]
@@ -59,17 +61,17 @@ pub(crate) struct KafkaArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct RabbitmqArgs {
-    /// amqp://… or amqps://…. Unless given, EINMAL_AMQP_URL, which keeps its password out of the list of processes.
+    /// amqp://… or amqps://…. Defaults to EINMAL_AMQP_URL, which keeps the password out of the process list.
     url: Option<String>,
-    /// The queue of the letters, such as orders.dead-letter.
+    /// The dead-letter queue, such as orders.dead-letter.
     queue: String,
-    /// Whose the letters are that don't say so: the worker's scope. Unless given, the queue that they came from.
+    /// The scope for dead letters that name none. Use the worker's scope. Defaults to the queue that they came from.
     #[arg(long)]
     scope: Option<String>,
-    /// The header by which the worker keeps order, for letters that don't say so.
+    /// The header that holds the worker's ordering key, for dead letters that don't record their key.
     #[arg(long, value_name = "NAME")]
     order_header: Option<String>,
-    /// Take the messages though the queue has consumers, or its name does not look like that of dead letters.
+    /// Move the messages even if the queue has consumers, or its name does not look like a dead-letter queue's.
     #[arg(long)]
     any_queue: bool,
     #[command(flatten)]
@@ -82,37 +84,38 @@ pub(crate) async fn run(global: &GlobalArgs, broker: Broker) -> Result<Exit> {
         Broker::Kafka(args) => Box::pin(kafka::run(global, args)).await,
         #[cfg(not(feature = "kafka"))]
         Broker::Kafka(_) => bail!(
-            "this program was built without Kafka's client, which needs a C compiler: `cargo install --path cli --features \
-             kafka`, or `--features kafka-tls` for TLS, SASL and zstd"
+            "this program was built without the Kafka client, which needs a C compiler: run `cargo install --path cli --features \
+             kafka`, or use `--features kafka-tls` for TLS, SASL and zstd"
         ),
         #[cfg(feature = "rabbitmq")]
         Broker::Rabbitmq(args) => Box::pin(rabbitmq::run(global, args)).await,
         #[cfg(not(feature = "rabbitmq"))]
-        Broker::Rabbitmq(_) => bail!("this program was built without its feature `rabbitmq`"),
+        Broker::Rabbitmq(_) => bail!("this program was built without the feature `rabbitmq`"),
     }
 }
 
-/// A worker that keeps its letters in the store has them there already.
+/// Removes the duplicates that arise when a worker has already stored a dead letter that is imported.
 async fn remove_copies(store: &Store) -> Result<()> {
     let copies = store.operator.remove_copies().await?;
     if copies > 0 {
-        errln!("The store had {} already, and keeps each once.", count_dead_letters(copies));
+        errln!("The store already had {}, so the duplicates were removed.", count_dead_letters(copies));
     }
     Ok(())
 }
 
 fn scope(given: Option<&str>) -> Result<Option<Scope>> {
-    given.map(Scope::new).transpose().context("the scope can't be one")
+    given.map(Scope::new).transpose().context("invalid scope")
 }
 
 fn from_environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// An address alone is taken for the name, and errors repeat names.
-fn check_name(name: &str, description: &str) -> Result<()> {
+/// Rejects a topic or queue name that looks like an address. If the address is the only argument, clap parses it as
+/// the name, and later errors would print the name with its password.
+fn check_name(name: &str, kind: &str) -> Result<()> {
     if may_contain_password(name) {
-        bail!("the {description} of the letters must be named behind the broker's address");
+        bail!("the dead-letter {kind} is missing: name it after the broker's address");
     }
     Ok(())
 }

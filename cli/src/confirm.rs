@@ -1,4 +1,4 @@
-//! The question before a change, and who answers for it.
+//! The confirmation prompt that precedes every change, and the actor that the audit log records for the change.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -7,13 +7,13 @@ use einmal::operator::Actor;
 
 use crate::output::errln;
 
-/// What the audit log is told.
+/// The flags that identify the actor in the audit log.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ActorArgs {
-    /// Why, for the audit log.
+    /// The reason to record in the audit log.
     #[arg(long, value_name = "TEXT")]
     why: Option<String>,
-    /// Who, for the audit log. Unless given, your login and this machine.
+    /// The name to record in the audit log. Defaults to user@host.
     #[arg(long, value_name = "NAME")]
     who: Option<String>,
 }
@@ -36,10 +36,10 @@ fn user_at_host() -> String {
     format!("{}@{}", user.as_deref().unwrap_or("unknown"), host.to_string_lossy())
 }
 
-/// Of each command that changes something.
+/// The flags of every command that changes something.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfirmArgs {
-    /// Don't ask. Needed where there is no terminal.
+    /// Skip the confirmation prompt. Required when there is no terminal.
     #[arg(long)]
     pub(crate) yes: bool,
     #[command(flatten)]
@@ -47,18 +47,19 @@ pub(crate) struct ConfirmArgs {
 }
 
 impl ConfirmArgs {
-    /// Whether to go on. What will be done, and in which store, has been said before.
+    /// Prompts with `question` unless `--yes` was given, and returns whether to proceed. The caller must already have
+    /// printed the planned change and the store's name.
     pub(crate) fn confirm(&self, question: &str) -> Result<bool> {
         if self.yes {
             return Ok(true);
         }
-        // A question that nobody sees would hang as well.
+        // If standard error is redirected, nobody sees the prompt, and the command would appear to hang.
         if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-            bail!("nothing was changed: there is no terminal to ask at, so say --yes");
+            bail!("nothing was changed: there is no terminal for the confirmation prompt, so pass --yes");
         }
         write!(io::stderr(), "{question} [y/N] ")?;
         let mut reply = String::new();
-        io::stdin().read_line(&mut reply).context("the answer can't be read")?;
+        io::stdin().read_line(&mut reply).context("failed to read the confirmation")?;
         let is_confirmed = ["y", "yes"].contains(&reply.trim().to_lowercase().as_str());
         if !is_confirmed {
             errln!("Nothing was changed.");

@@ -1,4 +1,4 @@
-//! `total-dead_letters`: by group, or one by one.
+//! `einmal dead-letters`: shows dead letters in groups, as a list, or with their payloads.
 
 use anyhow::{Result, bail};
 use einmal::operator::{Filter, Group, Letter, Queue};
@@ -14,18 +14,19 @@ use crate::store::{self, Store};
 use crate::table::Table;
 use crate::text::{self, sanitize, sanitize_with_limit, relative_time};
 
-/// Of a payload, for people. JSON has it whole.
+/// The number of payload bytes that text output shows. JSON output has the whole payload.
 const MAX_PAYLOAD_SHOWN: usize = 4_096;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeadLettersArgs {
-    /// Single letters in place of groups: 100, unless --limit is given.
+    /// List individual dead letters instead of groups. The default --limit is 100.
     #[arg(long)]
     list: bool,
-    /// Single letters with their payloads and headers: 10, unless --limit is given. It is written to the audit log.
+    /// Show individual dead letters with their payloads and headers. The default --limit is 10. The access is
+    /// recorded in the audit log.
     #[arg(long)]
     payload: bool,
-    /// Those in the archive.
+    /// Show archived dead letters instead.
     #[arg(long)]
     archived: bool,
     #[command(flatten)]
@@ -34,27 +35,27 @@ pub(crate) struct DeadLettersArgs {
     filter: FilterArgs,
 }
 
-/// A store without a queue would look like one without letters.
+/// Fails if the store has no queue, because such a store would otherwise appear to have no dead letters.
 pub(crate) fn check_queue(store: &Store) -> Result<()> {
     if !store.operator.has_queue() {
         bail!(
-            "{} has no queue, and so keeps no letters and no audit log: it needs `Placement::OneNode`",
+            "{} has no queue, so it stores no dead letters and no audit log: it needs `Placement::OneNode`",
             store.name
         );
     }
     Ok(())
 }
 
-/// Says why `filter` has found nothing.
+/// Explains why `filter` matched nothing, and where else the dead letters may be.
 pub(crate) async fn explain_no_match(store: &Store, filter: &Filter) -> Result<()> {
     let (overview, name) = (store.operator.overview().await?, &store.name);
     let total: u64 = overview.queues.iter().flat_map(|queue| queue.dead_letters.values()).sum();
     match (filter.archived, overview.archived, total) {
         (true, 0, _) => errln!("The archive of {name} is empty."),
-        (true, all, _) => errln!("No letter matches. The archive of {name} has {all}."),
+        (true, all, _) => errln!("No dead letter matches. The archive of {name} has {all}."),
         (false, 0, 0) => errln!(
-            "There are no dead letters in {name}.\nA broker's worker keeps them there with `.keep_letters()` in its settings. \
-             `einmal collect` brings in those that only a topic or queue has."
+            "There are no dead letters in {name}.\nA Kafka or RabbitMQ worker stores them only if its settings include `.keep_letters()`. \
+             Run `einmal collect` to import dead letters from a topic or queue."
         ),
         (false, archived, 0) => errln!("There are no dead letters in {name}. Its archive has {archived}."),
         (false, archived, all) => {
@@ -64,11 +65,11 @@ pub(crate) async fn explain_no_match(store: &Store, filter: &Filter) -> Result<(
             };
             let queues = overview.queues.iter().filter(|queue| !queue.dead_letters.is_empty());
             let queues = sanitize(queues.map(describe_queue).collect::<Vec<_>>().join(", "));
-            errln!("No letter matches. There are {all} in {name}, of {queues}.");
+            errln!("No dead letter matches. There are {all} in {name}, from {queues}.");
             if archived > 0 {
                 errln!("Its archive has {archived} more: see `dead-letters --archived`.");
             }
-            errln!("`einmal collect` brings in those that only a topic or queue has.");
+            errln!("Run `einmal collect` to import dead letters from a topic or queue.");
         }
     }
     Ok(())
@@ -133,19 +134,19 @@ pub(crate) fn table(dead_letters: &[Letter], now: Timestamp) -> Table<8> {
         .map(str::to_owned)
     };
     Table::new(
-        ["LETTER", "SCOPE", "ID", "REASON", "GIVEN UP", "REDRIVES", "ARCHIVED", "ERROR"],
+        ["DEAD LETTER", "SCOPE", "ID", "REASON", "FAILED", "REDRIVES", "ARCHIVED", "ERROR"],
         dead_letters.iter().map(cells),
     )
 }
 
-/// Whether there was none.
+/// Prints individual dead letters, and returns `true` if there were none.
 async fn list(global: &GlobalArgs, args: &DeadLettersArgs, filter: &Filter, store: &Store) -> Result<bool> {
     let (limit, now) = (filter.limit.unwrap_or(if args.payload { 10 } else { 100 }), store.operator.now());
     let dead_letters = store.operator.letters(filter, limit).await?;
     if args.payload
         && let [first, rest @ ..] = &dead_letters[..]
     {
-        // Before anything is shown: a look that can't be written down is not allowed.
+        // Write the audit entry first, so that no payload is shown unless the access is recorded.
         let (description, key) = (format!("payloads of {}", text::count_dead_letters(dead_letters.len())), first.key.as_ref());
         store.operator.record(&args.audit.actor(), "view", description, key.filter(|_| rest.is_empty())).await?;
     }
@@ -158,11 +159,11 @@ async fn list(global: &GlobalArgs, args: &DeadLettersArgs, filter: &Filter, stor
     let bytes: usize = dead_letters.iter().flat_map(|dead_letter| &dead_letter.delivery).map(Delivery::size).sum();
     if dead_letters.len() < limit && bytes > 64 << 20 {
         errln!(
-            "These are the first {}: no more than 64 MiB are read at once. Narrow the filter.",
+            "Showing the first {}, because a listing reads at most 64 MiB. Narrow the filter.",
             dead_letters.len()
         );
     } else if dead_letters.len() == limit && filter.limit.is_none() {
-        errln!("These are the first {limit}. For more, give --limit.");
+        errln!("Showing the first {limit}. Pass --limit to see more.");
     }
     Ok(dead_letters.is_empty())
 }
@@ -194,7 +195,7 @@ fn print_with_payload(dead_letter: &Letter, now: Timestamp) -> Result<()> {
     Ok(())
 }
 
-/// A letter with its message, for scripts.
+/// The JSON form of a dead letter together with its message.
 #[derive(Serialize)]
 struct DeadLetterWithMessage<'a> {
     #[serde(flatten)]
@@ -204,7 +205,7 @@ struct DeadLetterWithMessage<'a> {
     payload: Option<Content<'a>>,
 }
 
-/// Bytes as `{"text": …}`, or as `{"hex": …}` where they are no UTF-8.
+/// Bytes, serialized as `{"text": …}` if they are valid UTF-8, and as `{"hex": …}` otherwise.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Content<'a> {

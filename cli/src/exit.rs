@@ -1,4 +1,4 @@
-//! How the program ends. `--help` lists these.
+//! The exit codes, their description in `--help`, and the mapping from errors to exit codes.
 
 use std::process::ExitCode;
 
@@ -7,12 +7,12 @@ use einmal::{StoreError, StoreErrorKind};
 
 pub(crate) const HELP: &str = "\
 Exit codes:
-  0    done
-  1    nothing was found to show or to change, it was refused, or the answer is bad news (an empty list is 0)
-  2    it failed, or was called in a wrong way
-  3    partly done: letters stay or failed again, or a redrive was stopped or has halted
-  4    the store can't be reached now (2 for commands that take the directory as an argument)
-  130  left by Ctrl-C; a redrive goes on";
+  0    success
+  1    nothing was found, the change was refused, or a check found problems (an empty list is 0)
+  2    an error, or invalid usage
+  3    partial success: dead letters remain or failed again, or a redrive was stopped or halted
+  4    the store is unavailable (2 for commands that take a directory argument)
+  130  interrupted by Ctrl-C; a redrive continues";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -24,7 +24,7 @@ pub(crate) enum Exit {
     Interrupted = 130,
 }
 
-/// What was asked for can't be in any store.
+/// The error for a lookup that can't succeed in any store, such as one for an invalid ID. It gives exit code 1.
 #[derive(Debug)]
 pub(crate) struct NotFound(pub(crate) String);
 
@@ -37,6 +37,7 @@ impl std::fmt::Display for NotFound {
 impl std::error::Error for NotFound {}
 
 impl Exit {
+    /// Returns the exit code for `error`, based on the types in its chain of causes.
     pub(crate) fn for_error(error: &anyhow::Error) -> Self {
         let kind = error.chain().find_map(|cause| match cause.downcast_ref() {
             Some(OperatorError::Store(error)) => Some(error.kind()),

@@ -1,4 +1,4 @@
-//! Which letters are meant, and ids and times as they are typed.
+//! The flags that select dead letters, and the parsers for IDs, scopes, headers and times on the command line.
 
 use std::ffi::{OsStr, OsString};
 
@@ -10,45 +10,46 @@ use einmal::{Clock, MessageId, Scope, SystemClock, Timestamp};
 use crate::exit::NotFound;
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Which letters (all, unless given)")]
+#[command(next_help_heading = "Dead-letter filters (all dead letters by default)")]
 pub(crate) struct FilterArgs {
-    /// Of this scope: by default a consumer's group or queue.
+    /// Match this scope, which by default is the consumer's group or queue.
     #[arg(long, allow_hyphen_values = true)]
     scope: Option<String>,
-    /// With this reason, as dead-letters shows it: attempts, rejected, bad_id, …
+    /// Match this reason, as shown by dead-letters: attempts, rejected, bad_id, …
     #[arg(long)]
     reason: Option<String>,
-    /// Whose error holds this text, in any letter case.
+    /// Match errors that contain this text, ignoring case.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = not_empty)]
     error: Option<String>,
-    /// Of this group of dead-letters.
+    /// Match this group, as shown by dead-letters.
     #[arg(long, value_name = "ID")]
     group: Option<String>,
-    /// With this message id. Repeat it for several.
+    /// Match this message ID. Repeat the flag to match any of several.
     #[arg(long, allow_hyphen_values = true)]
     id: Vec<OsString>,
-    /// Whose own id, as dead-letters --list shows it, begins so.
+    /// Match dead letters whose own ID, as shown by dead-letters --list, starts with this text.
     #[arg(long, value_name = "ID", value_parser = not_empty)]
     letter: Option<String>,
-    /// With this header. Repeat it for those that have all of several.
+    /// Match this header. Repeat the flag to require several.
     #[arg(long, value_name = "NAME[=VALUE]")]
     header: Vec<OsString>,
-    /// Given up then or later: an age (2h), a time (2026-03-01T03:00:00+01:00) or a date. Local unless it has an offset.
+    /// Match dead letters from this time on: an age (2h), a time (2026-03-01T03:00:00+01:00) or a date. Times without
+    /// an offset are local.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, NaiveTime::MIN))]
     since: Option<Timestamp>,
-    /// Given up then or earlier. A date counts to its end.
+    /// Match dead letters up to this time. A date includes the whole day.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, END_OF_DAY))]
     until: Option<Timestamp>,
-    /// Only the first so many.
+    /// Select only the first N matches.
     #[arg(long, value_name = "N")]
     limit: Option<std::num::NonZeroUsize>,
 }
 
 const END_OF_DAY: NaiveTime = NaiveTime::from_hms_micro_opt(23, 59, 59, 999_999).unwrap();
 
-/// A script's variable that was not set must not select all.
+/// Rejects empty text, so that an unset variable in a script does not select every dead letter.
 fn not_empty(text: &str) -> Result<String, &'static str> {
-    if text.is_empty() { Err("it is empty, and would match all") } else { Ok(text.to_owned()) }
+    if text.is_empty() { Err("must not be empty, because that would match everything") } else { Ok(text.to_owned()) }
 }
 
 impl FilterArgs {
@@ -75,7 +76,7 @@ impl FilterArgs {
 pub(crate) fn id(text: &OsStr) -> Result<MessageId> {
     MessageId::from_bytes(text.as_encoded_bytes()).map_err(|problem| {
         NotFound(format!(
-            "no record can have this id: {problem}. A message with it is a dead letter with the reason bad_id: find it by \
+            "no record can have this ID: {problem}. Such a message is dead-lettered with the reason bad_id: find it with \
              `einmal dead-letters --list --header NAME=ID`"
         ))
         .into()
@@ -85,16 +86,16 @@ pub(crate) fn id(text: &OsStr) -> Result<MessageId> {
 pub(crate) fn scope(text: &OsStr) -> Result<Scope> {
     text.to_str()
         .and_then(Scope::stored)
-        .context("the scope can't be one: it is empty, too long, or no plain text")
+        .context("invalid scope: it is empty, too long, or not plain text")
 }
 
 fn header(text: &OsStr) -> Result<(String, Option<Vec<u8>>)> {
     let mut parts = text.as_encoded_bytes().splitn(2, |byte| *byte == b'=');
     let name = parts.next().and_then(|name| str::from_utf8(name).ok()).filter(|name| !name.is_empty());
-    Ok((name.context("--header needs a name, in UTF-8")?.to_owned(), parts.next().map(<[u8]>::to_vec)))
+    Ok((name.context("--header needs a non-empty UTF-8 name")?.to_owned(), parts.next().map(<[u8]>::to_vec)))
 }
 
-/// A date is taken at `time_of_day`.
+/// Parses an age, a timestamp or a date. A date without a time means `time_of_day` on that date.
 fn parse_time(text: &str, time_of_day: NaiveTime) -> Result<Timestamp, &'static str> {
     let text = text.trim();
     if let Ok(age) = humantime::parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
@@ -111,10 +112,10 @@ fn parse_time(text: &str, time_of_day: NaiveTime) -> Result<Timestamp, &'static 
             local.or_else(|_| NaiveDate::parse_from_str(&text, "%F").map(|date| date.and_time(time_of_day)));
         Some(local.ok()?.and_local_timezone(Local).earliest()?.timestamp_micros())
     });
-    // Also what is read as the year 1 or 26, from a date in another order.
+    // Rejecting times before 1970 also catches dates in another field order, which parse as the year 1 or 26.
     let instant = instant.and_then(|instant| u64::try_from(instant).ok());
     instant.map(Timestamp::from_micros)
-        .ok_or("write an age as 2h, a date as 2026-03-01, or a time as 2026-03-01T03:00:00+01:00")
+        .ok_or("expected an age such as 2h, a date such as 2026-03-01, or a time such as 2026-03-01T03:00:00+01:00")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `get`, `list` and `audit`: how keys stand, and what was done with them.
+//! `einmal get`, `list` and `audit`: read-only commands that show the state of keys and the audit log.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,46 +21,47 @@ use crate::{dead_letters, filter, stats};
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "einmal get [OPTIONS] [SCOPE] <ID>")]
 pub(crate) struct GetArgs {
-    /// The scope. Without it, all scopes are searched.
+    /// The scope. If it is omitted, all scopes are searched.
     #[arg(value_name = "SCOPE", allow_hyphen_values = true)]
     first: OsString,
-    /// The message id.
+    /// The message ID.
     #[arg(allow_hyphen_values = true)]
     id: Option<OsString>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
+    /// The state to list.
     #[arg(value_enum)]
     state: StateArg,
-    /// Only of this scope.
+    /// List only this scope.
     #[arg(long, allow_hyphen_values = true)]
     scope: Option<OsString>,
-    /// At most so many.
+    /// The maximum number of IDs to list.
     #[arg(long, value_name = "N", default_value = "100")]
     limit: NonZeroUsize,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum StateArg {
-    /// A worker has claimed it.
+    /// A worker holds the claim.
     #[value(alias = "in_progress")]
     InProgress,
-    /// Its claim has lapsed, and nobody has taken it over.
+    /// The claim has expired, and no worker has taken it over.
     Interrupted,
-    /// It waits for its next attempt.
+    /// The message is waiting for its next attempt.
     Released,
-    /// It was given up, and its dead letter is not published yet.
+    /// The message has failed permanently, and its dead letter is not published yet.
     Owed,
-    /// It is a dead letter.
+    /// The message has been dead-lettered.
     Failed,
-    /// It is done.
+    /// The message has been processed.
     Completed,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct AuditArgs {
-    /// The last so many entries.
+    /// The number of entries to show.
     #[arg(long, value_name = "N", default_value = "50")]
     limit: NonZeroUsize,
 }
@@ -70,15 +71,15 @@ pub(crate) const fn state_label(state: State) -> &'static str {
         State::InProgress => "in progress",
         State::Interrupted => "interrupted",
         State::Released => "released",
-        State::Owed => "owed",
+        State::Owed => "dead letter pending",
         State::Failed => "failed",
         State::Completed => "completed",
     }
 }
 
-/// The first `limit` keys that `query` asks for.
+/// Returns the first `limit` keys that match `query`.
 async fn keys(operator: &Operator, mut query: RecordQuery, limit: usize) -> Result<Vec<Key>> {
-    // A scan can come by a key twice.
+    // A scan can return a key twice.
     let (mut keys, mut seen) = (Vec::new(), BTreeSet::new());
     loop {
         query.limit = (limit - keys.len()).min(1_000);
@@ -92,7 +93,8 @@ async fn keys(operator: &Operator, mut query: RecordQuery, limit: usize) -> Resu
     }
 }
 
-/// A letter, and an entry of the audit log, can outlive their record.
+/// Returns the keys with `id` in any scope. Dead letters and the audit log are searched too, because they can outlive
+/// the key's record.
 async fn find_in_all_scopes(operator: &Operator, id: MessageId) -> Result<BTreeSet<DedupKey>> {
     let query = RecordQuery { id: Some(id.clone()), ..RecordQuery::default() };
     let mut found: BTreeSet<_> =
@@ -150,7 +152,7 @@ pub(crate) async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     if found.iter().any(exists) {
         return Ok(Exit::Success);
     }
-    errln!("Nothing is known of \"{}\" in {name}: it never came, or is forgotten.", sanitize(id.as_str()));
+    errln!("There is no record of \"{}\" in {name}: it was never delivered, or its record has expired or was deleted.", sanitize(id.as_str()));
     Ok(Exit::NotDone)
 }
 
@@ -161,7 +163,7 @@ fn fields(key: &Key) -> Vec<(&'static str, String)> {
         ("state", Some(state_label(key.state).to_owned())),
         ("reason", reason(key)),
         ("owner", key.owner.clone()),
-        ("lease ends", at(key.lease_until)),
+        ("lease expires", at(key.lease_until)),
         ("may run", may_run(key)),
         ("result", key.result_bytes.map(|bytes| format!("{bytes} bytes"))),
         ("failures", count(key.counters.failures)),
@@ -170,7 +172,7 @@ fn fields(key: &Key) -> Vec<(&'static str, String)> {
         ("generation", Some(key.generation.clone())),
         ("first claimed", at(Some(key.first_at))),
         ("ended", at(key.ended_at)),
-        ("forgotten", at(key.expires_at)),
+        ("expires", at(key.expires_at)),
     ];
     fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
@@ -188,7 +190,7 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
     struct Row {
         #[serde(flatten)]
         key: Key,
-        /// `host:pid` of the owner, where that answers.
+        /// The `host:pid` of the claim's owner, if that worker is reporting.
         worker: Option<String>,
     }
     let state = match args.state {
@@ -203,7 +205,7 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
     let work = async |store: &mut Store| {
         let query = RecordQuery { scope, state: Some(state), ..RecordQuery::default() };
         let keys = keys(&store.operator, query, limit.saturating_add(1)).await?;
-        // Asking takes two seconds.
+        // Collecting worker reports takes two seconds, so it is skipped unless a key has a live claim.
         let has_owner = keys.iter().any(|key| key.lease_until.is_some_and(|until| until > key.now));
         let workers = if has_owner { stats::workers(store).await } else { Ok(Vec::new()) };
         let workers = workers.inspect_err(|message| errln!("{message}")).unwrap_or_default();
@@ -241,9 +243,9 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
         Table::new(headings, rows.map(cells)).print()?;
     }
     if has_more {
-        errln!("There are more than these {limit}: raise --limit.");
+        errln!("Showing only {limit} IDs. Raise --limit to see more.");
     } else if is_empty && !global.json {
-        errln!("Nothing is {} in {name}.", state_label(state));
+        errln!("No message in {name} has the state \"{}\".", state_label(state));
     }
     Ok(Exit::Success)
 }

@@ -1,4 +1,8 @@
-//! `einmal`: shows what stands in a store, puts dead letters back, and takes care of embedded stores.
+//! The `einmal` command, which inspects a store, manages its dead letters, and maintains embedded stores.
+//!
+//! [`args`] defines the command line. Most commands connect through [`store`] and call an
+//! [`Operator`](einmal::operator::Operator), so they work while workers are running. The commands in [`offline`] need
+//! exclusive access to an embedded store.
 
 mod args;
 mod confirm;
@@ -38,10 +42,10 @@ fn main() -> ExitCode {
     if let Command::Offline(command) = &command {
         return offline::run(&global, command).inspect_err(print_error).unwrap_or(Exit::Failed.into());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("no runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("failed to start the Tokio runtime");
     let result = runtime.and_then(|runtime| {
         let result = runtime.block_on(Box::pin(run(&global, command)));
-        // A call that a worker does not answer must not hold up the end.
+        // Don't let a call to an unresponsive worker delay the exit.
         runtime.shutdown_background();
         result
     });
@@ -69,7 +73,7 @@ async fn run(global: &GlobalArgs, command: Command) -> Result<Exit> {
         }
         Command::Fail(args) => change::decide_key(global, &args, Decision::Fail).await,
         Command::Release(args) => change::decide_key(global, &args, Decision::Release).await,
-        // `main` has run it, with a runtime of its own.
+        // Unreachable: `main` runs offline commands itself, because they create their own runtime.
         Command::Offline(_) => Ok(Exit::Failed),
     }
 }

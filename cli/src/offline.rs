@@ -1,4 +1,5 @@
-//! The commands that take a directory as their argument. They need the store for themselves, and ask nothing.
+//! Dispatches the offline commands, which take an embedded store's directory as their argument. They need exclusive
+//! access to the store, and never prompt.
 
 mod atomic_file;
 mod keys;
@@ -17,10 +18,10 @@ use crate::store::{has_store, may_contain_password};
 pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitCode> {
     let directory = command.directory();
     if !directory.exists() && may_contain_password(&directory.to_string_lossy()) {
-        bail!("a directory is needed here; an address goes behind --store");
+        bail!("this argument must be a directory; pass an address with --store");
     }
     if global.json || global.store.is_some() || global.store_file.is_some() {
-        bail!("with a directory as the argument there is no --store, --store-file or --json");
+        bail!("--store, --store-file and --json can't be used with a directory argument");
     }
     if !matches!(command, OfflineCommand::Import { .. }) && !has_store(directory) {
         bail!("there is no store in {}", directory.display());

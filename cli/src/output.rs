@@ -1,4 +1,4 @@
-//! Lines for a reader that may have gone away, as `head` does. `println!` panics then.
+//! Text and JSON output that tolerates a closed pipe, as in `einmal … | head`, where `println!` would panic.
 
 use std::fmt::Arguments;
 use std::io::{ErrorKind, Result, Write};
@@ -6,18 +6,19 @@ use std::io::{ErrorKind, Result, Write};
 use einmal::operator::is_unseen;
 use serde::Serialize;
 
-/// What is done stays done, and the exit code says so, whoever listens.
+/// Writes one line. A broken pipe is ignored, so that the exit code still reports the command's own result.
 pub(crate) fn line(mut to: impl Write, line: Arguments<'_>) -> Result<()> {
     writeln!(to, "{line}")
         .or_else(|error| if error.kind() == ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }
 
-/// An answer for a script, on one line.
+/// Prints `value` to standard output as one line of JSON.
 pub(crate) fn json(value: &impl Serialize) -> Result<()> {
     line(std::io::stdout(), format_args!("{}", to_json(value)?))
 }
 
-/// JSON allows C1 controls and bidi marks as they are, and people read it in terminals too.
+/// Serializes `value` with invisible characters escaped. JSON permits raw C1 controls and bidirectional marks, but
+/// people also read JSON in terminals.
 pub(crate) fn to_json(value: &impl Serialize) -> Result<String> {
     let mut escaped = String::new();
     for c in serde_json::to_string(value)?.chars() {
@@ -30,12 +31,12 @@ pub(crate) fn to_json(value: &impl Serialize) -> Result<String> {
     Ok(escaped)
 }
 
-/// An answer.
+/// Prints a line of the command's result to standard output, and propagates errors with `?`.
 macro_rules! outln {
     ($($arguments:tt)*) => { $crate::output::line(std::io::stdout(), format_args!($($arguments)*))? };
 }
 
-/// What is said beside the answer. Nobody is left to tell if that fails.
+/// Prints a diagnostic line to standard error. Errors are ignored, because there is nowhere left to report them.
 macro_rules! errln {
     ($($arguments:tt)*) => { drop($crate::output::line(std::io::stderr(), format_args!($($arguments)*))) };
 }

@@ -1,4 +1,5 @@
-//! `redrive`: says what would come of it, asks, and starts. Workers carry it out.
+//! `einmal redrive`: previews a redrive, asks for confirmation, and starts it. Workers execute the redrive, and this
+//! command only follows its progress.
 
 mod follow;
 mod status;
@@ -21,19 +22,19 @@ use crate::{dead_letters, text};
 pub(crate) struct RedriveArgs {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Say what would come of it, and change nothing.
+    /// Show what would happen, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Runs a second, after 3 at 1 and 20 at 10 a second have gone well.
+    /// The maximum runs per second, after a ramp-up of 3 runs at 1 per second and 20 runs at 10 per second.
     #[arg(long, value_name = "N", default_value_t = RedriveOptions::default().rate, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rate: u32,
-    /// Halt when more than this part fails again.
+    /// Halt when more than this percentage of the messages fails again.
     #[arg(long, value_name = "PERCENT", default_value_t = RedriveOptions::default().max_failed, value_parser = percent)]
     max_failed: u8,
-    /// The id under which one letter runs that has none of its own (bad_id, conflict).
+    /// The message ID to assign to a single dead letter that has none of its own (reason bad_id or conflict).
     #[arg(long = "as", value_name = "ID", allow_hyphen_values = true, value_parser = |id: &str| MessageId::new(id))]
     as_id: Option<MessageId>,
-    /// Start it, and don't wait for its end.
+    /// Start the redrive, and exit without waiting for it to end.
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
@@ -44,17 +45,17 @@ pub(crate) struct RedriveArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// How far redrives are.
+    /// Show the progress of redrives.
     Status {
-        /// Only this one.
+        /// Show only this redrive.
         id: Option<String>,
-        /// Follow them to their end. The exit code then tells how they ended.
+        /// Wait until the redrives end. The exit code then reports their result.
         #[arg(long)]
         wait: bool,
     },
-    /// Has redrives give nothing more back. What is under way still runs.
+    /// Stop redrives. Messages that are in flight still run.
     Stop {
-        /// Only this one.
+        /// Stop only this redrive.
         id: Option<String>,
         #[command(flatten)]
         confirmation: ConfirmArgs,
@@ -62,9 +63,10 @@ enum Command {
 }
 
 fn percent(text: &str) -> Result<u8, &'static str> {
-    text.trim_end_matches('%').parse().ok().filter(|percent| *percent <= 100).ok_or("0 to 100")
+    text.trim_end_matches('%').parse().ok().filter(|percent| *percent <= 100).ok_or("must be from 0 to 100")
 }
 
+/// The JSON output of `einmal redrive`.
 #[derive(Default, Serialize)]
 struct RedriveOutput {
     preview: Preview,
@@ -76,9 +78,10 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RedriveArgs) -> Result<Exit>
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
         match &args.command {
-            // `redrive --scope a stop` must not stop those of all scopes, nor `--dry-run stop` any.
+            // Ignoring these flags would be dangerous: `redrive --scope a stop` would stop the redrives of all
+            // scopes, and `redrive --dry-run stop` would really stop them.
             Some(_) if args.dry_run || args.filter.filter(false)? != Default::default() => {
-                Err(anyhow!("status and stop take a redrive's id, and no filter or --dry-run"))
+                Err(anyhow!("status and stop accept only a redrive ID, and no filters or --dry-run"))
             }
             Some(Command::Status { id, wait }) => status::status(global, store, id.as_deref(), *wait).await,
             Some(Command::Stop { id, confirmation }) => status::stop(global, store, id.as_deref(), confirmation).await,
@@ -111,7 +114,7 @@ async fn redrive(
     }
     output.preview = store.operator.preview(&selection, &options).await.map_err(|error| match error {
         OperatorError::Invalid(_) => {
-            anyhow!("--as is for exactly one letter, which has no id of its own: pick it by --letter")
+            anyhow!("--as needs exactly one dead letter that has no ID of its own: select it with --dead-letter")
         }
         error => error.into(),
     })?;
@@ -130,33 +133,33 @@ async fn redrive(
     for open in store.operator.redrives().await?.iter().filter(|redrive| !redrive.state.has_ended()) {
         let (id, scope, who) = (&open.id, text::sanitize(status::scope(open)), text::sanitize(&open.actor.who));
         errln!(
-            "Redrive {id} of \"{scope}\", by {who}, is open. Letters that it has too will be counted as gone."
+            "Redrive {id} of \"{scope}\", started by {who}, has not ended. Dead letters that it also covers will be counted as gone."
         );
     }
     if args.dry_run {
-        errln!("A dry run: nothing was changed.");
+        errln!("Dry run: nothing was changed.");
         return Ok(Exit::Success);
     }
     if run + run_as_new + foreign + answered + resent == 0 {
-        errln!("None of them can be given back. Nothing was changed.");
+        errln!("None of them can be redriven. Nothing was changed.");
         return Ok(Exit::NotDone);
     }
     if run + run_as_new + foreign > 0 {
         errln!(
-            "It begins slowly, goes up to {} a second, and halts when more than {} % fail again.",
+            "The redrive starts slowly, ramps up to {} per second, and halts when more than {} % fail again.",
             args.rate,
             args.max_failed
         );
     }
-    if !store.confirm(global, &args.confirmation, "Give them back?").await? {
+    if !store.confirm(global, &args.confirmation, "Redrive them?").await? {
         return Ok(Exit::NotDone);
     }
     output.started = store.operator.redrive(&selection, &options, &args.confirmation.audit.actor()).await?;
     let Started { redrives: ids, resent, left, .. } = &output.started;
     if *resent > 0 {
-        errln!("Back in their relay's queue: {}.", text::count_dead_letters(resent));
+        errln!("Returned {} to the outbox.", text::count_dead_letters(resent));
     }
-    ids.iter().for_each(|id| errln!("Redrive {id} is started."));
+    ids.iter().for_each(|id| errln!("Started redrive {id}."));
     let exit = if args.detach {
         output.redrives = store.operator.redrives().await?;
         output.redrives.retain(|redrive| ids.contains(&redrive.id));
@@ -166,11 +169,13 @@ async fn redrive(
         follow::follow(global, store, ids, &mut output.redrives).await?
     };
     if *left > 0 {
-        errln!("Left in the store, without an id or unreadable: {}.", text::count_dead_letters(left));
+        errln!("Skipped {} (no ID, or unreadable).", text::count_dead_letters(left));
     }
     Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
 }
 
+/// Describes the preview with one line for each category of dead letters. Empty categories are omitted, except for
+/// the first.
 fn explain(preview: &Preview) -> String {
     let Preview { run, run_as_new, answered, refused, foreign, needs_id, unreadable, resent, gone, .. } =
         *preview;
@@ -178,27 +183,27 @@ fn explain(preview: &Preview) -> String {
         (run, "will run"),
         (
             run_as_new,
-            "will run as new: their records are gone, so nobody can tell whether they were done meanwhile",
+            "will run as new: their records are gone, so it is unknown whether they were completed in the meantime",
         ),
-        (answered, "were done meanwhile: they are removed, and do not run"),
+        (answered, "were already completed, and will be removed without running"),
         (
             refused,
-            "are refused and stay: they were given back or forced before, or their id is taken (see `einmal get`; `forget` frees an id)",
+            "will be refused: they were already redriven or forced, or their ID is in use (see `einmal get`; `einmal forget` frees an ID)",
         ),
         (
             foreign,
-            "were given up by the broker or another program: their worker looks for their ids, and runs those that are not done",
+            "were dead-lettered by the broker or another program: a worker will extract their IDs, and run those that are not completed",
         ),
-        (needs_id, "have no id of their own and stay: give one back by --letter and --as"),
-        (unreadable, "can't be read and stay"),
-        (resent, "were given up by a relay: they are sent again, all at once"),
-        (gone, "were just taken away by somebody else"),
+        (needs_id, "will be skipped: they have no ID of their own (assign one with --dead-letter and --as)"),
+        (unreadable, "will be skipped: they can't be read"),
+        (resent, "were dead-lettered by a relay, and will be resent without a rate limit"),
+        (gone, "were just removed by someone else"),
     ];
     let shown = meanings.iter().enumerate().filter(|(index, (count, _))| *index == 0 || *count > 0);
     let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
     if run + run_as_new + foreign + resent > 0 {
         lines.push(
-            "A letter comes after the messages that followed it, also after those with its key.".to_owned(),
+            "Order is not preserved: a dead letter runs after the messages that followed it, even those with the same key.".to_owned(),
         );
     }
     lines.join("\n")

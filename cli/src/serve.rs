@@ -1,4 +1,4 @@
-//! `einmal serve`: the page for operators, by itself.
+//! `einmal serve`: runs the admin UI from `einmal-admin` as a standalone server.
 
 use std::env::{self, VarError};
 use std::net::SocketAddr;
@@ -15,29 +15,31 @@ use crate::store::{self, OpenMode};
 
 const TOKEN: &str = "EINMAL_ADMIN_TOKEN";
 
-// The token is no argument: every user of the machine could read that.
+// There is no flag for the token, because every user of the machine could read it in the process list.
 #[derive(clap::Args)]
 pub(crate) struct ServeArgs {
-    /// Address and port. With port 0 a free one is taken. Beyond loopback it needs --host, and a proxy for TLS.
+    /// The address and port to listen on. Port 0 picks a free port. A non-loopback address needs --host, and a proxy
+    /// for TLS.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7411")]
     listen: SocketAddr,
-    /// A name or address under which browsers reach it, beside loopback. Can be given more than once.
+    /// A host name or address that browsers may use, in addition to loopback. Can be repeated.
     #[arg(long, value_name = "NAME")]
     host: Vec<String>,
-    /// A file that holds the token for the log-in. Unless given, EINMAL_ADMIN_TOKEN; without that, one is made and shown.
+    /// Read the login token from this file. Defaults to EINMAL_ADMIN_TOKEN. Without either, a token is generated and
+    /// printed.
     #[arg(long, value_name = "PATH")]
     token_file: Option<PathBuf>,
-    /// Nothing can be changed.
+    /// Allow no changes.
     #[arg(long)]
     read_only: bool,
-    /// Payloads and the values of headers can be looked at. Each look goes into the audit log.
+    /// Allow viewing payloads and header values. Each access is recorded in the audit log.
     #[arg(long)]
     show_payloads: bool,
 }
 
 pub(crate) async fn run(global: &GlobalArgs, serve: ServeArgs) -> Result<Exit> {
     if !serve.listen.ip().is_loopback() && serve.host.is_empty() {
-        bail!("--listen beyond loopback needs --host: the name or address that browsers ask for");
+        bail!("a non-loopback --listen address needs --host: the name or address that browsers will use");
     }
     let given = given_token(&serve)?;
     let token = given.clone().unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
@@ -58,7 +60,7 @@ pub(crate) async fn run(global: &GlobalArgs, serve: ServeArgs) -> Result<Exit> {
     } else {
         outln!("{url}");
         generated.inspect(|token| errln!("Log in with this token: {token}"));
-        errln!("The page of {} is served until Ctrl-C.", store.name);
+        errln!("Serving the admin UI for {}. Press Ctrl-C to stop.", store.name);
     }
     let serving = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
     tokio::select! {
@@ -75,8 +77,8 @@ fn given_token(serve: &ServeArgs) -> Result<Option<String>> {
         }
         (None, Ok(token)) => token,
         (None, Err(VarError::NotPresent)) => return Ok(None),
-        // Its own words would show the value.
-        (None, Err(VarError::NotUnicode(_))) => bail!("{TOKEN} is no text"),
+        // The error's own message would include the token.
+        (None, Err(VarError::NotUnicode(_))) => bail!("{TOKEN} is not valid UTF-8"),
     };
     Ok(Some(token.trim().to_owned()))
 }

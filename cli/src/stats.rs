@@ -1,4 +1,4 @@
-//! `stats` and `watch`: what the store holds, and what its workers do.
+//! `einmal stats` and `einmal watch`: show the store's size, queues, workers and open redrives.
 
 use std::io::{self, ErrorKind, Write};
 use std::time::Duration;
@@ -23,24 +23,25 @@ struct Stats {
     at: Timestamp,
     #[serde(flatten)]
     overview: Overview,
-    /// `None` when they can't be asked.
+    /// `None` if the reports can't be requested. `workers_error` then has the reason.
     workers: Option<Vec<Report>>,
     workers_error: Option<String>,
-    /// Those that have not ended.
+    /// The redrives that have not ended.
     redrives: Vec<Redrive>,
 }
 
-/// Or a sentence on why they are not known: asking needs the right to write, and looking must work without.
+/// Returns the workers' reports, or a message that explains why they are unavailable. Requesting reports needs write
+/// access, and the read-only commands must work without it.
 pub(crate) async fn workers(store: &Store) -> Result<Vec<Report>, String> {
     if store.holds_files() {
         return Ok(Vec::new());
     }
     if !store.operator.has_queue() {
-        return Err("The workers can't be asked: this store has no queue.".to_owned());
+        return Err("Worker reports are unavailable: this store has no queue.".to_owned());
     }
     let workers = store.operator.workers().await;
     workers.map_err(|error| {
-        format!("The workers can't be asked, which needs the right to write: {}", text::error_chain(&error.into()))
+        format!("Worker reports are unavailable (requesting them needs write access): {}", text::error_chain(&error.into()))
     })
 }
 
@@ -106,13 +107,13 @@ impl Stats {
             "WAITING",
             "OLDEST",
             "DONE",
-            "REPEATS",
+            "DUPLICATES",
             "DEAD",
             "STATE",
         ];
         let mut workers = Table::new(headings, workers).lines();
         if workers.is_empty() {
-            workers.push(self.workers_error.as_deref().unwrap_or("No worker answers.").to_owned());
+            workers.push(self.workers_error.as_deref().unwrap_or("No worker is reporting.").to_owned());
         }
         for part in [queues, workers, redrive::table(&self.redrives, self.at).lines()] {
             lines.extend(part.first().map(|_| String::new()));
@@ -146,11 +147,11 @@ pub(crate) async fn watch(global: &GlobalArgs) -> Result<Exit> {
                 let (at, error) = (store.operator.now(), text::error_chain(&error));
                 vec![to_json(&serde_json::json!({ "address": store.name, "at": at, "error": error }))?]
             }
-            Err(error) => vec![format!("{} can't be reached now: {}", store.name, text::error_chain(&error))],
+            Err(error) => vec![format!("{} is unavailable: {}", store.name, text::error_chain(&error))],
         };
         let frame = match Term::stdout().size_checked() {
             _ if global.json => lines.concat() + "\n",
-            // Drawn over the last one: clearing first would flicker.
+            // Draw over the previous frame, because clearing the screen first would flicker.
             Some((rows, columns)) if supports_ansi(&io::stdout()) => {
                 let lines = lines.iter().take(usize::from(rows).saturating_sub(1));
                 let width = usize::from(columns).saturating_sub(1);
@@ -160,7 +161,7 @@ pub(crate) async fn watch(global: &GlobalArgs) -> Result<Exit> {
             _ => lines.join("\n") + "\n\n",
         };
         match io::stdout().write_all(frame.as_bytes()).and_then(|()| io::stdout().flush()) {
-            // Its reader has enough.
+            // The reader has closed the pipe.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(Exit::Success),
             written => written?,
         }

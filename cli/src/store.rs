@@ -1,4 +1,4 @@
-//! Reaches the store that was named. It never makes or migrates one.
+//! Opens the store that the command line names, on any backend. It never creates or migrates a store.
 
 mod address;
 mod directory;
@@ -15,27 +15,29 @@ pub(crate) use self::address::may_contain_password;
 pub(crate) use self::directory::has_store;
 use crate::args::GlobalArgs;
 
-/// For how long a command stays.
+/// How to open an embedded store, which depends on how long the command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenMode {
-    /// An embedded store that no worker has open is opened here, until [`Store::close`].
+    /// If no worker has the store open, this process opens its files until [`Store::close`].
     Short,
-    /// A worker must be able to start meanwhile: an embedded store is reached only by its socket, and a worker is waited for.
+    /// Connects only through a worker's socket, and waits for a worker if necessary. The files stay unlocked, so that
+    /// a worker can start while the command runs.
     LongRunning,
 }
 
-/// A store that is open.
+/// An open store.
 pub(crate) struct Store {
     pub(crate) operator: Operator,
-    /// Without a password, and safe for a terminal.
+    /// The store's name for messages. It contains no password, and is safe to print to a terminal.
     pub(crate) name: String,
+    /// Closes the embedded store, if this process has opened its files directly.
     close_files: Option<directory::CloseFuture>,
 }
 
 pub(crate) async fn open(global: &GlobalArgs, mode: OpenMode) -> Result<Store> {
     match Address::resolve(global)? {
         Address::Directory(_) if global.schema.is_some() || global.prefix.is_some() => {
-            bail!("--schema and --prefix are not for a store in a directory")
+            bail!("--schema and --prefix can't be used with an embedded store")
         }
         Address::Directory(path) => Box::pin(directory::open(path, global.engine(path), mode)).await,
         #[cfg(feature = "postgres")]
@@ -45,7 +47,7 @@ pub(crate) async fn open(global: &GlobalArgs, mode: OpenMode) -> Result<Store> {
     }
 }
 
-/// Opens the store, has `work` done, and closes it, also when that failed.
+/// Opens the store, runs `work`, and closes the store even if `work` failed.
 pub(crate) async fn with_store<T>(global: &GlobalArgs, work: impl AsyncFnOnce(&mut Store) -> Result<T>) -> Result<T> {
     let mut store = open(global, OpenMode::Short).await?;
     let result = work(&mut store).await;
@@ -58,12 +60,12 @@ impl Store {
         Self { operator: Operator::new(store), name: crate::text::sanitize(name), close_files: None }
     }
 
-    /// Whether this process has the store's files open, so that no worker runs or can start.
+    /// Returns whether this process has the store's files open. In that case, no worker is running or can start.
     pub(crate) const fn holds_files(&self) -> bool {
         self.close_files.is_some()
     }
 
-    /// Lets go of the files, if it holds any.
+    /// Closes the store's files if this process has them open.
     pub(crate) async fn close(&mut self) -> Result<()> {
         if let Some(closing) = self.close_files.take() {
             closing.await?;
@@ -71,7 +73,8 @@ impl Store {
         Ok(())
     }
 
-    /// Asks. A person can take long, so the directory is left to a worker meanwhile.
+    /// Asks for confirmation. A person can take a long time to reply, so the store's files are closed during the
+    /// prompt to let a worker start.
     pub(crate) async fn confirm(
         &mut self,
         global: &GlobalArgs,

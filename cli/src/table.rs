@@ -1,4 +1,4 @@
-//! Tables and colours, for people. Each cell is escaped here, so that no caller can forget it.
+//! Renders text tables that fit the terminal. Every cell is escaped here, so that no caller can forget it.
 
 use std::io::{self, IsTerminal};
 
@@ -6,10 +6,10 @@ use console::{Color, Term, measure_text_width, pad_str, style, truncate_str};
 
 use crate::text::sanitize;
 
-/// The last column is cut to fit, but not below this.
+/// The last column is truncated to fit the terminal, but not below this width.
 const MIN_LAST_COLUMN_WIDTH: usize = 24;
 
-/// Whether `stream` is a terminal that obeys escape codes.
+/// Returns whether `stream` is a terminal that supports ANSI escape codes.
 pub(crate) fn supports_ansi(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
@@ -18,13 +18,13 @@ fn has_colour() -> bool {
     supports_ansi(&io::stdout()) && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// A word that tells how something stands has a colour.
+/// Returns the colour for a value in the `STATE` column.
 fn state_colour(state: &str) -> Option<Color> {
     match state {
         "completed" | "done" | "ready" => Some(Color::Green),
         "in progress" | "running" => Some(Color::Cyan),
         "released" | "waiting" | "stopping" | "stopped" | "interrupted" => Some(Color::Yellow),
-        "failed" | "owed" | "halted" => Some(Color::Red),
+        "failed" | "dead letter pending" | "halted" => Some(Color::Red),
         _ => None,
     }
 }
@@ -39,7 +39,7 @@ impl<const N: usize> Table<N> {
         Self { headings, rows: rows.into_iter().map(|row| row.map(sanitize)).collect() }
     }
 
-    /// For standard output. A pipe gets all, a row a line.
+    /// Renders the table for standard output. In a pipe, each row is one line and is not truncated to a width.
     pub(crate) fn lines(&self) -> Vec<String> {
         let width = Term::stdout().size_checked().map(|(_, columns)| columns.into());
         self.render(width.unwrap_or(usize::MAX), has_colour())
@@ -50,7 +50,7 @@ impl<const N: usize> Table<N> {
     }
 
     fn render(&self, width: usize, has_colour: bool) -> Vec<String> {
-        // A column that is empty in all rows is left out.
+        // A column that is empty in every row keeps the width 0, and is omitted.
         let mut widths = [0; N];
         for row in &self.rows {
             for ((max_width, cell), heading) in
@@ -88,7 +88,8 @@ impl<const N: usize> Table<N> {
         heading.into_iter().chain(self.rows.iter().map(|row| line(row, false))).collect()
     }
 
-    /// Where the columns don't fit. An id that was cut would be of no use.
+    /// Renders each row as a block of `heading: value` lines. This is used when the columns don't fit, because a
+    /// truncated ID would be useless.
     fn stacked(&self) -> Vec<String> {
         let block = |row: &[String; N]| {
             let cells = self.headings.iter().zip(row).filter(|(_, cell)| !cell.is_empty());

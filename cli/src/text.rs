@@ -1,22 +1,23 @@
-//! Users' text, made harmless for a terminal, and numbers in words.
+//! Formats values for a terminal: escapes untrusted text, and describes keys, durations and counts.
 
 use std::time::Duration;
 
 use einmal::operator::is_unseen;
 
-/// The most bytes that are shown of one text. An id has up to 255 bytes, and must stay whole.
+/// The number of bytes that are shown of one value. It must exceed 255, so that an ID is never truncated.
 const MAX_SHOWN_BYTES: usize = 600;
 
 fn push(to: &mut String, c: char) {
     if is_unseen(c) { to.extend(c.escape_default()) } else { to.push(c) }
 }
 
-/// On one line, and cut when it is long.
+/// Escapes control and invisible characters, so that `text` is one harmless line, and truncates long text.
 pub(crate) fn sanitize(text: impl AsRef<[u8]>) -> String {
     sanitize_with_limit(text.as_ref(), MAX_SHOWN_BYTES)
 }
 
-/// As [`sanitize`], of about `limit` bytes. Those that are no UTF-8 are shown as `\xff`.
+/// Works like [`sanitize`], but truncates at the first character boundary from `limit` bytes on. Invalid UTF-8 is
+/// shown as `\xff`.
 pub(crate) fn sanitize_with_limit(bytes: &[u8], limit: usize) -> String {
     let is_continuation_byte = |index: usize| bytes.get(index).is_some_and(|byte| byte & 0xc0 == 0x80);
     let end = (limit..limit.saturating_add(3)).find(|index| !is_continuation_byte(*index)).unwrap_or(limit.saturating_add(3));
@@ -31,17 +32,17 @@ pub(crate) fn sanitize_with_limit(bytes: &[u8], limit: usize) -> String {
     shown
 }
 
-/// With its causes. A server's words can repeat a user's.
+/// Formats `error` with its causes. The text is sanitized, because a server's error can quote user input.
 pub(crate) fn error_chain(error: &anyhow::Error) -> String {
     sanitize_with_limit(format!("{error:#}").as_bytes(), 4_000)
 }
 
-/// For a sentence.
+/// Describes `key` for use in a sentence.
 pub(crate) fn describe_key(key: &einmal::DedupKey) -> String {
     format!("\"{}\" in the scope \"{}\"", sanitize(key.id().as_str()), sanitize(key.scope().as_str()))
 }
 
-/// In one unit, rounded down: `90s`, `5m`, `47h`, `3d`.
+/// Formats `duration` in one unit, rounded down: `90s`, `5m`, `47h`, `3d`.
 pub(crate) fn short_duration(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ ..120 => format!("{seconds}s"),
@@ -51,15 +52,15 @@ pub(crate) fn short_duration(duration: Duration) -> String {
     }
 }
 
-/// `5m ago` or `in 5m`.
+/// Formats `at` relative to `now`: `5m ago` or `in 5m`.
 pub(crate) fn relative_time(at: einmal::Timestamp, now: einmal::Timestamp) -> String {
     if at > now { format!("in {}", short_duration(at.since(now))) } else { format!("{} ago", short_duration(now.since(at))) }
 }
 
-/// `1 letter`, `2 letters`.
+/// Returns `1 dead letter`, `2 dead letters` and so on.
 pub(crate) fn count_dead_letters(count: impl std::fmt::Display) -> String {
     let count = count.to_string();
-    if count == "1" { "1 letter".to_owned() } else { format!("{count} letters") }
+    if count == "1" { "1 dead letter".to_owned() } else { format!("{count} dead letters") }
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! `einmal collect kafka`. It changes nothing on the broker, and so does not ask.
+//! `einmal collect kafka`: copies dead letters from a topic into the store. It changes nothing on the broker, so it
+//! needs no confirmation.
 
 use anyhow::{Context, Result, bail};
 use einmal_kafka::rdkafka::ClientConfig;
@@ -18,12 +19,12 @@ pub(super) async fn run(global: &GlobalArgs, args: KafkaArgs) -> Result<Exit> {
     check_name(&args.topic, "topic")?;
     let (config, scope) = (config(&args)?, scope(args.scope.as_deref())?);
     store::with_store(global, async |store| {
-        errln!("Copying the letters of the topic {} into {}.", sanitize(&args.topic), store.name);
-        let description = format!("copy the letters of the topic {}", args.topic);
+        errln!("Copying dead letters from the topic {} into {}.", sanitize(&args.topic), store.name);
+        let description = format!("copy dead letters from the topic {}", args.topic);
         store.operator.record(&args.audit.actor(), "collect", description, None).await?;
         let Copied { stored, known, without_scope, .. } =
             match collect_dead_letters(&config, &store.operator, scope.as_ref()).await {
-                // The exit code is found by its type.
+                // Unwrap the store's error, because its type determines the exit code.
                 Err(CollectError::Store(error)) => return Err(error.into()),
                 copied => copied?,
             };
@@ -31,24 +32,26 @@ pub(super) async fn run(global: &GlobalArgs, args: KafkaArgs) -> Result<Exit> {
         if global.json {
             output::json(&json!({ "stored": stored, "known": known, "without_scope": without_scope }))?;
         } else {
-            outln!("Stored {}; {known} had been collected before.", count_dead_letters(stored));
+            outln!("Stored {}; {known} had already been collected.", count_dead_letters(stored));
         }
         if without_scope == 0 {
             return Ok(Exit::Success);
         }
-        errln!("Left out: {} without a scope. Say by --scope whose they are.", count_dead_letters(without_scope));
+        errln!("Skipped {} without a scope. Pass --scope to assign one.", count_dead_letters(without_scope));
         Ok(Exit::Partial)
     })
     .await
 }
 
+/// Builds the client's configuration from `--config-file`, `-X` and the broker list, in ascending order of
+/// precedence.
 fn config(args: &KafkaArgs) -> Result<KafkaConfig> {
     let mut client = ClientConfig::new();
-    // The client wants a group, and never joins it.
+    // The client requires a group ID, but never joins the group.
     client.set("group.id", "einmal-collect").set("client.id", "einmal-collect");
     if let Some(path) = &args.config_file {
         let text =
-            std::fs::read_to_string(path).with_context(|| format!("{} can't be read", path.display()))?;
+            std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
         let lines = (1..).zip(text.trim_start_matches('\u{feff}').split('\n').map(str::trim));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with(['#', '!'])) {
             set(&mut client, line).with_context(|| format!("line {number} of {}", path.display()))?;
@@ -57,17 +60,17 @@ fn config(args: &KafkaArgs) -> Result<KafkaConfig> {
     args.settings.iter().try_for_each(|setting| set(&mut client, setting)).context("-X")?;
     let from_settings = || client.get(BOOTSTRAP_SERVERS).or(client.get("metadata.broker.list")).map(str::to_owned);
     let hosts = args.hosts.clone().or_else(from_settings).or_else(|| from_environment("EINMAL_KAFKA_BROKERS"));
-    let hosts = hosts.context("which broker? Name it before the topic, or in EINMAL_KAFKA_BROKERS")?;
+    let hosts = hosts.context("no broker was given: name it before the topic, or set EINMAL_KAFKA_BROKERS")?;
     client.remove("metadata.broker.list").set(BOOTSTRAP_SERVERS, hosts);
     KafkaConfig::builder(client).topics([&args.topic]).build().map_err(|error| {
         if error.to_string().contains("of einmal-kafka") {
-            errln!("For TLS, SASL and zstd: cargo install --path cli --features kafka-tls");
+            errln!("For TLS, SASL and zstd, run: cargo install --path cli --features kafka-tls");
         }
         error.into()
     })
 }
 
-/// No error repeats the text: it can be a password.
+/// Applies one `key=value` setting. The error omits the text, because it can be a password.
 fn set(client: &mut ClientConfig, setting: &str) -> Result<()> {
     let Some((key, value)) = setting.split_once('=') else { bail!("a setting must be written as key=value") };
     client.set(key.trim(), value.trim());

@@ -1,4 +1,5 @@
-//! `einmal collect rabbitmq`.
+//! `einmal collect rabbitmq`: moves dead letters from a queue into the store. This can't be undone, so the command
+//! refuses queues that may hold live messages, and asks for confirmation.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -18,7 +19,7 @@ pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit>
     let RabbitmqArgs { url, queue, scope: given, order_header, any_queue, confirmation } = args;
     check_name(&queue, "queue")?;
     let url = url.or_else(|| from_environment("EINMAL_AMQP_URL"));
-    let url = url.context("which broker? Name it before the queue, or in EINMAL_AMQP_URL")?;
+    let url = url.context("no broker was given: name it before the queue, or set EINMAL_AMQP_URL")?;
     let order_key = order_header.map(OrderKey::Header).unwrap_or_default();
     let (config, scope) =
         (AmqpConfig::builder(url, &queue).order_key(order_key).build()?, scope(given.as_deref())?);
@@ -28,25 +29,25 @@ pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit>
             return report(global, Moved::default());
         }
         if !any_queue && (collector.consumers() > 0 || !looks_like_dead_letter_queue(&queue)) {
-            let reason = if collector.consumers() > 0 { "has consumers" } else { "is not named as dead letters are" };
-            bail!("the queue {queue} {reason}, and may hold live messages: name the one of its letters, or give --any-queue");
+            let reason = if collector.consumers() > 0 { "has consumers" } else { "is not named like a dead-letter queue" };
+            bail!("the queue {queue} {reason}, and may hold live messages: name the dead-letter queue instead, or pass --any-queue");
         }
         let has_worker = !store.holds_files() && store.operator.workers().await?.iter().any(|worker| {
             scope.as_ref().map_or_else(|| queue.starts_with(worker.scope.as_str()), |scope| *scope == worker.scope)
         });
         if !has_worker {
-            errln!("No worker of this queue is seen on this store. Is it the right one? Letters can't be moved back.");
+            errln!("No worker for this queue is using this store. Check that it is the right store, because dead letters can't be moved back.");
         }
         let description = format!("{} from the queue {queue} at {}", count_dead_letters(collector.count()), collector.broker());
         errln!("This moves {} into {}.", sanitize(&description), store.name);
         if !store.confirm(global, &confirmation, "Move them?").await? {
             return Ok(Exit::NotDone);
         }
-        // It also shows that the store takes writes, before any letter is taken.
+        // Writing the audit entry also proves that the store is writable before any dead letter is consumed.
         store.operator.record(&confirmation.audit.actor(), "collect", format!("move {description}"), None).await?;
         let last_message = Mutex::default();
         match collector.collect(&store.operator, scope.as_ref(), |error| report_if_changed(&last_message, error)).await {
-            // The exit code is found by its type.
+            // Unwrap the store's error, because its type determines the exit code.
             Err(CollectError::Store(error)) => Err(error.into()),
             Err(error) => Err(error.into()),
             Ok(moved) => {
@@ -62,10 +63,11 @@ fn looks_like_dead_letter_queue(queue: &str) -> bool {
     ["dead", "dlq", "dlx", "error", "fail", "park"].iter().any(|word| queue.to_lowercase().contains(word))
 }
 
+/// Prints `error` unless it is the same as the previous error, so that retries don't flood the terminal.
 fn report_if_changed(last_message: &Mutex<String>, error: &OperatorError) {
     let (mut last_message, message) = (last_message.lock().unwrap_or_else(PoisonError::into_inner), sanitize(error.to_string()));
     if *last_message != message {
-        errln!("The store fails, and is tried again while the letters are held: {message}");
+        errln!("Retrying after a store error; the dead letters stay unacknowledged: {message}");
         *last_message = message;
     }
 }
@@ -79,6 +81,6 @@ fn report(global: &GlobalArgs, Moved { stored, missed, .. }: Moved) -> Result<Ex
     if missed == 0 {
         return Ok(Exit::Success);
     }
-    errln!("{} did not come: expired, or with another consumer.", count_dead_letters(missed));
+    errln!("Did not receive {}: expired, or taken by another consumer.", count_dead_letters(missed));
     Ok(Exit::Partial)
 }

@@ -1,4 +1,4 @@
-//! A file that is there when it is whole, and not before.
+//! Atomic file creation for `export`: write to a temporary file, then give it the target's name.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-/// Written under another name beside its own; dropped before its [end](AtomicFile::commit), it is gone.
+/// A file that is written under a temporary name in the target's directory. It is removed if it is dropped before
+/// [`commit`](AtomicFile::commit).
 pub(super) struct AtomicFile<'a> {
     target: &'a Path,
     temporary: PathBuf,
@@ -14,35 +15,36 @@ pub(super) struct AtomicFile<'a> {
 }
 
 impl<'a> AtomicFile<'a> {
-    /// Fails where a file of that name is there.
+    /// Creates the temporary file. Fails if `target` already exists.
     pub(super) fn create(target: &'a Path) -> Result<Self> {
-        // Also a link that leads nowhere.
+        // Unlike `exists`, this also detects a dangling symbolic link.
         if fs::symlink_metadata(target).is_ok() {
-            bail!("{} can't be made: it is there already", target.display());
+            bail!("failed to create {}: it already exists", target.display());
         }
-        let name = target.file_name().with_context(|| format!("{} names no file", target.display()))?;
+        let name = target.file_name().with_context(|| format!("{} is not a file name", target.display()))?;
         let temporary = target.with_file_name(format!("{}.{}.part", name.to_string_lossy(), std::process::id()));
-        let file = File::create_new(&temporary).with_context(|| format!("{} can't be made", temporary.display()))?;
+        let file = File::create_new(&temporary).with_context(|| format!("failed to create {}", temporary.display()))?;
         Ok(Self { target, temporary, file })
     }
 
-    /// Gives it its name, unless somebody else has taken that meanwhile.
+    /// Syncs the file and gives it the target's name. Fails if that name has been taken in the meantime.
     pub(super) fn commit(self) -> Result<()> {
-        self.file.sync_all().with_context(|| format!("{} can't be synced", self.temporary.display()))?;
+        self.file.sync_all().with_context(|| format!("failed to sync {}", self.temporary.display()))?;
         let result = match fs::hard_link(&self.temporary, self.target) {
-            // Some file systems have no links. A rename would replace what is there.
+            // A hard link is preferred, because a rename would replace an existing file. Some file systems have no
+            // hard links.
             Err(error) if error.kind() != ErrorKind::AlreadyExists && !self.target.exists() => {
                 fs::rename(&self.temporary, self.target)
             }
             linked => linked,
         };
-        result.with_context(|| format!("{} can't be made", self.target.display()))
+        result.with_context(|| format!("failed to create {}", self.target.display()))
     }
 }
 
 impl Drop for AtomicFile<'_> {
     fn drop(&mut self) {
-        // Renamed, it is gone already.
+        // This fails harmlessly if the file was renamed.
         let _ = fs::remove_file(&self.temporary);
     }
 }

@@ -1,4 +1,5 @@
-//! Single message ids, by the calls that every store has.
+//! The offline `stats`, `show`, `forget` and `force`. They open an embedded store and use its [`DedupStore`] methods
+//! directly, without a prompt or an audit entry.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -28,7 +29,7 @@ pub(super) fn show<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCod
     let key = key.key()?;
     with_existing_store::<E, _>(directory, async |store| {
         let Some(record) = store.get(&key).await? else {
-            outln!("nothing is known of {key}");
+            outln!("there is no record of {key}");
             return Ok(ExitCode::from(1));
         };
         print_record(&record)?;
@@ -39,19 +40,19 @@ pub(super) fn show<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCod
 fn print_record(record: &Record) -> Result<()> {
     let state = match &record.phase {
         Phase::InProgress { started: true, .. } => "its handler was interrupted; it runs again".to_owned(),
-        Phase::InProgress { .. } => "claimed, and never started; it runs again".to_owned(),
+        Phase::InProgress { .. } => "claimed but never started; it runs again".to_owned(),
         Phase::Released { not_before } => format!("released; it may run again from {}", format_time(*not_before)),
-        Phase::Owed(reason) => format!("given up ({}); its dead letter is owed", reason.code()),
+        Phase::Owed(reason) => format!("failed permanently ({}); its dead letter is pending", reason.code()),
         Phase::Completed(outcome) => {
             let result = match &outcome.result {
                 StoredResult::None => "no result".to_owned(),
                 StoredResult::Kept(bytes) => format!("a result of {} bytes", bytes.len()),
-                StoredResult::NotKept { len } => format!("a result of {len} bytes, too long to be kept"),
+                StoredResult::NotKept { len } => format!("a result of {len} bytes, too large to store"),
             };
             format!("completed by attempt {} at {}, with {result}", outcome.attempt, format_time(outcome.at))
         }
         Phase::Failed(failed) => {
-            format!("given up ({}), and dead-lettered at {}", failed.reason.code(), format_time(failed.at))
+            format!("failed permanently ({}), and dead-lettered at {}", failed.reason.code(), format_time(failed.at))
         }
     };
     let counters = record.counters;
@@ -65,15 +66,15 @@ fn print_record(record: &Record) -> Result<()> {
     outln!("generation     {}", record.generation.get());
     outln!("fence          {}", record.fence.get());
     outln!("first claimed  {}", format_time(record.first_at));
-    outln!("remembered to  {}", format_time(record.expires_at));
+    outln!("expires        {}", format_time(record.expires_at));
     Ok(())
 }
 
-/// On one line, and without what a terminal would obey.
+/// Describes `reason` on one line, with control characters escaped.
 fn describe_reason(reason: &FailReason) -> String {
     let text = match reason {
-        FailReason::Attempts => "its handler failed as often as it may",
-        FailReason::CrashLoop => "its process died each time that it ran alone",
+        FailReason::Attempts => "its handler failed the maximum number of times",
+        FailReason::CrashLoop => "its process died each time that it ran in isolation",
         other => other.detail().unwrap_or(other.code()),
     };
     text
@@ -82,7 +83,8 @@ fn describe_reason(reason: &FailReason) -> String {
         .collect()
 }
 
-/// In the store's time, which lags behind the wall's where a machine was off and did not know for how long.
+/// Formats a time of the store's clock. That clock lags behind the wall clock if the machine was off for an unknown
+/// time.
 fn format_time(time: Timestamp) -> String {
     const END_OF_9999: Duration = Duration::from_secs(253_402_300_799);
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_micros(time.as_micros()).min(END_OF_9999))
@@ -94,7 +96,7 @@ pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
     with_existing_store::<E, _>(directory, async |store| {
         match store.forget(&key).await? {
             ForgetAnswer::Forgotten => outln!("forgotten: the next delivery of {key} runs"),
-            ForgetAnswer::Absent => outln!("nothing is known of {key}"),
+            ForgetAnswer::Absent => outln!("there is no record of {key}"),
             ForgetAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
             ForgetAnswer::RefusedOwed => bail!("the dead letter of {key} is not published yet"),
         }
@@ -109,14 +111,14 @@ pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
             ForceAnswer::Forced(fence) => {
                 outln!("the next delivery of {key} runs, as generation {}", fence.get());
             }
-            ForceAnswer::Absent => outln!("nothing is known of {key}: its next delivery runs anyway"),
+            ForceAnswer::Absent => outln!("there is no record of {key}: its next delivery runs anyway"),
             ForceAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
         }
         Ok(ExitCode::SUCCESS)
     })
 }
 
-/// Opens a store that is there, has `work` done, and closes it.
+/// Opens the existing store in `directory`, runs `work`, and closes the store.
 fn with_existing_store<E: Engine, F>(directory: &Path, work: F) -> Result<ExitCode>
 where
     F: AsyncFnOnce(&EmbeddedStore<E>) -> Result<ExitCode>,
@@ -125,7 +127,7 @@ where
         bail!("there is no store in {}", directory.display());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.context("no runtime")?.block_on(async {
+    runtime.context("failed to start the Tokio runtime")?.block_on(async {
         let store = EmbeddedStore::<E>::open(EmbeddedConfig::new(directory)?).await?;
         let result = work(&store).await;
         store.close().await?;

@@ -1,4 +1,4 @@
-//! The whole of a store: looking through it, taking it out and in, beginning anew.
+//! `verify`, `export`, `import` and `reset`: offline maintenance of a whole embedded store.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, IsTerminal, Read};
@@ -12,25 +12,26 @@ use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use crate::output::{errln, outln};
 use super::atomic_file::AtomicFile;
 
+/// The file name that means standard input or standard output.
 const STANDARD_STREAM: &str = "-";
 
 pub(super) fn verify<E: Engine>(directory: &Path) -> Result<ExitCode> {
     let verified = EmbeddedStore::<E>::verify(&EmbeddedConfig::new(directory)?)?;
     outln!("records         {}", verified.records);
     outln!("scopes          {}", verified.scopes);
-    outln!("user's entries  {}", verified.user_entries);
+    outln!("user entries    {}", verified.user_entries);
     outln!("interrupted     {}", verified.notes);
     if let Some(bytes) = verified.bytes_on_disk {
         outln!("bytes on disk   {bytes}");
     }
     if verified.found == 0 {
-        outln!("nothing is wrong");
+        outln!("no problems found");
         return Ok(ExitCode::SUCCESS);
     }
     for finding in &verified.findings {
-        outln!("wrong: {finding}");
+        outln!("problem: {finding}");
     }
-    outln!("wrong in all: {}", verified.found);
+    outln!("problems found: {}", verified.found);
     Ok(ExitCode::from(1))
 }
 
@@ -38,7 +39,7 @@ pub(super) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
     let config = EmbeddedConfig::<E>::new(directory)?;
     let exported = if to.as_os_str() == STANDARD_STREAM {
         if io::stdout().is_terminal() {
-            bail!("an export is not for reading: give a file with --to, or send the output into one");
+            bail!("an export is binary and can't be written to a terminal: pass --to, or redirect the output");
         }
         EmbeddedStore::export(&config, BufWriter::new(io::stdout().lock()))?
     } else {
@@ -47,9 +48,9 @@ pub(super) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
         file.commit()?;
         exported
     };
-    errln!("exported {} records and {} entries of the user's", exported.records, exported.user_entries);
+    errln!("exported {} records and {} user entries", exported.records, exported.user_entries);
     if exported.mended > 0 {
-        errln!("damaged bytes that were mended in the store: {}; have its disk checked", exported.mended);
+        errln!("damaged bytes that were repaired in the store: {}; check the disk", exported.mended);
     }
     Ok(report_missing(&exported.missing))
 }
@@ -60,13 +61,14 @@ pub(super) fn import<E: Engine>(directory: &Path, from: &Path, accept: bool) -> 
     let source: Box<dyn Read> = if from.as_os_str() == STANDARD_STREAM {
         Box::new(io::stdin().lock())
     } else {
-        Box::new(File::open(from).with_context(|| format!("{} can't be read", from.display()))?)
+        Box::new(File::open(from).with_context(|| format!("failed to read {}", from.display()))?)
     };
     let imported = EmbeddedStore::import(&config, BufReader::new(source), incomplete)?;
-    errln!("imported {} records and {} entries of the user's", imported.records, imported.user_entries);
+    errln!("imported {} records and {} user entries", imported.records, imported.user_entries);
     Ok(report_missing(&imported.missing))
 }
 
+/// Prints the parts that an export lacks, and returns exit code 1 if there are any.
 fn report_missing(missing: &[String]) -> ExitCode {
     for description in missing {
         errln!("missing: {description}");

@@ -1,4 +1,4 @@
-//! Follows redrives to their end, on standard error. They don't need this process.
+//! Shows the progress of redrives on standard error until they end. The redrives continue if this process exits.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -16,17 +16,17 @@ use crate::store::{self, OpenMode, Store};
 use crate::table::supports_ansi;
 use crate::text::{self, sanitize};
 
-pub(super) const DETACHED_HINT: &str = "Workers carry it out without this command. `einmal redrive status --wait` follows it, `einmal redrive stop` stops it.";
+pub(super) const DETACHED_HINT: &str = "Workers execute it in the background. Follow it with `einmal redrive status --wait`, or stop it with `einmal redrive stop`.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A worker that runs has seen a new redrive by then.
+/// A running worker picks up a new redrive within this time.
 const PICKUP_TIME: Duration = Duration::from_secs(3);
-/// For so long the store can be away.
+/// The command stops following if the store is unavailable for this long.
 const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Where a line can't be drawn anew, there is one so often.
+/// The time between progress lines when standard error is not a terminal that can redraw a line.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps in `latest` how those with these `ids` stood last.
+/// Waits until the redrives with these `ids` end, or until Ctrl-C. `latest` receives their last known state.
 pub(super) async fn follow(
     global: &GlobalArgs,
     store: &mut Store,
@@ -44,7 +44,7 @@ pub(super) async fn follow(
     };
     line.clear();
     if !matches!(ended, Some(Ok(()))) {
-        errln!("The redrive goes on. {DETACHED_HINT}");
+        errln!("The redrive continues. {DETACHED_HINT}");
     }
     ended.map_or(Ok(Exit::Interrupted), |ended| ended.map(|()| report_results(latest)))
 }
@@ -78,9 +78,9 @@ async fn until_ended(
                 match open.find(|redrive| redrive.state != RedriveState::Running) {
                     Some(waiting) if now.saturating_sub(last_running) > PICKUP_TIME => {
                         line.note(match running.iter().find(|(queue, _)| *queue == waiting.queue) {
-                            Some((_, earlier)) => format!("Waiting for the end of redrive {earlier}."),
+                            Some((_, earlier)) => format!("Waiting for redrive {earlier} to end."),
                             None => format!(
-                                "Waiting for a worker of \"{}\" on this store, in the mode Enforce.",
+                                "Waiting for a worker with the scope \"{}\" that uses this store in Enforce mode.",
                                 sanitize(scope(waiting))
                             ),
                         });
@@ -96,7 +96,7 @@ async fn until_ended(
             Err(error) => return Err(error),
         }
         if store.holds_files() {
-            // The worker that is needed could not start.
+            // No worker can start while this process has the store open, so close it and wait for a worker's socket.
             line.clear();
             store.close().await?;
             *store = store::open(global, OpenMode::LongRunning).await?;
@@ -113,7 +113,7 @@ fn progress(redrives: &[Redrive]) -> String {
     let total: u64 = redrives.iter().map(|redrive| redrive.total as u64).sum();
     let ended = total.saturating_sub(sum(|counts| counts.left + counts.under_way));
     format!(
-        "{ended} of {total}: {} ran, {} were done meanwhile, {} failed again, {} refused, {} were gone",
+        "{ended} of {total}: {} ran, {} already completed, {} failed again, {} refused, {} gone",
         sum(|counts| counts.done),
         sum(|counts| counts.answered),
         sum(|counts| counts.failed),
@@ -122,7 +122,7 @@ fn progress(redrives: &[Redrive]) -> String {
     )
 }
 
-/// Says how those that have ended did.
+/// Prints the results of redrives that have ended, and returns the exit code for them.
 pub(super) fn report_results(redrives: &[Redrive]) -> Exit {
     let mut exit = Exit::Success;
     errln!("{}.", progress(redrives));
@@ -130,23 +130,23 @@ pub(super) fn report_results(redrives: &[Redrive]) -> Exit {
         let left = text::count_dead_letters(counts.left);
         match state {
             RedriveState::Halted => {
-                errln!("Redrive {id} has halted: too many failed again. Not touched: {left}.")
+                errln!("Redrive {id} has halted, because too many messages failed again. Not processed: {left}.")
             }
-            RedriveState::Stopped => errln!("Redrive {id} was stopped. Not touched: {left}."),
+            RedriveState::Stopped => errln!("Redrive {id} was stopped. Not processed: {left}."),
             _ if counts.failed + counts.refused > 0 => {
-                errln!("Redrive {id} has ended, but not all is done.")
+                errln!("Redrive {id} has ended, but some messages failed again or were refused.")
             }
             _ => continue,
         }
         exit = Exit::Partial;
     }
     if exit == Exit::Partial {
-        errln!("`einmal dead-letters` shows what is left.");
+        errln!("Run `einmal dead-letters` to see the remaining dead letters.");
     }
     exit
 }
 
-/// The line of progress, and notes above it.
+/// A progress line on standard error, with notes printed above it.
 #[derive(Default)]
 struct ProgressLine {
     shown: String,
@@ -176,7 +176,7 @@ impl ProgressLine {
         }
     }
 
-    /// Once for as long as it holds.
+    /// Prints `note` unless it is the same as the previous note.
     fn note(&mut self, note: String) {
         if note != self.last_note {
             self.clear();

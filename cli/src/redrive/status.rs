@@ -1,4 +1,4 @@
-//! `redrive status` and `redrive stop`.
+//! `einmal redrive status` and `einmal redrive stop`, and the table of redrives that `stats` also shows.
 
 use anyhow::Result;
 use einmal::Timestamp;
@@ -24,7 +24,7 @@ const fn state_label(state: RedriveState) -> &'static str {
     }
 }
 
-/// Of a broker's worker, without what the store's queue has before it.
+/// Returns the name of the redrive's queue without the prefix `consumer:`. For a broker's worker, that is its scope.
 pub(super) fn scope(redrive: &Redrive) -> &str {
     redrive.queue.strip_prefix("consumer:").unwrap_or(&redrive.queue)
 }
@@ -32,7 +32,7 @@ pub(super) fn scope(redrive: &Redrive) -> &str {
 pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
     let cells = |redrive: &Redrive| {
         let (counts, actor) = (redrive.counts, &redrive.actor);
-        // What is nothing in all rows then has no column.
+        // The table omits a column that is blank in every row.
         let blank_if_zero = |count: u32| if count > 0 { count.to_string() } else { String::new() };
         [
             redrive.id.clone(),
@@ -56,18 +56,19 @@ pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
         "STATE",
         "TOTAL",
         "RAN",
-        "ANSWERED",
+        "ALREADY DONE",
         "FAILED",
         "REFUSED",
         "GONE",
-        "UNDER WAY",
+        "IN FLIGHT",
         "LEFT",
-        "BEGUN",
+        "STARTED",
         "BY",
     ];
     Table::new(headings, redrives.iter().map(cells))
 }
 
+/// Returns the redrive with `id`, or all redrives. Prints a message if there is none.
 async fn find(store: &Store, id: Option<&str>) -> Result<Vec<Redrive>> {
     let mut redrives = store.operator.redrives().await?;
     redrives.retain(|redrive| id.is_none_or(|id| id == redrive.id));
@@ -95,7 +96,7 @@ pub(super) async fn status(
     let exit = match redrives.first() {
         None => Exit::NotDone,
         Some(_) if !wait => Exit::Success,
-        // It may have ended just before: a script must learn the same then.
+        // The redrive may have ended just before this call. A script must get the same exit code as if it had waited.
         Some(newest) if open.is_empty() => report_results(std::slice::from_ref(newest)),
         Some(_) => {
             redrives.retain(|redrive| open.contains(&redrive.id));
@@ -115,7 +116,7 @@ pub(super) async fn stop(
     let open: Vec<_> = found.iter().filter(|redrive| !redrive.state.has_ended()).collect();
     if open.is_empty() {
         if !found.is_empty() {
-            errln!("There is nothing to stop in {}: it has ended.", store.name);
+            errln!("There is nothing to stop in {}: the redrive has already ended.", store.name);
         }
         return print(global, store, &[]).map(|()| Exit::NotDone);
     }
@@ -128,14 +129,14 @@ pub(super) async fn stop(
             redrive.counts.left
         );
     }
-    errln!("What is under way still runs. The others stay dead letters.");
-    if !store.confirm(global, confirmation, "Go on?").await? {
+    errln!("Messages in flight still run. The others remain dead letters.");
+    if !store.confirm(global, confirmation, "Continue?").await? {
         return Ok(Exit::NotDone);
     }
     for redrive in &open {
         store.operator.stop_redrive(redrive, &confirmation.audit.actor()).await?;
     }
-    let mut now = store.operator.redrives().await?;
-    now.retain(|redrive| open.iter().any(|stopped| stopped.id == redrive.id));
-    print(global, store, &now).map(|()| Exit::Success)
+    let mut updated = store.operator.redrives().await?;
+    updated.retain(|redrive| open.iter().any(|stopped| stopped.id == redrive.id));
+    print(global, store, &updated).map(|()| Exit::Success)
 }

@@ -1,4 +1,5 @@
-//! Which store is meant. No error repeats an address: any part of it can be a password.
+//! Reads the store's address from `--store`, `--store-file` or `EINMAL_STORE`, and detects its backend. Errors never
+//! include the address, because any part of it can be a password.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -11,7 +12,7 @@ use einmal::connect::unquoted;
 
 use crate::args::GlobalArgs;
 
-/// A file that is longer holds something else.
+/// The most bytes that are read from `--store-file`. A larger file is not an address file.
 const MAX_FILE_SIZE: u64 = 64 * 1024;
 
 pub(super) enum Address {
@@ -22,7 +23,7 @@ pub(super) enum Address {
     Redis(String),
 }
 
-/// Whether an argument is better not repeated.
+/// Returns whether `text` looks like an address with credentials, and so must not be printed.
 pub(crate) fn may_contain_password(text: &str) -> bool {
     let text = text.to_lowercase();
     text.contains("://")
@@ -31,7 +32,8 @@ pub(crate) fn may_contain_password(text: &str) -> bool {
 }
 
 impl Address {
-    /// Read once: a pipe can't be read again, and the store must stay the one that was asked about.
+    /// Returns the address, which is read only once. A pipe can't be read twice, and a command that reopens the store
+    /// must get the store that the user confirmed.
     pub(super) fn resolve(global: &GlobalArgs) -> Result<&'static Self> {
         static RESOLVED: OnceLock<Address> = OnceLock::new();
         if let Some(resolved) = RESOLVED.get() {
@@ -70,40 +72,41 @@ impl Address {
         #[cfg(feature = "postgres")]
         return Ok(Self::Postgres(_text.to_owned()));
         #[cfg(not(feature = "postgres"))]
-        bail!("this program was built without its feature `postgres`")
+        bail!("this program was built without the feature `postgres`")
     }
 
     fn redis(_text: &str) -> Result<Self> {
         #[cfg(feature = "redis")]
         return Ok(Self::Redis(_text.to_owned()));
         #[cfg(not(feature = "redis"))]
-        bail!("this program was built without its feature `redis`")
+        bail!("this program was built without the feature `redis`")
     }
 }
 
 fn given(global: &GlobalArgs) -> Result<OsString> {
     match (&global.store, &global.store_file) {
-        (Some(_), Some(_)) => bail!("give --store or --store-file, not both"),
+        (Some(_), Some(_)) => bail!("pass either --store or --store-file, not both"),
         (Some(store), None) => Ok(store.clone()),
         (None, Some(path)) if !path.exists() && may_contain_password(&path.to_string_lossy()) => {
-            bail!("--store-file takes a file's name; an address goes behind --store")
+            bail!("--store-file takes a file name; pass an address with --store")
         }
         (None, Some(path)) => {
             let mut bytes = Vec::new();
             let read = File::open(path).and_then(|file| file.take(MAX_FILE_SIZE).read_to_end(&mut bytes));
             let line = read.map_err(Into::into).and_then(|_| address_in_file(&bytes));
-            Ok(line.with_context(|| format!("{} can't be read", path.display()))?.into())
+            Ok(line.with_context(|| format!("failed to read {}", path.display()))?.into())
         }
         (None, None) => std::env::var_os("EINMAL_STORE")
             .filter(|store| !store.is_empty())
-            .context("which store? Name it by --store, --store-file or EINMAL_STORE"),
+            .context("no store was given: pass --store or --store-file, or set EINMAL_STORE"),
     }
 }
 
-/// The address in a file, as editors and shells save one.
+/// Extracts the address from a file's contents. Accepts UTF-8 or UTF-16, comments, quotes, and a shell assignment to
+/// `EINMAL_STORE`.
 fn address_in_file(bytes: &[u8]) -> Result<String> {
     use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
-    // A byte order mark overrides this.
+    // A byte order mark overrides this guess.
     let encoding = match bytes {
         [0, ..] => UTF_16BE,
         [_, 0, ..] => UTF_16LE,
@@ -111,7 +114,7 @@ fn address_in_file(bytes: &[u8]) -> Result<String> {
     };
     let (text, _, is_broken) = encoding.decode(bytes);
     if is_broken {
-        bail!("it is neither UTF-8 nor UTF-16");
+        bail!("the file is neither UTF-8 nor UTF-16");
     }
     let lines = text.split(['\r', '\n']).map(unquoted);
     let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -120,8 +123,8 @@ fn address_in_file(bytes: &[u8]) -> Result<String> {
             let assigned = line.strip_prefix("export ").unwrap_or(line).strip_prefix("EINMAL_STORE=");
             Ok(assigned.map_or(line, unquoted).to_owned())
         }
-        (None, _) => bail!("it holds no address"),
-        _ => bail!("it must hold one line, the store's address"),
+        (None, _) => bail!("the file contains no address"),
+        _ => bail!("the file must contain only one line, with the store's address"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! An embedded store: through its worker, or directly where none runs.
+//! Opens an embedded store through its worker's Unix socket, or directly if no worker is running.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -19,10 +19,12 @@ use crate::text::sanitize;
 pub(super) type CloseFuture = Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>>;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// A worker that starts has the files before it listens, and another command has them for a moment.
+/// Retries are needed because a starting worker locks the files before it listens on the socket, and because another
+/// command can lock them briefly.
 const MAX_RETRIES: u32 = 10;
 
-/// Whether anything of a store is there, damaged or not: a mistyped path is no damage, and nothing is made there.
+/// Returns whether `directory` contains any file of a store, even a damaged one. This keeps a mistyped path from
+/// being reported as damage, and from having files created in it.
 pub(crate) fn has_store(directory: &Path) -> bool {
     let is_ours = |name: &OsStr| name == "db" || name.to_string_lossy().starts_with("einmal.");
     fs::read_dir(directory).is_ok_and(|entries| entries.flatten().any(|entry| is_ours(&entry.file_name())))
@@ -33,10 +35,10 @@ pub(super) async fn open(path: &Path, engine: EngineArg, mode: OpenMode) -> Resu
     match fs::metadata(path.join("einmal.started")) {
         Ok(_) => {}
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-            bail!("this user has no right to {name}: run as the user that the worker runs as")
+            bail!("permission denied for {name}: run this command as the worker's user")
         }
         Err(_) if path.is_file() => {
-            bail!("{name} is a file; one that holds an address goes behind --store-file")
+            bail!("{name} is a file; if it contains an address, pass it with --store-file")
         }
         Err(_) => bail!("there is no store in {name}"),
     }
@@ -57,7 +59,7 @@ pub(super) async fn open(path: &Path, engine: EngineArg, mode: OpenMode) -> Resu
                 opened => return opened,
             }
         } else if cfg!(not(unix)) {
-            bail!("only on Unix can a store in a directory be reached beside its worker");
+            bail!("connecting to an embedded store through its worker is supported only on Unix");
         } else if retries == 0 {
             errln!("Waiting for a worker to open {}.", sanitize(&name));
         }
@@ -67,11 +69,12 @@ pub(super) async fn open(path: &Path, engine: EngineArg, mode: OpenMode) -> Resu
 }
 
 async fn open_directly<E: Engine>(path: &Path, name: &str) -> Result<Store> {
-    // The worker's bounds are not known here, and are not stored. A store beyond the usual ones must take an audit entry.
+    // The worker's limits are not stored, so they are unknown here. Use very high limits, so that a store that
+    // exceeds the defaults still accepts an audit entry.
     const MAX_KEYS: usize = 1_000_000_000;
     let config =
         EmbeddedConfig::<E>::builder(path).max_keys(MAX_KEYS).max_keys_per_scope(MAX_KEYS).max_bytes(16 << 40);
-    // With a socket, others would take this command for a worker.
+    // Don't listen on the socket, because other commands would mistake this process for a worker.
     let store = EmbeddedStore::open(config.socket(false).build()?).await?;
     let opened = Store::new(store.clone(), name);
     Ok(Store { close_files: Some(Box::pin(async move { store.close().await })), ..opened })

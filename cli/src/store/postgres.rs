@@ -1,4 +1,4 @@
-//! A store on PostgreSQL. Connecting changes nothing there.
+//! Connects to an existing PostgreSQL store, without changing the database.
 
 use anyhow::{Context, Result, bail};
 use einmal_postgres::{PostgresConfig, PostgresStore};
@@ -7,7 +7,7 @@ use super::Store;
 use crate::args::GlobalArgs;
 
 pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
-    // Each process brings its own bound. The workers' is not known here, and can be above the usual one.
+    // Each process sets its own key limit. The workers' limit is unknown here, and can exceed the default.
     let mut config = PostgresConfig::builder(address).max_keys(1_000_000_000_000).allow_read_only(true);
     if let Some(schema) = &global.schema {
         config = config.schema(schema);
@@ -18,11 +18,11 @@ pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
     let config = config.build()?;
     let name = config.to_string();
     let store = match PostgresStore::connect(config).await {
-        // An operator must not be told to make one.
+        // The store's own error suggests a migration, but an operator has more likely named the wrong store.
         Err(error) if error.to_string().contains("has no tables of Einmal") => {
             bail!("there is no store at {name}: check the database, --schema and --prefix")
         }
-        store => store.with_context(|| format!("{name} can't be opened"))?,
+        store => store.with_context(|| format!("failed to open {name}"))?,
     };
     Ok(Store::new(store, &name))
 }

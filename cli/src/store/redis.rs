@@ -1,4 +1,5 @@
-//! A store on Redis. How its workers have set it up is found out by trying.
+//! Connects to an existing Redis store. The workers' placement and durability settings are unknown, so each option is
+//! tried in turn.
 
 use anyhow::{Context, Result, bail};
 use einmal_redis::{Placement, RedisConfig, RedisStore};
@@ -18,17 +19,17 @@ pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
     loop {
         let config = config.clone().placement(placement).wait_for_disk(wait_for_disk).build()?;
         let name = config.to_string();
-        // Its errors name the setting that is in the way.
+        // The store's errors name the setting that prevents the connection.
         match RedisStore::connect(config).await {
             Ok(store) => return Ok(Store::new(store, &name)),
             Err(error) if wait_for_disk && error.to_string().contains("`wait_for_disk(false)`") => wait_for_disk = false,
             Err(error) if error.to_string().contains("`must_exist`") => match placement {
                 Placement::OneNode => placement = Placement::ById,
                 Placement::ById => {
-                    bail!("there is no store at {name}: check the database's number and --prefix")
+                    bail!("there is no store at {name}: check the database number and --prefix")
                 }
             },
-            Err(error) => return Err(error).with_context(|| format!("{name} can't be opened")),
+            Err(error) => return Err(error).with_context(|| format!("failed to open {name}")),
         }
     }
 }
