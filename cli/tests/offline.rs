@@ -1,6 +1,6 @@
-//! The program on stores that are whole, damaged, moved from one database to another, and given up.
+//! Tests the offline commands, which take an embedded store's directory, on intact, locked and damaged stores.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests report failures by panicking")]
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -36,6 +36,7 @@ fn request(id: &str) -> ClaimRequest {
     }
 }
 
+/// Creates a store in which `a` and `b` are completed with a secret result, and `c` is interrupted.
 async fn fill(directory: &Path) {
     let store = SledStore::open(SledConfig::new(directory).unwrap()).await.unwrap();
     for id in ["a", "b", "c"] {
@@ -55,7 +56,7 @@ fn printed(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
 }
 
-/// What it says, having ended with `code`.
+/// Runs `einmal`, asserts that it exits with `code` and prints no stored result, and returns its output.
 fn expect_exit(code: i32, arguments: &[&str]) -> String {
     let output = einmal(arguments);
     let printed = printed(&output);
@@ -72,19 +73,19 @@ async fn offline_commands_inspect_export_import_and_reset_a_store() {
     for command in ["stats", "verify", "export"] {
         assert!(expect_exit(2, &[command, &store]).contains("there is no store"));
     }
-    assert!(!Path::new(&store).exists(), "asking makes none");
+    assert!(!Path::new(&store).exists(), "a command must not create a missing store");
     fill(Path::new(&store)).await;
 
-    assert!(expect_exit(0, &["verify", &store]).contains("nothing is wrong"));
+    assert!(expect_exit(0, &["verify", &store]).contains("no problems found"));
     assert!(expect_exit(0, &["stats", &store]).contains("records        3"));
     assert!(expect_exit(0, &["show", &store, "orders", "a"]).contains("with a result of 6 bytes"));
     assert!(expect_exit(0, &["show", &store, "orders", "c"]).contains("was interrupted"));
-    assert!(expect_exit(1, &["show", &store, "orders", "d"]).contains("nothing is known"));
-    assert!(expect_exit(2, &["show", &store, "orders", ""]).contains("the message id can't be one"));
+    assert!(expect_exit(1, &["show", &store, "orders", "d"]).contains("there is no record"));
+    assert!(expect_exit(2, &["show", &store, "orders", ""]).contains("invalid message ID"));
 
     assert!(expect_exit(0, &["export", &store, "--to", &file]).contains("exported 2 records"));
-    assert!(expect_exit(2, &["export", &store, "--to", &file]).contains("can't be made"), "nothing is overwritten");
-    // From one database to the other, and back.
+    assert!(expect_exit(2, &["export", &store, "--to", &file]).contains("already exists"), "export must not overwrite");
+    // Move the data from sled to fjall, and back.
     let engine = if cfg!(feature = "fjall") { "fjall" } else { "sled" };
     assert!(expect_exit(0, &["import", &other, "--from", &file, "--engine", engine]).contains("imported 2 records"));
     assert!(expect_exit(0, &["verify", &other]).contains("interrupted     1"));
@@ -95,7 +96,7 @@ async fn offline_commands_inspect_export_import_and_reset_a_store() {
     assert!(expect_exit(0, &["show", &back, "orders", "b"]).contains("completed by attempt 1"));
 
     assert!(expect_exit(0, &["forget", &back, "orders", "a"]).contains("forgotten"));
-    assert!(expect_exit(0, &["forget", &back, "orders", "a"]).contains("nothing is known"));
+    assert!(expect_exit(0, &["forget", &back, "orders", "a"]).contains("there is no record"));
     assert!(expect_exit(0, &["force", &back, "orders", "b"]).contains("runs, as generation"));
     assert!(expect_exit(0, &["show", &back, "orders", "b"]).contains("released"));
 
@@ -115,12 +116,12 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
         assert!(expect_exit(2, &[command, store]).contains("is open elsewhere"));
     }
     expect_exit(2, &["export", store, "--to", file.to_str().unwrap()]);
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "what fails leaves no file");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "a failed export must leave no file");
     held.close().await.unwrap();
 
     expect_exit(0, &["export", store, "--to", file.to_str().unwrap()]);
-    let whole = std::fs::read(&file).unwrap();
-    std::fs::write(&file, &whole[..whole.len() - 1]).unwrap();
+    let export = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &export[..export.len() - 1]).unwrap();
     let half = folder.path().join("half");
     let arguments = ["import", half.to_str().unwrap(), "--from", file.to_str().unwrap()];
     assert!(expect_exit(2, &arguments).contains("the export ends too early"));
@@ -128,13 +129,13 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
     assert!(expect_exit(2, &["stats", half.to_str().unwrap()]).contains("there is no store"));
 
     std::fs::write(directory.join("einmal.started"), "not ours").unwrap();
-    assert!(expect_exit(1, &["verify", store]).contains("wrong: "));
+    assert!(expect_exit(1, &["verify", store]).contains("problem: "));
     let file = folder.path().join("incomplete");
     assert!(expect_exit(1, &["export", store, "--to", file.to_str().unwrap()]).contains("missing: "));
     let arguments = ["import", folder.path().join("new").to_str().unwrap(), "--from", file.to_str().unwrap()]
         .map(str::to_owned);
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    assert!(expect_exit(2, &arguments).contains("not whole and was not accepted"));
+    assert!(expect_exit(2, &arguments).contains("incomplete and was refused"));
     std::fs::remove_dir_all(folder.path().join("new")).unwrap();
     let accepted = [&arguments[..], &["--accept-incomplete"]].concat();
     assert!(expect_exit(1, &accepted).contains("imported 2 records"));
@@ -162,8 +163,8 @@ async fn show_handles_hyphenated_ids_control_characters_and_closed_stdout() {
     for (code, arguments) in
         [(0, &["verify", path][..]), (0, &["stats", path]), (1, &["show", path, "no", "no"])]
     {
-        let (_, gone) = std::io::pipe().unwrap();
-        let ended = Command::new(env!("CARGO_BIN_EXE_einmal")).args(arguments).stdout(gone).output().unwrap();
+        let (_, closed) = std::io::pipe().unwrap();
+        let ended = Command::new(env!("CARGO_BIN_EXE_einmal")).args(arguments).stdout(closed).output().unwrap();
         assert_eq!((ended.status.code(), printed(&ended)), (Some(code), String::new()));
     }
 }

@@ -1,4 +1,4 @@
-//! `einmal serve` in a real browser. Pictures of the pages are left in `target/tmp/screenshots`.
+//! Tests `einmal serve` in a real browser. Screenshots of the pages are saved in `target/tmp/screenshots`.
 
 mod browser;
 mod server;
@@ -10,7 +10,7 @@ use self::browser::Browser;
 use self::server::{Server, TOKEN};
 use crate::harness::{Kind, Deployment, dead_letter_count, until};
 
-/// As the page writes it.
+/// Formats `count` with thousands separators, as the admin UI does.
 fn with_separators(count: usize) -> String {
     if count < 1000 { count.to_string() } else { format!("{},{:03}", with_separators(count / 1000), count % 1000) }
 }
@@ -28,23 +28,23 @@ async fn redrive_started_in_browser_survives_killed_workers() {
 
     browser.click("#reasons a").await;
     browser.wait_for_text("#groups tbody a", "rejected: no tax rate for #").await;
-    browser.take_screenshots("letters").await;
+    browser.take_screenshots("dead-letters").await;
     browser.click("#redrive").await;
-    browser.wait_for_text("h1", &format!("Redrive {} letters?", with_separators(dead_letter_count()))).await;
+    browser.wait_for_text("h1", &format!("Redrive {} dead letters?", with_separators(dead_letter_count()))).await;
     browser.wait_for_text("[data-count=run]", &with_separators(half)).await;
     browser.wait_for_text("[data-count=answered]", &with_separators(half)).await;
     browser.fill("[name=rate]", &(dead_letter_count() / 10).to_string()).await;
     browser.fill("[name=why]", "the tax table is back").await;
-    browser.take_screenshots("question").await;
-    assert_eq!(deployment.runs(), half, "a question runs nothing");
+    browser.take_screenshots("confirmation").await;
+    assert_eq!(deployment.runs(), half, "nothing may run before the confirmation");
     browser.click("#confirm").await;
     browser.wait_for_text(".redrive .badge", "running").await;
 
-    // From here on the page is not loaded again: what it shows, its script has fetched.
+    // The page is not reloaded from here on, so every update must come from its script.
     for runs in [half + half / 5, half + half / 2] {
-        until("more letters run", || deployment.runs() > runs);
+        until("more dead letters to run", || deployment.runs() > runs);
         deployment.kill_workers();
-        browser.wait_for_text("#stale", "These numbers are old: the store does not answer.").await;
+        browser.wait_for_text("#stale", "These numbers are out of date: the store is unavailable.").await;
         deployment.start_worker();
         browser.wait_for_text("#stale", "").await;
     }
@@ -58,8 +58,8 @@ async fn redrive_started_in_browser_survives_killed_workers() {
 
     deployment.kill_workers();
     browser.click("nav [href=letters]").await;
-    browser.wait_for_text("h1", "The store does not answer").await;
-    browser.take_screenshots("away").await;
+    browser.wait_for_text("h1", "The store is unavailable").await;
+    browser.take_screenshots("store-unavailable").await;
     deployment.assert_each_once(dead_letter_count());
 }
 
@@ -80,18 +80,18 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
     browser.tab_to("#reasons a").await;
     let now = browser.evaluate("document.querySelector('#live').textContent").await;
     browser
-        .wait_for_script("the page is refreshed", &format!("document.querySelector('#live').textContent != {now}"))
+        .wait_for_script("the page to refresh", &format!("document.querySelector('#live').textContent != {now}"))
         .await;
     assert_eq!(browser.evaluate("document.activeElement.matches('#reasons a:focus-visible')").await, true);
 
-    // The rest needs no script.
+    // The remaining steps must work without JavaScript.
     browser.disable_scripts().await;
     browser.press(&enter.to_string()).await;
     browser.tab_to("#archive").await;
     browser.press(&enter.to_string()).await;
     browser.tab_to("[name=why]").await;
     browser.press(&format!("not ours{enter}")).await;
-    browser.wait_for_text("#notice", "Moved into the archive: 4 letters.").await;
+    browser.wait_for_text("#notice", "Archived: 4 dead letters.").await;
     browser.tab_to("[type=search]").await;
     browser.press(&format!("order-1{enter}")).await;
     browser.wait_for_text("#key .badge", "failed").await;
@@ -104,7 +104,7 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
 
     let reader = Server::start(&deployment, &["--read-only"], Some(TOKEN));
     browser.log_in(&format!("{}letter?archived=1&id=order-1", reader.url), TOKEN).await;
-    browser.wait_for_text("h1", "Archived letter").await;
+    browser.wait_for_text("h1", "Archived dead letter").await;
     assert_eq!(browser.evaluate("document.querySelectorAll('main .button, main button').length").await, 0);
 }
 

@@ -1,4 +1,5 @@
-//! Dead letters that only a real broker has: collected, and given back to a worker that runs meanwhile.
+//! Tests `einmal collect` on real brokers: dead letters are imported into the store, and redriven to a running
+//! worker.
 
 #[cfg(feature = "kafka")]
 mod kafka;

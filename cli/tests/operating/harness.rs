@@ -1,14 +1,15 @@
-//! A store with dead letters, and workers on it that are processes and can be killed.
+//! A test deployment: a store on any backend, and workers that run as child processes, so that tests can kill them.
 
 mod worker;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use einmal_services::postgres::Cluster;
 use einmal_services::redis::{Flavour, Server};
+use einmal_services::wait;
 use tempfile::TempDir;
 
 pub(crate) const SCOPE: &str = "orders";
@@ -21,9 +22,10 @@ pub(crate) enum Kind {
     Redis,
 }
 
+/// A store, its server if it needs one, and the worker processes that use it.
 pub(crate) struct Deployment {
     pub(crate) kind: Kind,
-    /// For `--store`.
+    /// The value for `--store`.
     pub(crate) address: String,
     workers: Vec<Child>,
     postgres: Option<Cluster>,
@@ -31,27 +33,25 @@ pub(crate) struct Deployment {
     folder: TempDir,
 }
 
-/// Waits for a condition. No test is as slow as its limit.
-pub(crate) fn until(description: &str, mut condition: impl FnMut() -> bool) {
-    let started_at = Instant::now();
-    while !condition() {
-        assert!(started_at.elapsed() < Duration::from_secs(240), "it never came to this: {description}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+/// Blocks until `condition` holds. The timeout is far longer than any passing test needs.
+#[track_caller]
+pub(crate) fn until(description: &str, condition: impl FnMut() -> bool) {
+    wait::until_blocking(description, Duration::from_secs(240), condition);
 }
 
-/// How many letters the large tests have.
+/// Returns the number of dead letters in the large tests.
 pub(crate) fn dead_letter_count() -> usize {
     std::env::var("EINMAL_TEST_LETTERS").map_or(1_000, |count| count.parse().unwrap())
 }
 
-/// The id of the letter `number`. The even ones are done meanwhile.
+/// Returns the ID of message `number`. The large tests complete the even-numbered messages before the redrive.
 pub(crate) fn id(number: usize) -> String {
     format!("order-{number}")
 }
 
 impl Deployment {
-    /// With an empty store. `None`, and the test is skipped, where its server is not installed.
+    /// Creates a deployment with an empty store. Returns `None`, which skips the test, if the server is not
+    /// installed.
     pub(crate) fn new(kind: Kind) -> Option<Self> {
         worker::run_if_child_process();
         let folder = tempfile::tempdir().unwrap();
@@ -77,17 +77,18 @@ impl Deployment {
         Some(deployment)
     }
 
-    /// Has `count` messages fail for good, and then half of them done in another way. Before any worker starts.
+    /// Dead-letters `count` messages, and then completes half of them by forcing and redelivering them. Call this
+    /// before any worker starts.
     pub(crate) fn create_dead_letters(&self, count: usize) {
         assert!(self.command(&format!("fail {count}")).status().unwrap().success());
     }
 
-    /// One whose bug is fixed, and which has a broker's messages to work on too.
+    /// Starts a worker whose bug is fixed. It also receives a steady stream of new messages, as if from a broker.
     pub(crate) fn start_worker(&mut self) {
         let mut worker = self.command("work").spawn().unwrap();
         let ready = self.folder.path().join(format!("ready-{}", worker.id()));
-        until("the worker is ready", || {
-            assert!(worker.try_wait().unwrap().is_none(), "the worker has ended");
+        until("the worker to be ready", || {
+            assert!(worker.try_wait().unwrap().is_none(), "the worker exited during start-up");
             ready.exists()
         });
         self.workers.push(worker);
@@ -100,7 +101,7 @@ impl Deployment {
         }
     }
 
-    /// Kills the store's server, if it has one, and starts it again.
+    /// Kills the store's server, if it has one, and restarts it.
     pub(crate) fn crash_server(&mut self) {
         if let Some(server) = &self.postgres {
             server.kill().unwrap();
@@ -112,42 +113,43 @@ impl Deployment {
         }
     }
 
-    /// The program, on this store.
+    /// Returns an `einmal` command for this store.
     pub(crate) fn einmal(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_einmal"));
         command.args(["--store", &self.address]).args(arguments).stdin(Stdio::null());
         command
     }
 
-    /// How often the fixed handler has begun with one of the letters' ids.
+    /// Returns how often the fixed handler has started on a message that had been dead-lettered.
     pub(crate) fn runs(&self) -> usize {
         std::fs::read_to_string(self.path("runs")).unwrap_or_default().lines().count()
     }
 
-    /// Each of `count` messages has had its effect once. It ends the workers.
+    /// Kills the workers, and asserts that each of `count` messages had its effect exactly once.
     ///
-    /// Redis has no transaction for an effect. There, as everywhere, a second run is only of one that was cut off, and is told so.
+    /// On every store, a message may run again only after an interrupted attempt, and the handler must be told so.
+    /// The effects themselves are not checked on Redis, which has no transaction for them.
     pub(crate) fn assert_each_once(&mut self, count: usize) {
         self.kill_workers();
         let (runs, mut ids) = (std::fs::read_to_string(self.path("runs")).unwrap(), BTreeSet::new());
         for (id, was_interrupted) in runs.lines().map(|line| line.split_once(' ').unwrap()) {
             let is_rerun = !ids.insert(id.to_owned());
-            // A crash of PostgreSQL can forget a start, together with its effect.
+            // A PostgreSQL crash can lose the record that an attempt started, together with the attempt's effect.
             let is_explained = was_interrupted == "true" || self.kind == Kind::Postgres;
-            assert!(!is_rerun || is_explained, "{id} ran again after a run that had ended");
+            assert!(!is_rerun || is_explained, "{id} ran again although its previous attempt was not interrupted");
         }
         let mut all: Vec<_> = (0..count).map(id).collect();
         all.sort();
-        assert!(ids.iter().eq(&all), "{} of {count} have run", ids.len());
+        assert!(ids.iter().eq(&all), "{} of {count} messages ran", ids.len());
         if self.kind != Kind::Redis {
             assert!(self.command("effects").status().unwrap().success());
             let effects = std::fs::read_to_string(self.path("effects")).unwrap();
             let mut effects: Vec<_> = effects.lines().collect();
             effects.sort_unstable();
-            assert!(effects == all, "{} effects of {count} messages", effects.len());
+            assert!(effects == all, "{} effects for {count} messages", effects.len());
         }
         eprintln!(
-            "{:?}: {count} messages, {} runs that a kill cut off",
+            "{:?}: {count} messages, {} attempts interrupted by a kill",
             self.kind,
             runs.lines().count() - count
         );
@@ -157,7 +159,8 @@ impl Deployment {
         self.folder.path().join(name)
     }
 
-    /// This program once more. Any test that begins with a scene would do.
+    /// Returns a command that runs this test binary as a worker process. Any test that starts with `Deployment::new`
+    /// would serve as the entry point.
     fn command(&self, task: &str) -> Command {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let folder = self.folder.path().display();

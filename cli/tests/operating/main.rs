@@ -1,4 +1,4 @@
-//! The program as operators use it: beside workers that run, on real stores and brokers, and in a real browser.
+//! End-to-end tests of the `einmal` command with running workers, real stores and brokers, and a real browser.
 
 #![allow(
     clippy::unwrap_used,
@@ -6,7 +6,7 @@
     clippy::panic,
     clippy::indexing_slicing,
     clippy::disallowed_methods,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 #[cfg(any(feature = "kafka", feature = "rabbitmq"))]

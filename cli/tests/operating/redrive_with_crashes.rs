@@ -1,5 +1,5 @@
-//! From many dead letters to all done and none twice: half are done meanwhile, and the command, the workers and the server
-//! are killed on the way.
+//! Redrives many dead letters on each store while the command, the workers and the store's server are killed. Half of
+//! the messages are completed before the redrive, and every message must have its effect exactly once.
 
 use std::process::Stdio;
 
@@ -24,15 +24,15 @@ fn assert_redrive_survives_crashes(kind: Kind) {
     assert_eq!(groups[0]["error"], "no tax rate for #");
     let preview = run_json(&deployment, &["redrive", "--dry-run"]);
     assert_eq!([&preview["run"], &preview["answered"], &preview["refused"]], [half, half, 0], "{preview}");
-    assert_eq!(deployment.runs(), half, "a dry run runs nothing");
+    assert_eq!(deployment.runs(), half, "a dry run must not run the handler");
 
     let arguments = ["redrive", "--group", groups[0]["id"].as_str().unwrap(), "--rate", &rate, "--yes"];
     let mut command = deployment.einmal(&arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    until("the first letters run", || deployment.runs() > half + 10);
+    until("the first dead letters to run", || deployment.runs() > half + 10);
     command.kill().unwrap();
     command.wait().unwrap();
     for runs in [half + half / 5, half + half / 2] {
-        until("more letters run", || deployment.runs() > runs);
+        until("more dead letters to run", || deployment.runs() > runs);
         deployment.kill_workers();
         if runs == half + half / 2 {
             deployment.crash_server();

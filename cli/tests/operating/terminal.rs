@@ -1,4 +1,5 @@
-//! Each command, as people and scripts call it, beside a worker that runs in this process.
+//! Tests each command as people and scripts call it, against a worker that runs in the test process. This module has
+//! the worker and the assertion helpers, and the submodules have the tests.
 
 mod changes;
 mod output;
@@ -25,11 +26,14 @@ use crate::harness::until;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_einmal");
 
-/// A worker of the scope `orders`, whose handler has a bug until it is fixed.
+/// A worker with the scope `orders`, whose handler rejects messages until [`TestWorker::fix`] is called.
+///
+/// Three IDs are special: `slow` blocks until the fix, `later` always asks for a retry, and `evil` is rejected with
+/// an error that contains control characters.
 struct TestWorker {
     address: String,
     is_fixed: Arc<AtomicBool>,
-    /// The ids that were done.
+    /// The IDs of the completed messages.
     effects: Arc<Mutex<Vec<String>>>,
     running: Option<(Hand, CancellationToken, JoinHandle<()>)>,
     sled: Option<SledStore>,
@@ -53,7 +57,7 @@ impl TestWorker {
         }
     }
 
-    /// On an embedded store, with a letter for each of `ids`.
+    /// Starts a worker on a sled store, and dead-letters one message for each of `ids`.
     fn with_dead_letters(ids: &[&str]) -> Self {
         let mut worker = Self::empty();
         worker.start();
@@ -126,7 +130,7 @@ impl TestWorker {
         effects
     }
 
-    /// With the words of `line` as its arguments.
+    /// Returns an `einmal` command for this store, with `line` split at whitespace as its arguments.
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(PROGRAM);
         command.env("EINMAL_STORE", &self.address).args(line.split_whitespace()).stdin(Stdio::null());
@@ -145,7 +149,7 @@ impl TestWorker {
     }
 
     fn until_listed(&self, state: &str) {
-        until(state, || self.json(0, &format!("list {state}")) != Value::Array(Vec::new()));
+        until(&format!("a key in the state {state}"), || self.json(0, &format!("list {state}")) != Value::Array(Vec::new()));
     }
 }
 
@@ -163,7 +167,8 @@ fn printed(output: &Output) -> String {
     String::from_utf8([&output.stdout[..], &output.stderr].concat()).unwrap()
 }
 
-/// What it says, having ended with `code`: never a password, or what a terminal obeys.
+/// Runs `command` and returns its output. Asserts that it exits with `code`, and prints no password or terminal
+/// control characters.
 #[track_caller]
 fn expect_exit(code: i32, command: &mut Command) -> String {
     printed(&run(code, command))

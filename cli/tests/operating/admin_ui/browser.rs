@@ -1,4 +1,4 @@
-//! A headless Chromium of the test's own, driven by WebDriver.
+//! Starts a private headless Chromium for a test, and controls it through WebDriver.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::process::CommandExt;
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use crate::harness::until;
 
-/// With these it asks nobody outside for anything.
+/// These flags keep Chromium from contacting any host other than 127.0.0.1.
 const FLAGS: [&str; 11] = [
     "--headless",
     "--hide-scrollbars",
@@ -38,7 +38,7 @@ pub(super) struct Browser {
     _driver: Driver,
 }
 
-/// It leads a process group, and so the browser ends with it.
+/// The chromedriver process. It leads a process group, so that killing the group also ends the browser.
 struct Driver {
     process: Child,
     folder: TempDir,
@@ -52,7 +52,7 @@ impl Drop for Driver {
 }
 
 impl Browser {
-    /// `None`, and the test is skipped, where there is none.
+    /// Starts the browser. Returns `None`, which skips the test, if Chromium or its driver is not installed.
     pub(super) async fn start(test: &str) -> Option<Self> {
         let Some((chromium, driver)) = which("chromium").zip(which("chromedriver")) else {
             skip(test, "chromium", ": install chromium and chromium-driver");
@@ -63,11 +63,11 @@ impl Browser {
         command.arg(format!("--port={port}")).process_group(0).stdout(Stdio::null());
         command.envs(["HOME", "TMPDIR"].map(|name| (name, folder.path())));
         let driver = Driver { process: command.spawn().unwrap(), folder };
-        until("the driver listens", || TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok());
+        until("chromedriver to listen", || TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok());
 
         let mut flags = FLAGS.map(str::to_owned).to_vec();
         flags.push(format!("--user-data-dir={}", driver.folder.path().join("profile").display()));
-        // As root it does not start with its sandbox.
+        // Chromium refuses to start as root with its sandbox enabled.
         flags.extend(geteuid().is_root().then(|| "--no-sandbox".to_owned()));
         let options = ("goog:chromeOptions".to_owned(), json!({ "binary": chromium, "args": flags }));
         let mut builder = ClientBuilder::new(HttpConnector::new());
@@ -90,18 +90,19 @@ impl Browser {
         self.wait_for_element(".who").await;
     }
 
-    /// The value of an expression in the page.
+    /// Evaluates a JavaScript expression in the page.
     pub(super) async fn evaluate(&self, expression: &str) -> Value {
         self.client.execute(&format!("return {expression}"), Vec::new()).await.unwrap()
     }
 
+    /// Waits until the page has loaded and the JavaScript `condition` holds. A timeout prints the page's text.
     pub(super) async fn wait_for_script(&self, description: &str, condition: &str) {
         let (started_at, script) =
             (Instant::now(), format!("return document.readyState == 'complete' && {condition}"));
-        // It fails while one page makes way for the next.
+        // The script fails during navigation, so an error only means that the condition does not hold yet.
         while !self.client.execute(&script, Vec::new()).await.is_ok_and(|holds| holds == true) {
             if started_at.elapsed() > Duration::from_secs(180) {
-                panic!("it never came to this: {description}\n{}", self.evaluate("document.body.innerText").await);
+                panic!("timed out waiting for {description}\n{}", self.evaluate("document.body.innerText").await);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -111,7 +112,7 @@ impl Browser {
         self.wait_for_script(selector, &format!("!!document.querySelector({})", json!(selector))).await;
     }
 
-    /// Waits until the first element of `selector` has just this text.
+    /// Waits until the first element that matches `selector` has exactly this text.
     pub(super) async fn wait_for_text(&self, selector: &str, text: &str) {
         let condition =
             format!("document.querySelector({})?.textContent === {}", json!(selector), json!(text));
@@ -130,7 +131,7 @@ impl Browser {
         field.send_keys(text).await.unwrap();
     }
 
-    /// Types, wherever the focus is.
+    /// Types `keys` into the focused element.
     pub(super) async fn press(&self, keys: &str) {
         let strokes = keys.chars().flat_map(|value| [KeyAction::Down { value }, KeyAction::Up { value }]);
         let actions = strokes.fold(KeyActions::new("keys".to_owned()), KeyActions::then);
@@ -152,7 +153,8 @@ impl Browser {
         self.emulate("setScriptExecutionDisabled", json!({ "value": true })).await;
     }
 
-    /// Wide and narrow, light and dark. No page is wider than its screen.
+    /// Saves screenshots at phone and desktop width in light and dark mode, and asserts that the page fits each
+    /// width.
     pub(super) async fn take_screenshots(&self, name: &str) {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         std::fs::create_dir_all(&folder).unwrap();
@@ -177,13 +179,13 @@ impl Browser {
         self.emulate("setDeviceMetricsOverride", metrics).await;
     }
 
-    async fn emulate(&self, description: &str, params: Value) {
-        let command = DevTools(json!({ "cmd": format!("Emulation.{description}"), "params": params }));
+    async fn emulate(&self, method: &str, params: Value) {
+        let command = DevTools(json!({ "cmd": format!("Emulation.{method}"), "params": params }));
         self.client.issue_cmd(command).await.unwrap();
     }
 }
 
-/// What WebDriver has no word for.
+/// A Chrome DevTools Protocol command, for features that WebDriver lacks.
 #[derive(Debug)]
 struct DevTools(Value);
 

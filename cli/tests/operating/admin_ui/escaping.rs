@@ -1,4 +1,4 @@
-//! What users wrote stays text, on every page.
+//! Tests that every page of the admin UI escapes untrusted text from IDs, scopes, headers, payloads and forms.
 
 use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
 use einmal::operator::{Operator, Reading};
@@ -8,7 +8,8 @@ use super::browser::Browser;
 use super::server::{Server, TOKEN};
 use crate::harness::{Kind, Deployment};
 
-/// It would end an attribute, make an element, run, and turn the line around.
+/// If it were not escaped, this text would close an attribute, create an element, run a script and reverse the text
+/// direction.
 const MARKUP: &str = "\"'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}";
 const SHOWN: &str = r#""'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}"#;
 
@@ -32,13 +33,14 @@ async fn fill_store(deployment: &Deployment) {
     let key = DedupKey::new(Scope::new(MARKUP).unwrap(), MessageId::new(MARKUP).unwrap());
     let (token, rules) = (Token::random(), Policy::default().rules());
     let request = ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
-    let Ok(ClaimAnswer::Acquired(claim)) = store.claim(request).await else { panic!("it is taken") };
+    let Ok(ClaimAnswer::Acquired(claim)) = store.claim(request).await else { panic!("the key is already claimed") };
     let _ = store.complete(&claim, None).await.unwrap();
     Operator::new(store.clone()).collect(&[dead_letter], None, Reading::Moves).await.unwrap();
     store.close().await.unwrap();
 }
 
-/// The script could not run in any case, so it is the element that tells whether text was escaped.
+/// Waits for `selector`, and asserts that the page shows [`MARKUP`] as text. The content security policy would block
+/// the script anyway, so the injected element is the real evidence of missing escaping.
 async fn assert_escaped(browser: &Browser, selector: &str) {
     browser.wait_for_element(selector).await;
     assert_eq!(browser.evaluate("!!document.querySelector('#mine, body script') || 'ran' in window").await, false);
@@ -56,10 +58,10 @@ async fn untrusted_text_is_escaped_on_every_page() {
     deployment.start_worker();
     let server = Server::start(&deployment, &["--show-payloads"], Some(TOKEN));
     browser.log_in(&server.url, TOKEN).await;
-    // Also after the script has had it in its hands.
+    // The text must still be escaped after the page's script has refreshed it.
     assert_escaped(&browser, "#workers .badge").await;
 
-    // Each link is followed, and so must carry the text unharmed.
+    // Following each link checks that its URL preserves the text.
     for (link, then) in [
         ("nav [href=letters]", "#groups"),
         ("#groups tbody a", "#letters"),
@@ -71,7 +73,7 @@ async fn untrusted_text_is_escaped_on_every_page() {
     }
     let payload = browser.evaluate("document.querySelector('pre').textContent").await;
     assert!(payload.as_str().unwrap().starts_with(&format!("{SHOWN}\\u{{1b}}[31m\\r\n\\xff\\u{{0}}xxx")));
-    browser.take_screenshots("letter").await;
+    browser.take_screenshots("dead-letter").await;
 
     browser.click("#redrive").await;
     assert_escaped(&browser, "#confirm").await;

@@ -1,4 +1,4 @@
-//! `einmal serve`, as a process on a free port.
+//! Runs `einmal serve` as a child process on a free port.
 
 use std::process::{Child, Stdio};
 
@@ -24,7 +24,7 @@ impl Server {
         let process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut server = Self { url: String::new(), generated_token: None, process };
         let output = serde_json::Deserializer::from_reader(server.process.stdout.take().unwrap());
-        let printed: Value = output.into_iter().next().expect("it has ended").unwrap();
+        let printed: Value = output.into_iter().next().expect("einmal serve exited before printing its URL").unwrap();
         server.url = printed["url"].as_str().unwrap().to_owned();
         server.generated_token = printed["token"].as_str().map(str::to_owned);
         server

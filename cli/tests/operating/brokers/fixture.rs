@@ -1,4 +1,5 @@
-//! What the tests of both brokers share: a store that the program reaches, a handler with a bug, and the way to "all done".
+//! The fixture that the Kafka and RabbitMQ tests share: a sled store that `einmal` can reach, a handler with a
+//! fixable bug, and helpers that redrive dead letters and check the result.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -21,6 +22,7 @@ use crate::harness::{id, until};
 
 static WARNINGS: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
+/// A log writer that appends to [`WARNINGS`].
 struct Warnings;
 
 impl Write for Warnings {
@@ -33,7 +35,7 @@ impl Write for Warnings {
     }
 }
 
-/// A handler that rejects all until it is fixed, and keeps the deliveries of its effects.
+/// A handler that rejects every message until it is fixed, and then records the delivery of each effect.
 #[derive(Clone, Default)]
 pub(super) struct BuggyHandler {
     is_fixed: Arc<AtomicBool>,
@@ -61,21 +63,21 @@ impl BuggyHandler {
         self.effects.lock().unwrap().values().map(Vec::len).sum()
     }
 
-    /// The delivery of the one effect of this message.
+    /// Asserts that message `number` had exactly one effect, and returns its delivery.
     pub(super) fn only_delivery(&self, number: usize) -> Delivery {
         let effects = self.effects.lock().unwrap();
-        let [delivery] = &effects[&id(number)][..] else { panic!("{number} had several effects") };
+        let [delivery] = &effects[&id(number)][..] else { panic!("message {number} had several effects") };
         delivery.clone()
     }
 }
 
 pub(super) struct Fixture {
-    /// Unique: for a topic, a queue, and the scope.
+    /// A unique name, used for the topic or queue and for the scope.
     pub(super) name: String,
     pub(super) store: SledStore,
     pub(super) operator: Operator,
     pub(super) handler: BuggyHandler,
-    /// They end before the store's files go.
+    /// Declared before `folder`, so that the workers are aborted before the store's files are deleted.
     pub(super) workers: Mutex<JoinSet<Summary>>,
     folder: TempDir,
 }
@@ -117,27 +119,27 @@ impl Fixture {
         self.operator.letters(&Filter::default(), usize::MAX).await.unwrap()
     }
 
-    /// For who blocks.
+    /// Runs `future` from synchronous code inside the runtime.
     fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(future))
     }
 
     pub(super) fn until_stored(&self, count: u64) {
         let queues = || Self::block_on(self.operator.overview()).unwrap().queues;
-        until("letters are stored", || {
+        until("dead letters to be stored", || {
             queues().iter().flat_map(|queue| queue.dead_letters.values()).sum::<u64>() >= count
         });
     }
 
-    /// Gives all letters back, and waits for their outcomes.
+    /// Redrives all dead letters, and waits for the redrive to end.
     pub(super) async fn redrive(&self) {
         let all = self.operator.select(&Filter::default()).await.unwrap();
         self.operator.redrive(&all, &RedriveOptions::default(), &Actor::new("ada", "")).await.unwrap();
         let redrives = || Self::block_on(self.operator.redrives()).unwrap();
-        until("the redrive ends", || redrives().iter().all(|redrive| redrive.state.has_ended()));
+        until("the redrive to end", || redrives().iter().all(|redrive| redrive.state.has_ended()));
     }
 
-    /// The even ones of `count` failed messages run when they come again.
+    /// Forces the even-numbered messages among `count` failed ones, so that they run on their next delivery.
     pub(super) async fn force_half(&self, count: usize) {
         let force = async |number| {
             let key = DedupKey::new(Scope::new(&self.name).unwrap(), MessageId::new(id(number)).unwrap());
@@ -146,7 +148,7 @@ impl Fixture {
         futures_util::stream::iter((0..count).step_by(2)).for_each_concurrent(64, force).await;
     }
 
-    /// Starts `collect`, and kills it when it has stored a tenth of `count`.
+    /// Starts `einmal` with the arguments `collect`, and kills it once it has stored a tenth of `count` dead letters.
     pub(super) fn kill_collect_midway(&self, collect: &[&str], count: usize) {
         let mut command = self.einmal(collect).stdout(Stdio::null()).spawn().unwrap();
         self.until_stored(count as u64 / 10);
@@ -154,10 +156,11 @@ impl Fixture {
         command.block_on().unwrap();
     }
 
-    /// From `count` letters in the store, of which half are done, to each effect once.
+    /// Runs `einmal redrive` on `count` stored dead letters, half of which are already completed. Asserts that every
+    /// message has exactly one effect.
     pub(super) async fn redrive_and_assert_each_once(&self, count: usize, started_at: Instant) {
-        assert_eq!(self.stored_dead_letters().await.len(), count, "letters were lost");
-        eprintln!("{count} letters are collected after {:?}", started_at.elapsed());
+        assert_eq!(self.stored_dead_letters().await.len(), count, "dead letters were lost");
+        eprintln!("collected {count} dead letters after {:?}", started_at.elapsed());
         let output = self.einmal(&["redrive", "--yes", "--rate", "5000"]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let counts = self.operator.redrives().await.unwrap()[0].counts;
@@ -166,10 +169,10 @@ impl Fixture {
         assert!(self.stored_dead_letters().await.is_empty());
         let audit = self.operator.audit(10).await.unwrap();
         assert!(audit.iter().any(|entry| entry.action == "collect"), "{audit:?}");
-        eprintln!("all is done after {:?}", started_at.elapsed());
+        eprintln!("the redrive ended after {:?}", started_at.elapsed());
     }
 
-    /// The headers that 85aafa9 gave a letter on each broker.
+    /// Returns the dead-letter headers that a worker of version 0.1.0 (commit 85aafa9) writes on both brokers.
     pub(super) fn version_0_1_0_headers(&self) -> Vec<(&'static str, String)> {
         let all = [
             ("einmal-letter-id", &*"5f".repeat(32)),
@@ -185,9 +188,10 @@ impl Fixture {
         all.map(|(name, value)| (name, value.to_owned())).into()
     }
 
-    /// The one letter says what those headers do, and runs. Its delivery.
+    /// Asserts that the only stored dead letter matches [`Self::version_0_1_0_headers`], redrives it, and returns the
+    /// delivery that the handler received.
     pub(super) async fn redrive_version_0_1_0_dead_letter(&self) -> Delivery {
-        let [dead_letter] = &self.stored_dead_letters().await[..] else { panic!("not one letter") };
+        let [dead_letter] = &self.stored_dead_letters().await[..] else { panic!("expected exactly one dead letter") };
         assert_eq!((dead_letter.kind, &dead_letter.id), (LetterKind::Operation, &"5f".repeat(32)));
         assert_eq!((&*dead_letter.reason, dead_letter.error.as_deref()), ("rejected", Some("no tax rate")));
         let at = |seconds: u64| Timestamp::from_micros(seconds * 1_000_000);
@@ -199,26 +203,26 @@ impl Fixture {
         delivery
     }
 
-    /// Nothing was said of this site's letters but that they were published.
+    /// Asserts that the log reports this fixture's dead letters as published, and has no other warning about them.
     pub(super) fn assert_no_false_warning(&self) {
         let log = String::from_utf8_lossy(&WARNINGS.lock().unwrap()).into_owned();
         let (published, others): (Vec<_>, Vec<_>) = log
             .lines()
             .filter(|line| line.contains(&self.name) && line.contains("dead letter"))
             .partition(|line| line.contains("dead letter published"));
-        // That a letter near the topic's limit would not fit is true.
+        // The warning that a dead letter near the topic's size limit would not fit is correct.
         let is_expected = |line: &&str| line.contains("max.message.bytes");
         assert!(!published.is_empty() && others.iter().all(is_expected), "{others:?}");
     }
 }
 
-/// Without those that a redrive adds.
+/// Returns the delivery's headers without those that a redrive adds.
 pub(super) fn original_headers(delivery: &Delivery) -> Vec<einmal::Header> {
     let added = [einmal::DeadLetter::REDRIVES, einmal::DeadLetter::FAILED_BEFORE];
     delivery.headers().iter().filter(|(name, _)| !added.contains(&&**name)).cloned().collect()
 }
 
-/// It has failed so, in these words, and shows no password.
+/// Asserts that the command exited with `code`, printed `message` to standard error, and revealed no password.
 pub(super) fn assert_fails(output: &Output, code: i32, message: &str) {
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(code) && output.stdout.is_empty(), "{output:?}");

@@ -1,4 +1,4 @@
-//! `einmal collect kafka`.
+//! Tests `einmal collect kafka` and the redrive of the collected dead letters against a real Kafka broker.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -49,8 +49,8 @@ impl Kafka {
         let admin: AdminClient<DefaultClientContext> = client(&self.hosts).create().unwrap();
         let new = NewTopic::new(topic, 4, TopicReplication::Fixed(1));
         admin.create_topics([&new], &AdminOptions::new()).await.unwrap().remove(0).unwrap();
-        // A new client each time: one that has heard of no such topic does not ask again soon.
-        until("the topic is there", || {
+        // Use a new client for each check, because a client caches the absence of a topic for some time.
+        until("the topic to exist", || {
             let probe: FutureProducer = client(&self.hosts).create().unwrap();
             (0..4).all(|partition| probe.client().fetch_watermarks(topic, partition, TIMEOUT / 60).is_ok())
         });
@@ -85,6 +85,7 @@ impl Kafka {
         worker
     }
 
+    /// Runs `einmal collect kafka` with `more` arguments, and returns its counts `[stored, known, without_scope]`.
     fn collect(&self, more: &[&str], code: i32) -> [u64; 3] {
         let topic = self.fixture.dead_letter_queue();
         let output = self.fixture.run_json(&[&["collect", "kafka", &self.hosts, &topic], more].concat(), code);
@@ -99,19 +100,19 @@ async fn interrupted_collect_from_topic_and_redrive_apply_each_effect_once() {
     kafka.create_topic(&fixture.dead_letter_queue()).await;
     kafka.send(0..count).await;
     let worker = kafka.start(kafka.worker(&fixture.name), &fixture.handler);
-    until("all have failed", || worker.summary().ran_failed == count as u64);
-    assert!(fixture.stored_dead_letters().await.is_empty(), "only the broker has them");
+    until("all messages to fail", || worker.summary().ran_failed == count as u64);
+    assert!(fixture.stored_dead_letters().await.is_empty(), "the dead letters must be only in the broker");
     fixture.handler.fix();
     fixture.force_half(count).await;
     kafka.send((0..count).step_by(2)).await;
-    until("half are done", || fixture.handler.effects() == count / 2);
+    until("half of the messages to complete", || fixture.handler.effects() == count / 2);
 
     fixture.kill_collect_midway(&["collect", "kafka", &kafka.hosts, &fixture.dead_letter_queue()], count);
     let [stored, known, _] = kafka.collect(&[], 0);
     assert_eq!(stored + known, count as u64);
-    eprintln!("the kill had left {stored}");
+    eprintln!("dead letters that the killed command had not collected: {stored}");
     fixture.redrive_and_assert_each_once(count, started_at).await;
-    assert_eq!(kafka.collect(&[], 0), [0, count as u64, 0], "the topic still has them");
+    assert_eq!(kafka.collect(&[], 0), [0, count as u64, 0], "a second collect must recognize every dead letter");
     assert!(fixture.stored_dead_letters().await.is_empty());
 }
 
@@ -124,12 +125,12 @@ async fn redrive_reaches_only_the_failed_group_and_second_failure_stays_in_store
     kafka.send(0..1).await;
     let failing = kafka.start(kafka.worker(&fixture.name), &fixture.handler);
     let bystander = kafka.start(kafka.worker(&format!("{}-other", fixture.name)), &other);
-    until("both have had it", || failing.summary().ran_failed == 1 && other.effects() == 1);
+    until("both groups to process the message", || failing.summary().ran_failed == 1 && other.effects() == 1);
     assert_eq!(kafka.collect(&[], 0), [1, 0, 0]);
 
     fixture.redrive().await;
     assert_eq!(fixture.stored_dead_letters().await.iter().map(|dead_letter| dead_letter.redrives).collect::<Vec<_>>(), [1]);
-    assert_eq!(kafka.collect(&[], 0), [0, 1, 0], "the topic has no second letter");
+    assert_eq!(kafka.collect(&[], 0), [0, 1, 0], "the second failure must not be published to the topic");
     fixture.handler.fix();
     fixture.redrive().await;
     let (again, first) = (fixture.handler.only_delivery(0), other.only_delivery(0));
@@ -143,7 +144,7 @@ async fn redrive_reaches_only_the_failed_group_and_second_failure_stays_in_store
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_stores_dead_letters_with_or_without_a_topic() {
-    let stores_dead_letters = async |has_topic: bool| {
+    let check = async |has_topic: bool| {
         let Some(kafka) = Kafka::new().await else { return };
         let fixture = &kafka.fixture;
         if has_topic {
@@ -152,7 +153,7 @@ async fn worker_stores_dead_letters_with_or_without_a_topic() {
         kafka.send(0..1).await;
         let worker = kafka.worker(&fixture.name).keep_letters().dead_letters(has_topic.then(Default::default));
         let worker = kafka.start(worker, &fixture.handler);
-        until("it has failed", || worker.summary().ran_failed == 1);
+        until("the message to fail", || worker.summary().ran_failed == 1);
         assert_eq!(fixture.stored_dead_letters().await.len(), 1);
         if has_topic {
             assert_eq!(kafka.collect(&[], 0), [1, 0, 0]);
@@ -163,8 +164,8 @@ async fn worker_stores_dead_letters_with_or_without_a_topic() {
         assert!(fixture.stored_dead_letters().await.is_empty() && worker.health().read().ready);
         fixture.assert_no_false_warning();
     };
-    stores_dead_letters(true).await;
-    stores_dead_letters(false).await;
+    check(true).await;
+    check(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,7 +179,7 @@ async fn collect_finds_version_0_1_0_dead_letter_among_transaction_markers() {
     fails(&[&topic, "-X", "allow.auto.create.topics=true"], "there is no topic");
     fails(&[&topic, "-X", "hunter2"], "key=value");
     fails(&[&topic, "-X", "sasl.passwort=hunter2"], "sasl.passwort");
-    // This fails if it was made.
+    // Creating the topic fails if one of the commands above has created it automatically.
     kafka.create_topic(&topic).await;
     assert_eq!(kafka.collect(&[], 0), [0, 0, 0]);
 
@@ -196,7 +197,7 @@ async fn collect_finds_version_0_1_0_dead_letter_among_transaction_markers() {
             .unwrap();
     }
     let end = |partition| kafka.producer.client().fetch_watermarks(&topic, partition, TIMEOUT).unwrap().1;
-    until("the markers are written", || [0, 1, 2].map(end) == [4, 2, 2]);
+    until("the transaction markers to be written", || [0, 1, 2].map(end) == [4, 2, 2]);
     assert_eq!(kafka.collect(&[], 3), [1, 0, 1]);
 
     kafka.start(kafka.worker(&fixture.name), &fixture.handler);

@@ -1,4 +1,4 @@
-//! `einmal collect rabbitmq`.
+//! Tests `einmal collect rabbitmq` and the redrive of the collected dead letters against a real RabbitMQ broker.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -61,14 +61,15 @@ impl Rabbit {
     fn start(&self, worker: AmqpWorkerBuilder) -> Arc<AmqpWorker> {
         let worker = Arc::new(worker.build(self.fixture.store.clone(), self.fixture.handler.as_handler()).unwrap());
         let running = Arc::clone(&worker);
-        // Else it is ready before it has begun. Its consumer takes this back when it has the queue.
+        // Without a health issue, the worker would be ready before it has started. The consumer clears this issue
+        // once it is consuming from the queue.
         worker.health().trouble("consumer", "not started".to_owned());
         self.fixture
             .workers
             .lock()
             .unwrap()
             .spawn(async move { running.run(CancellationToken::new()).await.unwrap() });
-        until("the worker consumes", || worker.health().read().ready);
+        until("the worker to start consuming", || worker.health().read().ready);
         worker
     }
 
@@ -88,12 +89,13 @@ impl Rabbit {
         (queue.message_count(), queue.consumer_count())
     }
 
-    /// Until so many letters wait, or any number, and nobody consumes them.
+    /// Waits until the dead-letter queue has no consumers and holds `count` messages, or any number if `count` is
+    /// `None`.
     async fn until_waiting(&self, count: Option<u32>) {
         let (queue, passive) = (self.fixture.dead_letter_queue(), QueueDeclareOptions::default().passive());
         let queue_stats = || tokio::runtime::Handle::current().block_on(self.declare(&queue, passive, table([])));
         let matches = |(waiting, consumers)| consumers == 0 && count.is_none_or(|count| count == waiting);
-        tokio::task::block_in_place(|| until("the letters wait", || matches(queue_stats())));
+        tokio::task::block_in_place(|| until("the dead-letter queue to be idle with the expected length", || matches(queue_stats())));
     }
 
     fn collect(&self) -> u64 {
@@ -108,23 +110,23 @@ async fn interrupted_collect_from_queue_and_redrive_apply_each_effect_once() {
     let (fixture, count, started_at) = (&rabbit.fixture, dead_letter_count(), Instant::now());
     let worker = rabbit.start(AmqpWorker::builder(rabbit.config().build().unwrap()));
     rabbit.send_all(&fixture.name, 0..count).await;
-    until("all have failed", || worker.summary().ran_failed == count as u64);
-    assert!(fixture.stored_dead_letters().await.is_empty(), "only the broker has them");
+    until("all messages to fail", || worker.summary().ran_failed == count as u64);
+    assert!(fixture.stored_dead_letters().await.is_empty(), "the dead letters must be only in the broker");
     fixture.handler.fix();
     fixture.force_half(count).await;
     rabbit.send_all(&fixture.name, (0..count).step_by(2)).await;
-    until("half are done", || fixture.handler.effects() == count / 2);
+    until("half of the messages to complete", || fixture.handler.effects() == count / 2);
 
     fixture.kill_collect_midway(&["collect", "rabbitmq", &rabbit.url, &fixture.dead_letter_queue(), "--yes"], count);
     rabbit.until_waiting(None).await;
-    eprintln!("the kill had left {}", rabbit.collect());
-    // The broker can be late in taking back what the killed one had.
+    eprintln!("dead letters that the killed command had not collected: {}", rabbit.collect());
+    // The broker can be late in requeueing the killed command's unacknowledged messages.
     rabbit.collect();
     fixture.redrive_and_assert_each_once(count, started_at).await;
     assert_eq!(rabbit.collect(), 0);
 }
 
-/// Collected from the broker, kept beside it, and kept in its place.
+/// Covers three setups: dead letters go only to the broker, to both the broker and the store, and only to the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
     for (has_queue, stores_dead_letters) in [(true, false), (true, true), (false, true)] {
@@ -149,7 +151,7 @@ async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
         let typed = [("tenant", text("t1")), ("n", AMQPValue::ShortInt(-2)), ("nested", nested)];
         let sent = sent.with_headers(table(typed));
         rabbit.send("amq.direct", &key, sent.clone()).await;
-        until("it has failed", || worker.summary().ran_failed == 1);
+        until("the message to fail", || worker.summary().ran_failed == 1);
         if !stores_dead_letters {
             assert_eq!(rabbit.collect(), 1);
         }
@@ -162,7 +164,7 @@ async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
         fixture.handler.fix();
         fixture.redrive().await;
         rabbit.send("amq.direct", &key, sent.clone().with_message_id(id(1).into())).await;
-        until("its twin has run", || fixture.handler.effects() == 2);
+        until("the reference message to run", || fixture.handler.effects() == 2);
         let (again, reference) = (fixture.handler.only_delivery(0), fixture.handler.only_delivery(1));
         let message = again.original::<AmqpMessage>().unwrap();
         assert_eq!(
@@ -173,7 +175,7 @@ async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
             (again.key(), again.sent_at(), again.position()),
             (reference.key(), reference.sent_at(), reference.position())
         );
-        assert_eq!(original_headers(&again)[1..], reference.headers()[1..], "all but the id");
+        assert_eq!(original_headers(&again)[1..], reference.headers()[1..], "all headers except the ID must match");
         assert!(worker.health().read().ready);
         fixture.assert_no_false_warning();
     }
@@ -202,7 +204,7 @@ async fn version_0_1_0_dead_letter_is_redriven_and_refused_collect_removes_nothi
     fails(&[&queue], "--yes");
     let wrong = format!("amqp://nobody:hunter2@{}", rabbit.url.rsplit('@').next().unwrap());
     fails(&[&wrong, &queue, "--yes"], "check user, password");
-    fails(&[&wrong], "the queue of the letters");
+    fails(&[&wrong], "the dead-letter queue is missing");
     assert_eq!(rabbit.collect(), 1);
     let delivery = fixture.redrive_version_0_1_0_dead_letter().await;
     let message = delivery.original::<AmqpMessage>().unwrap();
@@ -212,7 +214,7 @@ async fn version_0_1_0_dead_letter_is_redriven_and_refused_collect_removes_nothi
     );
 }
 
-/// The letters are the broker's own, in a queue with its default limit of 20 deliveries.
+/// RabbitMQ itself dead-letters the messages, into a quorum queue with the default limit of 20 deliveries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     let Some(rabbit) = Rabbit::new().await else { return };
@@ -230,11 +232,12 @@ async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     let open = || AmqpCollector::open(AmqpConfig::builder(&rabbit.url, &queue).build().unwrap());
     faults.down(true);
     for _ in 0..30 {
-        let collected = open().await.unwrap().collect(&operator, None, |_| panic!("one was taken")).await;
+        let collected = open().await.unwrap().collect(&operator, None, |_| panic!("a dead letter was consumed while the store was unavailable")).await;
         assert!(matches!(collected, Err(CollectError::Store(_))), "{collected:?}");
     }
 
-    // It answers, and takes no letter. Who gives up then has acknowledged nothing.
+    // Now the store responds but rejects writes. A collector that is cancelled at this point has acknowledged
+    // nothing.
     faults.clear();
     faults.settles_down(true);
     let (collector, failed) = (open().await.unwrap(), CancellationToken::new());
@@ -243,7 +246,7 @@ async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     );
     rabbit.until_waiting(Some(5)).await;
 
-    // Who waits gets all that was counted, and no more.
+    // A collector that waits for the store moves the messages that it counted when it opened, and no later ones.
     let collector = open().await.unwrap();
     rabbit.send_all(&queue, 5..6).await;
     let moved = collector.collect(&operator, None, |_| faults.clear()).await.unwrap();

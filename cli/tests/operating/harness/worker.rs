@@ -1,4 +1,7 @@
-//! The worker's side of a scene.
+//! The code that runs in a `Deployment`'s child processes.
+//!
+//! A child performs one task: `fail N` creates N dead letters, `work` runs a worker until it is killed, and `effects`
+//! writes the committed effects to a file.
 
 use std::fs::File;
 use std::io::Write;
@@ -23,10 +26,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{SCOPE, id};
 
-/// Kind of store, address, folder and task, a line each.
+/// The environment variable that configures a child: the store's kind, its address, the folder and the task, one per
+/// line.
 pub(super) const TASK: &str = "EINMAL_TEST_WORKER";
 
-/// Does not return in a process that a scene has started.
+/// In a child process, performs the task and exits. In any other process, returns immediately.
 pub(super) fn run_if_child_process() {
     let Ok(task_spec) = std::env::var(TASK) else { return };
     let [kind, address, folder, task] = task_spec.lines().collect::<Vec<_>>()[..] else { panic!("{task_spec}") };
@@ -142,16 +146,18 @@ async fn deliver(worker: &Worker, numbers: impl Iterator<Item = usize>) {
     assert!(hand.wait_all().await.iter().all(|fate| *fate == Fate::Settled));
 }
 
-/// The handler without the bug. It notes each run of a letter's id in a file, and has its effect in the transaction.
+/// The handler without the bug. It logs each run of a dead-lettered message to a file, and writes its effect in the
+/// transaction.
 #[derive(Clone)]
 struct FixedHandler(Arc<File>);
 
 impl FixedHandler {
-    /// The id, unless it is a new message's.
+    /// Logs the run and returns the message ID. Returns `None` for the new messages that only provide background
+    /// traffic.
     fn begin<'a>(&self, context: &'a Context) -> Result<Option<&'a str>, Failure> {
         let id = context.key().id().as_str();
         if context.json::<serde_json::Value>()?["id"] != id {
-            return Err(Failure::reject("another message's payload"));
+            return Err(Failure::reject("the payload belongs to another message"));
         }
         let id = Some(id).filter(|id| !id.starts_with("new-"));
         if let Some(id) = id {

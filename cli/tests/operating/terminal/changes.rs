@@ -1,4 +1,4 @@
-//! The commands that change something.
+//! Tests the commands that change the store: `redrive`, the commands for one key, and the archive commands.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -14,14 +14,15 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     worker.fix();
     worker.expect_exit(0, "force orders a-2 --yes");
     worker.deliver("a-2");
-    // The writer notes a batch after its answer, and before it takes the next call.
+    // The store's writer records a batch after it responds, but before it takes the next call. This call waits for
+    // that.
     worker.expect_exit(0, "dead-letters");
-    // Its head counts the batches that were written.
+    // The header of this file counts the written batches, so any write changes the file.
     let log = || std::fs::read(format!("{}/einmal.started", worker.address)).unwrap();
     let before = log();
-    assert_contains(&worker.expect_exit(0, "redrive --dry-run"), &[&worker.address, "2 will run", "1 were done", "comes after"]);
+    assert_contains(&worker.expect_exit(0, "redrive --dry-run"), &[&worker.address, "2 will run", "1 were already completed", "runs after"]);
     let preview = worker.json(0, "redrive --dry-run");
-    assert_contains(&worker.expect_exit(2, "redrive"), &["say --yes"]);
+    assert_contains(&worker.expect_exit(2, "redrive"), &["pass --yes"]);
     assert!(before == log());
 
     let output = worker.json(3, "redrive --yes --why fixed --who ada");
@@ -57,7 +58,7 @@ fn redrive_waits_for_a_worker_and_outlives_its_command() {
     };
     let (mut interrupted, mut lines) = waiting("redrive --id a-1 --yes");
     kill_process(Pid::from_child(&interrupted), Signal::INT).unwrap();
-    assert!(lines.any(|line| line.contains("goes on")));
+    assert!(lines.any(|line| line.contains("The redrive continues")));
     assert_eq!(interrupted.wait().unwrap().code(), Some(130));
 
     let id = worker.json(0, "redrive --id a-2 --yes --detach")["redrives"][0]["id"].take();
@@ -82,7 +83,7 @@ fn key_commands_apply_unless_the_handler_is_running() {
     worker.until_listed("in-progress");
     assert_contains(&worker.expect_exit(0, "list in-progress"), &["LEASE LEFT", "slow", &format!(":{}", std::process::id())]);
     for action in ["forget", "force", "fail", "release"] {
-        assert_contains(&worker.expect_exit(2, &format!("{action} orders later")), &[&worker.address, "say --yes"]);
+        assert_contains(&worker.expect_exit(2, &format!("{action} orders later")), &[&worker.address, "pass --yes"]);
         assert_contains(&worker.expect_exit(1, &format!("{action} orders slow --yes")), &["its handler may be running"]);
         assert_eq!(worker.json(1, &format!("{action} orders none --yes"))["result"], "absent");
     }
@@ -100,10 +101,10 @@ fn dead_letters_can_be_archived_unarchived_and_deleted() {
     assert_contains(&worker.expect_exit(1, "delete --yes"), &["is empty"]);
     worker.expect_exit(2, "archive");
     worker.expect_exit(1, "archive --until 1h --yes");
-    assert_contains(&worker.expect_exit(0, "archive --since 2020-01-01 --error RATE --yes"), &["Archived 3 letters"]);
+    assert_contains(&worker.expect_exit(0, "archive --since 2020-01-01 --error RATE --yes"), &["Archived 3 dead letters"]);
     assert_eq!(worker.json(0, "dead-letters"), json!([]));
     assert_eq!(worker.json(0, "unarchive --header message-id=a-1 --yes")["count"], 1);
-    assert_contains(&worker.expect_exit(0, "delete --limit 1 --yes"), &["can't be undone", "Deleted 1 letter."]);
+    assert_contains(&worker.expect_exit(0, "delete --limit 1 --yes"), &["can't be undone", "Deleted 1 dead letter."]);
     assert_eq!(worker.json(0, "dead-letters --archived")[0]["count"], 1);
     assert_eq!(worker.json(0, "dead-letters --list")[0]["key"]["id"], "a-1");
 }

@@ -1,4 +1,4 @@
-//! The commands that look, in pipes and on a real terminal.
+//! Tests the command's output in pipes and on a pseudo-terminal: escaping, `watch`, colours, table width and prompts.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -28,14 +28,14 @@ fn untrusted_text_is_escaped_in_all_output() {
     assert_contains(&expect_exit(0, worker.command("dead-letters --payload --header").arg(header)), &[r"message-id=a\xff"]);
     assert_contains(&expect_exit(0, worker.command("dead-letters --payload --json --header").arg(header)), &[r#"{"hex":"61ff"}"#]);
     expect_exit(2, worker.command("list").arg("\x1b[2J\r\u{202e}"));
-    assert_contains(&worker.expect_exit(1, "get none"), &["Nothing is known"]);
+    assert_contains(&worker.expect_exit(1, "get none"), &["There is no record"]);
 }
 
 #[test]
 fn watch_does_not_lock_the_store_and_exits_when_stdout_closes() {
     let mut worker = TestWorker::with_dead_letters(&["a-1"]);
     worker.stop();
-    assert_contains(&worker.expect_exit(0, "stats"), &["dead letters   1", "No worker answers"]);
+    assert_contains(&worker.expect_exit(0, "stats"), &["dead letters   1", "No worker is reporting"]);
     let mut watch =
         worker.command("watch --json").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr_lines = BufReader::new(watch.stderr.take().unwrap()).lines();
@@ -51,7 +51,8 @@ fn watch_does_not_lock_the_store_and_exits_when_stdout_closes() {
     assert!(watch.wait().unwrap().success());
 }
 
-/// What a terminal shows of a shell's `line`. At the question, `reply` gives what is typed.
+/// Runs the shell command `line` on a pseudo-terminal, and returns its exit code and output. If the command prompts
+/// for confirmation, `reply` provides the input.
 fn on_terminal(worker: &TestWorker, line: &str, reply: impl FnOnce() -> &'static str) -> (Option<i32>, String) {
     let mut script = Command::new("script");
     script.args(["-qec", line, "/dev/null"]).env("E", PROGRAM).env("EINMAL_STORE", &worker.address);
@@ -80,17 +81,17 @@ fn terminal_gets_prompts_colours_and_tables_that_fit() {
         assert!(shown.contains("GROUP") && !shown.contains('\x1b'), "{shown:?}");
     }
     assert_contains(&shown("stty cols 20 rows 40; $E dead-letters"), &["count: 1\r\n", "example: a-1\r\n"]);
-    assert_contains(&shown("$E archive <&-"), &["say --yes"]);
+    assert_contains(&shown("$E archive <&-"), &["pass --yes"]);
 
     worker.stop();
     let (code, shown) = on_terminal(&worker, "$E archive", || "\n");
     assert_eq!(code, Some(1), "{shown}");
-    assert_contains(&shown, &[&worker.address, "archive 1 letter", "Nothing was changed"]);
-    // The directory is free while the question stands.
+    assert_contains(&shown, &[&worker.address, "archive 1 dead letter", "Nothing was changed"]);
+    // The store must be unlocked while the prompt is waiting.
     let (code, shown) = on_terminal(&worker, "$E archive", || {
         worker.expect_exit(0, &format!("verify {}", worker.address));
         "y\n"
     });
     assert_eq!(code, Some(0), "{shown}");
-    assert_contains(&shown, &["Archived 1 letter."]);
+    assert_contains(&shown, &["Archived 1 dead letter."]);
 }

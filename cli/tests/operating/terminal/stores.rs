@@ -1,4 +1,4 @@
-//! Finding the store, never making one, and never showing its password.
+//! Tests that the command connects to each kind of store, never creates a store, and never prints a password.
 
 use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
@@ -49,9 +49,10 @@ fn commands_work_on_postgres_with_custom_schema_and_read_only_role() {
         worker.expect_exit(0, &format!("--schema shop {line}"));
     }
     assert!(!expect_failure(&worker, "dead-letters --payload --schema shop").contains("PAYLOAD"));
-    assert_contains(&worker.expect_exit(0, "stats --schema shop"), &["dead letters   1", "workers can't be asked"]);
+    assert_contains(&worker.expect_exit(0, "stats --schema shop"), &["dead letters   1", "Worker reports are unavailable"]);
 }
 
+/// Asserts that the command fails with exit code 2 or 4, and returns its output.
 fn expect_failure(worker: &TestWorker, line: &str) -> String {
     let code = worker.command(line).output().unwrap().status.code().unwrap();
     assert!([2, 4].contains(&code));
@@ -68,7 +69,7 @@ fn commands_work_on_redis_with_custom_prefix_and_no_aof() {
     let store = worker.runtime.block_on(RedisStore::connect(config)).unwrap();
     worker.start_on(store);
     worker.address = server.address();
-    // The second finds none either.
+    // The second attempt shows that the first did not create a store.
     for _ in 0..2 {
         assert_contains(&worker.expect_exit(2, "dead-letters"), &["there is no store", "prefix einmal"]);
     }
@@ -81,7 +82,7 @@ fn commands_work_on_redis_with_custom_prefix_and_no_aof() {
 #[test]
 fn misplaced_password_is_never_printed() {
     let mut worker = TestWorker::empty();
-    // None of these can be read as an address, so nothing is connected to.
+    // None of these is a valid address, so the command never opens a connection.
     for address in [
         "postgres://a:hunter2@db:port/x",
         "redis://:hunter2@db:port",
@@ -111,7 +112,7 @@ fn missing_store_is_not_created_and_directory_arguments_work() {
         assert_contains(&worker.expect_exit(2, line), &["there is no store", &worker.address]);
     }
     assert_eq!(std::fs::read_dir(worker.folder.path()).unwrap().count(), 0);
-    assert_contains(&expect_exit(2, worker.command("stats").env_remove("EINMAL_STORE")), &["which store?"]);
+    assert_contains(&expect_exit(2, worker.command("stats").env_remove("EINMAL_STORE")), &["no store was given"]);
     worker.start();
     worker.deliver("a-1");
     worker.stop();
