@@ -28,8 +28,8 @@ pub(crate) struct FilterArgs {
     #[arg(long, allow_hyphen_values = true)]
     id: Vec<OsString>,
     /// Match dead letters whose own ID, as shown by dead-letters --list, starts with this text.
-    #[arg(long, value_name = "ID", value_parser = not_empty)]
-    letter: Option<String>,
+    #[arg(long, alias = "letter", value_name = "ID", value_parser = not_empty)]
+    dead_letter: Option<String>,
     /// Match this header. Repeat the flag to require several.
     #[arg(long, value_name = "NAME[=VALUE]")]
     header: Vec<OsString>,
@@ -63,7 +63,7 @@ impl FilterArgs {
             error: self.error.clone(),
             group: self.group.clone(),
             ids: self.id.iter().map(|text| Ok(id(text)?.as_str().to_owned())).collect::<Result<_>>()?,
-            letter: self.letter.clone(),
+            letter: self.dead_letter.clone(),
             headers: self.header.iter().map(|text| header(text)).collect::<Result<_>>()?,
             since: self.since,
             until: self.until,

@@ -52,7 +52,8 @@ enum StateArg {
     /// The message is waiting for its next attempt.
     Released,
     /// The message has failed permanently, and its dead letter is not published yet.
-    Owed,
+    #[value(alias = "owed")]
+    DeadLetterPending,
     /// The message has been dead-lettered.
     Failed,
     /// The message has been processed.
@@ -197,7 +198,7 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
         StateArg::InProgress => State::InProgress,
         StateArg::Interrupted => State::Interrupted,
         StateArg::Released => State::Released,
-        StateArg::Owed => State::Owed,
+        StateArg::DeadLetterPending => State::Owed,
         StateArg::Failed => State::Failed,
         StateArg::Completed => State::Completed,
     };

@@ -89,7 +89,9 @@ fn key_commands_apply_unless_the_handler_is_running() {
     }
     worker.expect_exit(0, "release orders later --yes");
     worker.expect_exit(0, "fail orders later --yes --why enough");
-    assert_contains(&worker.expect_exit(0, "list owed"), &["later", "parked", "enough"]);
+    for state in ["dead-letter-pending", "owed"] {
+        assert_contains(&worker.expect_exit(0, &format!("list {state}")), &["later", "parked", "enough"]);
+    }
     expect_exit(0, worker.command("forget --yes orders").args(["-a b"]).env("SUDO_USER", "grace"));
     assert_contains(&expect_exit(0, worker.command("get").args(["-a b"])), &["no record", "no rate for -a b", "grace@", "forget"]);
     assert_eq!(worker.json(0, "audit --limit 1")[0]["action"], "forget");
