@@ -54,7 +54,7 @@ pub(crate) async fn explain_no_match(store: &Store, filter: &Filter) -> Result<(
         (true, 0, _) => errln!("The archive of {name} is empty."),
         (true, all, _) => errln!("No dead letter matches. The archive of {name} has {all}."),
         (false, 0, 0) => errln!(
-            "There are no dead letters in {name}.\nA Kafka or RabbitMQ worker stores them only if its settings include `.keep_letters()`. \
+            "There are no dead letters in {name}.\nA Kafka or RabbitMQ worker stores them only if its settings include `.store_dead_letters()`. \
              Run `einmal collect` to import dead letters from a topic or queue."
         ),
         (false, archived, 0) => errln!("There are no dead letters in {name}. Its archive has {archived}."),
@@ -142,7 +142,7 @@ pub(crate) fn table(dead_letters: &[Letter], now: Timestamp) -> Table<8> {
 /// Prints individual dead letters, and returns `true` if there were none.
 async fn list(global: &GlobalArgs, args: &DeadLettersArgs, filter: &Filter, store: &Store) -> Result<bool> {
     let (limit, now) = (filter.limit.unwrap_or(if args.payload { 10 } else { 100 }), store.operator.now());
-    let dead_letters = store.operator.letters(filter, limit).await?;
+    let dead_letters = store.operator.dead_letters(filter, limit).await?;
     if args.payload
         && let [first, rest @ ..] = &dead_letters[..]
     {

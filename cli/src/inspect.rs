@@ -102,7 +102,7 @@ async fn find_in_all_scopes(operator: &Operator, id: MessageId) -> Result<BTreeS
         keys(operator, query, usize::MAX).await?.into_iter().map(|key| key.key).collect();
     for archived in [false, true] {
         let filter = Filter { ids: vec![id.as_str().to_owned()], archived, ..Filter::default() };
-        found.extend(operator.letters(&filter, 1_000).await?.into_iter().filter_map(|dead_letter| dead_letter.key));
+        found.extend(operator.dead_letters(&filter, 1_000).await?.into_iter().filter_map(|dead_letter| dead_letter.key));
     }
     found.extend(operator.audit(usize::MAX).await?.into_iter().filter_map(|entry| entry.key));
     found.retain(|key| *key.id() == id);

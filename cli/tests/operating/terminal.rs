@@ -92,7 +92,7 @@ impl TestWorker {
             }
         };
         let _entered = self.runtime.enter();
-        let settings = Settings::new(Scope::new("orders").unwrap()).keep_letters();
+        let settings = Settings::new(Scope::new("orders").unwrap()).store_dead_letters();
         let config = WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() };
         let worker = Worker::new(&Idempotent::new(store, handler, settings).unwrap(), config).unwrap();
         let ((hand, source), stop) = (hand_source(), CancellationToken::new());

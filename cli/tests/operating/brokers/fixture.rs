@@ -116,7 +116,7 @@ impl Fixture {
     }
 
     pub(super) async fn stored_dead_letters(&self) -> Vec<Letter> {
-        self.operator.letters(&Filter::default(), usize::MAX).await.unwrap()
+        self.operator.dead_letters(&Filter::default(), usize::MAX).await.unwrap()
     }
 
     /// Runs `future` from synchronous code inside the runtime.
@@ -153,7 +153,7 @@ impl Fixture {
         let mut command = self.einmal(collect).stdout(Stdio::null()).spawn().unwrap();
         self.until_stored(count as u64 / 10);
         command.kill().unwrap();
-        command.block_on().unwrap();
+        command.wait().unwrap();
     }
 
     /// Runs `einmal redrive` on `count` stored dead letters, half of which are already completed. Asserts that every
@@ -208,7 +208,8 @@ impl Fixture {
         let log = String::from_utf8_lossy(&WARNINGS.lock().unwrap()).into_owned();
         let (published, others): (Vec<_>, Vec<_>) = log
             .lines()
-            .filter(|line| line.contains(&self.name) && line.contains("dead letter"))
+            .filter(|line| line.contains(&self.name))
+            .filter(|line| line.contains("dead letter") || line.contains("dead-lettered"))
             .partition(|line| line.contains("dead letter published"));
         // The warning that a dead letter near the topic's size limit would not fit is correct.
         let is_expected = |line: &&str| line.contains("max.message.bytes");

@@ -151,7 +151,7 @@ async fn worker_stores_dead_letters_with_or_without_a_topic() {
             kafka.create_topic(&fixture.dead_letter_queue()).await;
         }
         kafka.send(0..1).await;
-        let worker = kafka.worker(&fixture.name).keep_letters().dead_letters(has_topic.then(Default::default));
+        let worker = kafka.worker(&fixture.name).store_dead_letters().dead_letters(has_topic.then(Default::default));
         let worker = kafka.start(worker, &fixture.handler);
         until("the message to fail", || worker.summary().ran_failed == 1);
         assert_eq!(fixture.stored_dead_letters().await.len(), 1);

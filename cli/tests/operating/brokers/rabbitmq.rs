@@ -63,7 +63,7 @@ impl Rabbit {
         let running = Arc::clone(&worker);
         // Without a health issue, the worker would be ready before it has started. The consumer clears this issue
         // once it is consuming from the queue.
-        worker.health().trouble("consumer", "not started".to_owned());
+        worker.health().fail_readiness("consumer", "not started".to_owned());
         self.fixture
             .workers
             .lock()
@@ -134,7 +134,7 @@ async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
         let fixture = &rabbit.fixture;
         let config = rabbit.config().order_key(OrderKey::Header("tenant".into())).build().unwrap();
         let worker = AmqpWorker::builder(config).dead_letters(has_queue.then(Default::default));
-        let worker = rabbit.start(if stores_dead_letters { worker.keep_letters() } else { worker });
+        let worker = rabbit.start(if stores_dead_letters { worker.store_dead_letters() } else { worker });
         let (queue, key) = (fixture.name.as_str(), format!("{}.eu", fixture.name));
         let (options, none) = (Default::default(), table([]));
         rabbit

@@ -90,7 +90,7 @@ where
 
 fn settings() -> Settings {
     let policy = Policy::builder().lease(Duration::from_secs(6)).build().unwrap();
-    Settings::new(Scope::new(SCOPE).unwrap()).policy(policy).keep_letters()
+    Settings::new(Scope::new(SCOPE).unwrap()).policy(policy).store_dead_letters()
 }
 
 fn config(task: &str) -> WorkerConfig {

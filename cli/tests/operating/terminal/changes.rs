@@ -34,7 +34,7 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     assert_contains(&worker.expect_exit(0, "redrive --reason bad_id --as -b --yes"), &["1 of 1: 1 ran"]);
     assert_eq!(worker.effects(), ["-b", "a-1", "a-2", "a-3"]);
     assert_contains(&worker.expect_exit(0, "redrive status"), &["done", "ada: fixed"]);
-    assert_contains(&worker.expect_exit(1, "redrive --yes"), &[".keep_letters()", "einmal collect"]);
+    assert_contains(&worker.expect_exit(1, "redrive --yes"), &[".store_dead_letters()", "einmal collect"]);
 }
 
 #[test]
