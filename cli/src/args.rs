@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 use einmal::{DedupKey, MessageId, Scope};
 
-use crate::change::{DecisionArgs, KeyOrDirectoryArgs, ArchiveArgs};
+use crate::change::{ArchiveArgs, DecisionArgs, KeyOrDirectoryArgs};
 use crate::exit::{self, Exit};
 use crate::output::errln;
 use crate::store::may_contain_password;
@@ -174,7 +174,9 @@ impl Command {
     /// other command unchanged.
     pub(crate) fn resolve_offline(self) -> Result<Self> {
         let offline = match &self {
-            Self::Stats { directory } => directory.clone().map(|directory| OfflineCommand::Stats { directory }),
+            Self::Stats { directory } => {
+                directory.clone().map(|directory| OfflineCommand::Stats { directory })
+            }
             Self::Forget(target) => target.to_offline(None)?,
             Self::Force { target, retention } => target.to_offline(Some(*retention))?,
             _ => None,
@@ -195,7 +197,9 @@ pub(crate) struct KeyArgs {
 
 fn hours(text: &str) -> Result<Duration, String> {
     let hours = text.parse().ok().filter(|hours| (1..=87_600).contains(hours));
-    hours.map(|hours: u64| Duration::from_secs(hours * 3_600)).ok_or("must be from 1 to 87600 hours".to_owned())
+    hours
+        .map(|hours: u64| Duration::from_secs(hours * 3_600))
+        .ok_or("must be from 1 to 87600 hours".to_owned())
 }
 
 impl Args {

@@ -9,11 +9,11 @@ use einmal::DedupKey;
 use einmal::operator::{Decided, Decision};
 use serde_json::json;
 
-use crate::args::{OfflineCommand, GlobalArgs, KeyArgs};
+use crate::args::{GlobalArgs, KeyArgs, OfflineCommand};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
 use crate::filter::{self, FilterArgs};
-use crate::output::{json, errln, outln};
+use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
 use crate::{dead_letters, inspect, text};
 
@@ -43,7 +43,8 @@ impl KeyOrDirectoryArgs {
     /// Returns the offline command if there are three arguments: `force` if `retention` is set, and `forget`
     /// otherwise.
     pub(crate) fn to_offline(&self, retention: Option<Duration>) -> Result<Option<OfflineCommand>> {
-        let (DecisionArgs { scope: directory, id: scope, confirmation }, Some(id)) = (&self.args, &self.third)
+        let (DecisionArgs { scope: directory, id: scope, confirmation }, Some(id)) =
+            (&self.args, &self.third)
         else {
             return Ok(None);
         };
@@ -70,7 +71,11 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         let Some(current) = store.operator.key(&key).await? else {
             return Ok((Some(Decided::Absent), store.name.clone()));
         };
-        errln!("Store: {}\nAbout to {action} {key_name} (state: {}).", store.name, inspect::state_label(current.state));
+        errln!(
+            "Store: {}\nAbout to {action} {key_name} (state: {}).",
+            store.name,
+            inspect::state_label(current.state)
+        );
         errln!("{}", decision.effect());
         if !store.operator.has_queue() {
             errln!("This store has no audit log.");
@@ -115,19 +120,28 @@ pub(crate) enum ArchiveAction {
 }
 
 /// Runs `archive`, `unarchive` or `delete`.
-pub(crate) async fn move_dead_letters(global: &GlobalArgs, args: &ArchiveArgs, archive_action: ArchiveAction) -> Result<Exit> {
+pub(crate) async fn move_dead_letters(
+    global: &GlobalArgs,
+    args: &ArchiveArgs,
+    archive_action: ArchiveAction,
+) -> Result<Exit> {
     let (action, past_tense, effect) = match archive_action {
         ArchiveAction::Archive => {
             ("archive", "Archived", "Their keys stay failed. `einmal unarchive` restores them.")
         }
-        ArchiveAction::Unarchive => {
-            ("unarchive", "Unarchived", "They are restored from the archive, and do not run until they are redriven.")
-        }
-        ArchiveAction::Delete => {
-            ("delete", "Deleted", "They are deleted from the archive, including their payloads. This can't be undone.")
-        }
+        ArchiveAction::Unarchive => (
+            "unarchive",
+            "Unarchived",
+            "They are restored from the archive, and do not run until they are redriven.",
+        ),
+        ArchiveAction::Delete => (
+            "delete",
+            "Deleted",
+            "They are deleted from the archive, including their payloads. This can't be undone.",
+        ),
     };
-    let (filter, actor) = (args.filter.filter(archive_action != ArchiveAction::Archive)?, args.confirmation.audit.actor());
+    let (filter, actor) =
+        (args.filter.filter(archive_action != ArchiveAction::Archive)?, args.confirmation.audit.actor());
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
         let selection = store.operator.select(&filter).await?;
@@ -135,7 +149,11 @@ pub(crate) async fn move_dead_letters(global: &GlobalArgs, args: &ArchiveArgs, a
             dead_letters::explain_no_match(store, &filter).await?;
             return Ok((0, 0));
         }
-        errln!("Store: {}\nAbout to {action} {}.\n{effect}", store.name, text::count_dead_letters(selection.len()));
+        errln!(
+            "Store: {}\nAbout to {action} {}.\n{effect}",
+            store.name,
+            text::count_dead_letters(selection.len())
+        );
         let count = match archive_action {
             _ if !store.confirm(global, &args.confirmation, "Continue?").await? => 0,
             ArchiveAction::Archive => store.operator.archive(&selection, &actor).await?,

@@ -9,10 +9,10 @@ use crate::args::GlobalArgs;
 use crate::confirm::ActorArgs;
 use crate::exit::Exit;
 use crate::filter::FilterArgs;
-use crate::output::{json, errln, outln};
+use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
 use crate::table::Table;
-use crate::text::{self, sanitize, sanitize_with_limit, relative_time};
+use crate::text::{self, relative_time, sanitize, sanitize_with_limit};
 
 /// The number of payload bytes that text output shows. JSON output has the whole payload.
 const MAX_PAYLOAD_SHOWN: usize = 4_096;
@@ -147,16 +147,23 @@ async fn list(global: &GlobalArgs, args: &DeadLettersArgs, filter: &Filter, stor
         && let [first, rest @ ..] = &dead_letters[..]
     {
         // Write the audit entry first, so that no payload is shown unless the access is recorded.
-        let (description, key) = (format!("payloads of {}", text::count_dead_letters(dead_letters.len())), first.key.as_ref());
-        store.operator.record(&args.audit.actor(), "view", description, key.filter(|_| rest.is_empty())).await?;
+        let (description, key) =
+            (format!("payloads of {}", text::count_dead_letters(dead_letters.len())), first.key.as_ref());
+        store
+            .operator
+            .record(&args.audit.actor(), "view", description, key.filter(|_| rest.is_empty()))
+            .await?;
     }
     match (global.json, args.payload) {
         (true, true) => json(&dead_letters.iter().map(DeadLetterWithMessage::new).collect::<Vec<_>>())?,
         (true, false) => json(&dead_letters)?,
-        (false, true) => dead_letters.iter().try_for_each(|dead_letter| print_with_payload(dead_letter, now))?,
+        (false, true) => {
+            dead_letters.iter().try_for_each(|dead_letter| print_with_payload(dead_letter, now))?
+        }
         (false, false) => table(&dead_letters, now).print()?,
     }
-    let bytes: usize = dead_letters.iter().flat_map(|dead_letter| &dead_letter.delivery).map(Delivery::size).sum();
+    let bytes: usize =
+        dead_letters.iter().flat_map(|dead_letter| &dead_letter.delivery).map(Delivery::size).sum();
     if dead_letters.len() < limit && bytes > 64 << 20 {
         errln!(
             "Showing the first {}, because a listing reads at most 64 MiB. Narrow the filter.",
@@ -170,7 +177,11 @@ async fn list(global: &GlobalArgs, args: &DeadLettersArgs, filter: &Filter, stor
 
 fn print_with_payload(dead_letter: &Letter, now: Timestamp) -> Result<()> {
     table(std::slice::from_ref(dead_letter), now).print()?;
-    let fields = [("error", &dead_letter.error), ("before", &dead_letter.failed_before), ("from", &dead_letter.position)];
+    let fields = [
+        ("error", &dead_letter.error),
+        ("before", &dead_letter.failed_before),
+        ("from", &dead_letter.position),
+    ];
     for (name, value) in fields.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?))) {
         outln!("  {name:<9}{}", sanitize(value));
     }

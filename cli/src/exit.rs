@@ -44,7 +44,9 @@ impl Exit {
             _ => cause.downcast_ref().map(StoreError::kind),
         });
         match kind {
-            Some(StoreErrorKind::Unavailable | StoreErrorKind::Locked | StoreErrorKind::Closed) => Self::Unavailable,
+            Some(StoreErrorKind::Unavailable | StoreErrorKind::Locked | StoreErrorKind::Closed) => {
+                Self::Unavailable
+            }
             _ if error.is::<NotFound>() => Self::NotDone,
             _ => Self::Failed,
         }

@@ -49,7 +49,11 @@ const END_OF_DAY: NaiveTime = NaiveTime::from_hms_micro_opt(23, 59, 59, 999_999)
 
 /// Rejects empty text, so that an unset variable in a script does not select every dead letter.
 fn not_empty(text: &str) -> Result<String, &'static str> {
-    if text.is_empty() { Err("must not be empty, because that would match everything") } else { Ok(text.to_owned()) }
+    if text.is_empty() {
+        Err("must not be empty, because that would match everything")
+    } else {
+        Ok(text.to_owned())
+    }
 }
 
 impl FilterArgs {
@@ -84,9 +88,7 @@ pub(crate) fn id(text: &OsStr) -> Result<MessageId> {
 }
 
 pub(crate) fn scope(text: &OsStr) -> Result<Scope> {
-    text.to_str()
-        .and_then(Scope::stored)
-        .context("invalid scope: it is empty, too long, or not plain text")
+    text.to_str().and_then(Scope::stored).context("invalid scope: it is empty, too long, or not plain text")
 }
 
 fn header(text: &OsStr) -> Result<(String, Option<Vec<u8>>)> {
@@ -114,8 +116,9 @@ fn parse_time(text: &str, time_of_day: NaiveTime) -> Result<Timestamp, &'static 
     });
     // Rejecting times before 1970 also catches dates in another field order, which parse as the year 1 or 26.
     let instant = instant.and_then(|instant| u64::try_from(instant).ok());
-    instant.map(Timestamp::from_micros)
-        .ok_or("expected an age such as 2h, a date such as 2026-03-01, or a time such as 2026-03-01T03:00:00+01:00")
+    instant.map(Timestamp::from_micros).ok_or(
+        "expected an age such as 2h, a date such as 2026-03-01, or a time such as 2026-03-01T03:00:00+01:00",
+    )
 }
 
 #[cfg(test)]

@@ -12,10 +12,10 @@ use serde::Serialize;
 
 use crate::args::GlobalArgs;
 use crate::exit::Exit;
-use crate::output::{json, errln, outln};
+use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
 use crate::table::Table;
-use crate::text::{self, sanitize, short_duration, relative_time};
+use crate::text::{self, relative_time, sanitize, short_duration};
 use crate::{dead_letters, filter, stats};
 
 #[derive(Debug, clap::Args)]
@@ -102,7 +102,13 @@ async fn find_in_all_scopes(operator: &Operator, id: MessageId) -> Result<BTreeS
         keys(operator, query, usize::MAX).await?.into_iter().map(|key| key.key).collect();
     for archived in [false, true] {
         let filter = Filter { ids: vec![id.as_str().to_owned()], archived, ..Filter::default() };
-        found.extend(operator.dead_letters(&filter, 1_000).await?.into_iter().filter_map(|dead_letter| dead_letter.key));
+        found.extend(
+            operator
+                .dead_letters(&filter, 1_000)
+                .await?
+                .into_iter()
+                .filter_map(|dead_letter| dead_letter.key),
+        );
     }
     found.extend(operator.audit(usize::MAX).await?.into_iter().filter_map(|entry| entry.key));
     found.retain(|key| *key.id() == id);
@@ -153,7 +159,10 @@ pub(crate) async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     if found.iter().any(exists) {
         return Ok(Exit::Success);
     }
-    errln!("There is no record of \"{}\" in {name}: it was never delivered, or its record has expired or was deleted.", sanitize(id.as_str()));
+    errln!(
+        "There is no record of \"{}\" in {name}: it was never delivered, or its record has expired or was deleted.",
+        sanitize(id.as_str())
+    );
     Ok(Exit::NotDone)
 }
 
@@ -224,9 +233,9 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
         json(&rows.collect::<Vec<_>>())?;
     } else {
         let cells = |Row { key, worker }| {
-            let lease = key
-                .lease_until
-                .map(|until| if until > key.now { short_duration(until.since(key.now)) } else { "none".into() });
+            let lease = key.lease_until.map(|until| {
+                if until > key.now { short_duration(until.since(key.now)) } else { "none".into() }
+            });
             [
                 Some(key.key.scope().as_str().to_owned()),
                 Some(key.key.id().as_str().to_owned()),
@@ -240,7 +249,8 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
             ]
             .map(Option::unwrap_or_default)
         };
-        let headings = ["SCOPE", "ID", "AGE", "OWNER", "LEASE LEFT", "MAY RUN", "ENDED", "FAILURES", "REASON"];
+        let headings =
+            ["SCOPE", "ID", "AGE", "OWNER", "LEASE LEFT", "MAY RUN", "ENDED", "FAILURES", "REASON"];
         Table::new(headings, rows.map(cells)).print()?;
     }
     if has_more {

@@ -5,16 +5,16 @@
 //! exclusive access to an embedded store.
 
 mod args;
-mod confirm;
-mod collect;
 mod change;
+mod collect;
+mod confirm;
+mod dead_letters;
 mod exit;
 mod filter;
-mod dead_letters;
 mod inspect;
+mod offline;
 mod output;
 mod redrive;
-mod offline;
 #[cfg(feature = "serve")]
 mod serve;
 mod stats;
@@ -42,7 +42,10 @@ fn main() -> ExitCode {
     if let Command::Offline(command) = &command {
         return offline::run(&global, command).inspect_err(print_error).unwrap_or(Exit::Failed.into());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("failed to start the Tokio runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("failed to start the Tokio runtime");
     let result = runtime.and_then(|runtime| {
         let result = runtime.block_on(Box::pin(run(&global, command)));
         // Don't let a call to an unresponsive worker delay the exit.

@@ -12,7 +12,7 @@ use anyhow::{Result, bail};
 use einmal::store::embedded::Engine;
 use einmal::store::sled::Sled;
 
-use crate::args::{OfflineCommand, EngineArg, GlobalArgs};
+use crate::args::{EngineArg, GlobalArgs, OfflineCommand};
 use crate::store::{has_store, may_contain_password};
 
 pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitCode> {

@@ -14,7 +14,7 @@ use crate::args::GlobalArgs;
 use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
 use crate::filter::FilterArgs;
-use crate::output::{json, errln, outln};
+use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
 use crate::{dead_letters, text};
 
@@ -84,7 +84,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RedriveArgs) -> Result<Exit>
                 Err(anyhow!("status and stop accept only a redrive ID, and no filters or --dry-run"))
             }
             Some(Command::Status { id, wait }) => status::status(global, store, id.as_deref(), *wait).await,
-            Some(Command::Stop { id, confirmation }) => status::stop(global, store, id.as_deref(), confirmation).await,
+            Some(Command::Stop { id, confirmation }) => {
+                status::stop(global, store, id.as_deref(), confirmation).await
+            }
             None => {
                 let mut output = RedriveOutput::default();
                 let exit = redrive(global, args, store, &mut output).await?;
@@ -114,7 +116,9 @@ async fn redrive(
     }
     output.preview = store.operator.preview(&selection, &options).await.map_err(|error| match error {
         OperatorError::Invalid(_) => {
-            anyhow!("--as needs exactly one dead letter that has no ID of its own: select it with --dead-letter")
+            anyhow!(
+                "--as needs exactly one dead letter that has no ID of its own: select it with --dead-letter"
+            )
         }
         error => error.into(),
     })?;
@@ -131,7 +135,8 @@ async fn redrive(
         (false, _) => errln!("{preview}"),
     }
     for open in store.operator.redrives().await?.iter().filter(|redrive| !redrive.state.has_ended()) {
-        let (id, scope, who) = (&open.id, text::sanitize(status::scope(open)), text::sanitize(&open.actor.who));
+        let (id, scope, who) =
+            (&open.id, text::sanitize(status::scope(open)), text::sanitize(&open.actor.who));
         errln!(
             "Redrive {id} of \"{scope}\", started by {who}, has not ended. Dead letters that it also covers will be counted as gone."
         );

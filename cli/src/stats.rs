@@ -41,7 +41,10 @@ pub(crate) async fn workers(store: &Store) -> Result<Vec<Report>, String> {
     }
     let workers = store.operator.workers().await;
     workers.map_err(|error| {
-        format!("Worker reports are unavailable (requesting them needs write access): {}", text::error_chain(&error.into()))
+        format!(
+            "Worker reports are unavailable (requesting them needs write access): {}",
+            text::error_chain(&error.into())
+        )
     })
 }
 

@@ -48,7 +48,10 @@ pub(crate) async fn open(global: &GlobalArgs, mode: OpenMode) -> Result<Store> {
 }
 
 /// Opens the store, runs `work`, and closes the store even if `work` failed.
-pub(crate) async fn with_store<T>(global: &GlobalArgs, work: impl AsyncFnOnce(&mut Store) -> Result<T>) -> Result<T> {
+pub(crate) async fn with_store<T>(
+    global: &GlobalArgs,
+    work: impl AsyncFnOnce(&mut Store) -> Result<T>,
+) -> Result<T> {
     let mut store = open(global, OpenMode::Short).await?;
     let result = work(&mut store).await;
     let closed = store.close().await;

@@ -20,7 +20,9 @@ pub(crate) fn sanitize(text: impl AsRef<[u8]>) -> String {
 /// shown as `\xff`.
 pub(crate) fn sanitize_with_limit(bytes: &[u8], limit: usize) -> String {
     let is_continuation_byte = |index: usize| bytes.get(index).is_some_and(|byte| byte & 0xc0 == 0x80);
-    let end = (limit..limit.saturating_add(3)).find(|index| !is_continuation_byte(*index)).unwrap_or(limit.saturating_add(3));
+    let end = (limit..limit.saturating_add(3))
+        .find(|index| !is_continuation_byte(*index))
+        .unwrap_or(limit.saturating_add(3));
     let mut shown = String::new();
     for chunk in bytes.get(..end).unwrap_or(bytes).utf8_chunks() {
         chunk.valid().chars().for_each(|c| push(&mut shown, c));
@@ -54,7 +56,11 @@ pub(crate) fn short_duration(duration: Duration) -> String {
 
 /// Formats `at` relative to `now`: `5m ago` or `in 5m`.
 pub(crate) fn relative_time(at: einmal::Timestamp, now: einmal::Timestamp) -> String {
-    if at > now { format!("in {}", short_duration(at.since(now))) } else { format!("{} ago", short_duration(now.since(at))) }
+    if at > now {
+        format!("in {}", short_duration(at.since(now)))
+    } else {
+        format!("{} ago", short_duration(now.since(at)))
+    }
 }
 
 /// Returns `1 dead letter`, `2 dead letters` and so on.

@@ -84,10 +84,16 @@ async fn offline_commands_inspect_export_import_and_reset_a_store() {
     assert!(expect_exit(2, &["show", &store, "orders", ""]).contains("invalid message ID"));
 
     assert!(expect_exit(0, &["export", &store, "--to", &file]).contains("exported 2 records"));
-    assert!(expect_exit(2, &["export", &store, "--to", &file]).contains("already exists"), "export must not overwrite");
+    assert!(
+        expect_exit(2, &["export", &store, "--to", &file]).contains("already exists"),
+        "export must not overwrite"
+    );
     // Move the data from sled to fjall, and back.
     let engine = if cfg!(feature = "fjall") { "fjall" } else { "sled" };
-    assert!(expect_exit(0, &["import", &other, "--from", &file, "--engine", engine]).contains("imported 2 records"));
+    assert!(
+        expect_exit(0, &["import", &other, "--from", &file, "--engine", engine])
+            .contains("imported 2 records")
+    );
     assert!(expect_exit(0, &["verify", &other]).contains("interrupted     1"));
     std::fs::remove_file(&file).unwrap();
     expect_exit(0, &["export", &other, "--to", &file]);
@@ -164,7 +170,8 @@ async fn show_handles_hyphenated_ids_control_characters_and_closed_stdout() {
         [(0, &["verify", path][..]), (0, &["stats", path]), (1, &["show", path, "no", "no"])]
     {
         let (_, closed) = std::io::pipe().unwrap();
-        let ended = Command::new(env!("CARGO_BIN_EXE_einmal")).args(arguments).stdout(closed).output().unwrap();
+        let ended =
+            Command::new(env!("CARGO_BIN_EXE_einmal")).args(arguments).stdout(closed).output().unwrap();
         assert_eq!((ended.status.code(), printed(&ended)), (Some(code), String::new()));
     }
 }

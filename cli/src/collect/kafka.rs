@@ -58,9 +58,12 @@ fn config(args: &KafkaArgs) -> Result<KafkaConfig> {
         }
     }
     args.settings.iter().try_for_each(|setting| set(&mut client, setting)).context("-X")?;
-    let from_settings = || client.get(BOOTSTRAP_SERVERS).or(client.get("metadata.broker.list")).map(str::to_owned);
-    let hosts = args.hosts.clone().or_else(from_settings).or_else(|| from_environment("EINMAL_KAFKA_BROKERS"));
-    let hosts = hosts.context("no broker was given: name it before the topic, or set EINMAL_KAFKA_BROKERS")?;
+    let from_settings =
+        || client.get(BOOTSTRAP_SERVERS).or(client.get("metadata.broker.list")).map(str::to_owned);
+    let hosts =
+        args.hosts.clone().or_else(from_settings).or_else(|| from_environment("EINMAL_KAFKA_BROKERS"));
+    let hosts =
+        hosts.context("no broker was given: name it before the topic, or set EINMAL_KAFKA_BROKERS")?;
     client.remove("metadata.broker.list").set(BOOTSTRAP_SERVERS, hosts);
     KafkaConfig::builder(client).topics([&args.topic]).build().map_err(|error| {
         if error.to_string().contains("of einmal-kafka") {

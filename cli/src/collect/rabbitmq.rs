@@ -65,7 +65,8 @@ fn looks_like_dead_letter_queue(queue: &str) -> bool {
 
 /// Prints `error` unless it is the same as the previous error, so that retries don't flood the terminal.
 fn report_if_changed(last_message: &Mutex<String>, error: &OperatorError) {
-    let (mut last_message, message) = (last_message.lock().unwrap_or_else(PoisonError::into_inner), sanitize(error.to_string()));
+    let (mut last_message, message) =
+        (last_message.lock().unwrap_or_else(PoisonError::into_inner), sanitize(error.to_string()));
     if *last_message != message {
         errln!("Retrying after a store error; the dead letters stay unacknowledged: {message}");
         *last_message = message;

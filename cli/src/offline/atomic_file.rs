@@ -22,8 +22,10 @@ impl<'a> AtomicFile<'a> {
             bail!("failed to create {}: it already exists", target.display());
         }
         let name = target.file_name().with_context(|| format!("{} is not a file name", target.display()))?;
-        let temporary = target.with_file_name(format!("{}.{}.part", name.to_string_lossy(), std::process::id()));
-        let file = File::create_new(&temporary).with_context(|| format!("failed to create {}", temporary.display()))?;
+        let temporary =
+            target.with_file_name(format!("{}.{}.part", name.to_string_lossy(), std::process::id()));
+        let file = File::create_new(&temporary)
+            .with_context(|| format!("failed to create {}", temporary.display()))?;
         Ok(Self { target, temporary, file })
     }
 

@@ -41,7 +41,9 @@ fn print_record(record: &Record) -> Result<()> {
     let state = match &record.phase {
         Phase::InProgress { started: true, .. } => "its handler was interrupted; it runs again".to_owned(),
         Phase::InProgress { .. } => "claimed but never started; it runs again".to_owned(),
-        Phase::Released { not_before } => format!("released; it may run again from {}", format_time(*not_before)),
+        Phase::Released { not_before } => {
+            format!("released; it may run again from {}", format_time(*not_before))
+        }
         Phase::Owed(reason) => format!("failed permanently ({}); its dead letter is pending", reason.code()),
         Phase::Completed(outcome) => {
             let result = match &outcome.result {
@@ -52,7 +54,11 @@ fn print_record(record: &Record) -> Result<()> {
             format!("completed by attempt {} at {}, with {result}", outcome.attempt, format_time(outcome.at))
         }
         Phase::Failed(failed) => {
-            format!("failed permanently ({}), and dead-lettered at {}", failed.reason.code(), format_time(failed.at))
+            format!(
+                "failed permanently ({}), and dead-lettered at {}",
+                failed.reason.code(),
+                format_time(failed.at)
+            )
         }
     };
     let counters = record.counters;
@@ -77,8 +83,7 @@ fn describe_reason(reason: &FailReason) -> String {
         FailReason::CrashLoop => "its process died each time that it ran in isolation",
         other => other.detail().unwrap_or(other.code()),
     };
-    text
-        .chars()
+    text.chars()
         .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
         .collect()
 }

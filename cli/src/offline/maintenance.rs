@@ -9,8 +9,8 @@ use anyhow::{Context, Result, bail};
 use einmal::Incomplete;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 
-use crate::output::{errln, outln};
 use super::atomic_file::AtomicFile;
+use crate::output::{errln, outln};
 
 /// The file name that means standard input or standard output.
 const STANDARD_STREAM: &str = "-";
@@ -39,7 +39,9 @@ pub(super) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
     let config = EmbeddedConfig::<E>::new(directory)?;
     let exported = if to.as_os_str() == STANDARD_STREAM {
         if io::stdout().is_terminal() {
-            bail!("an export is binary and can't be written to a terminal: pass --to, or redirect the output");
+            bail!(
+                "an export is binary and can't be written to a terminal: pass --to, or redirect the output"
+            );
         }
         EmbeddedStore::export(&config, BufWriter::new(io::stdout().lock()))?
     } else {

@@ -90,7 +90,10 @@ async fn until_ended(
                 }
                 line.show(progress(latest), now);
             }
-            Err(error) if Exit::for_error(&error) == Exit::Unavailable && now.saturating_sub(last_response) < STORE_OUTAGE_TIMEOUT => {
+            Err(error)
+                if Exit::for_error(&error) == Exit::Unavailable
+                    && now.saturating_sub(last_response) < STORE_OUTAGE_TIMEOUT =>
+            {
                 line.note(format!("Waiting for the store: {}", text::error_chain(&error)));
             }
             Err(error) => return Err(error),
@@ -130,7 +133,9 @@ pub(super) fn report_results(redrives: &[Redrive]) -> Exit {
         let left = text::count_dead_letters(counts.left);
         match state {
             RedriveState::Halted => {
-                errln!("Redrive {id} has halted, because too many messages failed again. Not processed: {left}.")
+                errln!(
+                    "Redrive {id} has halted, because too many messages failed again. Not processed: {left}."
+                )
             }
             RedriveState::Stopped => errln!("Redrive {id} was stopped. Not processed: {left}."),
             _ if counts.failed + counts.refused > 0 => {

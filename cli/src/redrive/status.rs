@@ -8,10 +8,10 @@ use super::follow::{follow, report_results};
 use crate::args::GlobalArgs;
 use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
-use crate::output::{json, errln};
+use crate::output::{errln, json};
 use crate::store::Store;
 use crate::table::Table;
-use crate::text::{sanitize, relative_time};
+use crate::text::{relative_time, sanitize};
 
 const fn state_label(state: RedriveState) -> &'static str {
     match state {

@@ -22,7 +22,9 @@ pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
         // The store's errors name the setting that prevents the connection.
         match RedisStore::connect(config).await {
             Ok(store) => return Ok(Store::new(store, &name)),
-            Err(error) if wait_for_disk && error.to_string().contains("`wait_for_disk(false)`") => wait_for_disk = false,
+            Err(error) if wait_for_disk && error.to_string().contains("`wait_for_disk(false)`") => {
+                wait_for_disk = false
+            }
             Err(error) if error.to_string().contains("`must_exist`") => match placement {
                 Placement::OneNode => placement = Placement::ById,
                 Placement::ById => {

@@ -1,18 +1,22 @@
 //! Tests `einmal serve` in a real browser. Screenshots of the pages are saved in `target/tmp/screenshots`.
 
 mod browser;
-mod server;
 mod escaping;
+mod server;
 
 use fantoccini::key::Key;
 
 use self::browser::Browser;
 use self::server::{Server, TOKEN};
-use crate::harness::{Kind, Deployment, dead_letter_count, until};
+use crate::harness::{Deployment, Kind, dead_letter_count, until};
 
 /// Formats `count` with thousands separators, as the admin UI does.
 fn with_separators(count: usize) -> String {
-    if count < 1000 { count.to_string() } else { format!("{},{:03}", with_separators(count / 1000), count % 1000) }
+    if count < 1000 {
+        count.to_string()
+    } else {
+        format!("{},{:03}", with_separators(count / 1000), count % 1000)
+    }
 }
 
 #[tokio::test]
@@ -30,7 +34,9 @@ async fn redrive_started_in_browser_survives_killed_workers() {
     browser.wait_for_text("#groups tbody a", "rejected: no tax rate for #").await;
     browser.take_screenshots("dead-letters").await;
     browser.click("#redrive").await;
-    browser.wait_for_text("h1", &format!("Redrive {} dead letters?", with_separators(dead_letter_count()))).await;
+    browser
+        .wait_for_text("h1", &format!("Redrive {} dead letters?", with_separators(dead_letter_count())))
+        .await;
     browser.wait_for_text("[data-count=run]", &with_separators(half)).await;
     browser.wait_for_text("[data-count=answered]", &with_separators(half)).await;
     browser.fill("[name=rate]", &(dead_letter_count() / 10).to_string()).await;
@@ -80,7 +86,10 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
     browser.tab_to("#reasons a").await;
     let now = browser.evaluate("document.querySelector('#live').textContent").await;
     browser
-        .wait_for_script("the page to refresh", &format!("document.querySelector('#live').textContent != {now}"))
+        .wait_for_script(
+            "the page to refresh",
+            &format!("document.querySelector('#live').textContent != {now}"),
+        )
         .await;
     assert_eq!(browser.evaluate("document.activeElement.matches('#reasons a:focus-visible')").await, true);
 

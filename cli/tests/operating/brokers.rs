@@ -1,8 +1,8 @@
 //! Tests `einmal collect` on real brokers: dead letters are imported into the store, and redriven to a running
 //! worker.
 
+mod fixture;
 #[cfg(feature = "kafka")]
 mod kafka;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
-mod fixture;

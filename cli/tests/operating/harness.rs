@@ -136,7 +136,10 @@ impl Deployment {
             let is_rerun = !ids.insert(id.to_owned());
             // A PostgreSQL crash can lose the record that an attempt started, together with the attempt's effect.
             let is_explained = was_interrupted == "true" || self.kind == Kind::Postgres;
-            assert!(!is_rerun || is_explained, "{id} ran again although its previous attempt was not interrupted");
+            assert!(
+                !is_rerun || is_explained,
+                "{id} ran again although its previous attempt was not interrupted"
+            );
         }
         let mut all: Vec<_> = (0..count).map(id).collect();
         all.sort();
@@ -164,7 +167,9 @@ impl Deployment {
     fn command(&self, task: &str) -> Command {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let folder = self.folder.path().display();
-        command.args(["--exact", "redrive_with_crashes::redrive_survives_crashes_on_sled", "--nocapture"]).stdout(Stdio::null());
+        command
+            .args(["--exact", "redrive_with_crashes::redrive_survives_crashes_on_sled", "--nocapture"])
+            .stdout(Stdio::null());
         command.env(worker::TASK, format!("{:?}\n{}\n{folder}\n{task}", self.kind, self.address));
         command
     }

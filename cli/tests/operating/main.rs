@@ -9,10 +9,10 @@
     reason = "tests report failures by panicking"
 )]
 
+#[cfg(feature = "serve")]
+mod admin_ui;
 #[cfg(any(feature = "kafka", feature = "rabbitmq"))]
 mod brokers;
 mod harness;
-#[cfg(feature = "serve")]
-mod admin_ui;
 mod redrive_with_crashes;
 mod terminal;

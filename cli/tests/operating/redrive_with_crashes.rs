@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Kind, Deployment, dead_letter_count, until};
+use crate::harness::{Deployment, Kind, dead_letter_count, until};
 
 fn run_json(deployment: &Deployment, arguments: &[&str]) -> Value {
     let output = deployment.einmal(arguments).arg("--json").output().unwrap();
@@ -15,7 +15,8 @@ fn run_json(deployment: &Deployment, arguments: &[&str]) -> Value {
 fn assert_redrive_survives_crashes(kind: Kind) {
     let Some(mut deployment) = Deployment::new(kind) else { return };
     let workers = if matches!(kind, Kind::Sled | Kind::Fjall) { 1 } else { 2 };
-    let (total, half, rate) = (dead_letter_count(), dead_letter_count() / 2, (dead_letter_count() / 10).to_string());
+    let (total, half, rate) =
+        (dead_letter_count(), dead_letter_count() / 2, (dead_letter_count() / 10).to_string());
     deployment.create_dead_letters(total);
     (0..workers).for_each(|_| deployment.start_worker());
 
@@ -27,7 +28,8 @@ fn assert_redrive_survives_crashes(kind: Kind) {
     assert_eq!(deployment.runs(), half, "a dry run must not run the handler");
 
     let arguments = ["redrive", "--group", groups[0]["id"].as_str().unwrap(), "--rate", &rate, "--yes"];
-    let mut command = deployment.einmal(&arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let mut command =
+        deployment.einmal(&arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     until("the first dead letters to run", || deployment.runs() > half + 10);
     command.kill().unwrap();
     command.wait().unwrap();

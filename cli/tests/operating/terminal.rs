@@ -149,7 +149,9 @@ impl TestWorker {
     }
 
     fn until_listed(&self, state: &str) {
-        until(&format!("a key in the state {state}"), || self.json(0, &format!("list {state}")) != Value::Array(Vec::new()));
+        until(&format!("a key in the state {state}"), || {
+            self.json(0, &format!("list {state}")) != Value::Array(Vec::new())
+        });
     }
 }
 

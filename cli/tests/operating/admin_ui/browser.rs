@@ -102,7 +102,10 @@ impl Browser {
         // The script fails during navigation, so an error only means that the condition does not hold yet.
         while !self.client.execute(&script, Vec::new()).await.is_ok_and(|holds| holds == true) {
             if started_at.elapsed() > Duration::from_secs(180) {
-                panic!("timed out waiting for {description}\n{}", self.evaluate("document.body.innerText").await);
+                panic!(
+                    "timed out waiting for {description}\n{}",
+                    self.evaluate("document.body.innerText").await
+                );
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

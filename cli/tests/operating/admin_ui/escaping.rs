@@ -6,7 +6,7 @@ use einmal::{DedupKey, DedupStoreExt, Delivery, MessageId, Policy, Position, Sco
 
 use super::browser::Browser;
 use super::server::{Server, TOKEN};
-use crate::harness::{Kind, Deployment};
+use crate::harness::{Deployment, Kind};
 
 /// If it were not escaped, this text would close an attribute, create an element, run a script and reverse the text
 /// direction.
@@ -27,13 +27,16 @@ async fn fill_store(deployment: &Deployment) {
         (&message, &bytes[..5000]),
     ];
     let headers = headers.map(|(name, value)| (name.into(), Some(value.to_vec().into())));
-    let dead_letter = Delivery::new(Position::in_queue("dead"), Some(bytes.into())).with_headers(headers.into());
+    let dead_letter =
+        Delivery::new(Position::in_queue("dead"), Some(bytes.into())).with_headers(headers.into());
 
     let store = SledStore::open(SledConfig::new(&deployment.address).unwrap()).await.unwrap();
     let key = DedupKey::new(Scope::new(MARKUP).unwrap(), MessageId::new(MARKUP).unwrap());
     let (token, rules) = (Token::random(), Policy::default().rules());
     let request = ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
-    let Ok(ClaimAnswer::Acquired(claim)) = store.claim(request).await else { panic!("the key is already claimed") };
+    let Ok(ClaimAnswer::Acquired(claim)) = store.claim(request).await else {
+        panic!("the key is already claimed")
+    };
     let _ = store.complete(&claim, None).await.unwrap();
     Operator::new(store.clone()).collect(&[dead_letter], None, Reading::Moves).await.unwrap();
     store.close().await.unwrap();
@@ -43,7 +46,10 @@ async fn fill_store(deployment: &Deployment) {
 /// the script anyway, so the injected element is the real evidence of missing escaping.
 async fn assert_escaped(browser: &Browser, selector: &str) {
     browser.wait_for_element(selector).await;
-    assert_eq!(browser.evaluate("!!document.querySelector('#mine, body script') || 'ran' in window").await, false);
+    assert_eq!(
+        browser.evaluate("!!document.querySelector('#mine, body script') || 'ran' in window").await,
+        false
+    );
     let text = browser.evaluate("document.body.textContent").await;
     let text = text.as_str().unwrap();
     assert!(text.contains(SHOWN) && text.len() < 100_000, "{selector}: {text}");

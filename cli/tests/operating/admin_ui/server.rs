@@ -24,7 +24,8 @@ impl Server {
         let process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut server = Self { url: String::new(), generated_token: None, process };
         let output = serde_json::Deserializer::from_reader(server.process.stdout.take().unwrap());
-        let printed: Value = output.into_iter().next().expect("einmal serve exited before printing its URL").unwrap();
+        let printed: Value =
+            output.into_iter().next().expect("einmal serve exited before printing its URL").unwrap();
         server.url = printed["url"].as_str().unwrap().to_owned();
         server.generated_token = printed["token"].as_str().map(str::to_owned);
         server

@@ -191,7 +191,9 @@ impl Fixture {
     /// Asserts that the only stored dead letter matches [`Self::version_0_1_0_headers`], redrives it, and returns the
     /// delivery that the handler received.
     pub(super) async fn redrive_version_0_1_0_dead_letter(&self) -> Delivery {
-        let [dead_letter] = &self.stored_dead_letters().await[..] else { panic!("expected exactly one dead letter") };
+        let [dead_letter] = &self.stored_dead_letters().await[..] else {
+            panic!("expected exactly one dead letter")
+        };
         assert_eq!((dead_letter.kind, &dead_letter.id), (LetterKind::Operation, &"5f".repeat(32)));
         assert_eq!((&*dead_letter.reason, dead_letter.error.as_deref()), ("rejected", Some("no tax rate")));
         let at = |seconds: u64| Timestamp::from_micros(seconds * 1_000_000);

@@ -88,7 +88,8 @@ impl Kafka {
     /// Runs `einmal collect kafka` with `more` arguments, and returns its counts `[stored, known, without_scope]`.
     fn collect(&self, more: &[&str], code: i32) -> [u64; 3] {
         let topic = self.fixture.dead_letter_queue();
-        let output = self.fixture.run_json(&[&["collect", "kafka", &self.hosts, &topic], more].concat(), code);
+        let output =
+            self.fixture.run_json(&[&["collect", "kafka", &self.hosts, &topic], more].concat(), code);
         ["stored", "known", "without_scope"].map(|name| output[name].as_u64().unwrap())
     }
 }
@@ -112,7 +113,11 @@ async fn interrupted_collect_from_topic_and_redrive_apply_each_effect_once() {
     assert_eq!(stored + known, count as u64);
     eprintln!("dead letters that the killed command had not collected: {stored}");
     fixture.redrive_and_assert_each_once(count, started_at).await;
-    assert_eq!(kafka.collect(&[], 0), [0, count as u64, 0], "a second collect must recognize every dead letter");
+    assert_eq!(
+        kafka.collect(&[], 0),
+        [0, count as u64, 0],
+        "a second collect must recognize every dead letter"
+    );
     assert!(fixture.stored_dead_letters().await.is_empty());
 }
 
@@ -129,7 +134,15 @@ async fn redrive_reaches_only_the_failed_group_and_second_failure_stays_in_store
     assert_eq!(kafka.collect(&[], 0), [1, 0, 0]);
 
     fixture.redrive().await;
-    assert_eq!(fixture.stored_dead_letters().await.iter().map(|dead_letter| dead_letter.redrives).collect::<Vec<_>>(), [1]);
+    assert_eq!(
+        fixture
+            .stored_dead_letters()
+            .await
+            .iter()
+            .map(|dead_letter| dead_letter.redrives)
+            .collect::<Vec<_>>(),
+        [1]
+    );
     assert_eq!(kafka.collect(&[], 0), [0, 1, 0], "the second failure must not be published to the topic");
     fixture.handler.fix();
     fixture.redrive().await;
@@ -151,7 +164,8 @@ async fn worker_stores_dead_letters_with_or_without_a_topic() {
             kafka.create_topic(&fixture.dead_letter_queue()).await;
         }
         kafka.send(0..1).await;
-        let worker = kafka.worker(&fixture.name).store_dead_letters().dead_letters(has_topic.then(Default::default));
+        let worker =
+            kafka.worker(&fixture.name).store_dead_letters().dead_letters(has_topic.then(Default::default));
         let worker = kafka.start(worker, &fixture.handler);
         until("the message to fail", || worker.summary().ran_failed == 1);
         assert_eq!(fixture.stored_dead_letters().await.len(), 1);
@@ -186,7 +200,8 @@ async fn collect_finds_version_0_1_0_dead_letter_among_transaction_markers() {
     let mut all = vec![("message-id", id(0)), ("einmal-topic", fixture.name.clone())];
     all.extend([("einmal-partition", "2".to_owned()), ("einmal-offset", "7".to_owned())]);
     all.extend(fixture.version_0_1_0_headers());
-    let producer: FutureProducer = client(&kafka.hosts).set("transactional.id", &fixture.name).create().unwrap();
+    let producer: FutureProducer =
+        client(&kafka.hosts).set("transactional.id", &fixture.name).create().unwrap();
     producer.init_transactions(TIMEOUT).unwrap();
     for (partition, all, commits) in [(0, &all[..], true), (0, &[], false), (1, &[], false), (2, &[], true)] {
         producer.begin_transaction().unwrap();

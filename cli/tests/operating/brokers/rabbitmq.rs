@@ -59,7 +59,8 @@ impl Rabbit {
     }
 
     fn start(&self, worker: AmqpWorkerBuilder) -> Arc<AmqpWorker> {
-        let worker = Arc::new(worker.build(self.fixture.store.clone(), self.fixture.handler.as_handler()).unwrap());
+        let worker =
+            Arc::new(worker.build(self.fixture.store.clone(), self.fixture.handler.as_handler()).unwrap());
         let running = Arc::clone(&worker);
         // Without a health issue, the worker would be ready before it has started. The consumer clears this issue
         // once it is consuming from the queue.
@@ -93,9 +94,12 @@ impl Rabbit {
     /// `None`.
     async fn until_waiting(&self, count: Option<u32>) {
         let (queue, passive) = (self.fixture.dead_letter_queue(), QueueDeclareOptions::default().passive());
-        let queue_stats = || tokio::runtime::Handle::current().block_on(self.declare(&queue, passive, table([])));
+        let queue_stats =
+            || tokio::runtime::Handle::current().block_on(self.declare(&queue, passive, table([])));
         let matches = |(waiting, consumers)| consumers == 0 && count.is_none_or(|count| count == waiting);
-        tokio::task::block_in_place(|| until("the dead-letter queue to be idle with the expected length", || matches(queue_stats())));
+        tokio::task::block_in_place(|| {
+            until("the dead-letter queue to be idle with the expected length", || matches(queue_stats()))
+        });
     }
 
     fn collect(&self) -> u64 {
@@ -117,7 +121,10 @@ async fn interrupted_collect_from_queue_and_redrive_apply_each_effect_once() {
     rabbit.send_all(&fixture.name, (0..count).step_by(2)).await;
     until("half of the messages to complete", || fixture.handler.effects() == count / 2);
 
-    fixture.kill_collect_midway(&["collect", "rabbitmq", &rabbit.url, &fixture.dead_letter_queue(), "--yes"], count);
+    fixture.kill_collect_midway(
+        &["collect", "rabbitmq", &rabbit.url, &fixture.dead_letter_queue(), "--yes"],
+        count,
+    );
     rabbit.until_waiting(None).await;
     eprintln!("dead letters that the killed command had not collected: {}", rabbit.collect());
     // The broker can be late in requeueing the killed command's unacknowledged messages.
@@ -157,7 +164,15 @@ async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
         }
 
         fixture.redrive().await;
-        assert_eq!(fixture.stored_dead_letters().await.iter().map(|dead_letter| dead_letter.redrives).collect::<Vec<_>>(), [1]);
+        assert_eq!(
+            fixture
+                .stored_dead_letters()
+                .await
+                .iter()
+                .map(|dead_letter| dead_letter.redrives)
+                .collect::<Vec<_>>(),
+            [1]
+        );
         if has_queue {
             rabbit.until_waiting(Some(stores_dead_letters.into())).await;
         }
@@ -175,7 +190,11 @@ async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
             (again.key(), again.sent_at(), again.position()),
             (reference.key(), reference.sent_at(), reference.position())
         );
-        assert_eq!(original_headers(&again)[1..], reference.headers()[1..], "all headers except the ID must match");
+        assert_eq!(
+            original_headers(&again)[1..],
+            reference.headers()[1..],
+            "all headers except the ID must match"
+        );
         assert!(worker.health().read().ready);
         fixture.assert_no_false_warning();
     }
@@ -218,10 +237,12 @@ async fn version_0_1_0_dead_letter_is_redriven_and_refused_collect_removes_nothi
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     let Some(rabbit) = Rabbit::new().await else { return };
-    let (fixture, queue, durable) = (&rabbit.fixture, rabbit.fixture.dead_letter_queue(), QueueDeclareOptions::durable());
+    let (fixture, queue, durable) =
+        (&rabbit.fixture, rabbit.fixture.dead_letter_queue(), QueueDeclareOptions::durable());
     rabbit.declare(&queue, durable, table([("x-queue-type", text("quorum"))])).await;
     let source = format!("{}-source", fixture.name);
-    let dead_letter_arguments = [("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text(&queue))];
+    let dead_letter_arguments =
+        [("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text(&queue))];
     let expires = dead_letter_arguments.into_iter().chain([("x-message-ttl", AMQPValue::LongInt(0))]);
     rabbit.declare(&source, durable, table(expires)).await;
     rabbit.send_all(&source, 0..5).await;
@@ -232,7 +253,13 @@ async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     let open = || AmqpCollector::open(AmqpConfig::builder(&rabbit.url, &queue).build().unwrap());
     faults.down(true);
     for _ in 0..30 {
-        let collected = open().await.unwrap().collect(&operator, None, |_| panic!("a dead letter was consumed while the store was unavailable")).await;
+        let collected = open()
+            .await
+            .unwrap()
+            .collect(&operator, None, |_| {
+                panic!("a dead letter was consumed while the store was unavailable")
+            })
+            .await;
         assert!(matches!(collected, Err(CollectError::Store(_))), "{collected:?}");
     }
 

@@ -33,9 +33,12 @@ pub(super) const TASK: &str = "EINMAL_TEST_WORKER";
 /// In a child process, performs the task and exits. In any other process, returns immediately.
 pub(super) fn run_if_child_process() {
     let Ok(task_spec) = std::env::var(TASK) else { return };
-    let [kind, address, folder, task] = task_spec.lines().collect::<Vec<_>>()[..] else { panic!("{task_spec}") };
+    let [kind, address, folder, task] = task_spec.lines().collect::<Vec<_>>()[..] else {
+        panic!("{task_spec}")
+    };
     let folder = Path::new(folder);
-    let handler = FixedHandler(Arc::new(File::options().create(true).append(true).open(folder.join("runs")).unwrap()));
+    let handler =
+        FixedHandler(Arc::new(File::options().create(true).append(true).open(folder.join("runs")).unwrap()));
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         match kind {
             "Sled" => embedded::<Sled>(address, folder, task, handler).await,
@@ -76,8 +79,13 @@ async fn postgres(address: &str, folder: &Path, task: &str, handler: FixedHandle
         let lines: String = rows.iter().map(|row| row.get::<_, &str>(0)).collect();
         return std::fs::write(folder.join("effects"), lines).unwrap();
     }
-    in_tx(PostgresStore::connect(PostgresConfig::new(address).unwrap()).await.unwrap(), folder, task, handler)
-        .await;
+    in_tx(
+        PostgresStore::connect(PostgresConfig::new(address).unwrap()).await.unwrap(),
+        folder,
+        task,
+        handler,
+    )
+    .await;
 }
 
 async fn in_tx<S: TransactionalStore + Clone>(store: S, folder: &Path, task: &str, handler: FixedHandler)

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use super::{TestWorker, expect_exit, assert_contains};
+use super::{TestWorker, assert_contains, expect_exit};
 
 #[test]
 fn dry_run_writes_nothing_and_predicts_the_redrive() {
@@ -20,7 +20,10 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     // The header of this file counts the written batches, so any write changes the file.
     let log = || std::fs::read(format!("{}/einmal.started", worker.address)).unwrap();
     let before = log();
-    assert_contains(&worker.expect_exit(0, "redrive --dry-run"), &[&worker.address, "2 will run", "1 were already completed", "runs after"]);
+    assert_contains(
+        &worker.expect_exit(0, "redrive --dry-run"),
+        &[&worker.address, "2 will run", "1 were already completed", "runs after"],
+    );
     let preview = worker.json(0, "redrive --dry-run");
     assert_contains(&worker.expect_exit(2, "redrive"), &["pass --yes"]);
     assert!(before == log());
@@ -81,10 +84,19 @@ fn key_commands_apply_unless_the_handler_is_running() {
     worker.until_listed("released");
     assert_contains(&worker.expect_exit(0, "list released"), &["MAY RUN", "later", "in 3m"]);
     worker.until_listed("in-progress");
-    assert_contains(&worker.expect_exit(0, "list in-progress"), &["LEASE LEFT", "slow", &format!(":{}", std::process::id())]);
+    assert_contains(
+        &worker.expect_exit(0, "list in-progress"),
+        &["LEASE LEFT", "slow", &format!(":{}", std::process::id())],
+    );
     for action in ["forget", "force", "fail", "release"] {
-        assert_contains(&worker.expect_exit(2, &format!("{action} orders later")), &[&worker.address, "pass --yes"]);
-        assert_contains(&worker.expect_exit(1, &format!("{action} orders slow --yes")), &["its handler may be running"]);
+        assert_contains(
+            &worker.expect_exit(2, &format!("{action} orders later")),
+            &[&worker.address, "pass --yes"],
+        );
+        assert_contains(
+            &worker.expect_exit(1, &format!("{action} orders slow --yes")),
+            &["its handler may be running"],
+        );
         assert_eq!(worker.json(1, &format!("{action} orders none --yes"))["result"], "absent");
     }
     worker.expect_exit(0, "release orders later --yes");
@@ -93,7 +105,10 @@ fn key_commands_apply_unless_the_handler_is_running() {
         assert_contains(&worker.expect_exit(0, &format!("list {state}")), &["later", "parked", "enough"]);
     }
     expect_exit(0, worker.command("forget --yes orders").args(["-a b"]).env("SUDO_USER", "grace"));
-    assert_contains(&expect_exit(0, worker.command("get").args(["-a b"])), &["no record", "no rate for -a b", "grace@", "forget"]);
+    assert_contains(
+        &expect_exit(0, worker.command("get").args(["-a b"])),
+        &["no record", "no rate for -a b", "grace@", "forget"],
+    );
     assert_eq!(worker.json(0, "audit --limit 1")[0]["action"], "forget");
 }
 
@@ -103,10 +118,16 @@ fn dead_letters_can_be_archived_unarchived_and_deleted() {
     assert_contains(&worker.expect_exit(1, "delete --yes"), &["is empty"]);
     worker.expect_exit(2, "archive");
     worker.expect_exit(1, "archive --until 1h --yes");
-    assert_contains(&worker.expect_exit(0, "archive --since 2020-01-01 --error RATE --yes"), &["Archived 3 dead letters"]);
+    assert_contains(
+        &worker.expect_exit(0, "archive --since 2020-01-01 --error RATE --yes"),
+        &["Archived 3 dead letters"],
+    );
     assert_eq!(worker.json(0, "dead-letters"), json!([]));
     assert_eq!(worker.json(0, "unarchive --header message-id=a-1 --yes")["count"], 1);
-    assert_contains(&worker.expect_exit(0, "delete --limit 1 --yes"), &["can't be undone", "Deleted 1 dead letter."]);
+    assert_contains(
+        &worker.expect_exit(0, "delete --limit 1 --yes"),
+        &["can't be undone", "Deleted 1 dead letter."],
+    );
     assert_eq!(worker.json(0, "dead-letters --archived")[0]["count"], 1);
     assert_eq!(worker.json(0, "dead-letters --list")[0]["key"]["id"], "a-1");
 }

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::{TestWorker, PROGRAM, expect_exit, assert_contains};
+use super::{PROGRAM, TestWorker, assert_contains, expect_exit};
 
 #[test]
 fn untrusted_text_is_escaped_in_all_output() {
@@ -17,16 +17,28 @@ fn untrusted_text_is_escaped_in_all_output() {
     for line in ["dead-letters", "dead-letters --list", "dead-letters --payload", "list failed", "get evil"] {
         let printed = worker.expect_exit(0, line);
         assert_contains(&printed, &[r"<script>\r\u{1b}[2J\u{9b}\u{202e}"]);
-        assert!(printed.len() < 10_000 && printed.contains("PAYLOAD") == line.contains("payload"), "{printed}");
+        assert!(
+            printed.len() < 10_000 && printed.contains("PAYLOAD") == line.contains("payload"),
+            "{printed}"
+        );
         worker.json(0, line);
     }
     assert_eq!(worker.json(0, "get orders evil")[0]["key"]["detail"], "<script>\r\x1b[2J\u{9b}\u{202e}");
     assert_eq!(worker.json(0, "audit")[0]["action"], "view");
 
-    assert_contains(&expect_exit(1, worker.command("get").arg(OsStr::from_bytes(b"a\xff"))), &["bad_id", "--header"]);
+    assert_contains(
+        &expect_exit(1, worker.command("get").arg(OsStr::from_bytes(b"a\xff"))),
+        &["bad_id", "--header"],
+    );
     let header = OsStr::from_bytes(b"message-id=a\xff");
-    assert_contains(&expect_exit(0, worker.command("dead-letters --payload --header").arg(header)), &[r"message-id=a\xff"]);
-    assert_contains(&expect_exit(0, worker.command("dead-letters --payload --json --header").arg(header)), &[r#"{"hex":"61ff"}"#]);
+    assert_contains(
+        &expect_exit(0, worker.command("dead-letters --payload --header").arg(header)),
+        &[r"message-id=a\xff"],
+    );
+    assert_contains(
+        &expect_exit(0, worker.command("dead-letters --payload --json --header").arg(header)),
+        &[r#"{"hex":"61ff"}"#],
+    );
     expect_exit(2, worker.command("list").arg("\x1b[2J\r\u{202e}"));
     assert_contains(&worker.expect_exit(1, "get none"), &["There is no record"]);
 }
@@ -53,7 +65,11 @@ fn watch_does_not_lock_the_store_and_exits_when_stdout_closes() {
 
 /// Runs the shell command `line` on a pseudo-terminal, and returns its exit code and output. If the command prompts
 /// for confirmation, `reply` provides the input.
-fn on_terminal(worker: &TestWorker, line: &str, reply: impl FnOnce() -> &'static str) -> (Option<i32>, String) {
+fn on_terminal(
+    worker: &TestWorker,
+    line: &str,
+    reply: impl FnOnce() -> &'static str,
+) -> (Option<i32>, String) {
     let mut script = Command::new("script");
     script.args(["-qec", line, "/dev/null"]).env("E", PROGRAM).env("EINMAL_STORE", &worker.address);
     script.env("SHELL", "/bin/sh").env("TERM", "xterm").env_remove("NO_COLOR");

@@ -4,8 +4,8 @@ use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::redis::{Flavour, Server};
 
-use super::{TestWorker, expect_exit, assert_contains};
-use crate::harness::{Kind, Deployment};
+use super::{TestWorker, assert_contains, expect_exit};
+use crate::harness::{Deployment, Kind};
 
 fn list_redrive_and_forget(worker: &mut TestWorker, options: &str) {
     worker.deliver("a-1");
@@ -38,7 +38,8 @@ fn commands_work_on_postgres_with_custom_schema_and_read_only_role() {
     assert_contains(&expect_failure(&worker, "stats"), &["nowhere"]);
     worker.address = format!("host=127.0.0.1 port={port} user=ada password=hunter2 dbname={database}");
     assert_contains(&expect_failure(&worker, "stats --schema other"), &["schema other"]);
-    let created = worker.runtime.block_on(client.query("SELECT FROM pg_namespace WHERE nspname = 'other'", &[]));
+    let created =
+        worker.runtime.block_on(client.query("SELECT FROM pg_namespace WHERE nspname = 'other'", &[]));
     assert!(created.unwrap().is_empty());
     list_redrive_and_forget(&mut worker, "--schema shop");
 
@@ -49,7 +50,10 @@ fn commands_work_on_postgres_with_custom_schema_and_read_only_role() {
         worker.expect_exit(0, &format!("--schema shop {line}"));
     }
     assert!(!expect_failure(&worker, "dead-letters --payload --schema shop").contains("PAYLOAD"));
-    assert_contains(&worker.expect_exit(0, "stats --schema shop"), &["dead letters   1", "Worker reports are unavailable"]);
+    assert_contains(
+        &worker.expect_exit(0, "stats --schema shop"),
+        &["dead letters   1", "Worker reports are unavailable"],
+    );
 }
 
 /// Asserts that the command fails with exit code 2 or 4, and returns its output.
@@ -112,7 +116,10 @@ fn missing_store_is_not_created_and_directory_arguments_work() {
         assert_contains(&worker.expect_exit(2, line), &["there is no store", &worker.address]);
     }
     assert_eq!(std::fs::read_dir(worker.folder.path()).unwrap().count(), 0);
-    assert_contains(&expect_exit(2, worker.command("stats").env_remove("EINMAL_STORE")), &["no store was given"]);
+    assert_contains(
+        &expect_exit(2, worker.command("stats").env_remove("EINMAL_STORE")),
+        &["no store was given"],
+    );
     worker.start();
     worker.deliver("a-1");
     worker.stop();
@@ -123,6 +130,9 @@ fn missing_store_is_not_created_and_directory_arguments_work() {
     std::fs::write(&file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
     assert_contains(&expect_exit(0, worker.command("dead-letters --store-file").arg(&file)), &["a-1"]);
     assert!(worker.expect_exit(0, &format!("stats {directory}")).starts_with("records        1\n"));
-    assert_contains(&worker.expect_exit(0, &format!("force {directory} orders a-1")), &["runs, as generation"]);
+    assert_contains(
+        &worker.expect_exit(0, &format!("force {directory} orders a-1")),
+        &["runs, as generation"],
+    );
     assert_contains(&worker.expect_exit(0, &format!("forget {directory} orders a-1")), &["forgotten"]);
 }
