@@ -50,7 +50,8 @@ impl KeyOrDirectoryArgs {
         };
         if confirmation.yes || confirmation.audit.is_given() {
             bail!(
-                "--yes, --who and --why can't be used with a directory argument: pass the store with --store, and quote an ID that contains spaces"
+                "--yes, --who and --why can't be used with a directory argument: pass the store with --store, \
+                 and quote an ID that contains spaces"
             );
         }
         let scope = scope.to_str().context("invalid scope: it is not UTF-8")?.to_owned();

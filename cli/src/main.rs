@@ -1,7 +1,7 @@
 //! The `einmal` command, which inspects a store, manages its dead letters, and maintains embedded stores.
 //!
-//! [`args`] defines the command line. Most commands connect through [`store`] and call an
-//! [`Operator`](einmal::operator::Operator), so they work while workers are running. The commands in [`offline`] need
+//! `args` defines the command line. Most commands connect through `store` and call an
+//! [`Operator`](einmal::operator::Operator), so they work while workers are running. The commands in `offline` need
 //! exclusive access to an embedded store.
 
 mod args;

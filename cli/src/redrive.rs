@@ -81,7 +81,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RedriveArgs) -> Result<Exit>
             // Ignoring these flags would be dangerous: `redrive --scope a stop` would stop the redrives of all
             // scopes, and `redrive --dry-run stop` would really stop them.
             Some(_) if args.dry_run || args.filter.filter(false)? != Default::default() => {
-                Err(anyhow!("status and stop accept only a redrive ID, and no filters or --dry-run"))
+                Err(anyhow!("status and stop accept a redrive ID, but no filters or --dry-run"))
             }
             Some(Command::Status { id, wait }) => status::status(global, store, id.as_deref(), *wait).await,
             Some(Command::Stop { id, confirmation }) => {
@@ -138,7 +138,8 @@ async fn redrive(
         let (id, scope, who) =
             (&open.id, text::sanitize(status::scope(open)), text::sanitize(&open.actor.who));
         errln!(
-            "Redrive {id} of \"{scope}\", started by {who}, has not ended. Dead letters that it also covers will be counted as gone."
+            "Redrive {id} of \"{scope}\", started by {who}, has not ended. Dead letters that it also covers \
+             will be counted as gone."
         );
     }
     if args.dry_run {
@@ -193,11 +194,13 @@ fn explain(preview: &Preview) -> String {
         (answered, "were already completed, and will be removed without running"),
         (
             refused,
-            "will be refused: they were already redriven or forced, or their ID is in use (see `einmal get`; `einmal forget` frees an ID)",
+            "will be refused: they were already redriven or forced, or their ID is in use (see `einmal get`; \
+             `einmal forget` frees an ID)",
         ),
         (
             foreign,
-            "were dead-lettered by the broker or another program: a worker will extract their IDs, and run those that are not completed",
+            "were dead-lettered by the broker or another program: a worker will extract their IDs, and run \
+             those that are not completed",
         ),
         (needs_id, "will be skipped: they have no ID of their own (assign one with --dead-letter and --as)"),
         (unreadable, "will be skipped: they can't be read"),
@@ -208,7 +211,8 @@ fn explain(preview: &Preview) -> String {
     let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
     if run + run_as_new + foreign + resent > 0 {
         lines.push(
-            "Order is not preserved: a dead letter runs after the messages that followed it, even those with the same key.".to_owned(),
+            "Order is not preserved: a dead letter runs after the messages that followed it, even those with \
+             the same key.".to_owned(),
         );
     }
     lines.join("\n")

@@ -7,7 +7,7 @@ use einmal::operator::is_unseen;
 /// The number of bytes that are shown of one value. It must exceed 255, so that an ID is never truncated.
 const MAX_SHOWN_BYTES: usize = 600;
 
-fn push(to: &mut String, c: char) {
+fn push_escaped(to: &mut String, c: char) {
     if is_unseen(c) { to.extend(c.escape_default()) } else { to.push(c) }
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn sanitize_with_limit(bytes: &[u8], limit: usize) -> String {
         .unwrap_or(limit.saturating_add(3));
     let mut shown = String::new();
     for chunk in bytes.get(..end).unwrap_or(bytes).utf8_chunks() {
-        chunk.valid().chars().for_each(|c| push(&mut shown, c));
+        chunk.valid().chars().for_each(|c| push_escaped(&mut shown, c));
         shown.extend(chunk.invalid().escape_ascii().map(char::from));
     }
     if bytes.len() > end {

@@ -43,8 +43,7 @@ pub(super) async fn run(global: &GlobalArgs, args: KafkaArgs) -> Result<Exit> {
     .await
 }
 
-/// Builds the client's configuration from `--config-file`, `-X` and the broker list, in ascending order of
-/// precedence.
+/// Builds the client's configuration. `-X` overrides `--config-file`, and a broker argument overrides both.
 fn config(args: &KafkaArgs) -> Result<KafkaConfig> {
     let mut client = ClientConfig::new();
     // The client requires a group ID, but never joins the group.

@@ -29,24 +29,47 @@ pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit>
             return report(global, Moved::default());
         }
         if !any_queue && (collector.consumers() > 0 || !looks_like_dead_letter_queue(&queue)) {
-            let reason = if collector.consumers() > 0 { "has consumers" } else { "is not named like a dead-letter queue" };
-            bail!("the queue {queue} {reason}, and may hold live messages: name the dead-letter queue instead, or pass --any-queue");
+            let reason = if collector.consumers() > 0 {
+                "has consumers"
+            } else {
+                "is not named like a dead-letter queue"
+            };
+            bail!(
+                "the queue {queue} {reason}, and may hold live messages: name the dead-letter queue instead, \
+                or pass --any-queue"
+            );
         }
-        let has_worker = !store.holds_files() && store.operator.workers().await?.iter().any(|worker| {
-            scope.as_ref().map_or_else(|| queue.starts_with(worker.scope.as_str()), |scope| *scope == worker.scope)
-        });
+        let has_worker = !store.holds_files()
+            && store.operator.workers().await?.iter().any(|worker| {
+                scope
+                    .as_ref()
+                    .map_or_else(|| queue.starts_with(worker.scope.as_str()), |scope| *scope == worker.scope)
+            });
         if !has_worker {
-            errln!("No worker for this queue is using this store. Check that it is the right store, because dead letters can't be moved back.");
+            errln!(
+                "No worker for this queue is using this store. Check that it is the right store, because \
+                dead letters can't be moved back."
+            );
         }
-        let description = format!("{} from the queue {queue} at {}", count_dead_letters(collector.count()), collector.broker());
+        let description = format!(
+            "{} from the queue {queue} at {}",
+            count_dead_letters(collector.count()),
+            collector.broker()
+        );
         errln!("This moves {} into {}.", sanitize(&description), store.name);
         if !store.confirm(global, &confirmation, "Move them?").await? {
             return Ok(Exit::NotDone);
         }
         // Writing the audit entry also proves that the store is writable before any dead letter is consumed.
-        store.operator.record(&confirmation.audit.actor(), "collect", format!("move {description}"), None).await?;
+        store
+            .operator
+            .record(&confirmation.audit.actor(), "collect", format!("move {description}"), None)
+            .await?;
         let last_message = Mutex::default();
-        match collector.collect(&store.operator, scope.as_ref(), |error| report_if_changed(&last_message, error)).await {
+        match collector
+            .collect(&store.operator, scope.as_ref(), |error| report_if_changed(&last_message, error))
+            .await
+        {
             // Unwrap the store's error, because its type determines the exit code.
             Err(CollectError::Store(error)) => Err(error.into()),
             Err(error) => Err(error.into()),

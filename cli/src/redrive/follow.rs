@@ -16,7 +16,8 @@ use crate::store::{self, OpenMode, Store};
 use crate::table::supports_ansi;
 use crate::text::{self, sanitize};
 
-pub(super) const DETACHED_HINT: &str = "Workers execute it in the background. Follow it with `einmal redrive status --wait`, or stop it with `einmal redrive stop`.";
+pub(super) const DETACHED_HINT: &str = "Workers execute it in the background. Follow it with `einmal redrive \
+    status --wait`, or stop it with `einmal redrive stop`.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A running worker picks up a new redrive within this time.

@@ -32,7 +32,7 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     assert!(before != log());
     assert_eq!(output["preview"], preview);
     let redrive = &output["redrives"][0];
-    assert_eq!([&redrive["done"], &redrive["answered"], &output["started"]["left"]], [2, 1, 1], "{answer}");
+    assert_eq!([&redrive["done"], &redrive["answered"], &output["started"]["left"]], [2, 1, 1], "{output}");
     assert_contains(&worker.expect_exit(1, "redrive --yes"), &["None of them"]);
     assert_contains(&worker.expect_exit(0, "redrive --reason bad_id --as -b --yes"), &["1 of 1: 1 ran"]);
     assert_eq!(worker.effects(), ["-b", "a-1", "a-2", "a-3"]);
