@@ -1,5 +1,5 @@
-# A counter appears with its first count, which `increase` does not see. So the rules for what must not happen even once
-# also look for a series that is new.
+# A counter's series starts with its first increment, which `increase` does not see. The rules for events that must not
+# happen even once therefore also match a series that is new.
 groups:
   - name: einmal
     rules:
@@ -8,14 +8,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.component }} on {{ $labels.instance }} can't work ({{ $labels.issue }}). The reasons in its health name the cause."
+          summary: "{{ $labels.component }} on {{ $labels.instance }} is not ready ({{ $labels.issue }}). Its health endpoint names the cause."
 
       - alert: EinmalDegraded
         expr: einmal_health_issue{severity="degraded"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.component }} on {{ $labels.instance }} is degraded ({{ $labels.issue }}). The reasons in its health name the cause."
+          summary: "{{ $labels.component }} on {{ $labels.instance }} is degraded ({{ $labels.issue }}). Its health endpoint names the cause."
 
       - alert: EinmalRedisLostData
         expr: >-
@@ -32,14 +32,14 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.scope }} on {{ $labels.instance }} holds messages and finishes none. Read the reasons in its health, then look at what its handler calls."
+          summary: "{{ $labels.scope }} on {{ $labels.instance }} is stalled: it has messages in flight and finishes none. Check its health endpoint, then the services that its handler calls."
 
       - alert: EinmalStoreFails
         expr: sum by (scope, kind) (rate(einmal_store_errors_total[2m])) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "The store of {{ $labels.scope }} fails ({{ $labels.kind }}), and messages wait. If it is full, raise its bound; else mend what the worker's log names. Don't empty it: repeats would run again."
+          summary: "The store of {{ $labels.scope }} is failing ({{ $labels.kind }}), so messages are waiting. If it is full, raise its limit; otherwise fix the error in the worker's log. Don't empty the store, because duplicates would run again."
 
       - alert: EinmalManyDeadLetters
         expr: >-
@@ -48,7 +48,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.scope }} gives up more than 5% of its messages. Find the reason with `einmal dead-letters`, mend it, then `einmal redrive`."
+          summary: "{{ $labels.scope }} dead-letters more than 5% of its messages. Find the reason with `einmal dead-letters`, fix it, then run `einmal redrive`."
 
       - alert: EinmalDeadLettersNotConfirmed
         expr: sum by (scope) (rate(einmal_dead_letter_errors_total[5m])) > 0
@@ -62,14 +62,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "A message for {{ $labels.destination }} has waited for over 15 minutes. Check that its relay or worker runs, and that the destination takes messages."
+          summary: "A message for {{ $labels.destination }} has waited for over 15 minutes. Check that its relay or worker is running, and that the destination accepts messages."
 
       - alert: EinmalQueueFills
         expr: max by (destination) (einmal_queue_filled_ratio) > 0.5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.destination }} is over half full; when it is full, new work is refused. Add workers, or raise its bound."
+          summary: "{{ $labels.destination }} is over half full; when it is full, new work is refused. Add workers, or raise its limit."
 
       - alert: EinmalWebhooksLost
         expr: >-
@@ -77,7 +77,7 @@ groups:
           or (einmal_http_webhooks_lost_total unless last_over_time(einmal_http_webhooks_lost_total[1d] offset 15m))
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.scope }} refused webhooks ({{ $labels.answer }}) whose sender does not try again. Mend the cause, then redeliver them at the sender."
+          summary: "{{ $labels.scope }} refused webhooks ({{ $labels.answer }}) whose sender does not retry. Fix the cause, then redeliver them at the sender."
 
       - alert: EinmalKafkaOffsetReset
         expr: >-
@@ -92,4 +92,4 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "No worker consumes {{ $labels.queue }}. Read the reasons in a worker's health; check the broker, the queue and the user's rights."
+          summary: "No worker is consuming {{ $labels.queue }}. Check a worker's health endpoint, the broker, the queue and the user's permissions."
