@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use einmal::Timestamp;
-use einmal::operator::{Filter, Letter};
+use einmal::operator::{DeadLetterInfo, Filter};
 use maud::{Markup, html};
 
 use crate::components::field;
@@ -23,7 +23,7 @@ pub(crate) fn params(query: &Params) -> Params {
 }
 
 /// Returns the filter parameters that select exactly this dead letter.
-pub(crate) fn for_dead_letter(dead_letter: &Letter) -> Params {
+pub(crate) fn for_dead_letter(dead_letter: &DeadLetterInfo) -> Params {
     let params = Params::new("archived", if dead_letter.is_archived { "1" } else { "" });
     params.with("scope", &dead_letter.scope).with("letter", &dead_letter.id).with("limit", "1")
 }

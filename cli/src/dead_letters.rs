@@ -1,7 +1,7 @@
 //! `einmal dead-letters`: shows dead letters in groups, as a list, or with their payloads.
 
 use anyhow::{Result, bail};
-use einmal::operator::{Filter, Group, Letter, Queue};
+use einmal::operator::{DeadLetterInfo, Filter, Group, Queue};
 use einmal::{Delivery, Timestamp};
 use serde::Serialize;
 
@@ -96,7 +96,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DeadLettersArgs) -> Result<E
     store::with_store(global, work).await.map(|()| Exit::Success)
 }
 
-fn message_id(dead_letter: &Letter) -> &str {
+fn message_id(dead_letter: &DeadLetterInfo) -> &str {
     dead_letter.key.as_ref().map_or("", |key| key.id().as_str())
 }
 
@@ -120,8 +120,8 @@ fn group_table(groups: &[Group], now: Timestamp) -> Table<8> {
     )
 }
 
-pub(crate) fn table(dead_letters: &[Letter], now: Timestamp) -> Table<8> {
-    let cells = |dead_letter: &Letter| {
+pub(crate) fn table(dead_letters: &[DeadLetterInfo], now: Timestamp) -> Table<8> {
+    let cells = |dead_letter: &DeadLetterInfo| {
         [
             dead_letter.id.get(..12).unwrap_or(&dead_letter.id),
             &dead_letter.scope,
@@ -176,7 +176,7 @@ async fn list(global: &GlobalArgs, args: &DeadLettersArgs, filter: &Filter, stor
     Ok(dead_letters.is_empty())
 }
 
-fn print_with_payload(dead_letter: &Letter, now: Timestamp) -> Result<()> {
+fn print_with_payload(dead_letter: &DeadLetterInfo, now: Timestamp) -> Result<()> {
     table(std::slice::from_ref(dead_letter), now).print()?;
     let fields = [
         ("error", &dead_letter.error),
@@ -211,7 +211,7 @@ fn print_with_payload(dead_letter: &Letter, now: Timestamp) -> Result<()> {
 #[derive(Serialize)]
 struct DeadLetterWithMessage<'a> {
     #[serde(flatten)]
-    dead_letter: &'a Letter,
+    dead_letter: &'a DeadLetterInfo,
     message_key: Option<Content<'a>>,
     headers: Vec<(&'a str, Option<Content<'a>>)>,
     payload: Option<Content<'a>>,
@@ -233,7 +233,7 @@ impl<'a> Content<'a> {
 }
 
 impl<'a> DeadLetterWithMessage<'a> {
-    fn new(dead_letter: &'a Letter) -> Self {
+    fn new(dead_letter: &'a DeadLetterInfo) -> Self {
         let delivery = dead_letter.delivery.as_ref();
         let headers = delivery.into_iter().flat_map(Delivery::headers);
         Self {

@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Rules, Token, Verb};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Rules, Token, Transition};
 use einmal::{
     Clock, DedupKey, DedupStoreExt, FailReason, MessageId, Scope, SledConfig, SledStore, SystemClock,
 };
@@ -155,7 +155,7 @@ async fn show_handles_hyphenated_ids_control_characters_and_closed_stdout() {
     for id in ids {
         let ClaimAnswer::Acquired(claim) = store.claim(request(id)).await.unwrap() else { panic!() };
         let reason = FailReason::Rejected("the bank's \"no\"\n\x1b[2J".into());
-        store.settle(&claim, Verb::Fail(Failing::ForGood(reason))).await.unwrap();
+        store.settle(&claim, Transition::Fail(Failing::ForGood(reason))).await.unwrap();
     }
     store.close().await.unwrap();
     for id in ids {

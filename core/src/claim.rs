@@ -20,6 +20,10 @@ use crate::outcome::{FailReason, Failed, Outcome};
 pub(crate) use record::UNTIL_OUTCOME;
 pub use record::{Counters, Ended, EndedBy, Phase, Record};
 
+// The released names of these items.
+#[doc(hidden)]
+pub use self::Transition as Verb;
+
 /// Identifies one claim. Every claim has a new random token, which is reused only to retry a request whose response
 /// was lost.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -133,7 +137,7 @@ pub struct ClaimRequest {
     pub fingerprint: Option<Fingerprint>,
     /// The durations and limits that apply to the claim.
     pub rules: Rules,
-    /// Whether the handler starts as soon as the claim is acquired, which saves a separate [`Verb::Started`]. A claim
+    /// Whether the handler starts as soon as the claim is acquired, which saves a separate [`Transition::Started`]. A claim
     /// that must run [in isolation](Claim::alone) still needs that transition, because it first waits for the other
     /// handlers.
     pub started: bool,
@@ -210,15 +214,14 @@ pub struct SettleRequest {
     /// The caller's claim.
     pub claim: Claim,
     /// The transition to apply.
-    pub verb: Verb,
+    pub verb: Transition,
     /// The ordered group within the batch that this request belongs to.
     pub group: Option<u32>,
 }
 
 /// A state transition that the owner of a claim can request.
-#[doc(alias = "Transition")]
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verb {
+pub enum Transition {
     /// The handler is about to run. From now on, an expired lease counts as an interruption.
     Started,
     /// Renew the lease.
@@ -253,7 +256,7 @@ pub enum Failing {
     ForGood(FailReason),
 }
 
-impl fmt::Debug for Verb {
+impl fmt::Debug for Transition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Started => f.write_str("Started"),

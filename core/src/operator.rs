@@ -51,13 +51,17 @@ use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
 pub use audit::{Actor, AuditEntry};
 pub use collect::{Collected, Reading};
-pub use dead_letters::{Group, Letter, LetterKind};
+pub use dead_letters::{DeadLetterInfo, DeadLetterKind, Group};
 pub use keys::{Decided, Decision, Key, KeyHistory, KeyPage};
 pub use overview::{Overview, Queue};
 pub use redrive::{Preview, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started};
 pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use text::is_unseen;
 pub use workers::Report;
+
+// The released names of these items.
+#[doc(hidden)]
+pub use self::{DeadLetterInfo as Letter, DeadLetterKind as LetterKind};
 
 /// The number of concurrent calls for single keys or dead letters.
 const CONCURRENCY: usize = 32;

@@ -57,10 +57,14 @@ use crate::mode::ModeSwitch;
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::StoreHandle;
-use crate::store::queue::{Holding, QueueName, QueueStore};
-pub use destination::{Blame, DeliveryPolicy, Destination, Outgoing, Undelivered};
+use crate::store::queue::{QueueName, QueueStore, ShardAssignment};
+pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undelivered};
 use summary::Counters;
 pub use summary::Summary;
+
+// The released names of these items.
+#[doc(hidden)]
+pub use self::ErrorClass as Blame;
 
 /// How often the leases are renewed and the queue statistics are read. An idle relay makes no other store calls.
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -183,7 +187,7 @@ struct Target {
 }
 
 /// The latest response to [`QueueStore::hold`], with the monotonic time at which the request was sent.
-type LeaseUpdate = Option<(Duration, Holding)>;
+type LeaseUpdate = Option<(Duration, ShardAssignment)>;
 
 impl RelayContext {
     /// Starts the store's background maintenance if its server expires the records. For such a store, maintenance

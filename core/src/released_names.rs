@@ -10,7 +10,7 @@ use crate::health::HealthCell;
 use crate::jobs::Job;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
-use crate::operator::{Filter, Letter, Operator, OperatorError};
+use crate::operator::{DeadLetterInfo, Filter, Operator, OperatorError};
 use crate::outcome::FailReason;
 use crate::policy::{Policy, PolicyBuilder};
 use crate::relay::Outgoing;
@@ -99,7 +99,7 @@ impl Outgoing {
 
 #[doc(hidden)]
 impl Operator {
-    pub async fn letters(&self, filter: &Filter, limit: usize) -> Result<Vec<Letter>, OperatorError> {
+    pub async fn letters(&self, filter: &Filter, limit: usize) -> Result<Vec<DeadLetterInfo>, OperatorError> {
         self.dead_letters(filter, limit).await
     }
 }

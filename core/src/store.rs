@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Failing, ForceAnswer, ForgetAnswer, Record, SettleAnswer,
-    SettleRequest, Verb,
+    SettleRequest, Transition,
 };
 use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
@@ -159,7 +159,7 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// request, in order.
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>>;
 
-    /// Makes the [`Started`](Verb::Started) transitions of these claims survive a power loss. A store needs to
+    /// Makes the [`Started`](Transition::Started) transitions of these claims survive a power loss. A store needs to
     /// override this only if it reports `Started` as applied before it is durable.
     ///
     /// Einmal calls this only for handlers that must reliably learn that an earlier attempt was interrupted.
@@ -253,7 +253,7 @@ pub trait DedupStoreExt: DedupStore {
     fn settle(
         &self,
         claim: &Claim,
-        verb: Verb,
+        verb: Transition,
     ) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
         let responses = self.settle_many(vec![SettleRequest { claim: claim.clone(), verb, group: None }]);
         async { only(responses.await) }
@@ -264,12 +264,12 @@ pub trait DedupStoreExt: DedupStore {
     /// # Errors
     /// Fails like [`DedupStoreExt::settle`], as do the other transition methods of this trait.
     fn started(&self, claim: &Claim) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
-        self.settle(claim, Verb::Started)
+        self.settle(claim, Transition::Started)
     }
 
     /// Extends the claim by another lease period.
     fn renew(&self, claim: &Claim) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
-        self.settle(claim, Verb::Renew)
+        self.settle(claim, Transition::Renew)
     }
 
     /// Records that the operation succeeded, with an optional result to return to duplicates.
@@ -278,7 +278,7 @@ pub trait DedupStoreExt: DedupStore {
         claim: &Claim,
         result: Option<Bytes>,
     ) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
-        self.settle(claim, Verb::Complete { result })
+        self.settle(claim, Transition::Complete { result })
     }
 
     /// Records that the attempt failed.
@@ -287,12 +287,12 @@ pub trait DedupStoreExt: DedupStore {
         claim: &Claim,
         failing: Failing,
     ) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
-        self.settle(claim, Verb::Fail(failing))
+        self.settle(claim, Transition::Fail(failing))
     }
 
     /// Records that the pending dead letter has been published.
     fn dead_lettered(&self, claim: &Claim) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
-        self.settle(claim, Verb::DeadLettered)
+        self.settle(claim, Transition::DeadLettered)
     }
 
     /// Releases the claim without counting an attempt. The key can be claimed again after `delay`.
@@ -301,7 +301,7 @@ pub trait DedupStoreExt: DedupStore {
         claim: &Claim,
         delay: Duration,
     ) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
-        self.settle(claim, Verb::Release { delay })
+        self.settle(claim, Transition::Release { delay })
     }
 }
 

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use einmal::claim::{Claim, SettleRequest, Token, Verb};
+use einmal::claim::{Claim, SettleRequest, Token, Transition};
 use scopeguard::ScopeGuard;
 use tokio::time::Instant;
 
@@ -114,7 +114,7 @@ impl EarlyBegin {
     /// does, because the open transaction would keep a server connection from other clients.
     pub(crate) fn after(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
         let last = requests.last().filter(|_| store.keeps_sessions())?;
-        let next = (last.verb == Verb::Started).then_some(last.claim.token);
+        let next = (last.verb == Transition::Started).then_some(last.claim.token);
         (next.is_some() || store.connections.has_waiting_handlers())
             .then(|| Self { sent_at: Instant::now(), next })
     }

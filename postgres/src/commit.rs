@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use einmal::claim::state::{self, Change};
-use einmal::claim::{Claim, Refusal, SettleAnswer, SettleRequest, Standing, Verb};
+use einmal::claim::{Claim, Refusal, SettleAnswer, SettleRequest, Standing, Transition};
 use einmal::{StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
@@ -118,12 +118,12 @@ impl Statement {
     }
 
     fn try_single(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
-        let [SettleRequest { claim, verb: Verb::Complete { result }, .. }, rest @ ..] = requests else {
+        let [SettleRequest { claim, verb: Transition::Complete { result }, .. }, rest @ ..] = requests else {
             return None;
         };
         let next = match rest {
             [] => None,
-            [SettleRequest { claim: next, verb: Verb::Started, .. }]
+            [SettleRequest { claim: next, verb: Transition::Started, .. }]
                 if next.rules == claim.rules && !next.alone =>
             {
                 Some(ClaimProof::new(next))
@@ -205,7 +205,7 @@ pub(crate) async fn one<I: TransactionalStore>(
     claim: &Claim,
     result: Option<Bytes>,
 ) -> Result<TxAnswer, StoreError> {
-    let verb = Verb::Complete { result };
+    let verb = Transition::Complete { result };
     if inbox
         .commit_many(tx, vec![SettleRequest { claim: claim.clone(), verb: verb.clone(), group: None }])
         .await?

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use einmal::DedupKey;
-use einmal::claim::{Claim, SettleRequest, Verb};
+use einmal::claim::{Claim, SettleRequest, Transition};
 use einmal::worker::HealthCell;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
@@ -93,7 +93,7 @@ impl LossDetector {
         connections: &Connections,
         committed: impl IntoIterator<Item = &'a SettleRequest>,
     ) {
-        let is_completion = |request: &&SettleRequest| matches!(request.verb, Verb::Complete { .. });
+        let is_completion = |request: &&SettleRequest| matches!(request.verb, Transition::Complete { .. });
         let Some(request) = committed.into_iter().filter(is_completion).last() else { return };
         let outcome = Outcome::new(&request.claim, connections.current_server.get());
         let outcomes = &mut self.state().outcomes;

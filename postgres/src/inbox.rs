@@ -19,7 +19,7 @@ use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
-use einmal::store::queue::{Attached, QueueStore};
+use einmal::store::queue::{QueueChanges, QueueStore};
 use einmal::store::{LocalState, RecordPage, RecordQuery};
 use einmal::{
     Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,
@@ -209,7 +209,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     /// `tx` may also be a transaction that you began on the same pool and commit yourself.
-    async fn attach(&self, tx: &mut P::Tx, attached: Attached) -> Result<(), StoreError> {
+    async fn attach(&self, tx: &mut P::Tx, attached: QueueChanges) -> Result<(), StoreError> {
         if attached.is_empty() {
             return Ok(());
         }

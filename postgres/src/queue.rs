@@ -14,8 +14,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, MAX_BYTES, MAX_NOTE,
-    Noting, Page, Place, Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, MAX_BYTES,
+    MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
+    TakenBatch, Verdict,
 };
 use einmal::{StoreError, StoreErrorKind};
 use futures_util::future::BoxFuture;
@@ -159,7 +160,7 @@ impl PostgresStore {
         if entries.is_empty() {
             return Ok(());
         }
-        let attached = Attached::from(entries);
+        let attached = QueueChanges::from(entries);
         let attach = AttachArguments::new([(1, &attached)]);
         let pushed = transaction.query_typed(&self.inner.queue.attach.any, &attach.params()).await;
         pushed.map(drop).map_err(|error| with_remedy(classify(error)).error)
@@ -182,7 +183,7 @@ impl PostgresStore {
 
 #[async_trait]
 impl QueueStore for PostgresStore {
-    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
+    async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
         let sending = |(position, (request, attached))| AttachedWrite { request, attached, position };
         GroupCommit::submit(
             &self.inner,
@@ -196,7 +197,7 @@ impl QueueStore for PostgresStore {
         if entries.is_empty() {
             return Ok(());
         }
-        let attached = Attached::from(entries);
+        let attached = QueueChanges::from(entries);
         let attach = AttachArguments::new([(1, &attached)]);
         let (sql, params) = attach.statement(&self.inner);
         self.query_queue(sql, &params).await.map(drop)
@@ -206,7 +207,7 @@ impl QueueStore for PostgresStore {
         accept::accept(&self.inner, &requests).await
     }
 
-    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
         let (names, leases): (Vec<_>, Vec<_>) =
             queues.iter().map(|(queue, lease)| (queue.as_str(), micros(*lease))).unzip();
         let params: [Param<'_>; 4] = [
@@ -233,7 +234,7 @@ impl QueueStore for PostgresStore {
         self.query_queue(&self.inner.queue.release, &params).await.map(drop)
     }
 
-    async fn take(&self, take: Take) -> Result<Takings> {
+    async fn take(&self, take: Take) -> Result<TakenBatch> {
         let (shards, fences): (Vec<_>, Vec<_>) =
             take.shards.iter().map(|shard| (shard_number(shard.number), fence_to_sql(shard.fence))).unzip();
         let bytes = i64::try_from(take.bytes).unwrap_or(i64::MAX);
@@ -250,7 +251,7 @@ impl QueueStore for PostgresStore {
         rows::takings(&taken.map_err(|failure| with_remedy(failure).error)?).ok_or_else(unexpected_response)
     }
 
-    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+    async fn finish(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
         if verdicts.is_empty() {
             return Ok(Vec::new());
         }
@@ -259,26 +260,26 @@ impl QueueStore for PostgresStore {
             .await?;
         let valid: Vec<Option<i64>> =
             rows.first().and_then(|row| row.try_get(0).ok()).ok_or_else(unexpected_response)?;
-        let is_held = |(Place { shard, .. }, _): &(Place, Verdict)| {
+        let is_held = |(EntryLocation { shard, .. }, _): &(EntryLocation, Verdict)| {
             valid.get(shard.number as usize) == Some(&Some(fence_to_sql(shard.fence)))
         };
         Ok(verdicts.iter().map(is_held).collect())
     }
 
-    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
         let text = match &noting {
-            Noting::Write(note) if note.len() > MAX_NOTE => {
+            NoteRequest::Write(note) if note.len() > MAX_NOTE => {
                 let problem =
                     format!("a note may have at most {MAX_NOTE} bytes, but this one has {}", note.len());
                 return Err(StoreError::new(StoreErrorKind::Misuse, problem));
             }
-            Noting::Write(note) => Some(note.as_ref()),
-            Noting::Read | Noting::Cancel => None,
+            NoteRequest::Write(note) => Some(note.as_ref()),
+            NoteRequest::Read | NoteRequest::Cancel => None,
         };
         let params: [Param<'_>; 3] = [
             (&id.as_bytes().as_slice(), Type::BYTEA),
             (&text, Type::BYTEA),
-            (&(noting == Noting::Cancel), Type::BOOL),
+            (&(noting == NoteRequest::Cancel), Type::BOOL),
         ];
         let rows = self.query_queue(&self.inner.queue.note, &params).await?;
         rows.first().map(|row| rows::progress(row).ok_or_else(unexpected_response)).transpose()
@@ -336,7 +337,7 @@ impl QueueStore for PostgresStore {
     async fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {

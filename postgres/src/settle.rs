@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::claim::{Failing, Refusal, SettleAnswer, SettleRequest, Standing, Verb};
+use einmal::claim::{Failing, Refusal, SettleAnswer, SettleRequest, Standing, Transition};
 use einmal::store::Groups;
 use einmal::{DedupKey, StoreError, StoredResult};
 use tokio_postgres::Row;
@@ -84,16 +84,16 @@ pub(crate) fn responses(items: &[&SettleRequest], rows: &[Row]) -> Vec<Result<Se
 fn columns(request: &SettleRequest, max_value: usize) -> (i16, Duration, Option<Vec<u8>>, bool) {
     let zero = Duration::ZERO;
     match &request.verb {
-        Verb::Started => (0, zero, None, false),
-        Verb::Renew => (1, zero, None, false),
-        Verb::Complete { result } => {
+        Transition::Started => (0, zero, None, false),
+        Transition::Renew => (1, zero, None, false),
+        Transition::Complete { result } => {
             let (bytes, length_only) = encode_result(result, max_value.min(request.claim.rules.max_result));
             (2, zero, bytes, length_only)
         }
-        Verb::Fail(Failing::Retry { delay }) => (3, *delay, None, false),
-        Verb::Fail(Failing::ForGood(reason)) => (4, zero, encode_reason(&reason.clone().cut()), false),
-        Verb::DeadLettered => (5, zero, None, false),
-        Verb::Release { delay } => (6, *delay, None, false),
+        Transition::Fail(Failing::Retry { delay }) => (3, *delay, None, false),
+        Transition::Fail(Failing::ForGood(reason)) => (4, zero, encode_reason(&reason.clone().cut()), false),
+        Transition::DeadLettered => (5, zero, None, false),
+        Transition::Release { delay } => (6, *delay, None, false),
     }
 }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use einmal::StoreErrorKind;
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Counters, SettleAnswer, SettleRequest, Stage, Standing, Verb,
+    Claim, ClaimAnswer, ClaimRequest, Counters, SettleAnswer, SettleRequest, Stage, Standing, Transition,
 };
 use tokio::time::Instant;
 use tokio_postgres::Row;
@@ -249,7 +249,7 @@ pub(crate) async fn complete(
     extra_params: &[Param<'_>],
 ) -> Result<Option<SettleAnswer>, CallError> {
     let claim = &item.claim;
-    let Verb::Complete { result } = &item.verb else { return Ok(None) };
+    let Transition::Complete { result } = &item.verb else { return Ok(None) };
     if claim.rules.retention < claim.rules.lease {
         return Ok(None);
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{Claim, SettleRequest, Token};
-use einmal::store::queue::Attached;
+use einmal::store::queue::QueueChanges;
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
 use tokio_postgres::error::SqlState;
@@ -61,7 +61,7 @@ pub struct PostgresTx {
     /// The first error. For all later statements, the server only reports that the transaction is aborted.
     failed: Mutex<Option<StoreError>>,
     /// The queue changes since the last savepoint. They are sent with the commit, which saves a round trip.
-    attached: Vec<Attached>,
+    attached: Vec<QueueChanges>,
     /// Whether the timeouts that end the transaction have yet to be started.
     timeouts_paused: AtomicBool,
     ended: bool,
@@ -273,7 +273,7 @@ impl TransactionalStore for PostgresStore {
         tx.end(committed, None)
     }
 
-    async fn attach(&self, tx: &mut PostgresTx, attached: Attached) -> Result<(), StoreError> {
+    async fn attach(&self, tx: &mut PostgresTx, attached: QueueChanges) -> Result<(), StoreError> {
         if !attached.is_empty() {
             tx.attached.push(attached);
         }

@@ -23,8 +23,9 @@ use bytes::{BufMut, Bytes};
 use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use einmal::store::Groups;
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, MAX_BYTES, MAX_NOTE,
-    Noting, Page, Place, Progress, QueueName, QueueStore, Take, Takings, Verdict, Which, accept,
+    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, MAX_BYTES,
+    MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
+    TakenBatch, Verdict, accept,
 };
 use einmal::{DedupKey, StoreError, StoreErrorKind};
 
@@ -80,7 +81,7 @@ fn encode_history(history: &History) -> Bytes {
     postcard::to_stdvec(history).unwrap_or_default().into()
 }
 
-impl BatchItem for (SettleRequest, Attached) {
+impl BatchItem for (SettleRequest, QueueChanges) {
     type Response = SettleAnswer;
     const BEHIND: SettleAnswer = Settle::BEHIND;
 
@@ -103,7 +104,7 @@ impl BatchItem for (SettleRequest, Attached) {
             record::put_settle(request, caller, client.config.max_value, &mut argument);
             arguments.push(argument.into());
         }
-        for (_, Attached { entries, done }) in items {
+        for (_, QueueChanges { entries, done }) in items {
             arguments.extend(
                 done.as_ref().map_or_else(Default::default, |(queue, place)| {
                     [text(queue), bytes(number(place.number))]
@@ -150,7 +151,10 @@ impl RedisStore {
 
 #[async_trait]
 impl QueueStore for RedisStore {
-    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<StoreResult<SettleAnswer>> {
+    async fn settle_with(
+        &self,
+        requests: Vec<(SettleRequest, QueueChanges)>,
+    ) -> Vec<StoreResult<SettleAnswer>> {
         batch::send_all(&self.client, &requests).await
     }
 
@@ -194,7 +198,11 @@ impl QueueStore for RedisStore {
         requests.iter().zip(batch::key_results(reply, keys())).map(response).collect()
     }
 
-    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> StoreResult<Vec<Holding>> {
+    async fn hold(
+        &self,
+        holder: Token,
+        queues: Vec<(QueueName, Duration)>,
+    ) -> StoreResult<Vec<ShardAssignment>> {
         let leases = queues.iter().flat_map(|(queue, lease)| [text(queue), text(micros(*lease))]);
         let read = |mut reader: ReplyReader| {
             queues.iter().map(|(queue, lease)| reader.holding(queue.clone(), *lease)).collect()
@@ -209,7 +217,7 @@ impl QueueStore for RedisStore {
         self.run_script(&RELEASE, arguments, false, |_| Some(())).await
     }
 
-    async fn take(&self, mut take: Take) -> StoreResult<Takings> {
+    async fn take(&self, mut take: Take) -> StoreResult<TakenBatch> {
         // The first shard can fill the whole reply, so start at a random one.
         let first = rand::random_range(0..take.shards.len().max(1));
         take.shards.rotate_left(first);
@@ -221,8 +229,12 @@ impl QueueStore for RedisStore {
         self.run_script(&TAKE, arguments, true, |reader| reader.takings(&take.shards)).await
     }
 
-    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> StoreResult<Vec<bool>> {
-        let finish_arguments = |(place, verdict): &(Place, Verdict)| {
+    async fn finish(
+        &self,
+        queue: &QueueName,
+        verdicts: Vec<(EntryLocation, Verdict)>,
+    ) -> StoreResult<Vec<bool>> {
+        let finish_arguments = |(place, verdict): &(EntryLocation, Verdict)| {
             let (kind, delay, reason, history) = match verdict {
                 Verdict::Done => (0, Duration::ZERO, Bytes::new(), Bytes::new()),
                 Verdict::Wait { delay, history } => (1, *delay, Bytes::new(), encode_history(history)),
@@ -246,12 +258,12 @@ impl QueueStore for RedisStore {
         .await
     }
 
-    async fn note(&self, id: EntryId, noting: Noting) -> StoreResult<Option<Progress>> {
+    async fn note(&self, id: EntryId, noting: NoteRequest) -> StoreResult<Option<Progress>> {
         let (action, payload) = match noting {
-            Noting::Read => ("read", Bytes::new()),
-            Noting::Cancel => ("cancel", Bytes::new()),
-            Noting::Write(note) if note.len() <= MAX_NOTE => ("write", note),
-            Noting::Write(note) => {
+            NoteRequest::Read => ("read", Bytes::new()),
+            NoteRequest::Cancel => ("cancel", Bytes::new()),
+            NoteRequest::Write(note) if note.len() <= MAX_NOTE => ("write", note),
+            NoteRequest::Write(note) => {
                 return Err(StoreError::new(
                     StoreErrorKind::Misuse,
                     format!("a note may have at most {MAX_NOTE} bytes, but this one has {}", note.len()),
@@ -286,11 +298,11 @@ impl QueueStore for RedisStore {
     async fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> StoreResult<Page> {
-        let list = if which == Which::Dead { "dead" } else { "ages" };
+        let list = if which == ListKind::Dead { "dead" } else { "ages" };
         let arguments = vec![
             text(queue),
             text(list),

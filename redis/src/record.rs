@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut};
 use einmal::claim::{
     Claim, ClaimRequest, Counters, Ended, EndedBy, Failing, Fence, Phase, Record, SettleRequest, Stage,
-    Token, Verb,
+    Token, Transition,
 };
 use einmal::store::queue::UNTIL_OUTCOME;
 use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
@@ -198,13 +198,13 @@ pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usi
     let SettleRequest { claim: claim @ Claim { rules, .. }, verb, group } = request;
     caller.put(*group, bytes);
     let (number, delay) = match verb {
-        Verb::Complete { .. } => (1, Duration::ZERO),
-        Verb::Fail(Failing::Retry { delay }) => (2, *delay),
-        Verb::Fail(Failing::ForGood(_)) => (3, Duration::ZERO),
-        Verb::DeadLettered => (4, Duration::ZERO),
-        Verb::Release { delay } => (5, *delay),
-        Verb::Started => (6, Duration::ZERO),
-        Verb::Renew => (7, Duration::ZERO),
+        Transition::Complete { .. } => (1, Duration::ZERO),
+        Transition::Fail(Failing::Retry { delay }) => (2, *delay),
+        Transition::Fail(Failing::ForGood(_)) => (3, Duration::ZERO),
+        Transition::DeadLettered => (4, Duration::ZERO),
+        Transition::Release { delay } => (5, *delay),
+        Transition::Started => (6, Duration::ZERO),
+        Transition::Renew => (7, Duration::ZERO),
     };
     // A first claim's generation equals its fencing token. It is left out, so that all first claims share one prefix.
     let is_first = claim.generation == claim.fence;
@@ -218,10 +218,10 @@ pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usi
     bytes.put_slice(claim.token.as_bytes());
     // Writing to a `Vec` cannot fail.
     let _ = match verb {
-        Verb::Complete { result } => {
+        Transition::Complete { result } => {
             postcard::to_io(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)
         }
-        Verb::Fail(Failing::ForGood(reason)) => postcard::to_io(&reason.clone().cut(), bytes),
+        Transition::Fail(Failing::ForGood(reason)) => postcard::to_io(&reason.clone().cut(), bytes),
         _ => return,
     };
 }

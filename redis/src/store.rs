@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Verb,
-    state,
+    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
+    Transition, state,
 };
 use einmal::store::queue::QueueStore;
 use einmal::store::{LocalState, RecordPage, RecordQuery};
@@ -74,7 +74,7 @@ impl DedupStore for RedisStore {
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<StoreResult<SettleAnswer>> {
         let settle = |request: SettleRequest| {
-            let is_durable = !matches!(request.verb, Verb::Started | Verb::Renew);
+            let is_durable = !matches!(request.verb, Transition::Started | Transition::Renew);
             Settle(request, is_durable)
         };
         batch::send_all(&self.client, &requests.into_iter().map(settle).collect::<Vec<_>>()).await
@@ -82,7 +82,7 @@ impl DedupStore for RedisStore {
 
     async fn sync_starts(&self, claims: &[Claim]) -> StoreResult<()> {
         let started = |claim: &Claim| {
-            Settle(SettleRequest { claim: claim.clone(), verb: Verb::Started, group: None }, true)
+            Settle(SettleRequest { claim: claim.clone(), verb: Transition::Started, group: None }, true)
         };
         for (claim, response) in claims
             .iter()

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::claim::{
-    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Verb,
+    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Transition,
 };
 use einmal::store::queue::QueueStore;
 use einmal::store::{LocalState, RecordPage, RecordQuery};
@@ -140,7 +140,7 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        let settles = requests.iter().any(|request| !matches!(request.verb, Verb::Started));
+        let settles = requests.iter().any(|request| !matches!(request.verb, Transition::Started));
         self.batch(Method::SettleMany, settles, requests, |requests| self.inner.settle_many(requests)).await
     }
 

@@ -4,7 +4,7 @@
 //!   suite](conformance::queue) checks its queue. [`mutants`] has deliberately broken stores that test the suite
 //!   itself.
 //! - For adapters: the [conformance suite for sources](sources).
-//! - For workers and handlers: [`FaultyStore`] injects store faults, [`hand_source`] creates a source that the test
+//! - For workers and handlers: [`FaultyStore`] injects store faults, [`manual_source`] creates a source that the test
 //!   controls, and [`Duplicator`] simulates at-least-once delivery.
 //! - For all tests: [`ManualClock`] replaces real time, and [`MemoryDeadLetters`] records dead letters.
 
@@ -22,4 +22,12 @@ pub use clock::{ManualClock, START};
 pub use dead_letters::MemoryDeadLetters;
 pub use duplicator::{Duplicator, Redelivered};
 pub use faulty::{Fault, Faults, FaultyStore, Method};
-pub use manual_source::{Fate, Hand, HandAck, HandSource, Handle, hand_source};
+pub use manual_source::{Handle, ManualAck, ManualSource, Settlement, SourceController, manual_source};
+
+// The released names of these items.
+#[doc(hidden)]
+pub use self::{
+    ManualAck as HandAck, ManualSource as HandSource, Settlement as Fate, SourceController as Hand,
+};
+#[doc(hidden)]
+pub use manual_source::manual_source as hand_source;

@@ -8,10 +8,9 @@ use einmal::Delivery;
 use einmal::worker::{Ack, Assignment, Incoming, Source};
 use tokio::sync::{mpsc, watch};
 
-/// The state of a delivery that was pushed to a [`HandSource`].
-#[doc(alias = "DeliveryState")]
+/// The state of a delivery that was pushed to a [`ManualSource`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Fate {
+pub enum Settlement {
     /// The worker has not received the delivery yet, or is still processing it.
     Pending,
     /// The worker settled the delivery.
@@ -23,14 +22,13 @@ pub enum Fate {
     Dropped,
 }
 
-/// Creates a manually controlled source: a [`HandSource`] for the worker, and the [`Hand`] that controls it.
-#[doc(alias = "manual_source", alias = "mock_source")]
+/// Creates a manually controlled source: a [`ManualSource`] for the worker, and the [`SourceController`] that controls it.
 #[must_use]
-pub fn hand_source() -> (Hand, HandSource) {
+pub fn manual_source() -> (SourceController, ManualSource) {
     let (push, queue) = mpsc::unbounded_channel();
     let tracker = Arc::new(Tracker { state: Mutex::default(), changed: watch::Sender::new(()) });
-    let source = HandSource { queue, tracker: Arc::clone(&tracker) };
-    (Hand { push: Some(push), tracker, assignment: Assignment::default(), pushed: 0 }, source)
+    let source = ManualSource { queue, tracker: Arc::clone(&tracker) };
+    (SourceController { push: Some(push), tracker, assignment: Assignment::default(), pushed: 0 }, source)
 }
 
 /// The state that a source shares with its controller, acknowledgements and handles.
@@ -43,7 +41,7 @@ struct Tracker {
 
 #[derive(Debug, Default)]
 struct SourceState {
-    fates: Vec<Fate>,
+    fates: Vec<Settlement>,
     settled: Vec<usize>,
     taken: usize,
     waiting: bool,
@@ -72,27 +70,26 @@ impl Tracker {
     }
 }
 
-/// The controller of a [`HandSource`]. It pushes deliveries, simulates rebalances, and reports what the worker did.
-#[doc(alias = "SourceController")]
+/// The controller of a [`ManualSource`]. It pushes deliveries, simulates rebalances, and reports what the worker did.
 #[derive(Debug)]
-pub struct Hand {
-    push: Option<mpsc::UnboundedSender<Incoming<HandAck>>>,
+pub struct SourceController {
+    push: Option<mpsc::UnboundedSender<Incoming<ManualAck>>>,
     tracker: Arc<Tracker>,
     assignment: Assignment,
     pushed: usize,
 }
 
-impl Hand {
-    /// Pushes a delivery to the source, under the current assignment. After [`end`](Hand::end), the delivery is
+impl SourceController {
+    /// Pushes a delivery to the source, under the current assignment. After [`end`](SourceController::end), the delivery is
     /// dropped.
     pub fn push(&mut self, delivery: Delivery) -> Handle {
         let number = self.pushed;
         self.pushed += 1;
-        self.tracker.change(|state| state.fates.push(Fate::Pending));
+        self.tracker.change(|state| state.fates.push(Settlement::Pending));
         let assignment = self.assignment.clone();
-        let ack = HandAck { number, tracker: Arc::clone(&self.tracker), assignment: assignment.clone() };
+        let ack = ManualAck { number, tracker: Arc::clone(&self.tracker), assignment: assignment.clone() };
         if let Some(push) = &self.push {
-            // If the source is gone, the delivery is dropped and its acknowledgement records `Fate::Dropped`.
+            // If the source is gone, the delivery is dropped and its acknowledgement records `Settlement::Dropped`.
             let _ = push.send(Incoming { delivery, assignment, ack });
         }
         Handle { number, tracker: Arc::clone(&self.tracker) }
@@ -145,8 +142,9 @@ impl Hand {
     }
 
     /// Waits until no delivery is pending, and returns the final state of each.
-    pub async fn wait_all(&self) -> Vec<Fate> {
-        let done = |state: &SourceState| (!state.fates.contains(&Fate::Pending)).then(|| state.fates.clone());
+    pub async fn wait_all(&self) -> Vec<Settlement> {
+        let done =
+            |state: &SourceState| (!state.fates.contains(&Settlement::Pending)).then(|| state.fates.clone());
         self.tracker.wait_for(done).await
     }
 }
@@ -167,37 +165,37 @@ impl Handle {
 
     /// Returns the delivery's current state.
     #[must_use]
-    pub fn fate(&self) -> Fate {
-        self.tracker.lock().fates.get(self.number).copied().unwrap_or(Fate::Pending)
+    pub fn fate(&self) -> Settlement {
+        self.tracker.lock().fates.get(self.number).copied().unwrap_or(Settlement::Pending)
     }
 
     /// Waits until the delivery is no longer pending, and returns its final state.
-    pub async fn wait(&self) -> Fate {
+    pub async fn wait(&self) -> Settlement {
         let check = |state: &SourceState| {
             let fate = state.fates.get(self.number).copied()?;
-            (fate != Fate::Pending).then_some(fate)
+            (fate != Settlement::Pending).then_some(fate)
         };
         self.tracker.wait_for(check).await
     }
 }
 
-/// A source for a worker that is controlled manually, through a [`Hand`].
-pub struct HandSource {
-    queue: mpsc::UnboundedReceiver<Incoming<HandAck>>,
+/// A source for a worker that is controlled manually, through a [`SourceController`].
+pub struct ManualSource {
+    queue: mpsc::UnboundedReceiver<Incoming<ManualAck>>,
     tracker: Arc<Tracker>,
 }
 
-impl fmt::Debug for HandSource {
+impl fmt::Debug for ManualSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HandSource").field("waiting", &self.queue.len()).finish_non_exhaustive()
     }
 }
 
 #[async_trait]
-impl Source for HandSource {
-    type Ack = HandAck;
+impl Source for ManualSource {
+    type Ack = ManualAck;
 
-    async fn next(&mut self) -> Option<Incoming<HandAck>> {
+    async fn next(&mut self) -> Option<Incoming<ManualAck>> {
         // The guard clears `waiting` even if this future is dropped.
         let guard = WaitingGuard(Arc::clone(&self.tracker));
         let incoming = match self.queue.try_recv() {
@@ -223,20 +221,21 @@ impl Drop for WaitingGuard {
     }
 }
 
-/// The acknowledgement for one delivery of a [`HandSource`].
+/// The acknowledgement for one delivery of a [`ManualSource`].
 #[derive(Debug)]
-pub struct HandAck {
+pub struct ManualAck {
     number: usize,
     tracker: Arc<Tracker>,
     assignment: Assignment,
 }
 
-impl HandAck {
-    fn record(&self, fate: Fate) {
+impl ManualAck {
+    fn record(&self, fate: Settlement) {
         self.tracker.change(|state| {
-            if let Some(slot) = state.fates.get_mut(self.number).filter(|slot| **slot == Fate::Pending) {
+            if let Some(slot) = state.fates.get_mut(self.number).filter(|slot| **slot == Settlement::Pending)
+            {
                 *slot = fate;
-                if fate == Fate::Settled {
+                if fate == Settlement::Settled {
                     state.settled.push(self.number);
                 }
             }
@@ -244,16 +243,16 @@ impl HandAck {
     }
 }
 
-impl Ack for HandAck {
+impl Ack for ManualAck {
     fn settle(self) {
         let lost = self.assignment.lost.is_cancelled();
-        self.record(if lost { Fate::SettledTooLate } else { Fate::Settled });
+        self.record(if lost { Settlement::SettledTooLate } else { Settlement::Settled });
     }
 }
 
-impl Drop for HandAck {
+impl Drop for ManualAck {
     fn drop(&mut self) {
-        self.record(Fate::Dropped);
+        self.record(Settlement::Dropped);
     }
 }
 
@@ -270,7 +269,7 @@ mod tests {
 
     #[tokio::test]
     async fn fates_and_settle_order_are_reported() {
-        let (mut hand, mut source) = hand_source();
+        let (mut hand, mut source) = manual_source();
         let handles = [hand.push(delivery()), hand.push(delivery()), hand.push(delivery())];
         assert_eq!(hand.taken(), 0);
         let first = source.next().await.unwrap();
@@ -280,8 +279,8 @@ mod tests {
         first.ack.settle();
         drop(second);
         assert_eq!(hand.settled(), [2, 0]);
-        assert_eq!(handles[1].wait().await, Fate::Dropped);
-        assert_eq!(hand.wait_all().await, [Fate::Settled, Fate::Dropped, Fate::Settled]);
+        assert_eq!(handles[1].wait().await, Settlement::Dropped);
+        assert_eq!(hand.wait_all().await, [Settlement::Settled, Settlement::Dropped, Settlement::Settled]);
         assert_eq!(hand.wait_idle().now_or_never(), None, "the source is not being polled");
         let mut next = source.next();
         assert!(next.as_mut().now_or_never().is_none());
@@ -292,7 +291,7 @@ mod tests {
 
     #[tokio::test]
     async fn settling_after_assignment_loss_is_reported_as_too_late() {
-        let (mut hand, mut source) = hand_source();
+        let (mut hand, mut source) = manual_source();
         let (old, new);
         old = hand.push(delivery());
         hand.close();
@@ -303,16 +302,16 @@ mod tests {
         new = hand.push(delivery());
         incoming.ack.settle();
         source.next().await.unwrap().ack.settle();
-        assert_eq!((old.wait().await, new.wait().await), (Fate::SettledTooLate, Fate::Settled));
+        assert_eq!((old.wait().await, new.wait().await), (Settlement::SettledTooLate, Settlement::Settled));
         assert_eq!(hand.settled(), [1]);
     }
 
     #[tokio::test]
     async fn deliveries_are_dropped_when_the_source_is_dropped() {
-        let (mut hand, source) = hand_source();
+        let (mut hand, source) = manual_source();
         let handle = hand.push(delivery());
         drop(source);
-        assert_eq!(handle.wait().await, Fate::Dropped);
-        assert_eq!(hand.push(delivery()).wait().await, Fate::Dropped);
+        assert_eq!(handle.wait().await, Settlement::Dropped);
+        assert_eq!(hand.push(delivery()).wait().await, Settlement::Dropped);
     }
 }

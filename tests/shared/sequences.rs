@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Failing, Fence, Record, Rules, SettleAnswer, Token, Verb, state,
+    Claim, ClaimAnswer, ClaimRequest, Failing, Fence, Record, Rules, SettleAnswer, Token, Transition, state,
 };
 use einmal::{
     DedupKey, DedupStore, DedupStoreExt, FailReason, Fingerprint, MessageId, Purged, Scope, Timestamp,
@@ -25,9 +25,9 @@ pub(crate) const START: u64 = 4_000_000_000_000_000;
 enum Step {
     Claim { content: Option<u8>, rules: u8, started: bool },
     ClaimAgain(Index),
-    Settle { which: Index, recent: bool, verb: Verb },
+    Settle { which: Index, recent: bool, verb: Transition },
     SettleAgain(Index),
-    SettleWithWrongToken { which: Index, verb: Verb },
+    SettleWithWrongToken { which: Index, verb: Transition },
     Forget,
     Force,
     Purge,
@@ -50,7 +50,7 @@ pub(crate) fn rules(which: u8) -> Rules {
     Rules { lease, retention, max_failures, max_crashes, max_delay, max_result: usize::MAX }
 }
 
-fn transitions() -> impl Strategy<Value = Verb> {
+fn transitions() -> impl Strategy<Value = Transition> {
     let delay = prop_oneof![Just(0u64), 1..30u64].prop_map(seconds);
     let result = prop_oneof![
         Just(None),
@@ -66,13 +66,13 @@ fn transitions() -> impl Strategy<Value = Verb> {
     ];
     let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
     prop_oneof![
-        3 => Just(Verb::Started),
-        2 => Just(Verb::Renew),
-        2 => result.prop_map(move |result| Verb::Complete { result: result.map(bytes) }),
-        4 => delay.clone().prop_map(|delay| Verb::Fail(Failing::Retry { delay })),
-        1 => reason.prop_map(|reason| Verb::Fail(Failing::ForGood(reason))),
-        2 => delay.prop_map(|delay| Verb::Release { delay }),
-        2 => Just(Verb::DeadLettered),
+        3 => Just(Transition::Started),
+        2 => Just(Transition::Renew),
+        2 => result.prop_map(move |result| Transition::Complete { result: result.map(bytes) }),
+        4 => delay.clone().prop_map(|delay| Transition::Fail(Failing::Retry { delay })),
+        1 => reason.prop_map(|reason| Transition::Fail(Failing::ForGood(reason))),
+        2 => delay.prop_map(|delay| Transition::Release { delay }),
+        2 => Just(Transition::DeadLettered),
     ]
 }
 
@@ -108,7 +108,7 @@ struct Comparison<'a, S> {
     now: Timestamp,
     claims: Vec<Claim>,
     requests: Vec<ClaimRequest>,
-    settles: Vec<(Claim, Verb)>,
+    settles: Vec<(Claim, Transition)>,
 }
 
 /// A store under test, whose clock only moves when the test sets it.
@@ -153,12 +153,12 @@ impl<S: Server> Comparison<'_, S> {
         Ok(())
     }
 
-    async fn settle(&mut self, claim: Claim, verb: Verb) -> Result<(), TestCaseError> {
+    async fn settle(&mut self, claim: Claim, verb: Transition) -> Result<(), TestCaseError> {
         let (change, expected) = state::settle(self.slot.as_ref(), &claim, &verb, self.now, MAX_RESULT);
         let store = self.server.store();
         match verb {
             // Send about half of the completions through the alternate path.
-            Verb::Complete { result } if self.requests.len().is_multiple_of(2) => {
+            Transition::Complete { result } if self.requests.len().is_multiple_of(2) => {
                 prop_assert_eq!(self.server.complete_by_alternate_path(&claim, result).await, expected);
             }
             verb => prop_assert_eq!(store.settle(&claim, verb).await.unwrap(), expected),

@@ -20,7 +20,7 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Token};
 use einmal::jobs::{Job, Jobs};
 use einmal::worker::{Lanes, Limits, Worker};
 use einmal::{Answers, Context, DedupStore, DedupStoreExt, Failure, Fingerprint, Idempotent, Mode, Reply};
-use einmal_testkit::{Fate, Fault, ManualClock};
+use einmal_testkit::{Fault, ManualClock, Settlement};
 use einmal_tests::logs::Logs;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -86,7 +86,7 @@ async fn key_interrupted_twice_runs_in_isolation() {
             "must run in isolation: {lanes:?}"
         );
         gates.open("poison");
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 6]);
         assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
     }
 }
@@ -110,7 +110,7 @@ async fn isolation_lasts_until_the_outcome_is_stored() {
         run_until_idle().await;
         assert_eq!(journal.count("run neighbour"), 0, "the outcome is still being written: {lanes:?}");
         store.inner().stall(false);
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 2]);
     }
 }
 
@@ -143,7 +143,7 @@ async fn crashes_in_isolation_count_only_against_the_isolated_key() {
         for partition in 1..6 {
             running.source.push(delivery_from(partition, 0, &format!("neighbour {partition}")));
         }
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 6]);
         assert_eq!(journal.count("run poison"), 5, "must not run again at the crash limit: {lanes:?}");
         let published = dead_letters.published();
         assert_eq!(published.len(), 1);
@@ -179,10 +179,10 @@ async fn wait_for_isolation_ends_when_the_assignment_is_lost() {
         with_timeout(running.source.wait_taken(2)).await;
         run_until_idle().await;
         running.source.lose();
-        assert_eq!(drive(&clock, waits.wait()).await, Fate::Dropped, "{lanes:?}");
+        assert_eq!(drive(&clock, waits.wait()).await, Settlement::Dropped, "{lanes:?}");
         running.source.reassign();
         let next = running.source.push(delivery_from(2, 0, "next"));
-        assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, next.wait()).await, Settlement::Settled);
         // The claim was released, so the counters are unchanged.
         assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
     }
@@ -206,7 +206,7 @@ async fn other_messages_run_between_the_retries_of_an_isolated_key() {
     for partition in 0..3 {
         running.source.push(delivery_from(partition, 0, ["poison", "a", "b"][partition as usize]));
     }
-    assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
+    assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 3]);
     assert_eq!((journal.count("poison"), journal.count("a"), journal.count("b")), (5, 1, 1));
     assert_eq!(dead_letters.published()[0].reason.code(), "attempts");
 }
@@ -267,7 +267,7 @@ async fn batch_interrupted_twice_runs_each_message_in_isolation() {
             advance_time(&clock, LEASE).await;
         }
         let running = start_with(["b", "c", "d", "e"]);
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 4]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 4]);
         assert_counters_add_up(running.worker.summary());
         assert_eq!(["b", "c", "d e"].map(|batch| journal.count(batch)), [1; 3], "{:?}", journal.lines());
         for (id, attempts) in [("b", 2), ("c", 2), ("d", 0)] {

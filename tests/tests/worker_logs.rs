@@ -28,7 +28,7 @@ use einmal::{
     FailReason, Failure, IdSource, Idempotent, Identify, MissingIdPolicy, Outcome, Position, Reply, Settled,
     StoredResult, Timestamp,
 };
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 
@@ -106,7 +106,7 @@ async fn logs_identify_the_message_and_never_show_its_content() {
         running.source.push(secret(20, "bad\u{7}id"));
         let conflicting = Delivery::new(Position::in_log("topic", 0, 21), Some(Bytes::from("%50AYLOAD")));
         running.source.push(conflicting.with_headers(vec![header("message-id", "ok")]));
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 13]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 13]);
 
         // Now inject store faults and lose a lease.
         for (nth, fault) in (1..).zip([Fault::ErrorBefore, Fault::ErrorAfter, Fault::ReplyLost]) {
@@ -115,7 +115,7 @@ async fn logs_identify_the_message_and_never_show_its_content() {
         }
         store.inner().fail_next_write("ok2", WriteFault::Unknown);
         let handle = running.source.push(secret(22, "ok2"));
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         gates.close("lost");
         let lost = running.source.push(secret(23, "lost"));
         let duplicate = running.source.push(secret(24, "lost"));
@@ -124,8 +124,8 @@ async fn logs_identify_the_message_and_never_show_its_content() {
         advance_time(&clock, 60 * SECOND).await;
         gates.open("lost");
         store.faults().down(false);
-        assert_eq!(drive(&clock, lost.wait()).await, Fate::Settled);
-        assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, lost.wait()).await, Settlement::Settled);
+        assert_eq!(drive(&clock, duplicate.wait()).await, Settlement::Settled);
         running.shutdown.cancel();
         drive(&clock, running.ended()).await.unwrap();
 
@@ -223,7 +223,7 @@ async fn panic_outside_the_handler_is_logged_with_its_message() {
         let mut running = start(store(&clock), handler, settings, config(lanes));
         for (offset, id) in (0..).zip(["none", "reject", "ok", "ok"]) {
             let handle = running.source.push(secret(offset, id));
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{id}");
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled, "{id}");
         }
         let events = capture.events.lock().unwrap().clone();
         let panics: Vec<_> =
@@ -253,10 +253,10 @@ async fn fatal_error_is_logged_with_the_message_that_caused_it() {
         let settings = settings(&clock, &MemoryDeadLetters::default()).identify(identify);
         let mut running = start(store, scripted_handler(&Gates::default()), settings, config(lanes));
         let unreadable = running.source.push(secret(0, "unreadable"));
-        assert_eq!(drive(&clock, unreadable.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, unreadable.wait()).await, Settlement::Settled);
         let fatal = running.source.push(secret(1, ""));
         let error = drive(&clock, running.ended()).await.unwrap_err();
-        assert_eq!(fatal.fate(), Fate::Dropped);
+        assert_eq!(fatal.fate(), Settlement::Dropped);
 
         let events = capture.events.lock().unwrap().clone();
         for (text, position) in [
@@ -331,10 +331,10 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
         let mut running = start(store(&clock), scripted_handler(&gates), settings, config(lanes));
         for (offset, id) in [(4, "retry"), (5, "retry")] {
             let handle = running.source.push(with(offset, id, context));
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         }
         let handle = running.source.push(with(6, "ok", "no trace context"));
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
 
         let attempts = capture.spans("einmal.attempt");
         let numbers: Vec<_> =
@@ -355,7 +355,7 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
         assert_eq!(duplicates[0]["traceparent"], context);
 
         let handle = running.source.push(with(7, "reject", context));
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         let dead_letter = capture.spans("einmal.dead_letter").pop().unwrap();
         let fields = ["scope", "id", "position", "attempts", "reason", "traceparent"]
             .map(|field| &*dead_letter[field]);

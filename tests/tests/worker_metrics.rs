@@ -20,7 +20,7 @@ use common::*;
 use einmal::relay::Undelivered;
 use einmal::worker::{Lanes, Limits, WorkerConfig};
 use einmal::{Context, Delivery, Position, names};
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
 #[tokio::test]
@@ -80,8 +80,8 @@ async fn counters_add_up_for_every_kind_of_result() {
         running.shutdown.cancel();
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_counters_add_up(summary);
-        assert_eq!((held.fate(), summary.in_flight), (Fate::Dropped, 0));
-        assert!(duplicates.iter().all(|duplicate| duplicate.fate() == Fate::Dropped));
+        assert_eq!((held.fate(), summary.in_flight), (Settlement::Dropped, 0));
+        assert!(duplicates.iter().all(|duplicate| duplicate.fate() == Settlement::Dropped));
         assert_eq!((summary.received, summary.unsettled), (handles.len() as u64 + 3, 3), "{lanes:?}");
         assert_eq!((summary.conflict, summary.rejected_before_claim, summary.ignored), (2, 2, 2));
         // The successful kinds are "ok" (twice), "retry", "long", and "slow" on its second attempt.
@@ -125,7 +125,7 @@ async fn stalled_delivery_is_reported_while_the_purge_hangs() {
     assert!(health.live && !health.ready, "{health:?}");
     assert!(health.reasons[0].contains("@7 has been in flight for"), "{health:?}");
     gates.open("stuck");
-    assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
     advance_time(&clock, 30 * SECOND).await;
     assert!(running.worker.health().read().ready);
     assert!(

@@ -1,7 +1,7 @@
 //! The page for a single dead letter, which can also reveal its payload and header values.
 
 use einmal::Delivery;
-use einmal::operator::{Actor, Letter, LetterKind};
+use einmal::operator::{Actor, DeadLetterInfo, DeadLetterKind};
 use maud::{Markup, html};
 
 use crate::actions::dead_letters::{DeadLetterAction, buttons};
@@ -30,18 +30,22 @@ pub(crate) async fn reveal(context: RequestContext) -> PageResult {
     Ok(page(&context, &dead_letter, true))
 }
 
-async fn find(context: &RequestContext) -> Result<Letter, Problem> {
+async fn find(context: &RequestContext) -> Result<DeadLetterInfo, Problem> {
     let dead_letter = context.operator().dead_letters(&filter::read(context)?, 1).await?.pop();
     dead_letter.ok_or_else(|| {
         Problem::missing("This dead letter was not found. It may have been redriven or archived.")
     })
 }
 
-fn page(context: &RequestContext, dead_letter: &Letter, is_revealed: bool) -> axum::response::Response {
+fn page(
+    context: &RequestContext,
+    dead_letter: &DeadLetterInfo,
+    is_revealed: bool,
+) -> axum::response::Response {
     let (params, now) = (filter::for_dead_letter(dead_letter), context.operator().now());
     let title = if dead_letter.is_archived { "Archived dead letter" } else { "Dead letter" };
-    let needs_id =
-        matches!(dead_letter.kind, LetterKind::NeedsId | LetterKind::Foreign) && !dead_letter.is_archived;
+    let needs_id = matches!(dead_letter.kind, DeadLetterKind::NeedsId | DeadLetterKind::Foreign)
+        && !dead_letter.is_archived;
     let body = html! {
         .heading {
             h1 { (title) }

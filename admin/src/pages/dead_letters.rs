@@ -2,7 +2,7 @@
 //! filter.
 
 use einmal::Timestamp;
-use einmal::operator::{Filter, Group, Letter};
+use einmal::operator::{DeadLetterInfo, Filter, Group};
 use maud::{Markup, html};
 
 use crate::actions::dead_letters::buttons;
@@ -89,7 +89,7 @@ fn groups(groups: &[Group], params: &Params, now: Timestamp) -> Markup {
     )
 }
 
-pub(crate) fn list(dead_letters: &[Letter], now: Timestamp) -> Markup {
+pub(crate) fn list(dead_letters: &[DeadLetterInfo], now: Timestamp) -> Markup {
     let rows = dead_letters.iter().map(|dead_letter| {
         [
             html! { (link_to(dead_letter)) @if dead_letter.is_archived { " " (badge("", "archived")) } },
@@ -106,7 +106,7 @@ pub(crate) fn list(dead_letters: &[Letter], now: Timestamp) -> Markup {
     )
 }
 
-fn link_to(dead_letter: &Letter) -> Markup {
+fn link_to(dead_letter: &DeadLetterInfo) -> Markup {
     html! {
         a.id href=(filter::for_dead_letter(dead_letter).link("letter")) {
             @match &dead_letter.key {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use clap::{Parser, ValueEnum};
-use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Token, Verb};
+use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Token, Transition};
 use einmal::worker::{Ack, Assignment, Incoming, Lanes, Limits, Worker, WorkerConfig};
 use einmal::{
     Context, DedupKey, DedupStore, Delivery, Failure, Fingerprint, FjallConfig, FjallStore, Handler,
@@ -134,7 +134,7 @@ async fn claim_and_complete(
     let mut completions = Vec::with_capacity(claims.len());
     for response in store.claim_many(claims).await {
         let ClaimAnswer::Acquired(claim) = response? else { bail!("a new key was not acquired") };
-        completions.push(SettleRequest { claim, verb: Verb::Complete { result: None }, group: None });
+        completions.push(SettleRequest { claim, verb: Transition::Complete { result: None }, group: None });
     }
     let responses = store.settle_many(completions).await;
     ensure!(

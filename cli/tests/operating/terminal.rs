@@ -15,7 +15,7 @@ use einmal::worker::{Lanes, Worker, WorkerConfig};
 use einmal::{
     Context, DedupStore, Delivery, Failure, Idempotent, Position, Scope, Settings, SledConfig, SledStore,
 };
-use einmal_testkit::{Fate, Hand, hand_source};
+use einmal_testkit::{Settlement, SourceController, manual_source};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -35,7 +35,7 @@ struct TestWorker {
     is_fixed: Arc<AtomicBool>,
     /// The IDs of the completed messages.
     effects: Arc<Mutex<Vec<String>>>,
-    running: Option<(Hand, CancellationToken, JoinHandle<()>)>,
+    running: Option<(SourceController, CancellationToken, JoinHandle<()>)>,
     sled: Option<SledStore>,
     offset: i64,
     runtime: Runtime,
@@ -95,7 +95,7 @@ impl TestWorker {
         let settings = Settings::new(Scope::new("orders").unwrap()).store_dead_letters();
         let config = WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() };
         let worker = Worker::new(&Idempotent::new(store, handler, settings).unwrap(), config).unwrap();
-        let ((hand, source), stop) = (hand_source(), CancellationToken::new());
+        let ((hand, source), stop) = (manual_source(), CancellationToken::new());
         let stopped = stop.clone();
         let task = self.runtime.spawn(async move { drop(worker.run(source, stopped).await) });
         self.running = Some((hand, stop, task));
@@ -121,7 +121,7 @@ impl TestWorker {
 
     fn deliver(&mut self, id: impl AsRef<[u8]>) {
         let handle = self.push(id);
-        assert_eq!(self.runtime.block_on(handle.wait()), Fate::Settled);
+        assert_eq!(self.runtime.block_on(handle.wait()), Settlement::Settled);
     }
 
     fn effects(&self) -> Vec<String> {

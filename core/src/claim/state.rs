@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{
     Claim, ClaimAnswer, ClaimRequest, Ended, EndedBy, Failing, Fence, ForceAnswer, ForgetAnswer, Phase,
-    Record, Refusal, SettleAnswer, Stage, Standing, Token, Verb,
+    Record, Refusal, SettleAnswer, Stage, Standing, Token, Transition,
 };
 use crate::clock::Timestamp;
 use crate::outcome::{FailReason, Failed, Outcome, StoredResult};
@@ -185,7 +185,7 @@ fn acquired(record: &Record, request: &ClaimRequest) -> ClaimAnswer {
 pub fn settle(
     record: Option<&Record>,
     claim: &Claim,
-    verb: &Verb,
+    verb: &Transition,
     now: Timestamp,
     max_result: usize,
 ) -> (Change, SettleAnswer) {
@@ -221,35 +221,35 @@ pub fn settle(
 fn already_applied(
     record: &Record,
     by: EndedBy,
-    verb: &Verb,
+    verb: &Transition,
     now: Timestamp,
     max_result: usize,
 ) -> Option<Standing> {
     let still_held = record.ended.is_some_and(|ended| ended.fence == record.fence);
     match (&record.phase, by, verb) {
-        (Phase::Completed(outcome), EndedBy::Complete, Verb::Complete { result })
+        (Phase::Completed(outcome), EndedBy::Complete, Transition::Complete { result })
             if outcome.result == StoredResult::within(result.clone(), max_result) =>
         {
             Some(Standing::Completed)
         }
-        (Phase::Failed(_), EndedBy::DeadLettered, Verb::DeadLettered) => Some(Standing::DeadLettered),
-        (Phase::Released { not_before }, EndedBy::Retry, Verb::Fail(Failing::Retry { .. }))
-        | (Phase::Released { not_before }, EndedBy::Release, Verb::Release { .. }) => {
+        (Phase::Failed(_), EndedBy::DeadLettered, Transition::DeadLettered) => Some(Standing::DeadLettered),
+        (Phase::Released { not_before }, EndedBy::Retry, Transition::Fail(Failing::Retry { .. }))
+        | (Phase::Released { not_before }, EndedBy::Release, Transition::Release { .. }) => {
             Some(Standing::Released { until: *not_before, retry_after: not_before.since(now) })
         }
-        (Phase::Owed(reason), EndedBy::Release, Verb::Release { .. }) => {
+        (Phase::Owed(reason), EndedBy::Release, Transition::Release { .. }) => {
             Some(Standing::OwedUnclaimed(reason.clone()))
         }
         // Only if the same claim still holds the key. After a takeover, the new owner publishes the dead letter.
         (
             Phase::InProgress { stage: Stage::DeadLetter(reason), .. },
             EndedBy::Retry,
-            Verb::Fail(Failing::Retry { .. }),
+            Transition::Fail(Failing::Retry { .. }),
         )
         | (
             Phase::InProgress { stage: Stage::DeadLetter(reason), .. },
             EndedBy::ForGood,
-            Verb::Fail(Failing::ForGood(_)),
+            Transition::Fail(Failing::ForGood(_)),
         ) if still_held => Some(Standing::Owed(reason.clone())),
         _ => None,
     }
@@ -269,7 +269,7 @@ fn transition(
     old: &Record,
     held: &ActiveClaim<'_>,
     claim: &Claim,
-    verb: &Verb,
+    verb: &Transition,
     now: Timestamp,
     max_result: usize,
 ) -> Option<(Record, Standing)> {
@@ -284,15 +284,15 @@ fn transition(
     };
     let claimable_at = |delay: Duration| now.after(delay.min(rules.max_delay));
     let (phase, standing, ended_by) = match (verb, held.stage) {
-        (Verb::Started, Stage::Run) => (holding(Stage::Run, true), Standing::Held, None),
-        (Verb::Renew, stage) => (holding(stage.clone(), held.started), Standing::Held, None),
-        (Verb::Complete { result }, Stage::Run) => {
+        (Transition::Started, Stage::Run) => (holding(Stage::Run, true), Standing::Held, None),
+        (Transition::Renew, stage) => (holding(stage.clone(), held.started), Standing::Held, None),
+        (Transition::Complete { result }, Stage::Run) => {
             let result = StoredResult::within(result.clone(), max_result);
             let attempt = record.counters.attempts().saturating_add(1);
             let outcome = Outcome { result, at: now, attempt };
             (Phase::Completed(outcome), Standing::Completed, Some(EndedBy::Complete))
         }
-        (Verb::Fail(Failing::Retry { delay }), Stage::Run) => {
+        (Transition::Fail(Failing::Retry { delay }), Stage::Run) => {
             record.counters.failures = record.counters.failures.saturating_add(1);
             if record.counters.failures >= rules.max_failures {
                 let stage = Stage::DeadLetter(FailReason::Attempts);
@@ -303,29 +303,29 @@ fn transition(
                 (Phase::Released { not_before: until }, standing, Some(EndedBy::Retry))
             }
         }
-        (Verb::Fail(Failing::ForGood(reason)), Stage::Run) => {
+        (Transition::Fail(Failing::ForGood(reason)), Stage::Run) => {
             let reason = reason.clone().cut();
             let stage = Stage::DeadLetter(reason.clone());
             (holding(stage, false), Standing::Owed(reason), Some(EndedBy::ForGood))
         }
-        (Verb::DeadLettered, Stage::DeadLetter(reason)) => {
+        (Transition::DeadLettered, Stage::DeadLetter(reason)) => {
             // The attempt that rejected or parked the message is not included in the counters.
             let uncounted = u32::from(matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_)));
             let attempts = record.counters.attempts().saturating_add(uncounted);
             let failed = Failed { reason: reason.clone(), at: now, attempts };
             (Phase::Failed(failed), Standing::DeadLettered, Some(EndedBy::DeadLettered))
         }
-        (Verb::Release { delay }, Stage::Run) => {
+        (Transition::Release { delay }, Stage::Run) => {
             let until = claimable_at(*delay);
             let standing = Standing::Released { until, retry_after: until.since(now) };
             (Phase::Released { not_before: until }, standing, Some(EndedBy::Release))
         }
-        (Verb::Release { .. }, Stage::DeadLetter(reason)) => {
+        (Transition::Release { .. }, Stage::DeadLetter(reason)) => {
             let standing = Standing::OwedUnclaimed(reason.clone());
             (Phase::Owed(reason.clone()), standing, Some(EndedBy::Release))
         }
-        (Verb::Started | Verb::Complete { .. } | Verb::Fail(_), Stage::DeadLetter(_))
-        | (Verb::DeadLettered, Stage::Run) => return None,
+        (Transition::Started | Transition::Complete { .. } | Transition::Fail(_), Stage::DeadLetter(_))
+        | (Transition::DeadLettered, Stage::Run) => return None,
     };
     let is_still_held = matches!(phase, Phase::InProgress { .. });
     record.phase = phase;

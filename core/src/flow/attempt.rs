@@ -8,7 +8,7 @@ use super::batch::BatchRole;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, RunPermit, late_messages, recover};
 use crate::cancellation::Stop;
-use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
+use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
 use crate::error::ErrorChain;
 use crate::handler::{AttemptTimer, Context, Effect, Failure, FailureKind, Run};
@@ -79,8 +79,10 @@ async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
     let permit =
         if lease.runs_in_isolation() { RunPermit::exclusive().await } else { RunPermit::shared().await };
     if lease.must_announce() {
-        let responses =
-            flow.client.write(vec![lease.request(Verb::Started, None)], flow.client.call_timeout()).await;
+        let responses = flow
+            .client
+            .write(vec![lease.request(Transition::Started, None)], flow.client.call_timeout())
+            .await;
         if let SettleAnswer::Refused(refusal) = only(responses).map_err(Unsettled::Store)? {
             return Err(flow.client.refused(refusal));
         }

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use super::disposition::Unsettled;
 use super::writer::{Entry, WaitLimit, Writer};
 use super::{Completion, Flow, Lease, Order, Write};
-use crate::claim::Verb;
+use crate::claim::Transition;
 use crate::store::local::writes::InBacklog;
-use crate::store::queue::Attached;
+use crate::store::queue::QueueChanges;
 
 /// The write that a finished handler still needs.
 pub(crate) enum Finished {
     Completion(Completion),
     /// The handler has rejected or parked the message, or the dead letter has been published.
-    Failure(Lease, Verb),
+    Failure(Lease, Transition),
 }
 
 /// An outcome that counts towards the backlog for as long as it lives.
@@ -40,7 +40,7 @@ impl Entry for Counted {
         }
     }
 
-    fn attached(&self) -> Option<Attached> {
+    fn attached(&self) -> Option<QueueChanges> {
         match &self.finished {
             Finished::Completion(completion) => completion.attached(),
             Finished::Failure(lease, _) => lease.attached(&self.write(), None),
@@ -81,7 +81,7 @@ async fn write_all(flow: Arc<Flow>, order: Order, outcomes: Vec<Counted>) {
                 shares.push(outcome.share);
                 match (outcome.finished, result) {
                     (Finished::Completion(completion), Ok(_)) => drop(completion.finish(&flow)),
-                    (Finished::Failure(_, Verb::DeadLettered), Ok(_)) => {}
+                    (Finished::Failure(_, Transition::DeadLettered), Ok(_)) => {}
                     (_, Err(refused)) if !refused.leaves_claim() => {}
                     // After a rejection, the next delivery claims the key and publishes the dead letter.
                     (Finished::Completion(Completion { lease, .. }) | Finished::Failure(lease, _), _) => {

@@ -12,12 +12,12 @@ use super::background::{self, Finished};
 use super::disposition::{Settled, Unsettled};
 use super::writer::{self, SingleWrite, WaitLimit};
 use super::{Flow, Lease, Order, RunPermit, modes};
-use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Verb};
+use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Transition};
 use crate::error::StoreError;
 use crate::handler::{Commit, Context, Effect};
 use crate::mode::Mode;
 use crate::names;
-use crate::store::queue::{Attached, Entry};
+use crate::store::queue::{Entry, QueueChanges};
 use crate::store::transactional::TxAnswer;
 
 /// The result of a commit that did not fail.
@@ -85,8 +85,8 @@ impl Completion {
     }
 
     /// Returns the queue changes that are written with the outcome.
-    pub(crate) fn attached(&self) -> Option<Attached> {
-        self.lease.attached(&Verb::Complete { result: None }.into(), self.sent.as_ref())
+    pub(crate) fn attached(&self) -> Option<QueueChanges> {
+        self.lease.attached(&Transition::Complete { result: None }.into(), self.sent.as_ref())
     }
 
     /// Returns whether a completion without a transaction has to be written. It does not if the mode bypasses the
@@ -96,8 +96,8 @@ impl Completion {
     }
 
     /// Returns the transition that the writer sends.
-    pub(crate) fn verb(&self) -> Verb {
-        Verb::Complete { result: self.result.clone() }
+    pub(crate) fn verb(&self) -> Transition {
+        Transition::Complete { result: self.result.clone() }
     }
 
     /// Stores this completion by itself. If the caller stops waiting or is dropped first, it is stored in the
@@ -143,7 +143,7 @@ impl Completion {
         if let Some(next) = next.filter(|next| next.must_announce() && next.runs_concurrently())
             && let Some(permit) = RunPermit::try_shared()
         {
-            let requests = vec![lease.request(self.verb(), None), next.request(Verb::Started, None)];
+            let requests = vec![lease.request(self.verb(), None), next.request(Transition::Started, None)];
             let result = commit_many(flow, tx, lease, requests).await?;
             next.permit = (result == CommitResult::Committed).then_some(permit);
             return Ok(result);
@@ -191,13 +191,13 @@ impl Completion {
 pub(super) async fn attach(
     flow: &Flow,
     tx: &mut dyn Commit,
-    mut all: Vec<Attached>,
+    mut all: Vec<QueueChanges>,
 ) -> Result<(), Unsettled> {
     if all.len() > 1 {
         // Each call can cost a statement, so the outbox messages are merged. Only queue entries must be removed one
         // by one.
         let sent = all.iter_mut().flat_map(|attached| std::mem::take(&mut attached.entries).to_vec());
-        let sent = Attached::from(sent.collect::<Vec<_>>());
+        let sent = QueueChanges::from(sent.collect::<Vec<_>>());
         all.push(sent);
     }
     for attached in all.into_iter().filter(|attached| !attached.is_empty()) {

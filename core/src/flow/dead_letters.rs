@@ -9,7 +9,7 @@ use super::disposition::{Disposition, Settled, Unsettled};
 use super::writer::write_one;
 use super::{Flow, Lease, Message};
 use crate::activity::Wait;
-use crate::claim::{Claim, Fence, Verb};
+use crate::claim::{Claim, Fence, Transition};
 use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
 use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
@@ -137,8 +137,8 @@ pub(super) async fn publish_failed_operation(
         }
     }
     // Otherwise a store outage would publish the dead letter again after every lease.
-    lease.unstored = Some(Box::new((Arc::clone(flow), Verb::DeadLettered)));
-    write_one(flow, lease, Verb::DeadLettered).await?;
+    lease.unstored = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));
+    write_one(flow, lease, Transition::DeadLettered).await?;
     flow.dead_letters.last_errors().remove(&operation);
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })
 }

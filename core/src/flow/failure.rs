@@ -7,7 +7,7 @@ use super::attempt::retry;
 use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::writer::write_one;
 use super::{AttemptError, Flow, Lease, Write, dead_letters, modes};
-use crate::claim::{Standing, Verb};
+use crate::claim::{Standing, Transition};
 use crate::error::StoreErrorKind;
 use crate::message::delivery::Delivery;
 
@@ -47,10 +47,10 @@ async fn write(
             return Ok(Disposition::Settle(Settled::Ignored));
         }
         AttemptError::Postponed(delay) => {
-            write(Verb::Release { delay }.into()).await?;
+            write(Transition::Release { delay }.into()).await?;
             return Ok(Disposition::Later { why: Later::NotYet, retry_after: delay });
         }
-        AttemptError::Failed { failing, error, .. } => match write(Verb::Fail(failing).into()).await? {
+        AttemptError::Failed { failing, error, .. } => match write(Transition::Fail(failing).into()).await? {
             Standing::Owed(reason) => {
                 flow.dead_letters.note_error(lease.claim(), error);
                 (reason, true)

@@ -18,7 +18,7 @@ use super::batch::BatchRole;
 use super::isolation::RunPermit;
 use super::{AttemptError, Flow, Leases, Order};
 use crate::cancellation::Signal;
-use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Verb};
+use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Transition};
 use crate::clock::Clock;
 use crate::error::StoreErrorKind;
 use crate::handler::{Context, HeldClaim};
@@ -26,7 +26,7 @@ use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::outcome::{Outcome, StoredResult};
-use crate::store::queue::{Attached, Entry};
+use crate::store::queue::{Entry, QueueChanges};
 use crate::store::queued_entry::QueuedEntry;
 
 /// The timeout of a release, and the pause before it is retried.
@@ -48,20 +48,20 @@ enum Progress {
 /// A transition to write, and whether it ends the operation. The queue entry of a delivery is removed with the final write.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
-    pub(super) verb: Verb,
+    pub(super) verb: Transition,
     is_final: bool,
 }
 
 impl Write {
     /// Returns the release of a message that its handler ignored. Unlike other releases, it is final.
     pub(super) const fn ignored() -> Self {
-        Self { verb: Verb::Release { delay: Duration::ZERO }, is_final: true }
+        Self { verb: Transition::Release { delay: Duration::ZERO }, is_final: true }
     }
 }
 
-impl From<Verb> for Write {
-    fn from(verb: Verb) -> Self {
-        Self { is_final: matches!(verb, Verb::Complete { .. } | Verb::DeadLettered), verb }
+impl From<Transition> for Write {
+    fn from(verb: Transition) -> Self {
+        Self { is_final: matches!(verb, Transition::Complete { .. } | Transition::DeadLettered), verb }
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct Lease {
     /// Where duplicates in the same batch find the outcome once it is durable.
     pub(super) shared_outcome: Option<Arc<OnceLock<Outcome>>>,
     /// The handler's rejection, or the confirmation of the dead letter, until the store has accepted or refused it.
-    pub(super) unstored: Option<Box<(Arc<Flow>, Verb)>>,
+    pub(super) unstored: Option<Box<(Arc<Flow>, Transition)>>,
 }
 
 impl Lease {
@@ -192,7 +192,8 @@ impl Lease {
             && self.is_enforced()
         {
             flow.dead_letters.note_error(self.claim(), error.clone());
-            self.unstored = Some(Box::new((Arc::clone(flow), Verb::Fail(Failing::ForGood(reason.clone())))));
+            self.unstored =
+                Some(Box::new((Arc::clone(flow), Transition::Fail(Failing::ForGood(reason.clone())))));
         }
     }
 
@@ -212,10 +213,10 @@ impl Lease {
 
     /// Returns the queue changes that are atomic with `write`: the outbox messages in `sent`, and the removal of the entry that
     /// the message came from.
-    pub(super) fn attached(&self, write: &Write, sent: Option<&Arc<[Entry]>>) -> Option<Attached> {
+    pub(super) fn attached(&self, write: &Write, sent: Option<&Arc<[Entry]>>) -> Option<QueueChanges> {
         let done = self.entry_removed_by(write).map(|entry| (entry.queue.clone(), entry.place));
         (sent.is_some() || done.is_some())
-            .then(|| Attached { entries: sent.cloned().unwrap_or_default(), done })
+            .then(|| QueueChanges { entries: sent.cloned().unwrap_or_default(), done })
     }
 
     fn entry_removed_by(&self, write: &Write) -> Option<&QueuedEntry> {
@@ -239,7 +240,7 @@ impl Lease {
         all.iter_mut().for_each(Self::start);
         all.retain(Self::may_be_released);
         let Some((leases, _)) = all.first().and_then(|first| first.renewed.as_ref()) else { return };
-        let release = |lease: &Self| lease.request(Verb::Release { delay: Duration::ZERO }, None);
+        let release = |lease: &Self| lease.request(Transition::Release { delay: Duration::ZERO }, None);
         let (client, mut failed) = (&leases.client, Vec::new());
         let responses = client.write(all.iter().map(release).collect(), RELEASE_TIMEOUT).await;
         for (lease, response) in all.iter().zip(responses) {

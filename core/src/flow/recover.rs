@@ -13,7 +13,7 @@ use super::attempt::{AbortGuard, Attempt, failed, retry, run, stopped};
 use super::disposition::Unsettled;
 use super::{AttemptError, Flow, Lease, late_messages};
 use crate::cancellation::Stop;
-use crate::claim::{Failing, SettleAnswer, Verb};
+use crate::claim::{Failing, SettleAnswer, Transition};
 use crate::clock::timeout;
 use crate::handler::{Context, Recovered, Reply, Run};
 use crate::message::delivery::Delivery;
@@ -182,7 +182,7 @@ pub(super) async fn sync_starts(flow: &Flow, leases: &[&Lease]) -> Result<(), Un
     }
     let (client, limit) = (&flow.client, flow.client.call_timeout());
     // A server may confirm a claim before it is on disk, but not a `Started` write.
-    let started = leases.iter().map(|lease| lease.request(Verb::Started, None)).collect();
+    let started = leases.iter().map(|lease| lease.request(Transition::Started, None)).collect();
     for response in client.write(started, limit).await {
         if let SettleAnswer::Refused(refusal) = response.map_err(Unsettled::Store)? {
             return Err(client.refused(refusal));

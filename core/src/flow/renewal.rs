@@ -10,7 +10,7 @@ use std::time::Duration;
 use slab::Slab;
 
 use super::store_client::StoreClient;
-use crate::claim::{Refusal, SettleAnswer, SettleRequest, Verb};
+use crate::claim::{Refusal, SettleAnswer, SettleRequest, Transition};
 use crate::handler::HeldClaim;
 use crate::mode::Mode;
 use crate::names;
@@ -96,7 +96,7 @@ impl Leases {
         let sent_at = self.client.clock.monotonic();
         let request = |(_, held): &(_, Arc<HeldClaim>)| SettleRequest {
             claim: held.claim.clone(),
-            verb: Verb::Renew,
+            verb: Transition::Renew,
             group: None,
         };
         let mut call = pin!(self.client.write(due.iter().map(request).collect(), self.client.call_timeout()));

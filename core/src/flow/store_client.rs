@@ -12,7 +12,7 @@ use crate::message::id::DedupKey;
 use crate::names;
 use crate::store::local::StoreHandle;
 use crate::store::missing_response;
-use crate::store::queue::Attached;
+use crate::store::queue::QueueChanges;
 
 pub(super) type Responses<T> = Vec<Result<T, StoreError>>;
 
@@ -52,7 +52,7 @@ impl StoreClient {
     pub(super) async fn write_with(
         &self,
         requests: Vec<SettleRequest>,
-        attached: Vec<Option<Attached>>,
+        attached: Vec<Option<QueueChanges>>,
         limit: Duration,
     ) -> Responses<SettleAnswer> {
         if attached.is_empty() {

@@ -13,11 +13,11 @@ use super::disposition::Unsettled;
 use super::store_client::Responses;
 use super::{Flow, Lease, Order, Write, modes};
 use crate::cancellation::Stop;
-use crate::claim::{Refusal, SettleAnswer, Standing, Verb};
+use crate::claim::{Refusal, SettleAnswer, Standing, Transition};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::local::writes::Retrying;
-use crate::store::queue::{self, Attached};
+use crate::store::queue::{self, QueueChanges};
 
 const RETRY_INITIAL: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 pub(crate) trait Entry: Send {
     fn lease(&self) -> &Lease;
     fn write(&self) -> Write;
-    fn attached(&self) -> Option<Attached>;
+    fn attached(&self) -> Option<QueueChanges>;
     fn until(&self) -> WaitLimit<'_>;
 }
 
@@ -233,7 +233,7 @@ fn send<'a, 'e, E: Entry + 'e>(
 /// Returns the error for a write that may or may not have been applied. Only a completion implies an effect.
 fn unknown_result(entry: &impl Entry, error: Option<StoreError>) -> Unsettled {
     match entry.write().verb {
-        Verb::Complete { .. } => Unsettled::OutcomeUnknown(error),
+        Transition::Complete { .. } => Unsettled::OutcomeUnknown(error),
         _ => error.map_or(Unsettled::LeaseLost, Unsettled::Store),
     }
 }
@@ -280,7 +280,7 @@ impl Entry for SingleWrite<'_> {
         self.write.clone()
     }
 
-    fn attached(&self) -> Option<Attached> {
+    fn attached(&self) -> Option<QueueChanges> {
         self.lease.attached(&self.write, self.sent)
     }
 

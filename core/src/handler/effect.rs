@@ -10,7 +10,7 @@ use super::Reply;
 use crate::claim::{Claim, SettleRequest};
 use crate::error::StoreError;
 use crate::outbox::Sender;
-use crate::store::queue::Attached;
+use crate::store::queue::QueueChanges;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
 /// The output of successful work that is about to be stored: its result, and its transaction and outbox messages if
@@ -54,7 +54,7 @@ impl fmt::Debug for Effect {
 /// An open transaction that is ready to be committed.
 #[async_trait]
 pub(crate) trait Commit: Send {
-    async fn attach(&mut self, attached: Attached) -> Result<(), StoreError>;
+    async fn attach(&mut self, attached: QueueChanges) -> Result<(), StoreError>;
 
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
 
@@ -71,7 +71,7 @@ pub(super) struct Pending<S: TransactionalStore> {
 
 #[async_trait]
 impl<S: TransactionalStore> Commit for Pending<S> {
-    async fn attach(&mut self, attached: Attached) -> Result<(), StoreError> {
+    async fn attach(&mut self, attached: QueueChanges) -> Result<(), StoreError> {
         self.store.attach(&mut self.tx, attached).await
     }
 

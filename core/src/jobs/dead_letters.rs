@@ -9,7 +9,7 @@ use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::operator::{Actor, Operator};
 use crate::queue_format::{DecodedEntry, StoredDeadLetter, history};
-use crate::store::queue::{History, Listed, Which};
+use crate::store::queue::{History, ListKind, Listed};
 
 /// A job that has failed permanently.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ impl Jobs {
             DeadJob { key: keyed.flatten().map(|(key, _)| key), delivery, reason, history, row }
         };
         loop {
-            let page = store.call(store.queue_store()?.list(queue, Which::Dead, after, limit)).await?;
+            let page = store.call(store.queue_store()?.list(queue, ListKind::Dead, after, limit)).await?;
             if !page.entries.is_empty() || page.next.is_none() {
                 return Ok(page.entries.into_iter().map(decode).collect());
             }

@@ -11,7 +11,7 @@ use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outcome::{FailReason, Failed, Outcome};
 use crate::queue_format::entry_id;
-use crate::store::queue::{Noting, Progress};
+use crate::store::queue::{NoteRequest, Progress};
 
 /// While waiting for a job that runs elsewhere, the polling interval doubles from the first value to the second.
 const POLL_INITIAL: Duration = Duration::from_millis(2);
@@ -84,7 +84,7 @@ impl Jobs {
     /// # Errors
     /// When the ID is invalid or the store fails.
     pub async fn status(&self, id: &str) -> Result<Option<Status>, JobError> {
-        Ok(self.status_from_note(&self.key(id)?, Noting::Read).await?)
+        Ok(self.status_from_note(&self.key(id)?, NoteRequest::Read).await?)
     }
 
     /// Requests the cancellation of a job, and returns its status. A job that has not started never runs, and ends as
@@ -94,7 +94,7 @@ impl Jobs {
     /// # Errors
     /// See [`status`](Self::status).
     pub async fn cancel(&self, id: &str) -> Result<Option<Status>, JobError> {
-        Ok(self.status_from_note(&self.key(id)?, Noting::Cancel).await?)
+        Ok(self.status_from_note(&self.key(id)?, NoteRequest::Cancel).await?)
     }
 
     /// Waits for at most `max` until the job has ended, and returns its status.
@@ -131,7 +131,11 @@ impl Jobs {
 
     /// Applies `noting` and returns the status. The note is removed with the outcome, so the record is read for a job
     /// that has ended.
-    async fn status_from_note(&self, key: &DedupKey, noting: Noting) -> Result<Option<Status>, StoreError> {
+    async fn status_from_note(
+        &self,
+        key: &DedupKey,
+        noting: NoteRequest,
+    ) -> Result<Option<Status>, StoreError> {
         match self.shared.store.call(self.shared.store.queue_store()?.note(entry_id(key), noting)).await? {
             Some(progress) => Ok(Some(Status::open(progress))),
             None => self.read(key).await,

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Actor, Letter, Operator, Result, Selection, all};
+use super::{Actor, DeadLetterInfo, Operator, Result, Selection, all};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
 use crate::outbox::Content;
 use crate::queue_format::StoredDeadLetter;
-use crate::store::queue::{Entry, Listed, MAX_BYTES, QueueName, Which};
+use crate::store::queue::{Entry, ListKind, Listed, MAX_BYTES, QueueName};
 use crate::store::system_tables::{archive_queue, encoding_error};
 
 /// The number of dead letters that are moved in one step.
@@ -32,10 +32,10 @@ fn unpack(row: &Listed) -> Option<(QueueName, Timestamp, Bytes)> {
 }
 
 /// Decodes a row of the archive. `at` is the fallback time for an unreadable row.
-pub(super) fn dead_letter(row: &Listed, at: Timestamp) -> (Letter, Option<StoredDeadLetter>) {
+pub(super) fn dead_letter(row: &Listed, at: Timestamp) -> (DeadLetterInfo, Option<StoredDeadLetter>) {
     let (queue, at, body) = unpack(row).unwrap_or_else(|| (archive_queue(), at, Bytes::new()));
-    let (dead_letter, stored) = Letter::read(&queue, &Listed { body, ..row.clone() }, at);
-    (Letter { is_archived: true, ..dead_letter }, stored)
+    let (dead_letter, stored) = DeadLetterInfo::read(&queue, &Listed { body, ..row.clone() }, at);
+    (DeadLetterInfo { is_archived: true, ..dead_letter }, stored)
 }
 
 impl Operator {
@@ -106,7 +106,7 @@ impl Operator {
         let mut moved = 0;
         for (from, part) in &selection.parts {
             let (mut rows, mut left) =
-                (self.store.rows(from.clone(), Which::Dead), part.dead_letters.iter().peekable());
+                (self.store.rows(from.clone(), ListKind::Dead), part.dead_letters.iter().peekable());
             while left.peek().is_some() {
                 let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
                 while let Some((number, _)) = left.next_if(|_| numbers.len() < BATCH && bytes < MAX_BYTES) {

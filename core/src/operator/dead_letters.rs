@@ -14,7 +14,7 @@ use crate::error::StoreError;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter};
-use crate::store::queue::{Listed, QueueName, Which};
+use crate::store::queue::{ListKind, Listed, QueueName};
 use crate::store::system_tables::{archive_queue, is_internal};
 
 /// The number of groups that are shown for one scope and reason, and the number that are tracked in total.
@@ -25,7 +25,7 @@ const MAX_GROUPS: usize = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum LetterKind {
+pub enum DeadLetterKind {
     /// An operation that failed permanently. It is redriven through the claim of its key.
     Operation,
     /// A message that had no usable ID, or the ID of another message. The operator must assign an ID to redrive it.
@@ -40,14 +40,13 @@ pub enum LetterKind {
 }
 
 /// A dead letter in the store.
-#[doc(alias = "StoredDeadLetter")]
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
-pub struct Letter {
+pub struct DeadLetterInfo {
     /// The dead letter's own ID.
     pub id: String,
     /// How it can be redriven.
-    pub kind: LetterKind,
+    pub kind: DeadLetterKind,
     /// The queue in the store that it belongs to.
     pub queue: String,
     /// Its scope. For an outbox message, this is the destination.
@@ -97,10 +96,10 @@ pub struct Group {
     /// The time of the newest dead letter.
     pub last_at: Timestamp,
     /// One dead letter of the group.
-    pub example: Letter,
+    pub example: DeadLetterInfo,
 }
 
-impl Letter {
+impl DeadLetterInfo {
     /// Decodes a row, and also returns its stored form if it can be redriven through a claim. `at` is the fallback
     /// for a row without a timestamp.
     pub(super) fn read(
@@ -117,11 +116,11 @@ impl Letter {
         let dead_letter = Self {
             id: stored.as_ref().and_then(StoredDeadLetter::id).unwrap_or_else(|| listed.id.to_string()),
             kind: match (metadata, &delivery) {
-                (Some(metadata), _) if metadata.is_operation => LetterKind::Operation,
-                (Some(_), _) if listed.reason.as_deref() == Some(FOREIGN) => LetterKind::Foreign,
-                (Some(_), _) => LetterKind::NeedsId,
-                (None, Some(_)) => LetterKind::Sent,
-                (None, None) => LetterKind::Unreadable,
+                (Some(metadata), _) if metadata.is_operation => DeadLetterKind::Operation,
+                (Some(_), _) if listed.reason.as_deref() == Some(FOREIGN) => DeadLetterKind::Foreign,
+                (Some(_), _) => DeadLetterKind::NeedsId,
+                (None, Some(_)) => DeadLetterKind::Sent,
+                (None, None) => DeadLetterKind::Unreadable,
             },
             queue: queue.to_string(),
             scope: metadata.map_or(queue.as_str(), |metadata| metadata.scope.as_str()).to_owned(),
@@ -167,7 +166,7 @@ impl Group {
 
 /// A dead letter that matched a filter, and the location of its row.
 pub(super) struct Match<'a> {
-    pub(super) dead_letter: Letter,
+    pub(super) dead_letter: DeadLetterInfo,
     pub(super) table: &'a QueueName,
     pub(super) number: u64,
     /// Whether the same dead letter was already visited. A crash can store one twice.
@@ -186,11 +185,11 @@ impl Operator {
             |queue: &QueueName| if filter.archived { *queue == archive_queue() } else { !is_internal(queue) };
         let (mut seen, mut left) = (HashSet::new(), filter.limit.unwrap_or(usize::MAX));
         for table in tables.map(|counts| counts.queue).filter(is_meant).collect::<Vec<_>>() {
-            let mut rows = self.store.rows(table.clone(), Which::Dead);
+            let mut rows = self.store.rows(table.clone(), ListKind::Dead);
             while let Some(row) = rows.next().await? {
                 let (dead_letter, stored) = match filter.archived {
                     true => archive::dead_letter(&row, self.ago(row.age)),
-                    false => Letter::read(&table, &row, self.ago(row.age)),
+                    false => DeadLetterInfo::read(&table, &row, self.ago(row.age)),
                 };
                 if left == 0 {
                     return Ok(());
@@ -214,7 +213,7 @@ impl Operator {
     ///
     /// # Errors
     /// When the store fails.
-    pub async fn dead_letters(&self, filter: &Filter, limit: usize) -> Result<Vec<Letter>> {
+    pub async fn dead_letters(&self, filter: &Filter, limit: usize) -> Result<Vec<DeadLetterInfo>> {
         let (mut found_so_far, mut bytes) = (Vec::new(), 0);
         self.walk(filter, |found| {
             if found_so_far.len() >= limit || bytes > 64 << 20 {
@@ -241,7 +240,7 @@ impl Operator {
                 let (scope, reason, example) = (
                     dead_letter.scope.clone(),
                     dead_letter.reason.clone(),
-                    Letter { delivery: None, ..dead_letter },
+                    DeadLetterInfo { delivery: None, ..dead_letter },
                 );
                 let group = Group { id, scope, reason, error, count: 1, first_at: at, last_at: at, example };
                 groups.add(group, groups.0.len() < MAX_GROUPS);

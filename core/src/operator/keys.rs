@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::{Actor, AuditEntry, Filter, Letter, Operator, Result};
+use super::{Actor, AuditEntry, DeadLetterInfo, Filter, Operator, Result};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Counters, Failing, ForceAnswer, ForgetAnswer, Phase, Record, Rules,
-    SettleAnswer, Stage, Token, Verb,
+    SettleAnswer, Stage, Token, Transition,
 };
 use crate::clock::Timestamp;
 use crate::error::StoreError;
@@ -123,7 +123,7 @@ pub struct KeyHistory {
     /// The key's state, or `None` if the message was never seen or its retention has ended.
     pub key: Option<Key>,
     /// Its dead letters in the store, including archived ones.
-    pub letters: Vec<Letter>,
+    pub letters: Vec<DeadLetterInfo>,
     /// The operator actions that concerned only this message, newest first.
     pub audit: Vec<AuditEntry>,
 }
@@ -286,8 +286,8 @@ impl Operator {
             _ => return Ok(REFUSED_CLAIMED),
         };
         let runs = claim.stage == Stage::Run;
-        let fail = fail.filter(|_| runs).map(|reason| Verb::Fail(Failing::ForGood(reason)));
-        for verb in fail.into_iter().chain([Verb::Release { delay: Duration::ZERO }]) {
+        let fail = fail.filter(|_| runs).map(|reason| Transition::Fail(Failing::ForGood(reason)));
+        for verb in fail.into_iter().chain([Transition::Release { delay: Duration::ZERO }]) {
             if let SettleAnswer::Refused(_) = self.call(self.store.settle(&claim, verb)).await? {
                 return Ok(REFUSED_CLAIMED);
             }

@@ -14,11 +14,11 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Actor, LetterKind, Operator, Result, Selection};
+use super::{Actor, DeadLetterKind, Operator, Result, Selection};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError, within};
 use crate::message::id::{DedupKey, MessageId, Scope};
-use crate::store::queue::{AcceptRequest, EntryId, Listed, Noting, QueueName, Which};
+use crate::store::queue::{AcceptRequest, EntryId, ListKind, Listed, NoteRequest, QueueName};
 use crate::store::system_tables::{REDRIVES_PREFIX, encoding_error, new_row, redrive_queue};
 use progress::Progress;
 
@@ -34,7 +34,7 @@ pub struct RedriveOptions {
     /// The redrive halts when more than this percentage of a ramp step, or of 100 later runs, fails again. The
     /// default is 20.
     pub max_failed: u8,
-    /// The ID to assign to a single dead letter that [has none of its own](LetterKind::NeedsId).
+    /// The ID to assign to a single dead letter that [has none of its own](DeadLetterKind::NeedsId).
     pub as_id: Option<MessageId>,
 }
 
@@ -46,13 +46,13 @@ impl Default for RedriveOptions {
 
 impl RedriveOptions {
     /// Validates the options, and returns the kinds of dead letters that are redriven through a claim.
-    fn check(&self, selection: &Selection) -> Result<[LetterKind; 2], InvalidSetting> {
+    fn check(&self, selection: &Selection) -> Result<[DeadLetterKind; 2], InvalidSetting> {
         within("rate", &self.rate, 1..=10_000)?;
         within("max_failed", &self.max_failed, 0..=100)?;
-        let without_id = [LetterKind::NeedsId, LetterKind::Foreign];
+        let without_id = [DeadLetterKind::NeedsId, DeadLetterKind::Foreign];
         let needs_id = selection.parts.values().any(|part| !part.numbers_of_kind(&without_id).is_empty());
         match self.as_id {
-            None => Ok([LetterKind::Operation, LetterKind::Foreign]),
+            None => Ok([DeadLetterKind::Operation, DeadLetterKind::Foreign]),
             Some(_) if selection.len() <= 1 && needs_id => Ok(without_id),
             Some(_) => Err(InvalidSetting::new(
                 "as_id",
@@ -199,7 +199,8 @@ impl Operator {
         self.begin("redrive", selection, false, actor).await?;
         let mut started = Started::default();
         for (queue, part) in &selection.parts {
-            let (claimed, sent) = (part.numbers_of_kind(&kinds), part.numbers_of_kind(&[LetterKind::Sent]));
+            let (claimed, sent) =
+                (part.numbers_of_kind(&kinds), part.numbers_of_kind(&[DeadLetterKind::Sent]));
             started.left += (part.dead_letters.len() - claimed.len() - sent.len()) as u64;
             self.store.remove_rows(queue, &part.duplicates).await?;
             for numbers in sent.chunks(512) {
@@ -237,8 +238,8 @@ impl Operator {
             .collect::<Vec<_>>()
         {
             // Read the finished ones last, so that a redrive that ends in between is still found.
-            for row in self.store.rows(counts.queue.clone(), Which::Waiting).all().await? {
-                let Some(noted) = self.call(self.queue()?.note(row.id, Noting::Read)).await? else {
+            for row in self.store.rows(counts.queue.clone(), ListKind::Waiting).all().await? {
+                let Some(noted) = self.call(self.queue()?.note(row.id, NoteRequest::Read)).await? else {
                     continue;
                 };
                 let state = match (noted.cancel, counts.is_held && !noted.note.is_empty()) {
@@ -255,7 +256,7 @@ impl Operator {
                 }
                 all.extend(redrive);
             }
-            for row in self.store.rows(counts.queue, Which::Dead).all().await? {
+            for row in self.store.rows(counts.queue, ListKind::Dead).all().await? {
                 let state = match row.reason.as_deref() {
                     Some(execute::DONE) => RedriveState::Done,
                     Some(execute::HALTED) => RedriveState::Halted,
@@ -278,7 +279,7 @@ impl Operator {
     /// When the store fails.
     pub async fn stop_redrive(&self, redrive: &Redrive, actor: &Actor) -> Result<bool> {
         self.record(actor, "stop", format!("redrive {}", redrive.id), None).await?;
-        Ok(self.call(self.queue()?.note(redrive.entry, Noting::Cancel)).await?.is_some())
+        Ok(self.call(self.queue()?.note(redrive.entry, NoteRequest::Cancel)).await?.is_some())
     }
 }
 

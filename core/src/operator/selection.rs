@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use sha2::{Digest, Sha256};
 
 use super::dead_letters::Match;
-use super::{Letter, LetterKind, Operator, Result};
+use super::{DeadLetterInfo, DeadLetterKind, Operator, Result};
 use crate::clock::Timestamp;
 use crate::dead_letter::hex;
 use crate::error::InvalidSetting;
@@ -20,17 +20,17 @@ pub const MAX_SELECTION: usize = 1_000_000;
 /// Conditions on dead letters. A dead letter must match all that are set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// Matches this [scope](Letter::scope).
+    /// Matches this [scope](DeadLetterInfo::scope).
     pub scope: Option<String>,
-    /// Matches this [reason](Letter::reason).
+    /// Matches this [reason](DeadLetterInfo::reason).
     pub reason: Option<String>,
-    /// Matches if the [error](Letter::error) contains this text, ignoring case.
+    /// Matches if the [error](DeadLetterInfo::error) contains this text, ignoring case.
     pub error: Option<String>,
     /// Matches this [group](super::Group::id).
     pub group: Option<String>,
     /// Matches any of these message IDs.
     pub ids: Vec<String>,
-    /// Matches if the dead letter's own [ID](Letter::id) starts with this text.
+    /// Matches if the dead letter's own [ID](DeadLetterInfo::id) starts with this text.
     pub letter: Option<String>,
     /// Matches if all of these headers are present, with the given value if there is one.
     pub headers: Vec<(String, Option<Vec<u8>>)>,
@@ -45,7 +45,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    pub(super) fn matches(&self, dead_letter: &Letter) -> bool {
+    pub(super) fn matches(&self, dead_letter: &DeadLetterInfo) -> bool {
         let has_header = |(name, wanted): &(String, Option<Vec<u8>>)| {
             let mut values = dead_letter.delivery.iter().flat_map(|delivery| delivery.header(name));
             values.any(|value| wanted.is_none() || value.map(AsRef::as_ref) == wanted.as_deref())
@@ -100,12 +100,12 @@ pub struct Selection {
 /// The numbers of one queue's selected dead letters and of their duplicates, each in ascending order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Part {
-    pub(super) dead_letters: Vec<(u64, LetterKind)>,
+    pub(super) dead_letters: Vec<(u64, DeadLetterKind)>,
     pub(super) duplicates: Vec<u64>,
 }
 
 impl Part {
-    pub(super) fn numbers_of_kind(&self, wanted: &[LetterKind]) -> Vec<u64> {
+    pub(super) fn numbers_of_kind(&self, wanted: &[DeadLetterKind]) -> Vec<u64> {
         self.dead_letters
             .iter()
             .filter(|(_, kind)| wanted.contains(kind))

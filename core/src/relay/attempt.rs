@@ -5,7 +5,7 @@ use std::time::Duration;
 use tracing::{Instrument, error_span};
 
 use super::window::WindowEntry;
-use super::{Blame, Outgoing, RelayContext, Target, Undelivered};
+use super::{ErrorClass, Outgoing, RelayContext, Target, Undelivered};
 use crate::clock::{Clock, jittered, timeout};
 use crate::store::queue::{History, Taken, Verdict};
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
@@ -56,13 +56,13 @@ pub(super) fn verdict(
     let now = clock.monotonic();
     let (Undelivered { blame, message, retry_after }, policy) = (undelivered, &target.policy);
     let mut history = History { last_error: Some(message), ..item.taken.history.clone() };
-    let count = if matches!(blame, Blame::Failed | Blame::Rejected) {
+    let count = if matches!(blame, ErrorClass::Failed | ErrorClass::Rejected) {
         &mut history.failures
     } else {
         &mut history.postponed
     };
     *count = count.saturating_add(1);
-    if blame == Blame::Rejected {
+    if blame == ErrorClass::Rejected {
         return dead_letter(target, &item.taken, "rejected", history);
     }
     if history.failures >= policy.max_attempts {
@@ -71,7 +71,7 @@ pub(super) fn verdict(
     // Wait at least half of the backoff, because immediate retries would only waste attempts.
     let backoff = |count| jittered(clock, policy.backoff.ceiling(count), 0.5..1.0);
     let delay = match (blame, retry_after) {
-        (Blame::Failed, _) => backoff(history.failures).max(retry_after.unwrap_or_default()),
+        (ErrorClass::Failed, _) => backoff(history.failures).max(retry_after.unwrap_or_default()),
         // Follow a busy destination's `retry_after` instead of the exponential backoff, which can grow to hours.
         (_, Some(asked)) => asked.max(backoff(1)),
         (_, None) => backoff(history.postponed),

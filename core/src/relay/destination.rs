@@ -107,16 +107,15 @@ impl DeliveryPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Undelivered {
-    pub(super) blame: Blame,
+    pub(super) blame: ErrorClass,
     pub(super) message: String,
     pub(super) retry_after: Option<Duration>,
 }
 
 /// The error class of a failed delivery.
-#[doc(alias = "ErrorClass", alias = "ErrorKind")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Blame {
+pub enum ErrorClass {
     /// See [`Undelivered::down`].
     Down,
     /// See [`Undelivered::postponed`].
@@ -128,31 +127,31 @@ pub enum Blame {
 }
 
 impl Undelivered {
-    fn new(blame: Blame, message: impl fmt::Display) -> Self {
+    fn new(blame: ErrorClass, message: impl fmt::Display) -> Self {
         let message = crate::ErrorChain::from_display(&message).shortened().replace(char::is_control, " ");
         Self { blame, message, retry_after: None }
     }
 
     /// The whole destination is unavailable. The relay pauses it, and no attempt is counted.
     pub fn down(message: impl fmt::Display) -> Self {
-        Self::new(Blame::Down, message)
+        Self::new(ErrorClass::Down, message)
     }
 
     /// Part of the destination, such as one endpoint, is unavailable. The message is retried later and blocks its
     /// ordering key until then. No attempt is counted.
     pub fn postponed(message: impl fmt::Display) -> Self {
-        Self::new(Blame::Postponed, message)
+        Self::new(ErrorClass::Postponed, message)
     }
 
     /// The destination refused the message. This counts as an attempt. The message blocks its ordering key until it
     /// is retried, and is dead-lettered at the attempt limit.
     pub fn failed(message: impl fmt::Display) -> Self {
-        Self::new(Blame::Failed, message)
+        Self::new(ErrorClass::Failed, message)
     }
 
     /// The destination will never accept the message. It is dead-lettered immediately.
     pub fn rejected(message: impl fmt::Display) -> Self {
-        Self::new(Blame::Rejected, message)
+        Self::new(ErrorClass::Rejected, message)
     }
 
     /// Sets the minimum delay before the next attempt.
@@ -164,7 +163,7 @@ impl Undelivered {
 
     /// Returns the error class.
     #[must_use]
-    pub const fn blame(&self) -> Blame {
+    pub const fn blame(&self) -> ErrorClass {
         self.blame
     }
 }

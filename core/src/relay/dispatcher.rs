@@ -15,13 +15,15 @@ use super::pause::Pause;
 use super::watchdog::Watchdog;
 use super::window::{StoreBatch, Window, WindowEntry};
 use super::{
-    Blame, LEASE_RENEWAL_INTERVAL, LeaseUpdate, RelayContext, SHUTDOWN_CALL_TIMEOUT, STORE_CALL_TIMEOUT,
+    ErrorClass, LEASE_RENEWAL_INTERVAL, LeaseUpdate, RelayContext, SHUTDOWN_CALL_TIMEOUT, STORE_CALL_TIMEOUT,
     Target, Undelivered, attempt,
 };
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
-use crate::store::queue::{History, Holding, Place, QueueName, Shard, ShardLease, Take, Takings, Verdict};
+use crate::store::queue::{
+    EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
+};
 
 /// The minimum time between store calls, so that each call carries a batch. Polling finds the entries that other
 /// processes store. After each empty poll the interval doubles, until it reaches the lease renewal interval.
@@ -36,7 +38,7 @@ struct DeliveryResult {
 
 /// The entries that a store call read, or `None` if it read none for lack of capacity or leases. An error comes with
 /// the verdicts that were not stored.
-type CallResult = Result<Option<Takings>, (StoreError, Vec<(Place, Verdict)>)>;
+type CallResult = Result<Option<TakenBatch>, (StoreError, Vec<(EntryLocation, Verdict)>)>;
 
 struct Dispatcher<'a> {
     context: &'a RelayContext,
@@ -111,7 +113,7 @@ pub(super) async fn run(
 }
 
 impl<'a> Dispatcher<'a> {
-    fn on_lease_update(&mut self, lease_updates: Option<&(Duration, Holding)>, now: Duration) {
+    fn on_lease_update(&mut self, lease_updates: Option<&(Duration, ShardAssignment)>, now: Duration) {
         let Some((requested_at, holding)) = lease_updates else { return };
         let (destination, waiting) = (self.target.queue.as_str(), holding.counts.waiting);
         let is_standby = holding.leases.is_empty();
@@ -200,7 +202,7 @@ impl<'a> Dispatcher<'a> {
             return self.window.end(place, Some(Verdict::Done));
         };
         self.target.counters.failed(undelivered.blame);
-        if undelivered.blame != Blame::Down {
+        if undelivered.blame != ErrorClass::Down {
             self.pause.up(began);
         } else {
             let is_full_outage =
@@ -288,7 +290,7 @@ impl<'a> Dispatcher<'a> {
                 Some(now)
             }
             Some(None) => None,
-            Some(Some(Takings { entries, more })) => {
+            Some(Some(TakenBatch { entries, more })) => {
                 self.watchdog.progressed(now);
                 self.poll_interval = if more || !entries.is_empty() {
                     MIN_CALL_INTERVAL
@@ -330,7 +332,7 @@ impl<'a> Dispatcher<'a> {
 async fn finish(
     context: &RelayContext,
     queue: &QueueName,
-    verdicts: Vec<(Place, Verdict)>,
+    verdicts: Vec<(EntryLocation, Verdict)>,
     limit: Duration,
 ) -> Result<(), StoreError> {
     if verdicts.is_empty() {

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::Blame;
+use super::ErrorClass;
 use crate::health::HealthCell;
 use crate::metric::Metric;
 use crate::names;
@@ -64,7 +64,7 @@ impl Counters {
         self.seconds.record(age);
     }
 
-    pub(super) fn failed(&self, blame: Blame) {
+    pub(super) fn failed(&self, blame: ErrorClass) {
         self.lock().failed += 1;
         let blame = format!("{blame:?}").to_lowercase();
         metrics::counter!(names::RELAY_FAILED, "destination" => self.queue.label(), "blame" => blame)

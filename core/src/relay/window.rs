@@ -9,7 +9,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::store::queue::{MAX_RUN, Place, Shard, Taken, Verdict};
+use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Taken, Verdict};
 
 const MAX_BYTES: usize = 32 << 20;
 
@@ -38,13 +38,13 @@ pub(super) struct Window {
     chains: BTreeMap<u64, Chain>,
     /// The chains whose heads are ready for delivery.
     ready: VecDeque<u64>,
-    verdicts: Vec<(Place, Verdict)>,
+    verdicts: Vec<(EntryLocation, Verdict)>,
     any_stopped: bool,
 }
 
 /// The verdicts that the next store call writes, and the limits for the entries that it reads.
 pub(super) struct StoreBatch {
-    pub(super) verdicts: Vec<(Place, Verdict)>,
+    pub(super) verdicts: Vec<(EntryLocation, Verdict)>,
     pub(super) skip: Vec<u64>,
     pub(super) limit: usize,
     pub(super) bytes: usize,
@@ -110,7 +110,7 @@ impl Window {
     }
 
     /// Makes a head ready again after its delivery found the destination down.
-    pub(super) fn requeue(&mut self, head: Place, now: Duration) {
+    pub(super) fn requeue(&mut self, head: EntryLocation, now: Duration) {
         if let Some(item) = self.chains.get_mut(&head.order).and_then(|chain| chain.items.front_mut()) {
             item.down_at = Some(now);
         }
@@ -119,7 +119,7 @@ impl Window {
 
     /// Records the verdict for a head. Only `Done` lets the chain continue, because any other verdict must be durable
     /// first. Without a verdict, the head is read from the store again.
-    pub(super) fn end(&mut self, head: Place, verdict: Option<Verdict>) {
+    pub(super) fn end(&mut self, head: EntryLocation, verdict: Option<Verdict>) {
         let Entry::Occupied(mut chain) = self.chains.entry(head.order) else { return };
         if verdict != Some(Verdict::Done) {
             (chain.get_mut().is_stopped, self.any_stopped) = (true, true);
@@ -173,7 +173,7 @@ impl Window {
     }
 
     /// Restores verdicts that a failed store call may not have stored.
-    pub(super) fn restore_verdicts(&mut self, verdicts: Vec<(Place, Verdict)>) {
+    pub(super) fn restore_verdicts(&mut self, verdicts: Vec<(EntryLocation, Verdict)>) {
         self.verdicts.splice(..0, verdicts);
     }
 }

@@ -25,10 +25,6 @@ pub use super::embedded::{Durability, WritePoint};
 /// The contents of the store's [write-ahead log](EmbeddedConfigBuilder::log_bytes) are flushed directly into fjall's
 /// tables, bypassing fjall's own journal. That journal file has an apparent size of 64 MiB from the start, but uses
 /// almost no disk space.
-///
-/// When the store is [opened](EmbeddedStore::open), an incomplete last batch in the newest journal is discarded,
-/// provided that none of its writes were confirmed. Any other damage to a journal is an error, and the journal is
-/// left unchanged.
 pub type FjallStore = EmbeddedStore<Fjall>;
 
 /// The settings of a [`FjallStore`].

@@ -30,10 +30,19 @@ use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 
 pub use crate::claim::record::UNTIL_OUTCOME;
-pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, Noting, Progress, accept};
-pub use entry::{Attached, Entry, EntryId, History, MAX_BYTES, QueueName};
-pub use inspect::{Counts, Listed, Page, Which};
-pub use take::{Holding, MAX_RUN, Place, Shard, ShardLease, Take, Taken, Takings, Verdict};
+pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, NoteRequest, Progress, accept};
+pub use entry::{Entry, EntryId, History, MAX_BYTES, QueueChanges, QueueName};
+pub use inspect::{Counts, ListKind, Listed, Page};
+pub use take::{
+    EntryLocation, MAX_RUN, Shard, ShardAssignment, ShardLease, Take, Taken, TakenBatch, Verdict,
+};
+
+// The released names of these items.
+#[doc(hidden)]
+pub use self::{
+    EntryLocation as Place, ListKind as Which, NoteRequest as Noting, QueueChanges as Attached,
+    ShardAssignment as Holding, TakenBatch as Takings,
+};
 
 /// A set of named, durable queues. A store provides it through [`DedupStore::queue`](crate::DedupStore::queue).
 ///
@@ -69,7 +78,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// was already applied. `Started` and `Renew` requests never have attachments.
     async fn settle_with(
         &self,
-        requests: Vec<(SettleRequest, Attached)>,
+        requests: Vec<(SettleRequest, QueueChanges)>,
     ) -> Vec<Result<SettleAnswer, StoreError>>;
 
     /// Atomically adds entries that do not belong to an outcome.
@@ -86,7 +95,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError>;
 
     /// Registers `holder` as a consumer of these queues, and acquires or renews its shard leases. Each queue comes
-    /// with the lease duration to use. Returns one [`Holding`] per queue, in order.
+    /// with the lease duration to use. Returns one [`ShardAssignment`] per queue, in order.
     ///
     /// The holder keeps the shards that it has. It also gets unowned shards and shards with an expired lease, up to
     /// its fair share: the number of shards divided by the number of holders, rounded up. Every returned lease has at
@@ -98,7 +107,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         &self,
         holder: Token,
         queues: Vec<(QueueName, Duration)>,
-    ) -> Result<Vec<Holding>, StoreError>;
+    ) -> Result<Vec<ShardAssignment>, StoreError>;
 
     /// Releases those of the given shards that `holder` holds. If `shards` is `None`, releases all of its shards and
     /// unregisters it from the queue.
@@ -128,7 +137,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns an error if the store failed.
-    async fn take(&self, take: Take) -> Result<Takings, StoreError>;
+    async fn take(&self, take: Take) -> Result<TakenBatch, StoreError>;
 
     /// Records the result of processing each entry, in order and in one atomic write.
     ///
@@ -140,7 +149,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     async fn finish(
         &self,
         queue: &QueueName,
-        verdicts: Vec<(Place, Verdict)>,
+        verdicts: Vec<(EntryLocation, Verdict)>,
     ) -> Result<Vec<bool>, StoreError>;
 
     /// Reads or updates the progress note and the cancellation flag of an accepted entry, and returns their new
@@ -149,7 +158,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns [`Misuse`](crate::StoreErrorKind::Misuse) if the note is longer than [`MAX_NOTE`] bytes.
     #[doc(alias = "progress")]
-    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>, StoreError>;
+    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>, StoreError>;
 
     /// Returns whether cancellation of an accepted entry has been requested. This is called before every job, and MAY
     /// report a request that is not durable yet.
@@ -157,7 +166,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns an error if the store failed.
     async fn is_cancelled(&self, id: EntryId) -> Result<bool, StoreError> {
-        Ok(self.note(id, Noting::Read).await?.is_some_and(|progress| progress.cancel))
+        Ok(self.note(id, NoteRequest::Read).await?.is_some_and(|progress| progress.cancel))
     }
 
     /// Stores a dead letter for a message that was never in the queue, such as a message from a broker.
@@ -187,7 +196,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     async fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page, StoreError>;

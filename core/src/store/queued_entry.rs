@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::queue::{EntryId, Noting, Place, QueueName};
+use super::queue::{EntryId, EntryLocation, NoteRequest, QueueName};
 use super::timed::TimedStore;
 use crate::error::StoreError;
 
@@ -19,14 +19,14 @@ pub(crate) struct QueuedEntry {
     pub(crate) store: TimedStore,
     pub(crate) queue: QueueName,
     pub(crate) id: EntryId,
-    pub(crate) place: Place,
+    pub(crate) place: EntryLocation,
     /// The retention of the outcome, which starts when the outcome is stored.
     pub(crate) retention: Duration,
 }
 
 impl QueuedEntry {
     pub(crate) async fn report_progress(&self, note: Bytes) -> Result<(), StoreError> {
-        self.store.call(self.store.queue_store()?.note(self.id, Noting::Write(note))).await.map(drop)
+        self.store.call(self.store.queue_store()?.note(self.id, NoteRequest::Write(note))).await.map(drop)
     }
 
     /// Returns whether cancellation was requested. The caller applies the timeout.

@@ -23,7 +23,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::queue::{Counts, Entry, EntryId, History, Listed, QueueName, Which};
+use super::queue::{Counts, Entry, EntryId, History, ListKind, Listed, QueueName};
 use super::timed::TimedStore;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{MAX_LEN, Scope};
@@ -125,7 +125,7 @@ impl<T: Serialize + DeserializeOwned + Sync> Table<T> {
     pub(crate) async fn read(&self, store: &TimedStore) -> Result<Vec<Row<T>>, StoreError> {
         let decode =
             |Listed { number, age, body, .. }| Row { number, age, value: serde_json::from_slice(&body).ok() };
-        Ok(store.rows(self.queue(), Which::Dead).all().await?.into_iter().map(decode).collect())
+        Ok(store.rows(self.queue(), ListKind::Dead).all().await?.into_iter().map(decode).collect())
     }
 
     pub(crate) async fn remove(&self, store: &TimedStore, numbers: &[u64]) -> Result<(), StoreError> {
@@ -148,7 +148,7 @@ impl<T: Serialize + DeserializeOwned + Sync> Table<T> {
 pub(crate) struct Rows<'a> {
     store: &'a TimedStore,
     queue: QueueName,
-    which: Which,
+    which: ListKind,
     buffer: VecDeque<Listed>,
     /// The start of the next page; `None` after the last page.
     after: Option<Option<Bytes>>,
@@ -193,7 +193,7 @@ impl TimedStore {
         self.call(with_internal_queues(async { queue.look().await })).await
     }
 
-    pub(crate) fn rows(&self, queue: QueueName, which: Which) -> Rows<'_> {
+    pub(crate) fn rows(&self, queue: QueueName, which: ListKind) -> Rows<'_> {
         Rows { store: self, queue, which, buffer: VecDeque::new(), after: self.queue().map(|_| None) }
     }
 
@@ -209,7 +209,7 @@ impl TimedStore {
     /// Removes the oldest rows until at most `max` remain.
     pub(crate) async fn trim(&self, queue: QueueName, max: u64) -> Result<(), StoreError> {
         let count = find(&self.all_counts().await?, &queue).map_or(0, Counts::dead_letters);
-        let (mut rows, mut oldest) = (self.rows(queue.clone(), Which::Dead), Vec::new());
+        let (mut rows, mut oldest) = (self.rows(queue.clone(), ListKind::Dead), Vec::new());
         for _ in max..count {
             oldest.extend(rows.next().await?.map(|row| row.number));
         }

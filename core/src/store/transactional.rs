@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::DedupStore;
-use super::queue::Attached;
+use super::queue::QueueChanges;
 use crate::claim::{Claim, SettleAnswer, SettleRequest};
 use crate::error::{StoreError, StoreErrorKind};
 
@@ -87,7 +87,7 @@ pub trait TransactionalStore: DedupStore {
     ///
     /// # Errors
     /// Returns an error if the transaction is no longer usable. The default implementation always returns an error.
-    async fn attach(&self, _tx: &mut Self::Tx, _attached: Attached) -> Result<(), StoreError> {
+    async fn attach(&self, _tx: &mut Self::Tx, _attached: QueueChanges) -> Result<(), StoreError> {
         Err(super::no_queue_error())
     }
 

@@ -14,7 +14,7 @@ use crate::flow::Flow;
 use crate::message::delivery::Delivery;
 use crate::message::id::Scope;
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
-use crate::store::queue::{EntryId, Which};
+use crate::store::queue::{EntryId, ListKind};
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
 /// Identifies the backup of a message, in every process.
@@ -119,7 +119,7 @@ impl Backups {
     }
 
     async fn remove(&self, batch: &HashMap<BackupId, Remove>) -> Result<(), StoreError> {
-        let mut rows = self.store.rows(self.flow.queue.clone(), Which::Dead);
+        let mut rows = self.store.rows(self.flow.queue.clone(), ListKind::Dead);
         let (mut newest, mut unneeded) = (HashMap::new(), Vec::new());
         while let Some(row) = rows.next().await? {
             match batch.get(&BackupId(row.id)) {

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Source, Summary, Worker, WorkerError};
-use crate::claim::{Fence, SettleRequest, Verb};
+use crate::claim::{Fence, SettleRequest, Transition};
 use crate::clock::timeout;
 use crate::error::{StoreError, timeout_error};
 use crate::flow::placeholder_claim;
@@ -46,7 +46,8 @@ impl Worker {
         let key = DedupKey::new(flow.identifier.scope.clone(), MessageId::internal("einmal-store-check"));
         let claim = placeholder_claim(flow, key, Fence::new(1));
         let limit = claim.rules.lease / 3;
-        let start = self.store().settle_many(vec![SettleRequest { claim, verb: Verb::Started, group: None }]);
+        let start =
+            self.store().settle_many(vec![SettleRequest { claim, verb: Transition::Started, group: None }]);
         let results = timeout(&*flow.clock, limit, start).await.ok_or_else(|| timeout_error(limit))?;
         match results.into_iter().find_map(Result::err) {
             Some(error) if error.is_fatal() => {

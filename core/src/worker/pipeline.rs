@@ -12,7 +12,7 @@ use crate::flow::writer::{Entry, WaitLimit, Writer};
 use crate::flow::{self, Completion, Lease, Order, Write};
 use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
-use crate::store::queue::Attached;
+use crate::store::queue::QueueChanges;
 
 pub(super) struct Done {
     completion: Completion,
@@ -37,7 +37,7 @@ impl Entry for Done {
         self.completion.verb().into()
     }
 
-    fn attached(&self) -> Option<Attached> {
+    fn attached(&self) -> Option<QueueChanges> {
         self.completion.attached()
     }
 

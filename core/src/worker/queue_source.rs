@@ -25,7 +25,7 @@ use crate::message::identify::Identity;
 use crate::outbox::FillLevel;
 use crate::outcome::FailReason;
 use crate::queue_format::DecodedEntry;
-use crate::store::queue::{History, Place, QueueName, Shard, Take, Taken, Verdict};
+use crate::store::queue::{EntryLocation, History, QueueName, Shard, Take, Taken, Verdict};
 use crate::store::queued_entry::QueuedEntry;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
@@ -253,7 +253,7 @@ impl<'a> QueueSource<'a> {
 /// Settles one entry. If the ack is dropped while the entry still exists, the entry is taken again.
 struct QueueAck {
     in_flight: Arc<InFlightEntries>,
-    place: Place,
+    place: EntryLocation,
     history: History,
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Counters, Failing, Fence, ForceAnswer, Record, Rules, SettleAnswer,
-    Stage, Token, Verb, state,
+    Stage, Token, Transition, state,
 };
 use einmal::{DedupKey, FailReason, Fingerprint, MessageId, Scope, Timestamp};
 use proptest::prelude::*;
@@ -45,13 +45,13 @@ enum Step {
     Settle {
         index: Index,
         recent: bool,
-        verb: Verb,
+        verb: Transition,
     },
     SettleAgain(Index),
     /// Uses a real claim's fencing token with a claim token that was never issued.
     SettleWithUnknownToken {
         index: Index,
-        verb: Verb,
+        verb: Transition,
     },
     Forget,
     Force,
@@ -59,7 +59,7 @@ enum Step {
     Wait(u64),
 }
 
-fn verbs() -> impl Strategy<Value = Verb> {
+fn verbs() -> impl Strategy<Value = Transition> {
     let delay = prop_oneof![Just(0u64), 1..30u64].prop_map(seconds);
     let result = prop_oneof![Just(None), Just(Some("ok")), Just(Some("other")), Just(Some("too long"))];
     let reason = prop_oneof![
@@ -68,13 +68,13 @@ fn verbs() -> impl Strategy<Value = Verb> {
         Just(FailReason::Rejected("x".into()))
     ];
     prop_oneof![
-        3 => Just(Verb::Started),
-        2 => Just(Verb::Renew),
-        2 => result.prop_map(|result| Verb::Complete { result: result.map(|text| Bytes::from_static(text.as_bytes())) }),
-        4 => delay.clone().prop_map(|delay| Verb::Fail(Failing::Retry { delay })),
-        1 => reason.prop_map(|reason| Verb::Fail(Failing::ForGood(reason))),
-        2 => delay.prop_map(|delay| Verb::Release { delay }),
-        2 => Just(Verb::DeadLettered),
+        3 => Just(Transition::Started),
+        2 => Just(Transition::Renew),
+        2 => result.prop_map(|result| Transition::Complete { result: result.map(|text| Bytes::from_static(text.as_bytes())) }),
+        4 => delay.clone().prop_map(|delay| Transition::Fail(Failing::Retry { delay })),
+        1 => reason.prop_map(|reason| Transition::Fail(Failing::ForGood(reason))),
+        2 => delay.prop_map(|delay| Transition::Release { delay }),
+        2 => Just(Transition::DeadLettered),
     ]
 }
 
@@ -109,7 +109,7 @@ struct Run {
     now: Timestamp,
     claims: Vec<Claim>,
     requests: Vec<(ClaimRequest, Option<u8>)>,
-    settles: Vec<(Claim, Verb)>,
+    settles: Vec<(Claim, Transition)>,
     tokens: u8,
 }
 
@@ -222,7 +222,7 @@ impl Run {
         Ok(())
     }
 
-    fn settle(&mut self, claim: &Claim, verb: &Verb) -> Result<(), TestCaseError> {
+    fn settle(&mut self, claim: &Claim, verb: &Transition) -> Result<(), TestCaseError> {
         let (change, response) = state::settle(self.slot.as_ref(), claim, verb, self.now, MAX_RESULT);
         match (self.model.settle(claim, verb, self.now), response) {
             (Ok(expected), SettleAnswer::Applied(standing)) => prop_assert_eq!(standing, expected),
@@ -235,7 +235,7 @@ impl Run {
             }
         }
         change.apply_to(&mut self.slot);
-        if matches!(verb, Verb::Started | Verb::Renew) {
+        if matches!(verb, Transition::Started | Transition::Renew) {
             return Ok(());
         }
         // An immediate retry must get the same response and change nothing.
@@ -333,7 +333,7 @@ fn two_interruptions_lead_to_isolation_and_then_to_a_crash_loop() {
         change.apply_to(&mut slot);
         let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
         if record_start {
-            let (change, _) = state::settle(slot.as_ref(), &claim, &Verb::Started, now, usize::MAX);
+            let (change, _) = state::settle(slot.as_ref(), &claim, &Transition::Started, now, usize::MAX);
             change.apply_to(&mut slot);
         }
         now = now.after(request.rules.lease);

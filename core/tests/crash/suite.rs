@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Rules, SettleAnswer, SettleRequest, Stage, Token, Verb,
+    Claim, ClaimAnswer, ClaimRequest, Rules, SettleAnswer, SettleRequest, Stage, Token, Transition,
 };
 use einmal::{
     DedupKey, DedupStore, DedupStoreExt, Durability, FailReason, MessageId, Scope, TransactionalStore,
@@ -156,9 +156,11 @@ async fn child_process() {
                         |index| ClaimRequest { group: Some(1), ..request(key(format!("{id}-{index}"))) };
                     let claims = store.claim_many((0..GROUP).map(grouped).collect()).await;
                     let complete = |response| match response {
-                        Ok(ClaimAnswer::Acquired(claim)) => {
-                            SettleRequest { claim, verb: Verb::Complete { result: None }, group: Some(1) }
-                        }
+                        Ok(ClaimAnswer::Acquired(claim)) => SettleRequest {
+                            claim,
+                            verb: Transition::Complete { result: None },
+                            group: Some(1),
+                        },
                         other => panic!("{other:?}"),
                     };
                     let responses = store.settle_many(claims.into_iter().map(complete).collect()).await;

@@ -12,7 +12,7 @@ use crate::common::*;
 use axum::Router;
 use bytes::Bytes;
 use einmal::outbox::{Bound, Message, Outbox};
-use einmal::relay::{Blame, DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
+use einmal::relay::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Relay, Undelivered};
 use einmal::store::queue::{Entry, EntryId};
 use einmal::{
     Clock, Context, DedupKey, DedupStore, Failure, Idempotent, MemoryStore, MessageId, Scope, Settings, Tls,
@@ -143,7 +143,7 @@ async fn deliver(destination: &WebhookDestination, message: Message) -> Result<(
     result
 }
 
-async fn error_class(destination: &WebhookDestination, message: Message) -> Option<Blame> {
+async fn error_class(destination: &WebhookDestination, message: Message) -> Option<ErrorClass> {
     deliver(destination, message).await.err().map(|undelivered| undelivered.blame())
 }
 
@@ -214,16 +214,16 @@ async fn single_endpoint_statuses_map_to_the_documented_error_classes() {
     let destination = mock.destination(&clock);
     let table = [
         (None, &["200", "202", "204"][..]),
-        (Some(Blame::Down), &["429", "502", "503", "504"]),
-        (Some(Blame::Failed), &["400", "422", "500"]),
-        (Some(Blame::Down), &["301", "302", "307", "308", "401", "403", "404", "405"]),
-        (Some(Blame::Rejected), &["410"]),
+        (Some(ErrorClass::Down), &["429", "502", "503", "504"]),
+        (Some(ErrorClass::Failed), &["400", "422", "500"]),
+        (Some(ErrorClass::Down), &["301", "302", "307", "308", "401", "403", "404", "405"]),
+        (Some(ErrorClass::Rejected), &["410"]),
     ];
     for (expected, status) in table.iter().flat_map(|(blame, all)| all.iter().map(move |one| (blame, one))) {
         assert_eq!(error_class(&destination, message_with(status)).await, *expected, "{status}");
     }
     let after = deliver(&destination, message_with("200")).await.unwrap_err();
-    assert!(after.blame() == Blame::Down && after.to_string().contains("410"), "{after:?}");
+    assert!(after.blame() == ErrorClass::Down && after.to_string().contains("410"), "{after:?}");
     assert_eq!(
         (mock.requests(), mock.connections()),
         (19, 1),
@@ -262,7 +262,7 @@ async fn request_times_out_before_the_relay_does() {
         mock.wait_for(1).await;
         clock.advance_to_next();
     });
-    assert_eq!((result, clock.monotonic() - started), (Some(Blame::Down), 14 * SECOND));
+    assert_eq!((result, clock.monotonic() - started), (Some(ErrorClass::Down), 14 * SECOND));
 }
 
 #[tokio::test]
@@ -286,7 +286,7 @@ async fn connection_refused_marks_the_destination_down() {
     let endpoint =
         Endpoint::new(format!("http://{}/private", socket.local_addr().unwrap()), [SECRET]).unwrap();
     let destination = WebhookDestination::to(endpoint).build().unwrap();
-    assert_eq!(error_class(&destination, message_with("200")).await, Some(Blame::Down));
+    assert_eq!(error_class(&destination, message_with("200")).await, Some(ErrorClass::Down));
 }
 
 #[tokio::test]
@@ -296,7 +296,7 @@ async fn message_with_invalid_or_reserved_headers_is_rejected() {
     for (name, value) in [("Host", "private"), ("webhook-id", "1"), ("a b", "1"), ("a", "private\r\nb: c")] {
         assert_eq!(
             error_class(&destination, message_with("200").header(name, value)).await,
-            Some(Blame::Rejected),
+            Some(ErrorClass::Rejected),
             "{name}"
         );
     }
@@ -383,7 +383,7 @@ async fn einmal_receiver_deduplicates_deliveries_and_forwards_them() {
             .build()
             .unwrap()
     };
-    assert_eq!(error_class(&to(&[OTHER_SECRET]), message_with("paid")).await, Some(Blame::Down), "401");
+    assert_eq!(error_class(&to(&[OTHER_SECRET]), message_with("paid")).await, Some(ErrorClass::Down), "401");
     run_relay(to(&[OTHER_SECRET, SECRET]), vec![message_with("paid")], async |relay| {
         wait_sent(relay, 1).await
     })
@@ -395,7 +395,7 @@ async fn einmal_receiver_deduplicates_deliveries_and_forwards_them() {
     );
     assert_eq!(
         error_class(&to(&[SECRET]), message_with("paid").named("new")).await,
-        Some(Blame::Down),
+        Some(ErrorClass::Down),
         "503"
     );
     let forwarded = waiting(&store).await;

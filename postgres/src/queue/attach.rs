@@ -1,7 +1,7 @@
 //! Builds the statements and arguments for the queue changes that are stored with an outcome: entries to add, and
 //! finished entries to remove. The general case calls the SQL function `queue_attach`.
 
-use einmal::store::queue::{Attached, Entry};
+use einmal::store::queue::{Entry, QueueChanges};
 use tokio_postgres::types::Type;
 
 use super::placeholders;
@@ -83,9 +83,9 @@ pub(crate) struct AttachArguments<'a> {
 
 impl<'a> AttachArguments<'a> {
     /// Collects the changes, each paired with its owner.
-    pub(crate) fn new(attached: impl IntoIterator<Item = (i32, &'a Attached)>) -> Self {
+    pub(crate) fn new(attached: impl IntoIterator<Item = (i32, &'a QueueChanges)>) -> Self {
         let mut all = Self::default();
-        for (owner, Attached { entries, done }) in attached {
+        for (owner, QueueChanges { entries, done }) in attached {
             entries.iter().for_each(|entry| all.add(owner, entry));
             if let Some((queue, place)) = done {
                 all.done_queues.push(queue.as_str());

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use einmal::store::queue::{History, Place, QueueName, Verdict};
+use einmal::store::queue::{EntryLocation, History, QueueName, Verdict};
 use tokio_postgres::types::Type;
 
 use super::shard_number;
@@ -26,8 +26,9 @@ pub(super) struct FinishArguments<'a> {
 
 impl<'a> FinishArguments<'a> {
     /// Keeps, for each entry, the first disposition that removes the entry and the last `Wait` before that.
-    pub(super) fn new(queue: &'a QueueName, verdicts: &'a [(Place, Verdict)]) -> Self {
-        let mut effective: HashMap<&Place, [Option<usize>; 2]> = HashMap::with_capacity(verdicts.len());
+    pub(super) fn new(queue: &'a QueueName, verdicts: &'a [(EntryLocation, Verdict)]) -> Self {
+        let mut effective: HashMap<&EntryLocation, [Option<usize>; 2]> =
+            HashMap::with_capacity(verdicts.len());
         for (index, (place, verdict)) in verdicts.iter().enumerate() {
             match (effective.entry(place).or_default(), verdict) {
                 ([wait, None], Verdict::Wait { .. }) => *wait = Some(index),

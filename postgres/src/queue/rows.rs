@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::store::queue::{
-    Counts, EntryId, History, Holding, Listed, Page, Place, Progress, QueueName, Shard, ShardLease, Taken,
-    Takings, Which,
+    Counts, EntryId, EntryLocation, History, ListKind, Listed, Page, Progress, QueueName, Shard,
+    ShardAssignment, ShardLease, Taken, TakenBatch,
 };
 use einmal::{StoreError, StoreErrorKind};
 use tokio_postgres::Row;
@@ -43,7 +43,7 @@ pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Count
 }
 
 /// Decodes a row of `queue_hold`. The highest shards are marked as surplus, so that every call marks the same ones.
-pub(super) fn holding(queue: QueueName, row: &Row) -> Option<Holding> {
+pub(super) fn holding(queue: QueueName, row: &Row) -> Option<ShardAssignment> {
     let shards: Vec<i32> = row.try_get(7).ok()?;
     let (fences, remaining): (Vec<i64>, Vec<i64>) = (row.try_get(8).ok()?, row.try_get(9).ok()?);
     let share = count(row, 10)?;
@@ -53,7 +53,11 @@ pub(super) fn holding(queue: QueueName, row: &Row) -> Option<Holding> {
             left: duration(left),
             surplus: index >= share,
         });
-    Some(Holding { leases: leases.collect(), due: row.try_get(6).ok()?, counts: counts(queue, true, row)? })
+    Some(ShardAssignment {
+        leases: leases.collect(),
+        due: row.try_get(6).ok()?,
+        counts: counts(queue, true, row)?,
+    })
 }
 
 pub(super) fn progress(row: &Row) -> Option<Progress> {
@@ -83,8 +87,8 @@ fn entry(row: &Row) -> Option<Listed> {
     })
 }
 
-pub(super) fn takings(rows: &[Row]) -> Option<Takings> {
-    let mut takings = Takings { entries: Vec::with_capacity(rows.len()), more: false };
+pub(super) fn takings(rows: &[Row]) -> Option<TakenBatch> {
+    let mut takings = TakenBatch { entries: Vec::with_capacity(rows.len()), more: false };
     for row in rows {
         if is_more_marker(row) {
             takings.more = true;
@@ -93,14 +97,14 @@ pub(super) fn takings(rows: &[Row]) -> Option<Takings> {
         let Listed { number, id, body, age, history, .. } = entry(row)?;
         let order = row.try_get::<_, i64>(7).ok()?.cast_unsigned();
         let shard = Shard { number: u32::try_from(order & SHARD).ok()?, fence: fence(row.try_get(8).ok()?) };
-        takings.entries.push(Taken { place: Place { shard, number, order }, id, body, age, history });
+        takings.entries.push(Taken { place: EntryLocation { shard, number, order }, id, body, age, history });
     }
     Some(takings)
 }
 
 /// Decodes the cursor at which a page starts: a table number, and three columns of that table's index.
-pub(super) fn start(which: Which, after: Option<&[u8]>) -> Result<Vec<i64>, StoreError> {
-    let tables = if which == Which::Dead { DEAD..=DEAD } else { 0..=DEAD - 1 };
+pub(super) fn start(which: ListKind, after: Option<&[u8]>) -> Result<Vec<i64>, StoreError> {
+    let tables = if which == ListKind::Dead { DEAD..=DEAD } else { 0..=DEAD - 1 };
     let Some(after) = after else { return Ok(vec![*tables.start(), i64::MIN, 0, 0]) };
     match after.as_chunks() {
         (cursor @ [table, _, _, _], []) if tables.contains(&i64::from_be_bytes(*table)) => {

@@ -5,7 +5,7 @@
 
 use einmal::claim::{SettleAnswer, SettleRequest};
 use einmal::store::Groups;
-use einmal::store::queue::Attached;
+use einmal::store::queue::QueueChanges;
 use einmal::{DedupKey, StoreError};
 
 use super::attach::{self, AttachArguments};
@@ -43,7 +43,7 @@ impl Statements {
 /// A write together with its queue changes.
 pub(crate) struct AttachedWrite {
     pub(super) request: SettleRequest,
-    pub(super) attached: Attached,
+    pub(super) attached: QueueChanges,
     /// The index among its caller's requests. It restores the order of the entries, because a call sorts its requests
     /// by key.
     pub(super) position: usize,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal::claim::{Phase, Refusal, SettleAnswer, SettleRequest, Verb};
+use einmal::claim::{Phase, Refusal, SettleAnswer, SettleRequest, Transition};
 use einmal::worker::Lanes;
 use einmal::{DedupStoreExt, Idempotent, TransactionalStore, TxAnswer};
 
@@ -38,11 +38,11 @@ async fn assert_commits_are_atomic<S: TransactionalStore<Tx: Sql>>(ledger: &Ledg
         tx.run(ledger.schema.sql("INSERT INTO @.ledger VALUES ('held')")).await.unwrap();
         tx
     };
-    let complete = Verb::Complete { result: None };
+    let complete = Transition::Complete { result: None };
     for (stale, refusal) in [(&lost, Refusal::TakenOver), (&gone, Refusal::Superseded)] {
         let response = store.commit(book(stale).await, stale, None).await.unwrap();
         assert_eq!(response, TxAnswer::Settled(SettleAnswer::Refused(refusal)));
-        for verb in [&complete, &Verb::Started] {
+        for verb in [&complete, &Transition::Started] {
             let both = [(&held, &complete), (stale, verb)];
             let requests = both.map(|(claim, verb)| SettleRequest {
                 claim: claim.clone(),

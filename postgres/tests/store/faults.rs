@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Standing, Verb};
+use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Standing, Transition};
 use einmal::worker::{Lanes, Worker, WorkerConfig};
 use einmal::{
     Context, DedupStore, DedupStoreExt, Delivery, Disposition, Failure, Idempotent, Policy, Position, Reply,
     Scope, Settings, TransactionalStore, TxAnswer, TxHandler,
 };
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx};
-use einmal_testkit::{Fate, hand_source};
+use einmal_testkit::{Settlement, manual_source};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
@@ -80,7 +80,7 @@ async fn claimer() {
                         ran.push(claim.key.id().as_str().to_owned());
                         settles.push(SettleRequest {
                             claim,
-                            verb: Verb::Complete { result: None },
+                            verb: Transition::Complete { result: None },
                             group: None,
                         });
                     }
@@ -182,7 +182,7 @@ async fn waiting_messages_hold_no_open_transaction() {
     let idempotent = Idempotent::in_tx(store.clone(), Book(schema.clone()), settings).unwrap();
     let worker =
         Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
-    let (mut hand, source) = hand_source();
+    let (mut hand, source) = manual_source();
     let shutdown = CancellationToken::new();
     let running = tokio::spawn({
         let shutdown = shutdown.clone();
@@ -209,7 +209,7 @@ async fn waiting_messages_hold_no_open_transaction() {
         assert!(!open().await);
     }
     store.complete(&held, None).await.unwrap();
-    assert_eq!(duplicate.wait().await, Fate::Settled);
+    assert_eq!(duplicate.wait().await, Settlement::Settled);
     shutdown.cancel();
     running.await.unwrap().unwrap();
 }

@@ -12,7 +12,7 @@ use einmal::{
     TxHandler,
 };
 use einmal_postgres::{PostgresStore, PostgresTx};
-use einmal_testkit::{Fate, Handle, MemoryDeadLetters, hand_source};
+use einmal_testkit::{Handle, MemoryDeadLetters, Settlement, manual_source};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::{Schema, request};
@@ -67,7 +67,7 @@ async fn assert_settled(handle: Handle, description: &str) {
     let result = tokio::time::timeout(Duration::from_secs(60), handle.wait()).await;
     assert_eq!(
         result.unwrap_or_else(|_| panic!("the message was never settled: {description}")),
-        Fate::Settled,
+        Settlement::Settled,
         "{description}"
     );
 }
@@ -101,7 +101,7 @@ async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
     let idempotent = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
     let worker =
         Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
-    let (mut hand, source) = hand_source();
+    let (mut hand, source) = manual_source();
     let shutdown = CancellationToken::new();
     let running = tokio::spawn({
         let shutdown = shutdown.clone();

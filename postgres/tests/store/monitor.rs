@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal::claim::{Claim, SettleRequest, Verb};
+use einmal::claim::{Claim, SettleRequest, Transition};
 use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt, Policy, TransactionalStore};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
@@ -35,8 +35,11 @@ async fn issues(store: &impl DedupStore) -> String {
 async fn truncate_is_reported_for_15_minutes_even_if_the_id_has_run_again() {
     let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
-    let request =
-        SettleRequest { claim: claim(&store, "a").await, verb: Verb::Complete { result: None }, group: None };
+    let request = SettleRequest {
+        claim: claim(&store, "a").await,
+        verb: Transition::Complete { result: None },
+        group: None,
+    };
     store.settle_with(vec![(request, vec![entry(1, "e")].into())]).await.remove(0).unwrap();
     assert_eq!(issues(&store).await, "");
     schema.run("TRUNCATE @.records").await;

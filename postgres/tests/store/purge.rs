@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal::claim::{ClaimAnswer, SettleRequest, Verb};
+use einmal::claim::{ClaimAnswer, SettleRequest, Transition};
 use einmal::{DedupStore, Policy};
 use einmal_postgres::PostgresStore;
 use futures_util::future::join_all;
@@ -15,7 +15,7 @@ async fn complete(store: &PostgresStore, ids: impl Iterator<Item = String>) {
     let responses = store.claim_many(ids.map(|id| request(&id)).collect()).await;
     let settle = |response| match response {
         Ok(ClaimAnswer::Acquired(claim)) => {
-            SettleRequest { claim, verb: Verb::Complete { result: None }, group: None }
+            SettleRequest { claim, verb: Transition::Complete { result: None }, group: None }
         }
         other => panic!("{other:?}"),
     };

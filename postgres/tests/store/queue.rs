@@ -9,7 +9,9 @@ pub(crate) mod writes;
 use std::time::Duration;
 
 use einmal::claim::Token;
-use einmal::store::queue::{Entry, EntryId, Holding, QueueName, QueueStore, Shard, Take, Taken, Verdict};
+use einmal::store::queue::{
+    Entry, EntryId, QueueName, QueueStore, Shard, ShardAssignment, Take, Taken, Verdict,
+};
 use einmal_postgres::PostgresStore;
 
 const LEASE: Duration = Duration::from_secs(3600);
@@ -25,11 +27,11 @@ pub(crate) fn entry(order: u64, body: &str) -> Entry {
     Entry { queue: name(), id, order, delay: Duration::ZERO, body: body.to_owned().into() }
 }
 
-async fn hold(store: &PostgresStore, holder: Token) -> Holding {
+async fn hold(store: &PostgresStore, holder: Token) -> ShardAssignment {
     store.hold(holder, vec![(name(), LEASE)]).await.unwrap().remove(0)
 }
 
-fn shards(holding: &Holding) -> Vec<Shard> {
+fn shards(holding: &ShardAssignment) -> Vec<Shard> {
     holding.leases.iter().map(|lease| lease.shard).collect()
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, Record, Refusal, SettleAnswer, SettleRequest, Standing, Token,
-    Verb, state,
+    Transition, state,
 };
 use einmal::{DedupStore, DedupStoreExt, Fingerprint, Timestamp, TransactionalStore, TxAnswer};
 use einmal_postgres::PostgresStore;
@@ -100,7 +100,7 @@ async fn bulk_statements_match_the_core_state_machine() {
                 claim.token = Token::random();
             }
             let result = results[n].map(|text| Bytes::from_static(text.as_bytes()));
-            settles.push(SettleRequest { claim, verb: Verb::Complete { result }, group: None });
+            settles.push(SettleRequest { claim, verb: Transition::Complete { result }, group: None });
         }
         let responses = server.store.settle_many(settles.clone()).await;
         for (n, (response, settle)) in responses.into_iter().zip(&settles).enumerate() {
@@ -126,7 +126,7 @@ async fn released_claim_cannot_complete_a_new_claim_with_the_same_token() {
         other => panic!("{other:?}"),
     };
     let old = claim().await;
-    store.settle(&old, Verb::Release { delay: Duration::ZERO }).await.unwrap();
+    store.settle(&old, Transition::Release { delay: Duration::ZERO }).await.unwrap();
     let new = claim().await;
     assert_eq!(old.token, new.token);
     assert_eq!(store.complete(&old, None).await.unwrap(), SettleAnswer::Refused(Refusal::TakenOver));

@@ -4,8 +4,8 @@ use std::io::{Read, Seek};
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::claim::{SettleRequest, Verb};
-use einmal::store::queue::{AcceptRequest, History, Noting, QueueStore};
+use einmal::claim::{SettleRequest, Transition};
+use einmal::store::queue::{AcceptRequest, History, NoteRequest, QueueStore};
 use einmal::{DedupStore, DedupStoreExt, TransactionalStore};
 use einmal_postgres::{PostgresStore, migrate};
 use tracing::instrument::WithSubscriber;
@@ -59,7 +59,7 @@ async fn write_in_every_way(database: &Database, store: &PostgresStore, round: &
     for count in [1, 2] {
         let entries = || vec![entry(1, "e"); count];
         let claim = claim(store, &id(&format!("sends {count}"))).await;
-        let complete = SettleRequest { claim, verb: Verb::Complete { result: None }, group: None };
+        let complete = SettleRequest { claim, verb: Transition::Complete { result: None }, group: None };
         store.settle_with(vec![(complete, entries().into())]).await.remove(0).unwrap();
         store.push(entries()).await.unwrap();
     }
@@ -75,7 +75,7 @@ async fn write_in_every_way(database: &Database, store: &PostgresStore, round: &
         entry: job.clone(),
     };
     store.accept(vec![accept]).await.unwrap();
-    store.note(job.id, Noting::Cancel).await.unwrap().unwrap();
+    store.note(job.id, NoteRequest::Cancel).await.unwrap().unwrap();
     store
         .push(vec![einmal::store::queue::Entry { delay: Duration::from_micros(1), ..entry(3, "e") }])
         .await
@@ -115,7 +115,11 @@ async fn handler_transaction_keeps_remote_apply<D: Driver>() {
             let mut requests = Vec::new();
             for outcome in 0..outcomes {
                 let claim = claim(&store, &format!("{set} {sent} {outcome}")).await;
-                requests.push(SettleRequest { claim, verb: Verb::Complete { result: None }, group: None });
+                requests.push(SettleRequest {
+                    claim,
+                    verb: Transition::Complete { result: None },
+                    group: None,
+                });
             }
             database.run("DELETE FROM public.levels").await;
             let mut tx = store.begin(&requests[0].claim).await.unwrap();

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use einmal::claim::Fence;
 use einmal::store::queue::{
-    Counts, EntryId, History, Holding, Listed, Page, Place, Progress, QueueName, Shard, ShardLease, Taken,
-    Takings,
+    Counts, EntryId, EntryLocation, History, Listed, Page, Progress, QueueName, Shard, ShardAssignment,
+    ShardLease, Taken, TakenBatch,
 };
 use redis::{FromRedisValue, Value};
 
@@ -98,7 +98,7 @@ impl ReplyReader {
         Some(all)
     }
 
-    pub(super) fn holding(&mut self, queue: QueueName, left: Duration) -> Option<Holding> {
+    pub(super) fn holding(&mut self, queue: QueueName, left: Duration) -> Option<ShardAssignment> {
         let lease = |value| {
             let (number, fence, surplus): (u32, Vec<u8>, bool) =
                 FromRedisValue::from_redis_value(value).ok()?;
@@ -110,16 +110,22 @@ impl ReplyReader {
         };
         let leases =
             self.values.next()?.into_sequence().ok()?.into_iter().map(lease).collect::<Option<_>>()?;
-        Some(Holding { leases, due: self.flag()?, counts: self.counts(queue)? })
+        Some(ShardAssignment { leases, due: self.flag()?, counts: self.counts(queue)? })
     }
 
-    pub(super) fn takings(mut self, shards: &[Shard]) -> Option<Takings> {
-        let mut takings = Takings { more: self.flag()?, entries: Vec::new() };
+    pub(super) fn takings(mut self, shards: &[Shard]) -> Option<TakenBatch> {
+        let mut takings = TakenBatch { more: self.flag()?, entries: Vec::new() };
         while !self.is_at_end() {
             let (number, Row { id, order, age, history }, body) =
                 (read_f64_as_u64(&mut &*self.bytes()?)?, self.row()?, self.bytes()?);
             let shard = *shards.iter().find(|shard| u64::from(shard.number) == order % u64::from(SHARDS))?;
-            takings.entries.push(Taken { place: Place { shard, number, order }, id, body, age, history });
+            takings.entries.push(Taken {
+                place: EntryLocation { shard, number, order },
+                id,
+                body,
+                age,
+                history,
+            });
         }
         Some(takings)
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Fence, Refusal, SettleAnswer, SettleRequest, Token, Verb,
+    Claim, ClaimAnswer, ClaimRequest, Fence, Refusal, SettleAnswer, SettleRequest, Token, Transition,
 };
 use einmal::{DedupStore, DedupStoreExt, Fingerprint};
 
@@ -21,7 +21,7 @@ on_both!(
 );
 
 fn completion(claim: &Claim, result: &'static str) -> SettleRequest {
-    let verb = Verb::Complete { result: Some(Bytes::from_static(result.as_bytes())) };
+    let verb = Transition::Complete { result: Some(Bytes::from_static(result.as_bytes())) };
     SettleRequest { claim: claim.clone(), verb, group: None }
 }
 

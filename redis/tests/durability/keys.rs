@@ -4,7 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use einmal::StoreErrorKind::{Full, Undecodable};
-use einmal::claim::{ClaimRequest, Failing, Refusal, Rules, SettleAnswer, SettleRequest, Standing, Verb};
+use einmal::claim::{
+    ClaimRequest, Failing, Refusal, Rules, SettleAnswer, SettleRequest, Standing, Transition,
+};
 use einmal::store::queue::{AcceptAnswer, QueueStore, UNTIL_OUTCOME};
 use einmal::{DedupStore, DedupStoreExt};
 
@@ -68,7 +70,7 @@ async fn keys_of_one_call_keep_their_own_rules(program: &Path) {
         .await;
     assert_eq!(both().await, (Some(5 * HOUR), Some(3 * HOUR)));
 
-    let complete = |claim| SettleRequest { claim, verb: Verb::Complete { result: None }, group: None };
+    let complete = |claim| SettleRequest { claim, verb: Transition::Complete { result: None }, group: None };
     store.settle_many(claims.into_iter().map(acquired).map(complete).collect()).await;
     assert_eq!(both().await, (Some(5 * HOUR), Some(HOUR)));
     let short = store.get(&key("short")).await.unwrap().unwrap();

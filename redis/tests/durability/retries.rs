@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use einmal::claim::{
-    Counters, Failing, ForceAnswer, ForgetAnswer, SettleAnswer, SettleRequest, Standing, Verb,
+    Counters, Failing, ForceAnswer, ForgetAnswer, SettleAnswer, SettleRequest, Standing, Transition,
 };
-use einmal::store::queue::{Attached, History, QueueStore, Which};
+use einmal::store::queue::{History, ListKind, QueueChanges, QueueStore};
 use einmal::{DedupStore, DedupStoreExt};
 
 use crate::common::{Node, key, request};
@@ -56,9 +56,12 @@ async fn failure_retried_after_a_lost_reply_counts_once(program: &Path) {
 async fn outcome_retried_after_a_lost_reply_sends_its_message_once(program: &Path) {
     let node = Node::start(program, &[]);
     let (proxy, store) = Proxy::start(&node).await;
-    let outcome =
-        SettleRequest { claim: claim(&store, "a").await, verb: Verb::Complete { result: None }, group: None };
-    let sent = store.settle_with(vec![(outcome, Attached::from(vec![accept_request("a").entry]))]);
+    let outcome = SettleRequest {
+        claim: claim(&store, "a").await,
+        verb: Transition::Complete { result: None },
+        group: None,
+    };
+    let sent = store.settle_with(vec![(outcome, QueueChanges::from(vec![accept_request("a").entry]))]);
     assert_eq!(proxy.with_lost_reply(sent).await.remove(0).unwrap(), COMPLETED);
     assert_eq!(node.query::<u32>("HLEN {einmal}:q:1:q:rows").await, 1);
 }
@@ -72,15 +75,15 @@ async fn queue_operations_retried_after_a_lost_reply_apply_once(program: &Path) 
         page.entries.iter().map(|entry| entry.number).collect::<Vec<_>>()
     };
     proxy.with_lost_reply(store.push(vec![accept_request("a").entry])).await.unwrap();
-    assert_eq!(numbers(Which::Waiting).await.len(), 1);
+    assert_eq!(numbers(ListKind::Waiting).await.len(), 1);
     for id in ["b", "c"] {
         let dead_letter = store.bury(accept_request(id).entry, "attempts".to_owned(), History::default());
         proxy.with_lost_reply(dead_letter).await.unwrap();
     }
-    let [b, c] = numbers(Which::Dead).await[..] else { panic!("expected two dead letters") };
+    let [b, c] = numbers(ListKind::Dead).await[..] else { panic!("expected two dead letters") };
     assert_eq!(proxy.with_lost_reply(store.resend(&queue, vec![b])).await.unwrap(), 1);
     assert_eq!(proxy.with_lost_reply(store.discard(&queue, vec![c])).await.unwrap(), 1);
-    assert_eq!((numbers(Which::Waiting).await.len(), numbers(Which::Dead).await.len()), (2, 0));
+    assert_eq!((numbers(ListKind::Waiting).await.len(), numbers(ListKind::Dead).await.len()), (2, 0));
 
     let receipts: Vec<String> = node.query("KEYS *receipt*").await;
     assert_eq!(receipts.len(), 5);
@@ -131,7 +134,8 @@ async fn scripts_flushed_in_the_middle_of_a_batch_apply_each_item_once(program: 
         }
     };
     let requests = || (0..ITEMS).map(|id| request(&id.to_string())).collect();
-    let fail = |response| SettleRequest { claim: acquired(response), verb: Verb::Fail(RETRY), group: None };
+    let fail =
+        |response| SettleRequest { claim: acquired(response), verb: Transition::Fail(RETRY), group: None };
 
     let ((), claims) = tokio::join!(flush_in_the_middle(), store.claim_many(requests()));
     let ((), failed) =

@@ -5,9 +5,9 @@ mod sequences;
 
 use bytes::Bytes;
 use einmal::claim::{
-    Claim, ClaimAnswer, Fence, Record, Refusal, SettleAnswer, SettleRequest, Standing, Verb,
+    Claim, ClaimAnswer, Fence, Record, Refusal, SettleAnswer, SettleRequest, Standing, Transition,
 };
-use einmal::store::queue::{Attached, QueueStore};
+use einmal::store::queue::{QueueChanges, QueueStore};
 use einmal::{DedupStore, DedupStoreExt, Timestamp};
 use einmal_redis::RedisStore;
 use einmal_services::redis::Flavour;
@@ -49,8 +49,9 @@ impl sequences::Server for FrozenServer {
 
     /// Completes the claim through the script for handlers that send messages.
     async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
-        let request = SettleRequest { claim: claim.clone(), verb: Verb::Complete { result }, group: None };
-        self.1.settle_with(vec![(request, Attached::default())]).await.remove(0).unwrap()
+        let request =
+            SettleRequest { claim: claim.clone(), verb: Transition::Complete { result }, group: None };
+        self.1.settle_with(vec![(request, QueueChanges::default())]).await.remove(0).unwrap()
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use einmal::claim::{Claim, ForgetAnswer, Token};
 use einmal::store::RecordQuery;
-use einmal::store::queue::{Attached, Entry, EntryId, QueueName};
+use einmal::store::queue::{Entry, EntryId, QueueChanges, QueueName};
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{Placement, RedisStore};
 use einmal_services::wait::until_async;
@@ -99,7 +99,7 @@ fn one_node_placement_keeps_its_queue_when_its_slot_migrates() {
         let (store, done) = (open(cluster[0].config().placement(Placement::OneNode)).await, ids("m", 20));
         let (queue, slot) = (store.queue().unwrap(), cluster.slot("{einmal}").await);
         let (from, to) = (cluster.owner(slot), 1 - cluster.owner(slot));
-        let sending = |request| (request, Attached { entries: [entry()].into(), done: None });
+        let sending = |request| (request, QueueChanges { entries: [entry()].into(), done: None });
         let requests = completions(&claim(&store, &done).await, None);
         assert_all_completed(queue.settle_with(requests.into_iter().map(sending).collect()).await);
         assert_eq!((waiting(&store).await, records(&cluster[from]).await), (20, 20));

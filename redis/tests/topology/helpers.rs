@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Standing, Verb};
+use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Standing, Transition};
 use einmal::{DedupStore, StoreError};
 use einmal_redis::{RedisConfig, RedisConfigBuilder, RedisStore};
 use einmal_services::redis::Flavour;
@@ -74,7 +74,7 @@ pub(crate) async fn claim(store: &RedisStore, ids: &[impl AsRef<str>]) -> Vec<Cl
 pub(crate) fn completions(claims: &[Claim], group: Option<u32>) -> Vec<SettleRequest> {
     let complete = |claim: &Claim| {
         let result = Some(claim.key.id().as_str().to_owned().into());
-        SettleRequest { claim: claim.clone(), verb: Verb::Complete { result }, group }
+        SettleRequest { claim: claim.clone(), verb: Transition::Complete { result }, group }
     };
     claims.iter().map(complete).collect()
 }

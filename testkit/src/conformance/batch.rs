@@ -1,6 +1,6 @@
 //! Cases for batched requests, and for the ordered groups within a batch.
 
-use einmal::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, Standing, Verb};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, Standing, Transition};
 use einmal::{DedupStore, StoreErrorKind};
 
 use super::Harness;
@@ -35,7 +35,7 @@ pub async fn batch_responses_are_in_request_order<H: Harness>(harness: &H) {
 
     let settles = vec![
         settle_request(&newer, complete("r"), None),
-        settle_request(&new, Verb::DeadLettered, None),
+        settle_request(&new, Transition::DeadLettered, None),
         settle_request(&new, retry(test.delay()), None),
     ];
     let responses: Vec<SettleAnswer> =
@@ -59,7 +59,7 @@ pub async fn repeated_key_in_a_batch_is_handled_sequentially<H: Harness>(harness
     assert_eq!(acquired(third), claim, "a retried request must return the same claim");
     in_progress(fourth);
 
-    let verbs = [Verb::Renew, complete("r"), complete("r"), retry(test.delay()), Verb::Renew];
+    let verbs = [Transition::Renew, complete("r"), complete("r"), retry(test.delay()), Transition::Renew];
     let batch = verbs.into_iter().map(|verb| settle_request(&claim, verb, None)).collect();
     let responses: Vec<SettleAnswer> =
         test.store.settle_many(batch).await.into_iter().map(Result::unwrap).collect();

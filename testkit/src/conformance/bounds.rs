@@ -1,6 +1,6 @@
 //! Cases for a store's key limits. A full store refuses new keys, and otherwise works normally.
 
-use einmal::claim::{Stage, Verb};
+use einmal::claim::{Stage, Transition};
 use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
 
 use super::fixture::*;
@@ -31,11 +31,11 @@ pub async fn full_store_refuses_only_new_keys<H: Harness>(harness: &H) {
     completed(test.claim("completed").await);
     in_progress(test.claim("live").await);
     in_progress(test.claim("pending").await);
-    test.apply(&live, Verb::Renew).await;
+    test.apply(&live, Transition::Renew).await;
     test.apply(&live, retry(std::time::Duration::ZERO)).await;
     let live = test.start("live").await;
     test.apply(&live, complete("r")).await;
-    test.apply(&pending, Verb::DeadLettered).await;
+    test.apply(&pending, Transition::DeadLettered).await;
     assert_eq!(test.start("released").await.stage, Stage::Run);
     test.expire_leases().await;
     test.start("released").await;

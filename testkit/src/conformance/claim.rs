@@ -1,7 +1,7 @@
 //! Cases for claiming a key: which request acquires it, and how the store responds to the others.
 
 use einmal::Fingerprint;
-use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Refusal, Stage, Standing, Verb};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Refusal, Stage, Standing, Transition};
 
 use super::Harness;
 use super::fixture::*;
@@ -105,9 +105,15 @@ pub async fn stale_owner_changes_nothing<H: Harness>(harness: &H) {
     test.expire_leases().await;
     let owner = test.start("m").await;
     let before = test.record("m").await;
-    let verbs =
-        [complete("stale"), retry(test.delay()), reject("stale"), Verb::Renew, Verb::Started, release()];
-    for verb in verbs.into_iter().chain([Verb::DeadLettered]) {
+    let verbs = [
+        complete("stale"),
+        retry(test.delay()),
+        reject("stale"),
+        Transition::Renew,
+        Transition::Started,
+        release(),
+    ];
+    for verb in verbs.into_iter().chain([Transition::DeadLettered]) {
         assert_eq!(test.refuse(&stale, verb.clone()).await, Refusal::TakenOver, "{verb:?}");
         assert_eq!(test.record("m").await, before, "{verb:?}");
     }
@@ -164,7 +170,7 @@ pub async fn conflict_in_every_state<H: Harness>(harness: &H) {
         match state {
             "lapsed" => test.expire_leases().await,
             "pending" => drop(test.apply(&claim, release()).await),
-            "failed" => drop(test.apply(&claim, Verb::DeadLettered).await),
+            "failed" => drop(test.apply(&claim, Transition::DeadLettered).await),
             _ => {}
         }
         let before = test.record(state).await;

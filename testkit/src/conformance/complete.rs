@@ -1,7 +1,7 @@
 //! Cases for completing an operation, and for replaying its outcome to duplicates.
 
 use bytes::Bytes;
-use einmal::claim::{Refusal, Standing, Verb};
+use einmal::claim::{Refusal, Standing, Transition};
 use einmal::{DedupStore, StoredResult};
 
 use super::Harness;
@@ -14,7 +14,7 @@ pub async fn completed_key_replays_its_result<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
     let result = Bytes::from_static(b"\0\xff result\n");
-    let verb = Verb::Complete { result: Some(result.clone()) };
+    let verb = Transition::Complete { result: Some(result.clone()) };
     assert_eq!(test.apply(&claim, verb).await, Standing::Completed);
     let outcome = completed(test.claim("m").await);
     assert_eq!((outcome.result, outcome.attempt), (StoredResult::Kept(result), 1));
@@ -26,7 +26,7 @@ pub async fn completed_key_replays_its_result<H: Harness>(harness: &H) {
 pub async fn missing_and_empty_results_differ<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let none = test.start("none").await;
-    test.apply(&none, Verb::Complete { result: None }).await;
+    test.apply(&none, Transition::Complete { result: None }).await;
     test.done("empty", "").await;
     assert_eq!(completed(test.claim("none").await).result, StoredResult::None);
     assert_eq!(completed(test.claim("empty").await).result, StoredResult::Kept(Bytes::new()));
@@ -48,8 +48,14 @@ pub async fn completed_never_runs_again<H: Harness>(harness: &H) {
 pub async fn retried_write_is_idempotent<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let delay = test.delay();
-    let verbs =
-        [complete("r"), retry(delay), reject("no"), Verb::Release { delay }, release(), retry(delay / 2)];
+    let verbs = [
+        complete("r"),
+        retry(delay),
+        reject("no"),
+        Transition::Release { delay },
+        release(),
+        retry(delay / 2),
+    ];
     for (n, verb) in verbs.into_iter().enumerate() {
         let id = n.to_string();
         let claim = test.start(&id).await;
@@ -65,7 +71,7 @@ pub async fn retried_write_is_idempotent<H: Harness>(harness: &H) {
         );
     }
     let claim = test.dead_lettered("failed").await;
-    assert_eq!(test.apply(&claim, Verb::DeadLettered).await, Standing::DeadLettered);
+    assert_eq!(test.apply(&claim, Transition::DeadLettered).await, Standing::DeadLettered);
     let claim = test.pending_dead_letter("pending").await;
     test.apply(&claim, release()).await;
     assert!(matches!(test.apply(&claim, release()).await, Standing::OwedUnclaimed(_)));
@@ -93,7 +99,7 @@ pub async fn second_completion_with_different_result_is_refused<H: Harness>(harn
     let test = Fixture::open(harness).await;
     let claim = test.done("m", "first").await;
     assert_eq!(test.refuse(&claim, complete("second")).await, Refusal::AlreadyEnded);
-    assert_eq!(test.refuse(&claim, Verb::Complete { result: None }).await, Refusal::AlreadyEnded);
+    assert_eq!(test.refuse(&claim, Transition::Complete { result: None }).await, Refusal::AlreadyEnded);
     assert_eq!(completed(test.claim("m").await).result.bytes().unwrap(), "first");
 }
 
@@ -102,7 +108,8 @@ pub async fn completed_claim_refuses_further_writes<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.done("m", "r").await;
     let before = test.record("m").await;
-    for verb in [retry(test.delay()), reject("no"), release(), Verb::Started, Verb::DeadLettered] {
+    for verb in [retry(test.delay()), reject("no"), release(), Transition::Started, Transition::DeadLettered]
+    {
         assert_eq!(test.refuse(&claim, verb.clone()).await, Refusal::AlreadyEnded, "{verb:?}");
     }
     assert_eq!(test.record("m").await, before);
@@ -116,7 +123,7 @@ pub async fn oversized_result_is_not_stored<H: Harness>(harness: &H) {
     let (fits, too_long) = (Bytes::from(vec![7; max]), Bytes::from(vec![7; max + 1]));
     for (id, result) in [("fits", &fits), ("too long", &too_long)] {
         let claim = test.start(id).await;
-        let verb = Verb::Complete { result: Some(result.clone()) };
+        let verb = Transition::Complete { result: Some(result.clone()) };
         assert_eq!(test.apply(&claim, verb.clone()).await, Standing::Completed);
         assert_eq!(test.apply(&claim, verb).await, Standing::Completed, "retried write");
     }
@@ -128,7 +135,7 @@ pub async fn oversized_result_is_not_stored<H: Harness>(harness: &H) {
     test.rules.max_result = 3;
     for (id, is_stored) in [("123", true), ("1234", false)] {
         let claim = test.start(id).await;
-        test.apply(&claim, Verb::Complete { result: Some(Bytes::from(id)) }).await;
+        test.apply(&claim, Transition::Complete { result: Some(Bytes::from(id)) }).await;
         assert_eq!(completed(test.claim(id).await).result.bytes().is_some(), is_stored);
     }
 }

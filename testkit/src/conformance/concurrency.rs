@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use einmal::claim::{ClaimAnswer, SettleAnswer, Standing, Verb};
+use einmal::claim::{ClaimAnswer, SettleAnswer, Standing, Transition};
 use einmal::{DedupStore, DedupStoreExt};
 use futures_util::future::{join_all, poll_immediate};
 use tokio::sync::Barrier;
@@ -179,6 +179,6 @@ pub async fn dropped_call_leaves_no_stuck_key<H: Harness>(harness: &H) {
         // The retry succeeds whether or not the cancelled call was applied.
         assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
         completed(test.claim(&id).await);
-        assert!(matches!(test.settle(&claim, Verb::Renew).await, SettleAnswer::Refused(_)));
+        assert!(matches!(test.settle(&claim, Transition::Renew).await, SettleAnswer::Refused(_)));
     }
 }

@@ -1,7 +1,7 @@
 //! Cases for pending and published dead letters. A dead letter must never be lost.
 
 use einmal::FailReason;
-use einmal::claim::{Counters, Refusal, Stage, Standing, Verb};
+use einmal::claim::{Counters, Refusal, Stage, Standing, Transition};
 
 use super::Harness;
 use super::fixture::*;
@@ -19,7 +19,7 @@ pub async fn key_is_not_failed_until_dead_letter_is_published<H: Harness>(harnes
     let next = test.start("m").await;
     assert_eq!(next.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
     in_progress(test.claim("m").await);
-    assert_eq!(test.apply(&next, Verb::DeadLettered).await, Standing::DeadLettered);
+    assert_eq!(test.apply(&next, Transition::DeadLettered).await, Standing::DeadLettered);
     failed(test.claim("m").await);
 }
 
@@ -32,7 +32,7 @@ pub async fn dead_lettered_key_returns_failed<H: Harness>(harness: &H) {
 
     let last = super::fail::fail_times(&test, "attempts", test.rules.max_failures - 1).await;
     test.apply(&last, retry(test.delay())).await;
-    test.apply(&last, Verb::DeadLettered).await;
+    test.apply(&last, Transition::DeadLettered).await;
     for _ in 0..3 {
         let outcome = failed(test.claim("attempts").await);
         assert_eq!((outcome.reason, outcome.attempts), (FailReason::Attempts, test.rules.max_failures));
@@ -68,10 +68,10 @@ pub async fn dead_letter_claim_is_renewed<H: Harness>(harness: &H) {
     let claim = test.pending_dead_letter("m").await;
     for _ in 0..4 {
         test.advance(test.rules.lease / 2).await;
-        assert_eq!(test.apply(&claim, Verb::Renew).await, Standing::Held);
+        assert_eq!(test.apply(&claim, Transition::Renew).await, Standing::Held);
         in_progress(test.claim("m").await);
     }
-    assert_eq!(test.apply(&claim, Verb::DeadLettered).await, Standing::DeadLettered);
+    assert_eq!(test.apply(&claim, Transition::DeadLettered).await, Standing::DeadLettered);
 }
 
 /// A claim that publishes a dead letter cannot start, complete or fail. A claim that runs a handler cannot confirm a
@@ -81,12 +81,12 @@ pub async fn transition_of_the_wrong_stage_is_refused<H: Harness>(harness: &H) {
     let claim = test.pending_dead_letter("m").await;
     test.apply(&claim, release()).await;
     let publisher = test.acquire("m").await;
-    for verb in [Verb::Started, complete("x"), retry(test.delay()), reject("x")] {
+    for verb in [Transition::Started, complete("x"), retry(test.delay()), reject("x")] {
         assert_eq!(test.refuse(&publisher, verb.clone()).await, Refusal::AlreadyEnded, "{verb:?}");
     }
     assert_eq!(test.record("m").await.unwrap().counters, Counters::default());
     let runner = test.start("other").await;
-    assert_eq!(test.refuse(&runner, Verb::DeadLettered).await, Refusal::AlreadyEnded);
+    assert_eq!(test.refuse(&runner, Transition::DeadLettered).await, Refusal::AlreadyEnded);
     assert_eq!(test.apply(&runner, complete("r")).await, Standing::Completed);
 }
 
@@ -98,10 +98,10 @@ pub async fn stale_publisher_changes_nothing<H: Harness>(harness: &H) {
     test.expire_leases().await;
     let publisher = test.acquire("m").await;
     let before = test.record("m").await;
-    for verb in [reject("no"), Verb::Renew, release(), Verb::DeadLettered] {
+    for verb in [reject("no"), Transition::Renew, release(), Transition::DeadLettered] {
         assert_eq!(test.refuse(&stale, verb.clone()).await, Refusal::TakenOver, "{verb:?}");
     }
     assert_eq!(test.record("m").await, before);
-    assert_eq!(test.apply(&publisher, Verb::DeadLettered).await, Standing::DeadLettered);
-    assert_eq!(test.refuse(&stale, Verb::DeadLettered).await, Refusal::TakenOver);
+    assert_eq!(test.apply(&publisher, Transition::DeadLettered).await, Standing::DeadLettered);
+    assert_eq!(test.refuse(&stale, Transition::DeadLettered).await, Refusal::TakenOver);
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use einmal::claim::{ClaimAnswer, Counters, ForceAnswer, ForgetAnswer, Stage, Standing, Verb};
+use einmal::claim::{ClaimAnswer, Counters, ForceAnswer, ForgetAnswer, Stage, Standing, Transition};
 use einmal::{DedupStore, DedupStoreExt, FailReason};
 use futures_util::future::poll_immediate;
 
@@ -56,7 +56,7 @@ pub async fn killed_claim_is_an_interruption<H: Harness>(harness: &H) {
     test.start("started").await;
     test.acquire("claimed").await;
     let started_later = test.acquire("started later").await;
-    test.apply(&started_later, Verb::Started).await;
+    test.apply(&started_later, Transition::Started).await;
     for interruptions in 1..=3 {
         let Some(again) = test.crash().await else { return };
         test = again;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use einmal::DedupStore;
-use einmal::claim::{Counters, ForceAnswer, ForgetAnswer, Refusal, Stage, Standing, Verb};
+use einmal::claim::{Counters, ForceAnswer, ForgetAnswer, Refusal, Stage, Standing, Transition};
 
 use super::Harness;
 use super::fixture::*;
@@ -48,7 +48,7 @@ pub async fn live_claim_never_expires<H: Harness>(harness: &H) {
         test.store.purge_expired(100).await.unwrap();
         in_progress(test.claim("m").await);
         assert!(test.record("m").await.is_some());
-        assert_eq!(test.apply(&claim, Verb::Renew).await, Standing::Held);
+        assert_eq!(test.apply(&claim, Transition::Renew).await, Standing::Held);
     }
     assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
 }
@@ -86,7 +86,7 @@ pub async fn records_expire_in_every_state<H: Harness>(harness: &H) {
     test.acquire("claimed").await;
     test.start("started").await;
     let free = test.start("released").await;
-    test.apply(&free, Verb::Release { delay: test.delay() }).await;
+    test.apply(&free, Transition::Release { delay: test.delay() }).await;
     test.done("completed", "r").await;
     test.pending_dead_letter("publishing").await;
     let pending = test.pending_dead_letter("pending").await;

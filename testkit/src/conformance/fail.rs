@@ -1,6 +1,6 @@
 //! Cases for retryable and permanent failures.
 
-use einmal::claim::{Claim, Counters, Failing, Stage, Verb};
+use einmal::claim::{Claim, Counters, Failing, Stage, Transition};
 use einmal::{FailReason, MAX_REASON_LEN};
 
 use super::Harness;
@@ -49,7 +49,7 @@ pub async fn claim_during_backoff_returns_not_yet<H: Harness>(harness: &H) {
 pub async fn back_off_is_clamped<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let max = test.rules.max_delay;
-    for (id, verb) in [("fail", retry(max * 1000)), ("release", Verb::Release { delay: max * 1000 })] {
+    for (id, verb) in [("fail", retry(max * 1000)), ("release", Transition::Release { delay: max * 1000 })] {
         let claim = test.start(id).await;
         assert!(released(test.apply(&claim, verb).await) <= max, "{id}");
         assert!(not_yet(test.claim(id).await) <= max, "{id}");
@@ -116,7 +116,7 @@ pub async fn rejection_makes_dead_letter_pending_with_its_reason<H: Harness>(har
     assert_eq!(reason, FailReason::Rejected("wrong currency".into()));
     let parked = test.start("parked").await;
     let reason = FailReason::Parked("ask Ann".into());
-    let verb = Verb::Fail(Failing::ForGood(reason.clone()));
+    let verb = Transition::Fail(Failing::ForGood(reason.clone()));
     assert_eq!(dead_letter_reason(test.apply(&parked, verb).await), reason);
     test.expire_leases().await;
     assert_eq!(test.start("parked").await.stage, Stage::DeadLetter(reason));

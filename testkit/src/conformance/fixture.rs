@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Failing, Phase, Record, Refusal, Rules, SettleAnswer, SettleRequest,
-    Standing, Token, Verb,
+    Standing, Token, Transition,
 };
 use einmal::{
     DedupKey, DedupStore, DedupStoreExt, FailReason, Failed, Fingerprint, MessageId, Outcome, Scope, Stats,
@@ -30,20 +30,20 @@ pub(super) fn fingerprint_of(content: &str) -> Fingerprint {
     Fingerprint::raw(Some(content.as_bytes()))
 }
 
-pub(super) fn retry(delay: Duration) -> Verb {
-    Verb::Fail(Failing::Retry { delay })
+pub(super) fn retry(delay: Duration) -> Transition {
+    Transition::Fail(Failing::Retry { delay })
 }
 
-pub(super) fn reject(reason: &str) -> Verb {
-    Verb::Fail(Failing::ForGood(FailReason::Rejected(reason.to_owned())))
+pub(super) fn reject(reason: &str) -> Transition {
+    Transition::Fail(Failing::ForGood(FailReason::Rejected(reason.to_owned())))
 }
 
-pub(super) fn complete(result: &str) -> Verb {
-    Verb::Complete { result: Some(Bytes::copy_from_slice(result.as_bytes())) }
+pub(super) fn complete(result: &str) -> Transition {
+    Transition::Complete { result: Some(Bytes::copy_from_slice(result.as_bytes())) }
 }
 
-pub(super) const fn release() -> Verb {
-    Verb::Release { delay: Duration::ZERO }
+pub(super) const fn release() -> Transition {
+    Transition::Release { delay: Duration::ZERO }
 }
 
 impl<'h, H: Harness> Fixture<'h, H> {
@@ -111,22 +111,22 @@ impl<'h, H: Harness> Fixture<'h, H> {
         let claim = acquired(self.send(self.starting(id)).await);
         if claim.alone {
             // An isolated claim must record its start separately.
-            assert_eq!(self.apply(&claim, Verb::Started).await, Standing::Held);
+            assert_eq!(self.apply(&claim, Transition::Started).await, Standing::Held);
         }
         claim
     }
 
-    pub(super) async fn settle(&self, claim: &Claim, verb: Verb) -> SettleAnswer {
+    pub(super) async fn settle(&self, claim: &Claim, verb: Transition) -> SettleAnswer {
         self.store.settle(claim, verb).await.unwrap()
     }
 
     /// Requests a transition and asserts that it is applied.
-    pub(super) async fn apply(&self, claim: &Claim, verb: Verb) -> Standing {
+    pub(super) async fn apply(&self, claim: &Claim, verb: Transition) -> Standing {
         applied(self.settle(claim, verb).await)
     }
 
     /// Requests a transition and asserts that it is refused.
-    pub(super) async fn refuse(&self, claim: &Claim, verb: Verb) -> Refusal {
+    pub(super) async fn refuse(&self, claim: &Claim, verb: Transition) -> Refusal {
         refused(self.settle(claim, verb).await)
     }
 
@@ -147,7 +147,7 @@ impl<'h, H: Harness> Fixture<'h, H> {
     /// Claims `id`, rejects it, and records its dead letter as published.
     pub(super) async fn dead_lettered(&self, id: &str) -> Claim {
         let claim = self.pending_dead_letter(id).await;
-        assert_eq!(self.apply(&claim, Verb::DeadLettered).await, Standing::DeadLettered);
+        assert_eq!(self.apply(&claim, Transition::DeadLettered).await, Standing::DeadLettered);
         claim
     }
 
@@ -199,7 +199,7 @@ impl<'h, H: Harness> Fixture<'h, H> {
     }
 }
 
-pub(super) fn settle_request(claim: &Claim, verb: Verb, group: Option<u32>) -> SettleRequest {
+pub(super) fn settle_request(claim: &Claim, verb: Transition, group: Option<u32>) -> SettleRequest {
     SettleRequest { claim: claim.clone(), verb, group }
 }
 

@@ -1,7 +1,7 @@
 //! Cases for interruptions and crashes. A poison message must end as a dead letter without affecting other messages.
 
 use einmal::FailReason;
-use einmal::claim::{Claim, Counters, Stage, Standing, Verb};
+use einmal::claim::{Claim, Counters, Stage, Standing, Transition};
 
 use super::Harness;
 use super::fixture::*;
@@ -32,8 +32,8 @@ pub async fn lease_expiry_after_start_is_an_interruption<H: Harness>(harness: &H
 pub async fn start_can_be_recorded_after_the_claim<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.acquire("m").await;
-    assert_eq!(test.apply(&claim, Verb::Started).await, Standing::Held);
-    assert_eq!(test.apply(&claim, Verb::Started).await, Standing::Held, "retried write");
+    assert_eq!(test.apply(&claim, Transition::Started).await, Standing::Held);
+    assert_eq!(test.apply(&claim, Transition::Started).await, Standing::Held, "retried write");
     test.expire_leases().await;
     assert_eq!(test.acquire("m").await.counters.interruptions, 1);
 }

@@ -30,7 +30,7 @@ pub async fn get_shows_the_record<H: Harness>(harness: &H) {
     let claim = test.start("m").await;
     test.apply(&claim, reject("no")).await;
     assert_eq!(test.phase("m").await, "owed");
-    test.apply(&claim, einmal::claim::Verb::DeadLettered).await;
+    test.apply(&claim, einmal::claim::Transition::DeadLettered).await;
     assert_eq!(test.phase("m").await, "failed");
     assert_eq!(test.record("m").await, test.record("m").await);
     failed(test.claim("m").await);

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use einmal::DedupStore;
 use einmal::claim::Token;
 use einmal::store::queue::{
-    Counts, Entry, EntryId, History, Holding, Listed, QueueName, QueueStore, Shard, Take, Taken, Verdict,
-    Which,
+    Counts, Entry, EntryId, History, ListKind, Listed, QueueName, QueueStore, Shard, ShardAssignment, Take,
+    Taken, Verdict,
 };
 
 use super::Harness;
@@ -142,7 +142,7 @@ impl<H: Harness> Fixture<'_, H> {
         all.into_iter().find(|counts| counts.queue == name("q")).unwrap_or_else(|| Counts::empty(name("q")))
     }
 
-    async fn list(&self, which: Which, limit: usize) -> Vec<Listed> {
+    async fn list(&self, which: ListKind, limit: usize) -> Vec<Listed> {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
             let page = self.queue().list(&name("q"), which, after, limit).await.unwrap();
@@ -162,7 +162,7 @@ impl<H: Harness> Fixture<'_, H> {
 }
 
 impl Holder<'_> {
-    async fn hold(&mut self) -> Holding {
+    async fn hold(&mut self) -> ShardAssignment {
         let holding = self.queue.hold(self.token, vec![(self.name.clone(), LEASE)]).await.unwrap().remove(0);
         self.shards = holding.leases.iter().map(|lease| lease.shard).collect();
         holding

@@ -1,6 +1,6 @@
 //! Cases for releasing a claim, which does not count as an attempt.
 
-use einmal::claim::{Counters, Refusal, Stage, Verb};
+use einmal::claim::{Counters, Refusal, Stage, Transition};
 
 use super::Harness;
 use super::fixture::*;
@@ -23,7 +23,7 @@ pub async fn claim_after_delayed_release_returns_not_yet<H: Harness>(harness: &H
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
     let delay = test.delay();
-    assert!(released(test.apply(&claim, Verb::Release { delay }).await) <= delay);
+    assert!(released(test.apply(&claim, Transition::Release { delay }).await) <= delay);
     assert!(not_yet(test.claim("m").await) <= delay);
     test.advance(delay).await;
     test.acquire("m").await;
@@ -48,11 +48,11 @@ pub async fn released_claim_refuses_further_writes<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
     test.apply(&claim, release()).await;
-    for verb in [complete("x"), retry(test.delay()), Verb::Started, Verb::Renew] {
+    for verb in [complete("x"), retry(test.delay()), Transition::Started, Transition::Renew] {
         assert_eq!(test.refuse(&claim, verb.clone()).await, Refusal::AlreadyEnded, "{verb:?}");
     }
     let owner = test.start("m").await;
-    for verb in [complete("x"), retry(test.delay()), Verb::Renew, release()] {
+    for verb in [complete("x"), retry(test.delay()), Transition::Renew, release()] {
         assert_eq!(test.refuse(&claim, verb.clone()).await, Refusal::TakenOver, "{verb:?}");
     }
     test.apply(&owner, complete("r")).await;

@@ -1,6 +1,6 @@
 //! Cases for renewing a lease.
 
-use einmal::claim::{Refusal, Standing, Verb};
+use einmal::claim::{Refusal, Standing, Transition};
 
 use super::Harness;
 use super::fixture::*;
@@ -14,7 +14,7 @@ pub async fn renewed_claim_stays_live<H: Harness>(harness: &H) {
     for _ in 0..6 {
         test.advance(test.rules.lease / 2).await;
         in_progress(test.claim("m").await);
-        assert_eq!(test.apply(&claim, Verb::Renew).await, Standing::Held);
+        assert_eq!(test.apply(&claim, Transition::Renew).await, Standing::Held);
     }
     assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
     assert_eq!(completed(test.claim("m").await).attempt, 1);
@@ -24,10 +24,10 @@ pub async fn renewed_claim_stays_live<H: Harness>(harness: &H) {
 pub async fn claim_is_taken_over_after_renewal_stops<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let slow = test.start("m").await;
-    test.apply(&slow, Verb::Renew).await;
+    test.apply(&slow, Transition::Renew).await;
     test.expire_leases().await;
     let next = test.start("m").await;
-    assert_eq!(test.refuse(&slow, Verb::Renew).await, Refusal::TakenOver);
+    assert_eq!(test.refuse(&slow, Transition::Renew).await, Refusal::TakenOver);
     assert_eq!(test.refuse(&slow, complete("slow")).await, Refusal::TakenOver);
     test.apply(&next, complete("next")).await;
     assert_eq!(completed(test.claim("m").await).result.bytes().unwrap(), "next");
@@ -37,7 +37,7 @@ pub async fn claim_is_taken_over_after_renewal_stops<H: Harness>(harness: &H) {
 pub async fn renewal_preserves_the_started_flag<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
-    test.apply(&claim, Verb::Renew).await;
+    test.apply(&claim, Transition::Renew).await;
     test.expire_leases().await;
     assert_eq!(test.acquire("m").await.counters.interruptions, 1);
 }
@@ -46,9 +46,9 @@ pub async fn renewal_preserves_the_started_flag<H: Harness>(harness: &H) {
 pub async fn ended_claim_is_not_renewed<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let done = test.done("done", "r").await;
-    assert_eq!(test.refuse(&done, Verb::Renew).await, Refusal::AlreadyEnded);
+    assert_eq!(test.refuse(&done, Transition::Renew).await, Refusal::AlreadyEnded);
     let free = test.start("free").await;
     test.apply(&free, release()).await;
-    assert_eq!(test.refuse(&free, Verb::Renew).await, Refusal::AlreadyEnded);
+    assert_eq!(test.refuse(&free, Transition::Renew).await, Refusal::AlreadyEnded);
     test.acquire("free").await;
 }

@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page, Place,
-    Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
+    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{DedupStore, StoreError, StoreErrorKind};
 
@@ -26,7 +26,7 @@ impl<S: DedupStore> FaultyStore<S> {
 
 #[async_trait]
 impl<S: DedupStore> QueueStore for FaultyStore<S> {
-    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
+    async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
         match self.inner_queue() {
             Ok(queue) => {
                 self.batch(Method::SettleMany, true, requests, |requests| queue.settle_with(requests)).await
@@ -43,7 +43,7 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         self.single(Method::SettleMany, self.inner_queue()?.accept(requests)).await
     }
 
-    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
         self.single(Method::Get, self.inner_queue()?.hold(holder, queues)).await
     }
 
@@ -51,15 +51,15 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         self.single(Method::Get, self.inner_queue()?.release(holder, queue, shards)).await
     }
 
-    async fn take(&self, take: Take) -> Result<Takings> {
+    async fn take(&self, take: Take) -> Result<TakenBatch> {
         self.single(Method::Get, self.inner_queue()?.take(take)).await
     }
 
-    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+    async fn finish(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
         self.single(Method::SettleMany, self.inner_queue()?.finish(queue, verdicts)).await
     }
 
-    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
         self.single(Method::Get, self.inner_queue()?.note(id, noting)).await
     }
 
@@ -74,7 +74,7 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
     async fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {

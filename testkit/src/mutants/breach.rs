@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use einmal::FailReason;
-use einmal::claim::{Claim, ClaimRequest, Failing, Phase, Record, Rules, Verb, state};
+use einmal::claim::{Claim, ClaimRequest, Failing, Phase, Record, Rules, Transition, state};
 use einmal::{DedupKey, MessageId, Scope, Timestamp};
 
 /// A deliberate contract violation by a [`Disk`](super::Disk).
@@ -194,7 +194,7 @@ impl Breach {
     /// Alters the record of a newly acquired key before it is written.
     pub(super) fn acquired(self, mut record: Record, claim: &mut Claim, now: Timestamp) -> Record {
         if self == Self::MarksBeforeTheHandler {
-            return settled(record, claim, &Verb::Complete { result: None }, now);
+            return settled(record, claim, &Transition::Complete { result: None }, now);
         }
         if self == Self::RunsNothingAlone {
             claim.alone = false;
@@ -221,14 +221,14 @@ impl Breach {
         self,
         mut record: Record,
         claim: &Claim,
-        verb: &Verb,
+        verb: &Transition,
         now: Timestamp,
     ) -> Record {
         let own = record.ended.is_some_and(|ended| ended.token == claim.token);
         if self == Self::KeepsTheLastResult
             && own
             && !record.is_expired(now)
-            && matches!((&record.phase, verb), (Phase::Completed(_), Verb::Complete { .. }))
+            && matches!((&record.phase, verb), (Phase::Completed(_), Transition::Complete { .. }))
         {
             record.phase = Phase::InProgress {
                 token: claim.token,
@@ -247,22 +247,22 @@ impl Breach {
         old: Option<&Record>,
         mut new: Record,
         claim: &Claim,
-        verb: &Verb,
+        verb: &Transition,
         now: Timestamp,
     ) -> Record {
         let Some(old) = old.cloned() else { return new };
         match (self, verb) {
-            (Self::DropsCompletions, Verb::Complete { .. })
-            | (Self::RenewsNothing, Verb::Renew)
-            | (Self::IgnoresTheStart, Verb::Started) => old,
+            (Self::DropsCompletions, Transition::Complete { .. })
+            | (Self::RenewsNothing, Transition::Renew)
+            | (Self::IgnoresTheStart, Transition::Started) => old,
             (Self::TouchesNothing, _) => Record { expires_at: old.expires_at, ..new },
-            (Self::TakesFailedForDone, Verb::Fail(Failing::Retry { .. })) => {
-                settled(old, claim, &Verb::Complete { result: None }, now)
+            (Self::TakesFailedForDone, Transition::Fail(Failing::Retry { .. })) => {
+                settled(old, claim, &Transition::Complete { result: None }, now)
             }
-            (Self::LosesDeadLetters, Verb::Fail(Failing::ForGood(FailReason::Rejected(_)))) => {
-                settled(new, claim, &Verb::DeadLettered, now)
+            (Self::LosesDeadLetters, Transition::Fail(Failing::ForGood(FailReason::Rejected(_)))) => {
+                settled(new, claim, &Transition::DeadLettered, now)
             }
-            (Self::LosesCountersAtARelease, Verb::Release { .. }) => {
+            (Self::LosesCountersAtARelease, Transition::Release { .. }) => {
                 new.counters = einmal::claim::Counters::default();
                 new
             }
@@ -272,7 +272,7 @@ impl Breach {
 }
 
 /// Returns `record` after applying `verb` to it.
-fn settled(record: Record, claim: &Claim, verb: &Verb, now: Timestamp) -> Record {
+fn settled(record: Record, claim: &Claim, verb: &Transition, now: Timestamp) -> Record {
     let (change, _) = state::settle(Some(&record), claim, verb, now, usize::MAX);
     let mut slot = Some(record.clone());
     change.apply_to(&mut slot);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
-use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Verb};
+use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Transition};
 use einmal::{DedupStore, DedupStoreExt, Durability, TxAnswer};
 use tokio::task::JoinSet;
 
@@ -123,7 +123,7 @@ async fn group<S: DedupStore>(store: &S, task: &str, number: u64) -> Result<()> 
     for response in responses {
         if let Some(claim) = acquired(response?)? {
             let result = Some(result_of(claim.key.id().as_str()));
-            settles.push(SettleRequest { claim, verb: Verb::Complete { result }, group: Some(1) });
+            settles.push(SettleRequest { claim, verb: Transition::Complete { result }, group: Some(1) });
         }
     }
     for response in store.settle_many(settles).await {

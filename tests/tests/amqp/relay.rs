@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use einmal::store::queue::Which;
+use einmal::store::queue::ListKind;
 use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpDestination, Queues};
 use einmal_services::rabbitmq::Release;
@@ -135,7 +135,7 @@ async fn unroutable_message_does_not_count_as_delivered() {
     test_relay.until_sent(205, 0).await;
     assert_eq!(
         test_relay
-            .until_error(Which::Waiting, &ids[0], "no queue is bound with \"own\"")
+            .until_error(ListKind::Waiting, &ids[0], "no queue is bound with \"own\"")
             .await
             .history
             .failures,
@@ -179,7 +179,9 @@ async fn invalid_message_fails_without_affecting_other_messages() {
     let ids = test_relay.send(wrong.iter().map(|(one, _)| one.clone()).chain(numbered(0..200, 50))).await;
     test_relay.until_sent(200, 3).await;
     for (id, (_, expected)) in ids.iter().zip(wrong) {
-        assert!(!format!("{:?}", test_relay.until_error(Which::Dead, id, expected).await).contains("hush"));
+        assert!(
+            !format!("{:?}", test_relay.until_error(ListKind::Dead, id, expected).await).contains("hush")
+        );
     }
     assert_in_order(take(&queue).await, 200, 50);
 }
@@ -197,7 +199,7 @@ async fn relay_survives_a_size_limit_an_outage_and_a_memory_alarm() {
     let held = [300_000, 1, 1].map(|bytes| message().in_order_of("held").payload(vec![b'x'; bytes]));
     let ids = limited.send(held.into_iter().chain(numbered(0..200, 50))).await;
     limited.until_sent(200, 0).await;
-    assert!(limited.until_error(Which::Waiting, &ids[0], "max_message_size").await.history.failures > 0);
+    assert!(limited.until_error(ListKind::Waiting, &ids[0], "max_message_size").await.history.failures > 0);
     assert_in_order(take(&queue).await, 200, 50);
     drop(limited);
 

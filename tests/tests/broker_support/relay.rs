@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use einmal::outbox::{Message, Outbox};
 use einmal::relay::{DeliveryPolicy, Destination, Relay};
-use einmal::store::queue::{Listed, QueueName, Which};
+use einmal::store::queue::{ListKind, Listed, QueueName};
 use einmal::{
     Backoff, Context, DedupKey, DedupStore, Failure, Idempotent, MemoryStore, MessageId, Scope, Settings,
 };
@@ -98,7 +98,7 @@ impl TestRelay {
             Ok(summary.sent >= count && summary.buried == dead)
         };
         if let Err(error) = until("confirmations", done).await {
-            let (dead, health) = (self.list(Which::Dead).await, self.relay.health().read());
+            let (dead, health) = (self.list(ListKind::Dead).await, self.relay.health().read());
             panic!("{error}: {:?}, {health:?}, {dead:?}", self.relay);
         }
     }
@@ -126,13 +126,13 @@ impl TestRelay {
         health.ready && !health.reasons.iter().any(|reason| reason.starts_with("the destination "))
     }
 
-    async fn list(&self, which: Which) -> Vec<Listed> {
+    async fn list(&self, which: ListKind) -> Vec<Listed> {
         let queue = QueueName::new(OUT).unwrap();
         self.store.queue().unwrap().list(&queue, which, None, 1000).await.unwrap().entries
     }
 
     /// Waits until the last error of the message with this ID contains `expected`.
-    pub(crate) async fn until_error(&self, which: Which, id: &str, expected: &str) -> Listed {
+    pub(crate) async fn until_error(&self, which: ListKind, id: &str, expected: &str) -> Listed {
         let has_error = |listed: &Listed| {
             listed.id.to_string() == id
                 && listed.history.last_error.as_ref().is_some_and(|error| error.contains(expected))

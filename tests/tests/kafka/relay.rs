@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::relay::DeliveryPolicy;
-use einmal::store::queue::Which;
+use einmal::store::queue::ListKind;
 use einmal::{Context, Failure, MemoryStore};
 use einmal_kafka::{KafkaDestination, KafkaWorker};
 use einmal_services::{Service, address_or_skip, skip};
@@ -97,7 +97,7 @@ async fn keys_are_partitioned_as_in_the_java_client_unless_a_partition_is_named(
     expected[6] += 8;
     let misrouted = test_relay.send([message().partition(7)]).await;
     test_relay.until_sent(15, 1).await;
-    test_relay.until_error(Which::Dead, &misrouted[0], "has no partition 7").await;
+    test_relay.until_error(ListKind::Dead, &misrouted[0], "has no partition 7").await;
     assert_eq!([0, 1, 2, 3, 4, 5, 6].map(|partition| topic.bounds(partition).unwrap().1), expected);
 }
 
@@ -112,7 +112,7 @@ async fn oversized_record_blocks_only_its_own_ordering_key() {
     let held = payloads.clone().map(|payload| message().in_order_of("held").payload(payload));
     let ids = test_relay.send(held.into_iter().chain(numbered(0..100, 20))).await;
     test_relay.until_sent(100, 0).await;
-    let large = test_relay.until_error(Which::Waiting, &ids[0], "max.message.bytes").await;
+    let large = test_relay.until_error(ListKind::Waiting, &ids[0], "max.message.bytes").await;
     assert!(large.history.failures > 0);
     assert_in_order(read(&topic), 100, 20);
 
@@ -135,9 +135,9 @@ async fn rejected_batch_counts_an_attempt_only_for_the_invalid_record() {
     test_relay.until_sent(50, 1).await;
     let keyless = test_relay.send(numbered(50..100, 50).chain([message()])).await.remove(50);
     test_relay.until_sent(100, 2).await;
-    test_relay.until_error(Which::Dead, &large, "30000 bytes is too large").await;
-    test_relay.until_error(Which::Dead, &keyless, "without a key").await;
-    test_relay.until_error(Which::Dead, &keyless, "cleanup.policy").await;
+    test_relay.until_error(ListKind::Dead, &large, "30000 bytes is too large").await;
+    test_relay.until_error(ListKind::Dead, &keyless, "without a key").await;
+    test_relay.until_error(ListKind::Dead, &keyless, "cleanup.policy").await;
     assert_in_order(read(&topic), 100, 50);
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use einmal::worker::{Ack, Incoming, Lanes, Source};
 use einmal::{Delivery, Position};
-use einmal_testkit::{Fate, Hand, HandAck, Handle, hand_source};
+use einmal_testkit::{Handle, ManualAck, Settlement, SourceController, manual_source};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -72,13 +72,13 @@ impl Partition {
 
 struct Owner {
     process: Arc<Process>,
-    hand: Hand,
+    hand: SourceController,
     handles: Vec<Handle>,
 }
 
 impl Owner {
     fn has_pending(&self) -> bool {
-        self.handles.iter().any(|handle| handle.fate() == Fate::Pending)
+        self.handles.iter().any(|handle| handle.fate() == Settlement::Pending)
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) type DeliverySender = mpsc::Sender<Incoming<CheckedAck>>;
 
 /// Checks the store at the moment of each acknowledgement.
 pub(crate) struct CheckedAck {
-    ack: HandAck,
+    ack: ManualAck,
     world: Arc<World>,
     process: Arc<Process>,
     partition: usize,
@@ -173,7 +173,7 @@ pub(crate) fn assign_free_partitions(world: &Arc<World>) {
         }
         let (sender, process) = members[world.pick(0..members.len())].clone();
         let (committed, end, (hand, mut source)) =
-            (partition.first_unsettled(), partition.log.len(), hand_source());
+            (partition.first_unsettled(), partition.log.len(), manual_source());
         world.log(format_args!("{process} is assigned partition {number} at offset {committed}"));
         partition.settled.retain(|offset| *offset < committed);
         partition.owner = Some(Owner { process: Arc::clone(&process), hand, handles: Vec::new() });
@@ -227,7 +227,7 @@ pub(crate) async fn rebalance(world: &Arc<World>, number: usize, revocation: Rev
         }
     }
     sleep(SECOND).await;
-    if owner.handles.iter().any(|handle| handle.fate() == Fate::SettledTooLate) {
+    if owner.handles.iter().any(|handle| handle.fate() == Settlement::SettledTooLate) {
         world
             .violation(format!("{} settled a delivery of partition {number} after losing it", owner.process));
     }

@@ -13,7 +13,7 @@ use einmal::{
     Backoff, Context, DeadLetter, DeadLetterError, DeadLetters, Delivery, Failure, Idempotent, MemoryStore,
     Policy, Position, Reply, Scope, Settings,
 };
-use einmal_testkit::{Fate, hand_source};
+use einmal_testkit::{Settlement, manual_source};
 use opentelemetry::trace::TraceState;
 use std::str::FromStr;
 use std::time::Duration;
@@ -68,7 +68,7 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
         let idempotent = Idempotent::new(MemoryStore::default(), handle, settings).unwrap();
         let worker =
             Arc::new(Worker::new(&idempotent, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap());
-        let (mut hand, source) = hand_source();
+        let (mut hand, source) = manual_source();
         let shutdown = CancellationToken::new();
         let work = tokio::spawn({
             let (worker, shutdown) = (Arc::clone(&worker), shutdown.clone());
@@ -80,10 +80,10 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
             [(0, "a", "again", PARENT), (1, "a", "again", again), (2, "b", "never", PARENT)]
         {
             let handle = hand.push(delivery(topic, offset, id, payload, &traceparent(TRACE, span)));
-            assert_eq!(handle.wait().await, Fate::Settled);
+            assert_eq!(handle.wait().await, Settlement::Settled);
         }
         let handle = hand.push(delivery(topic, 3, "c", "ok", &traceparent(&"0".repeat(32), PARENT)));
-        assert_eq!(handle.wait().await, Fate::Settled);
+        assert_eq!(handle.wait().await, Settlement::Settled);
         shutdown.cancel();
         work.await.unwrap().unwrap();
 

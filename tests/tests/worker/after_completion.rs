@@ -5,7 +5,7 @@ use crate::common::*;
 use einmal::claim::Refusal;
 use einmal::worker::Lanes;
 use einmal::{Context, Failure};
-use einmal_testkit::{Fate, ManualClock};
+use einmal_testkit::{ManualClock, Settlement};
 use futures_util::future::BoxFuture;
 
 const LANES: [Lanes; 2] = [Lanes::Partition, Lanes::None];
@@ -39,14 +39,14 @@ async fn after_completion_hook_runs_once_after_the_outcome_is_durable() {
         journal.wait_count("run", 1).await;
         run_until_idle().await;
         assert_eq!(journal.lines(), ["run"], "{lanes:?}: the outcome is still being written");
-        assert_eq!(handle.fate(), Fate::Pending);
+        assert_eq!(handle.fate(), Settlement::Pending);
 
         store.inner().stall(false);
-        assert_eq!(with_timeout(handle.wait()).await, Fate::Settled);
+        assert_eq!(with_timeout(handle.wait()).await, Settlement::Settled);
         run_until_idle().await;
         assert_eq!(journal.count("after run 1"), 1, "{lanes:?}: the outcome is durable");
         let duplicate = running.source.push(delivery(1, "a"));
-        assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, duplicate.wait()).await, Settlement::Settled);
         run_until_idle().await;
         assert_eq!(running.worker.summary().duplicate, 1);
         assert_eq!(journal.lines(), ["run", "after run 1"], "{lanes:?}: a duplicate must not run the hook");
@@ -67,7 +67,7 @@ async fn after_completion_hook_does_not_run_if_the_outcome_is_not_stored() {
             journal.wait_count("run", 1).await;
             run_until_idle().await;
             assert_eq!(journal.lines(), ["run"], "{lanes:?}, {fault:?}");
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
             run_until_idle().await;
             assert_eq!(journal.lines(), ["run", "run", "after run 2"], "{lanes:?}, {fault:?}");
         }

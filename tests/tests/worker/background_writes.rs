@@ -5,7 +5,7 @@ use einmal::{
     Answer, Context, DedupStore, Disposition, Failure, Handler, Idempotent, MemoryConfig, MemoryStore, Reply,
     RunError, Settled, StoreErrorKind, Unsettled,
 };
-use einmal_testkit::{Fate, FaultyStore, ManualClock};
+use einmal_testkit::{FaultyStore, ManualClock, Settlement};
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
@@ -66,7 +66,7 @@ impl Fixture {
         let handles: Vec<_> =
             (0..).zip(ids).map(|(offset, id)| running.source.push(delivery(offset, id))).collect();
         for handle in handles {
-            assert_eq!(drive(&self.clock, handle.wait()).await, Fate::Settled);
+            assert_eq!(drive(&self.clock, handle.wait()).await, Settlement::Settled);
         }
         assert_eq!(self.journal.lines().len(), ids.len(), "{:?}", self.journal.lines());
     }
@@ -83,7 +83,7 @@ async fn rebalance_during_a_store_outage_runs_no_finished_handler_again() {
         let mut running = fixture.worker(lanes, has_batches);
         fixture.handle_all(&mut running, &IDS).await;
         running.source.lose();
-        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Dropped; 4]);
+        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Dropped; 4]);
         advance_time(&fixture.clock, 2 * SECOND).await;
         let reasons = running.worker.health().read().reasons;
         assert!(reasons.iter().any(|reason| reason.contains("not stored yet (4)")), "{reasons:?}");
@@ -218,7 +218,7 @@ async fn dead_letter_is_published_once_while_the_store_accepts_claims_but_no_wri
         assert!(running.worker.health().read().reasons.concat().contains("injected into SettleMany"));
     }
     fixture.store.faults().clear();
-    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled]);
     assert_eq!(fixture.dead_letters.published().len(), 1);
 }
 

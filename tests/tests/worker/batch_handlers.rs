@@ -3,13 +3,13 @@
 #![allow(clippy::panic, reason = "the tests include a handler that panics")]
 
 use async_trait::async_trait;
-use einmal::claim::{ClaimAnswer, ClaimRequest, SettleRequest, Token, Verb};
+use einmal::claim::{ClaimAnswer, ClaimRequest, SettleRequest, Token, Transition};
 use einmal::worker::{Lanes, Worker};
 use einmal::{
     Answers, BatchHandler, BatchTxHandler, Context, DedupStore, DedupStoreExt, Failure, FjallConfig,
     FjallStore, FjallTx, Idempotent, Mode, Reply, Run, Settings, TransactionalStore,
 };
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 
 use crate::common::inbox::{CommitFault, MemoryInbox, RowWriter};
 use crate::common::*;
@@ -121,7 +121,10 @@ impl Fixture {
     /// Waits until all deliveries are settled, and returns the batches that ran.
     async fn batches(&self, running: &RunningWorker) -> Vec<String> {
         assert!(
-            drive(&self.clock, running.source.wait_all()).await.iter().all(|fate| *fate == Fate::Settled)
+            drive(&self.clock, running.source.wait_all())
+                .await
+                .iter()
+                .all(|fate| *fate == Settlement::Settled)
         );
         assert_counters_add_up(running.worker.summary());
         self.handler.journal.lines()
@@ -152,7 +155,7 @@ async fn batch_runs_when_it_is_full_or_its_linger_time_expires() {
         run_until_idle().await;
         assert_eq!(running.source.settled().len(), 4);
         fixture.clock.advance(SECOND);
-        assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 7]);
+        assert_eq!(with_timeout(running.source.wait_all()).await, [Settlement::Settled; 7]);
         assert_eq!(fixture.handler.journal.lines(), ["a b c d", "e f"], "a batch must contain no duplicate");
         assert_eq!(fixture::stored_result(&fixture.store.get(&key("f")).await.unwrap().unwrap()), "f");
     }
@@ -219,7 +222,7 @@ async fn cancelled_batch_is_released_without_counting_an_attempt() {
         let running = fixture.in_tx(lanes, ids);
         fixture.handler.journal.wait_len(1).await;
         running.source.lose();
-        assert!(!with_timeout(running.source.wait_all()).await.contains(&Fate::Settled));
+        assert!(!with_timeout(running.source.wait_all()).await.contains(&Settlement::Settled));
         assert_eq!((fixture.attempts(ids).await, fixture.store.rows().len()), (vec![0; 4], 0));
         assert_eq!(fixture.store.stats().await.unwrap().claims, Some(0));
     }
@@ -295,7 +298,7 @@ async fn embedded_store_commits_a_batch_atomically() {
         Idempotent::batch_in_tx(store.clone(), fixture.handler.clone(), fixture.settings()).unwrap();
     assert_eq!(
         with_timeout(begin(&idempotent, Lanes::Partition, "a b rejects c").source.wait_all()).await,
-        [Fate::Settled; 4]
+        [Settlement::Settled; 4]
     );
 
     let mut requests = Vec::new();
@@ -304,7 +307,7 @@ async fn embedded_store_commits_a_batch_atomically() {
         let request =
             ClaimRequest { key: key(id), token, fingerprint: None, rules, started: true, group: None };
         let Ok(ClaimAnswer::Acquired(claim)) = store.claim(request).await else { panic!() };
-        requests.push(SettleRequest { claim, verb: Verb::Complete { result: None }, group: None });
+        requests.push(SettleRequest { claim, verb: Transition::Complete { result: None }, group: None });
     }
     store.release(&requests.last().unwrap().claim, SECOND).await.unwrap();
     for is_committed in [false, true] {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use crate::common::*;
 use einmal::worker::{Ack, Assignment, Incoming, Lanes, Limits, Worker, WorkerError};
 use einmal::{Context, DedupStore, Failure, Handler, Idempotent};
-use einmal_testkit::{Fate, Fault, ManualClock, Method, hand_source};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement, manual_source};
 use tokio_util::sync::CancellationToken;
 
 fn worker(clock: &ManualClock, store: &TestStore, handler: impl Handler, handlers: usize) -> Worker {
@@ -27,7 +27,7 @@ async fn waiting_messages_share_claim_and_write_calls() {
     for offset in 0..60 {
         running.source.push(delivery(offset, &offset.to_string()));
     }
-    assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 60]);
+    assert_eq!(with_timeout(running.source.wait_all()).await, [Settlement::Settled; 60]);
     assert_eq!(store.faults().calls(Method::ClaimMany), 3, "each call claims one message per free slot");
     assert!(store.faults().calls(Method::SettleMany) <= 3);
 }
@@ -39,7 +39,7 @@ async fn duplicates_in_one_batch_run_once_and_settle_without_delay() {
     for (offset, id) in (0..).zip(["a", "a", "b", "a", "b", "c"]) {
         running.source.push(delivery(offset, id));
     }
-    assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 6]);
+    assert_eq!(with_timeout(running.source.wait_all()).await, [Settlement::Settled; 6]);
     assert_eq!(["run a", "run b", "run c"].map(|run| journal.count(run)), [1; 3]);
     assert_eq!(running.worker.summary().duplicate, 3);
 }
@@ -54,7 +54,10 @@ async fn hanging_claim_does_not_block_later_batches() {
     with_timeout(store.faults().wait_hanging(1)).await;
     let [duplicate, other] =
         [(1, "hangs"), (2, "other")].map(|(offset, id)| running.source.push(delivery(offset, id)));
-    assert_eq!((with_timeout(other.wait()).await, duplicate.fate()), (Fate::Settled, Fate::Pending));
+    assert_eq!(
+        (with_timeout(other.wait()).await, duplicate.fate()),
+        (Settlement::Settled, Settlement::Pending)
+    );
 }
 
 /// Each handler returns only after all handlers have started.
@@ -79,7 +82,7 @@ async fn handlers_that_block_their_threads_run_concurrently() {
             };
             std::future::ready(if arrived == count { Ok(()) } else { Err(Failure::ignore()) })
         };
-        let (clock, (mut hand, source)) = (ManualClock::new(), hand_source());
+        let (clock, (mut hand, source)) = (ManualClock::new(), manual_source());
         for offset in 0..count {
             hand.push(delivery(offset, &offset.to_string()));
         }
@@ -101,7 +104,7 @@ async fn message_waiting_for_a_slot_is_dropped_when_its_partition_is_revoked() {
     journal.wait_len(1).await;
     running.source.close();
     advance_time(&clock, SECOND).await;
-    assert_eq!((stays.fate(), leaves.fate()), (Fate::Pending, Fate::Dropped));
+    assert_eq!((stays.fate(), leaves.fate()), (Settlement::Pending, Settlement::Dropped));
 }
 
 #[tokio::test]
@@ -126,7 +129,7 @@ async fn dropped_claim_is_released_unless_its_handler_has_started() {
     assert_eq!(record("behind").await.phase_name(), "released");
 
     gates.open("started");
-    assert_eq!(drive(&clock, begin().source.wait_all()).await, [Fate::Settled; 2]);
+    assert_eq!(drive(&clock, begin().source.wait_all()).await, [Settlement::Settled; 2]);
     assert_eq!(record("started").await.counters.interruptions, 1);
     assert_eq!(record("behind").await.counters.interruptions, 0);
 }
@@ -162,14 +165,14 @@ async fn blocking_handler_does_not_delay_other_outcomes_or_slots() {
             }
             succeed(context)
         };
-        let (clock, (mut hand, source)) = (ManualClock::new(), hand_source());
+        let (clock, (mut hand, source)) = (ManualClock::new(), manual_source());
         let [before, _, after] = ["before", "blocks", "after"].map(|id| hand.push(delivery(0, id)));
         hand.end();
         let worker = worker(&clock, &store(&clock), handler, 2);
         let (summary, ()) = tokio::join!(worker.run(source, CancellationToken::new()), async {
             assert_eq!(
                 [with_timeout(before.wait()).await, with_timeout(after.wait()).await],
-                [Fate::Settled; 2]
+                [Settlement::Settled; 2]
             );
             drop(sender);
         });
@@ -231,5 +234,5 @@ async fn lane_settles_stored_outcomes_while_its_next_claim_is_in_flight() {
     with_timeout(store.faults().wait_hanging(1)).await;
     store.inner().stall(false);
     run_until_idle().await;
-    assert_eq!(first.fate(), Fate::Settled);
+    assert_eq!(first.fate(), Settlement::Settled);
 }

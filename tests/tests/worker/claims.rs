@@ -8,7 +8,7 @@ use crate::common::*;
 use einmal::claim::Phase;
 use einmal::worker::{Lanes, Limits};
 use einmal::{Context, DedupStore, Failure, Policy};
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
 #[tokio::test]
@@ -27,7 +27,7 @@ async fn duplicate_waits_for_the_running_original_and_settles_with_its_outcome()
     journal.wait_len(1).await;
     let duplicates = [running.source.push(delivery(1, "a")), running.source.push(delivery(2, "b"))];
     // The duplicate waits without holding a handler slot, so "b" can use the second slot.
-    assert_eq!(drive(&clock, duplicates[1].wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, duplicates[1].wait()).await, Settlement::Settled);
     let third = running.source.push(delivery(3, "a"));
     drive(&clock, running.source.wait_taken(4)).await;
     run_until_idle().await;
@@ -38,14 +38,14 @@ async fn duplicate_waits_for_the_running_original_and_settles_with_its_outcome()
     advance_time(&clock, 20 * SECOND).await;
     assert_eq!(
         (first.fate(), duplicates[0].fate(), third.fate()),
-        (Fate::Pending, Fate::Pending, Fate::Pending)
+        (Settlement::Pending, Settlement::Pending, Settlement::Pending)
     );
     assert_eq!(running.source.taken(), 5, "the `waiting` limit must apply backpressure");
 
     gates.open("a");
     running.source.end();
-    assert_eq!(drive(&clock, late.wait()).await, Fate::Settled);
-    assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
+    assert_eq!(drive(&clock, late.wait()).await, Settlement::Settled);
+    assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 6]);
     assert_eq!((journal.count("run a"), journal.count("run c")), (1, 1));
     let record = store.inner().get(&key("a")).await.unwrap().unwrap();
     assert!(matches!(record.phase, Phase::Completed(outcome) if outcome.attempt == 1));
@@ -88,16 +88,16 @@ async fn check_stale_claim_holder(lanes: Lanes) {
         config(lanes),
     );
     let taken_over = second.source.push(delivery(0, "a"));
-    assert_eq!(drive(&clock, taken_over.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, taken_over.wait()).await, Settlement::Settled);
 
     gates.open("a");
     journal.wait_count("end a", 1).await;
     run_until_idle().await;
-    assert_eq!(stale.fate(), Fate::Pending, "a refused outcome must not settle the delivery");
+    assert_eq!(stale.fate(), Settlement::Pending, "a refused outcome must not settle the delivery");
     assert_eq!(store.inner().outcomes(), ["a"], "only one outcome is stored");
     assert!(counter(&snapshotter, "einmal_settle_refused_total") >= 1, "a refusal is counted");
     // The first worker claims again, and finds the outcome of the second worker.
-    assert_eq!(drive(&blocked, stale.wait()).await, Fate::Settled);
+    assert_eq!(drive(&blocked, stale.wait()).await, Settlement::Settled);
     let summary = first.worker.summary();
     assert_eq!((summary.ran_ok, summary.duplicate), (0, 1));
 }
@@ -126,7 +126,7 @@ async fn lease_is_renewed_while_a_long_handler_runs() {
         advance_time(&clock, 3 * LEASE).await;
         assert!(store.faults().calls(Method::SettleMany) >= 6, "renewals were sent");
         gates.open("a");
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         assert_eq!(journal.lines(), ["run a", "end a"], "{lanes:?}");
     }
 }
@@ -148,12 +148,12 @@ async fn failed_renewals_cancel_the_handler_and_leave_one_outcome() {
         (1..=20).for_each(|nth| store.faults().at(Method::SettleMany, nth, fault));
         // The worker stops relying on the lease shortly before it expires, and cancels the handler.
         advance_time(&clock, LEASE - SECOND).await;
-        assert_eq!(handle.fate(), Fate::Pending);
+        assert_eq!(handle.fate(), Settlement::Pending);
         gates.open("a");
         run_until_idle().await;
         assert_eq!(journal.count("end a"), 0, "the handler was cancelled: {fault:?}");
         store.faults().clear();
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         assert_eq!(journal.lines(), ["run a", "run a", "end a"]);
         assert_eq!(store.inner().outcomes(), ["a"]);
     }
@@ -176,9 +176,9 @@ async fn lost_write_response_is_not_mistaken_for_a_lost_lease() {
     journal.wait_count("end a", 1).await;
     with_timeout(store.faults().wait_hanging(1)).await;
     let second = running.source.push(delivery(1, "b"));
-    assert_eq!(drive(&clock, first.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, first.wait()).await, Settlement::Settled);
     gates.open("b");
-    assert_eq!(drive(&clock, second.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, second.wait()).await, Settlement::Settled);
     assert_eq!(journal.lines(), ["run a", "end a", "run b", "end b"]);
     assert_eq!(running.worker.summary().ran_ok, 2);
 }
@@ -222,7 +222,7 @@ async fn postponed_message_runs_on_redelivery() {
     run_until_idle().await;
     first.shutdown.cancel();
     let summary = drive(&clock, first.ended()).await.unwrap();
-    assert_eq!((handle.fate(), summary.unsettled), (Fate::Dropped, 1));
+    assert_eq!((handle.fate(), summary.unsettled), (Settlement::Dropped, 1));
 
     let mut second = start(
         store,
@@ -231,7 +231,7 @@ async fn postponed_message_runs_on_redelivery() {
         config(Lanes::None),
     );
     let again = second.source.push(delivery(0, "bad"));
-    assert_eq!(drive(&clock, again.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, again.wait()).await, Settlement::Settled);
     assert_eq!(journal.lines(), ["bad 1", "bad 2"]);
     assert_eq!(second.worker.summary().duplicate, 0);
 }
@@ -246,13 +246,13 @@ async fn message_is_dead_lettered_at_the_failure_limit() {
         let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
         running.source.push(delivery(0, "bad"));
         running.source.push(delivery(1, "good"));
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 2]);
         assert_eq!(journal.lines().iter().filter(|line| line.starts_with("bad")).count(), 5);
         let published = dead_letters.published();
         assert_eq!(published.len(), 1);
         assert_eq!((published[0].reason.code(), published[0].attempts), ("attempts", 5));
         let duplicate = running.source.push(delivery(2, "bad"));
-        assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, duplicate.wait()).await, Settlement::Settled);
         let summary = running.worker.summary();
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.duplicate), (1, 1, 1), "{lanes:?}");
     }
@@ -268,8 +268,8 @@ async fn handler_panic_fails_only_its_own_message() {
         let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
         let bad = running.source.push(delivery(0, "bad"));
         let good = running.source.push(delivery(1, "good"));
-        assert_eq!(drive(&clock, bad.wait()).await, Fate::Settled);
-        assert_eq!(drive(&clock, good.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, bad.wait()).await, Settlement::Settled);
+        assert_eq!(drive(&clock, good.wait()).await, Settlement::Settled);
         let record = store.inner().get(&key("bad")).await.unwrap().unwrap();
         assert_eq!((record.counters.failures, record.counters.interruptions), (2, 0));
         let record = store.inner().get(&key("good")).await.unwrap().unwrap();
@@ -293,7 +293,7 @@ async fn handler_that_exceeds_time_limit_is_cancelled_and_counts_as_a_failure() 
     let handle = running.source.push(delivery(0, "a"));
     drive(&clock, journal.wait_count("run a", 2)).await;
     gates.open("a");
-    assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
     assert_eq!(journal.count("end a"), 1);
     let record = store.inner().get(&key("a")).await.unwrap().unwrap();
     assert_eq!((record.counters.failures, record.counters.interruptions), (1, 0));
@@ -325,7 +325,7 @@ async fn handler_error_after_a_lost_lease_does_not_count_as_a_failure() {
     // Only the renewals before the cancellation fail, so the store would accept a wrongly counted failure afterwards.
     (1..=9).for_each(|nth| store.faults().at(Method::SettleMany, nth, Fault::ErrorBefore));
     drive(&clock, yield_until(|| store.faults().calls(Method::SettleMany) >= 9)).await;
-    assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
     let record = store.inner().get(&key("a")).await.unwrap().unwrap();
     assert_eq!(record.counters.failures, 0);
 }

@@ -10,7 +10,7 @@ use einmal::{
     Context, DeadLetterReason, DedupStore, Delivery, FailReason, Failure, IdSource, Identify,
     MissingIdPolicy, Position, Reply, StoredResult, Unsettled,
 };
-use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
+use einmal_testkit::{Fault, FaultyStore, ManualClock, Method, Settlement};
 use futures_util::future::BoxFuture;
 
 /// Returns a handler that rejects every message whose ID starts with "bad".
@@ -55,7 +55,11 @@ async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun
         let handle = first.source.push(delivery(7, "bad"));
         yield_until(|| dead_letters.attempts() > 0).await;
         run_until_idle().await;
-        assert_eq!(handle.fate(), Fate::Pending, "settled before the dead letter is recorded: {crash_point}");
+        assert_eq!(
+            handle.fate(),
+            Settlement::Pending,
+            "settled before the dead letter is recorded: {crash_point}"
+        );
         // A dead process stores nothing in the background.
         connection.faults().down(true);
         first.kill().await;
@@ -67,8 +71,8 @@ async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun
             start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         let again = second.source.push(delivery(7, "bad"));
         let next = second.source.push(delivery(8, "good"));
-        assert_eq!(drive(&clock, again.wait()).await, Fate::Settled, "{crash_point}");
-        assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, again.wait()).await, Settlement::Settled, "{crash_point}");
+        assert_eq!(drive(&clock, next.wait()).await, Settlement::Settled);
         assert_eq!(journal.count("bad"), 1, "the handler ran again: {crash_point}");
         let published = dead_letters.published();
         let ids: HashSet<_> = published.iter().map(|dead_letter| dead_letter.id.as_str()).collect();
@@ -99,10 +103,10 @@ async fn message_is_not_settled_until_its_dead_letter_is_confirmed() {
             yield_until(|| dead_letters.attempts() >= 4).await;
         };
         drive(&clock, tried).await;
-        assert_eq!((handle.fate(), no_id.fate()), (Fate::Pending, Fate::Pending));
+        assert_eq!((handle.fate(), no_id.fate()), (Settlement::Pending, Settlement::Pending));
         assert!(running.worker.health().read().is_degraded());
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-        assert_eq!(drive(&clock, no_id.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
+        assert_eq!(drive(&clock, no_id.wait()).await, Settlement::Settled);
         assert_eq!((journal.count("bad"), dead_letters.published().len()), (1, 2), "{lanes:?}");
         assert!(running.worker.health().read().reasons.is_empty(), "{lanes:?}");
     }
@@ -123,7 +127,7 @@ async fn unparsable_payload_is_dead_lettered_and_consumption_continues() {
         };
         running.source.push(payload(0, "broken", "{\"card\": \"4111"));
         running.source.push(payload(1, "fine", "{}"));
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 2]);
         let published = dead_letters.published();
         assert_eq!(published.len(), 1);
         assert_eq!(published[0].delivery.payload().unwrap().as_ref(), b"{\"card\": \"4111");
@@ -156,7 +160,7 @@ async fn dead_letter_contains_the_original_message_and_its_failure_details() {
         .with_headers(headers.clone());
     let handle = running.source.push(message);
     let began = einmal::Clock::wall(&clock);
-    assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
     let dead_letter = dead_letters.published().pop().unwrap();
     assert_eq!(dead_letter.delivery.payload(), None, "a null payload stays null");
     assert_eq!(dead_letter.delivery.key().unwrap().as_ref(), b"the key");
@@ -185,7 +189,7 @@ async fn oversized_result_is_not_stored_and_its_duplicate_does_not_run() {
             start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         running.source.push(delivery(0, "a"));
         running.source.push(delivery(1, "a"));
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 2]);
         assert_eq!(journal.count("run"), 1, "{lanes:?}");
         let record = store.inner().get(&key("a")).await.unwrap().unwrap();
         let not_kept = StoredResult::NotKept { len: 8 * 1024 + 1 };
@@ -206,7 +210,7 @@ async fn same_id_with_different_content_is_dead_lettered_as_a_conflict() {
         };
         for (offset, payload) in [(0, "pay 1"), (1, "pay 1000"), (2, "pay 1")] {
             let handle = running.source.push(with(offset, payload));
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         }
         assert_eq!(journal.count("good"), 1);
         let published = dead_letters.published();
@@ -232,7 +236,7 @@ async fn message_without_an_id_is_dead_lettered_and_creates_no_record() {
         running.source.push(bare().with_headers(vec![header("message-id", "")]));
         running.source.push(bare().with_headers(vec![header("message-id", "line\nfeed")]));
         running.source.push(delivery(6, "good"));
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 4]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 4]);
         let published = dead_letters.published();
         assert_eq!(published.len(), 3);
         assert!(
@@ -256,7 +260,7 @@ async fn missing_id_stops_the_worker_under_the_fail_policy() {
         let handle = running.source.push(Delivery::new(Position::in_log("topic", 0, 5), None));
         let error = drive(&clock, running.ended()).await.unwrap_err();
         assert!(matches!(error, WorkerError::Fatal(Unsettled::NoId(_))), "{error:?}");
-        assert_eq!(handle.fate(), Fate::Dropped);
+        assert_eq!(handle.fate(), Settlement::Dropped);
     }
 }
 

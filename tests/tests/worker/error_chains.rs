@@ -7,13 +7,13 @@ use crate::common::inbox::MemoryInbox;
 use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use einmal::relay::Undelivered;
-use einmal::store::queue::{QueueName, Which};
+use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::{Lanes, Worker};
 use einmal::{
     Answers, BatchHandler, Context, DeadLetterError, DedupStore, Disposition, ErrorChain, Failure,
     Idempotent, MAX_REASON_LEN, MemoryStore, NotNow, Password, StoreError, StoreErrorKind, Unsettled,
 };
-use einmal_testkit::{Fate, ManualClock};
+use einmal_testkit::{ManualClock, Settlement};
 use tokio_util::sync::CancellationToken;
 
 const CHAIN: &str = "charging the card: connection refused";
@@ -68,7 +68,7 @@ async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
         (TraceCapture::start(), ManualClock::new(), MemoryDeadLetters::default());
     let mut running = start(store(&clock), failing, settings(&clock, &dead_letters), config(Lanes::None));
     for id in ["anyhow", "question mark", "prints its cause", "rejected", "long"] {
-        assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Settlement::Settled);
         let error = dead_letters.published().pop().unwrap().last_error.unwrap();
         if id == "long" {
             assert!(error.starts_with("order 7: ää") && error.ends_with(CHAIN), "{error}");
@@ -87,7 +87,7 @@ async fn stored_dead_letter_of_a_rejection_has_the_reason_and_the_causes() {
     let mut running = start(store.clone(), failing, settings, config(Lanes::None));
     drive(&clock, running.source.push(delivery(0, "rejected")).wait()).await;
     let queue = QueueName::new(format!("consumer:{SCOPE}")).unwrap();
-    let page = store.queue().unwrap().list(&queue, Which::Dead, None, 10).await.unwrap();
+    let page = store.queue().unwrap().list(&queue, ListKind::Dead, None, 10).await.unwrap();
     assert_eq!(page.entries[0].history.last_error, Some(format!("declined: {CHAIN}")));
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::common::*;
 use einmal::worker::Lanes;
 use einmal::{Backoff, Clock, Context, Failure, MAX_REASON_LEN, Policy};
-use einmal_testkit::{Fate, ManualClock};
+use einmal_testkit::{ManualClock, Settlement};
 
 async fn failing_handler(context: Context) -> Result<(), Failure> {
     match context.payload() {
@@ -34,7 +34,7 @@ async fn dead_letter_contains_the_last_handler_error() {
             ("talks", 0, &cut),
         ] {
             dead_letters.fail_next(not_confirmed);
-            assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Fate::Settled);
+            assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Settlement::Settled);
             let headers = dead_letters.published().pop().unwrap().headers();
             assert!(headers.contains(&("einmal-last-error", expected.to_owned())), "{id}: {headers:?}");
         }

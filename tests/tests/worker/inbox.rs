@@ -9,7 +9,7 @@ use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Record, Refusal, SettleAns
 use einmal::worker::{Lanes, Worker};
 use einmal::{Answer, DedupStore, DedupStoreExt, Effect, Idempotent, Mode, Reply, RunError};
 use einmal::{StoreErrorKind, TransactionalStore, TxAnswer};
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use futures_util::FutureExt;
 
 struct Fixture {
@@ -74,7 +74,7 @@ async fn transaction_conflict_reruns_the_handler_without_counting_an_attempt() {
         fixture.inbox.fail_commits(&[CommitFault::Conflict; 12]);
         let mut running = fixture.start(lanes);
         let handle = running.source.push(delivery(0, "a"));
-        assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled);
         assert_eq!((fixture.journal.count("run a"), fixture.inbox.rows()["a"]), (13, 1), "{lanes:?}");
         fixture.assert_no_attempt_counted("a").await;
         assert_eq!(running.worker.summary().ran_ok, 1);
@@ -102,7 +102,7 @@ async fn failed_commit_is_resolved_by_reading_the_record() {
                 running.source.push(delivery(1, "b"));
                 assert_eq!(
                     drive(&fixture.clock, running.source.wait_all()).await,
-                    [Fate::Settled; 2],
+                    [Settlement::Settled; 2],
                     "{case}"
                 );
                 let rows: Vec<_> = fixture.inbox.rows().into_iter().collect();
@@ -138,8 +138,8 @@ async fn failed_commit_is_not_confirmed_by_the_outcome_of_another_claim() {
         fixture.gates.open("a");
         yield_until(|| fixture.inbox.dedup.faults().calls(Method::Get) > 0).await;
         run_until_idle().await;
-        assert_eq!(stale.fate(), Fate::Pending, "{lanes:?}");
-        assert_eq!(drive(&blocked, stale.wait()).await, Fate::Settled);
+        assert_eq!(stale.fate(), Settlement::Pending, "{lanes:?}");
+        assert_eq!(drive(&blocked, stale.wait()).await, Settlement::Settled);
         let summary = first.worker.summary();
         assert_eq!((summary.ran_ok, summary.duplicate), (0, 1), "{lanes:?}");
         assert_eq!((fixture.inbox.rows()["a"], fixture.journal.count("run a")), (1, 1), "{lanes:?}");
@@ -160,10 +160,10 @@ async fn refused_commit_writes_no_row_and_settles_nothing() {
         let other = fixture.claim("a").await;
         fixture.gates.open("a");
         run_until_idle().await;
-        assert_eq!((stale.fate(), fixture.inbox.rows().len()), (Fate::Pending, 0), "{lanes:?}");
+        assert_eq!((stale.fate(), fixture.inbox.rows().len()), (Settlement::Pending, 0), "{lanes:?}");
         let response = fixture.inbox.commit(vec!["a".into()], &other, None).await.unwrap();
         assert!(matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_))));
-        assert_eq!(drive(&blocked, stale.wait()).await, Fate::Settled);
+        assert_eq!(drive(&blocked, stale.wait()).await, Settlement::Settled);
         assert_eq!(fixture.inbox.rows()["a"], 1);
         let summary = first.worker.summary();
         assert_eq!((summary.ran_ok, summary.duplicate), (0, 1));
@@ -179,7 +179,7 @@ async fn writes_of_a_failed_handler_are_rolled_back() {
         let mut running = fixture.start(lanes);
         running.source.push(delivery(0, "retry"));
         running.source.push(delivery(1, "panic"));
-        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 2]);
         for id in ["retry", "panic"] {
             assert_eq!((fixture.inbox.rows()[id], fixture.journal.count(&format!("run {id}"))), (1, 2));
             assert_eq!(fixture.record(id).await.counters.failures, 1);
@@ -195,7 +195,7 @@ async fn failure_to_begin_a_transaction_counts_no_attempt() {
         fixture.inbox.begin_errors.lock().unwrap().extend(kinds.into_iter().cycle().take(12));
         let mut running = fixture.start(lanes);
         let handle = running.source.push(delivery(0, "a"));
-        assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled);
         assert_eq!((fixture.inbox.rows()["a"], fixture.journal.count("run a")), (1, 1));
         fixture.assert_no_attempt_counted("a").await;
     }
@@ -211,7 +211,7 @@ async fn next_handler_in_a_lane_waits_for_the_previous_commit() {
     fixture.journal.wait_len(1).await;
     run_until_idle().await;
     assert_eq!(fixture.journal.lines(), ["run a"], "no pipelining");
-    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 2]);
     assert_eq!(fixture.journal.lines(), ["run a", "run b"]);
 }
 
@@ -225,7 +225,7 @@ async fn observe_mode_commits_every_duplicate_but_stores_only_the_first_outcome(
                 fixture.inbox.fail_commits(&[CommitFault::Conflict, CommitFault::Conflict]);
             }
             let handle = running.source.push(delivery(offset, "a"));
-            assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+            assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled, "{lanes:?}");
         }
         assert_eq!((fixture.inbox.rows()["a"], fixture.journal.count("run a")), (3, 5), "{lanes:?}");
         assert_eq!(fixture.record("a").await.phase_name(), "completed");
@@ -236,7 +236,7 @@ async fn observe_mode_commits_every_duplicate_but_stores_only_the_first_outcome(
         // The handler's writes are committed even while the deduplication records are unavailable.
         fixture.inbox.dedup.faults().down(true);
         let handle = running.source.push(delivery(3, "b"));
-        assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled, "{lanes:?}");
         assert_eq!((fixture.inbox.rows()["b"], fixture.journal.count("run b")), (1, 1), "{lanes:?}");
     }
 }
@@ -257,7 +257,7 @@ async fn observe_mode_commits_the_writes_even_after_losing_the_claim() {
             fixture.inbox.dedup.faults().down(false);
             let other = fixture.claim("a").await;
             fixture.gates.open("a");
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?} {blocked}");
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled, "{lanes:?} {blocked}");
             let runs = if blocked { 2 } else { 1 };
             assert_eq!((fixture.inbox.rows()["a"], fixture.journal.count("run a")), (1, runs), "{lanes:?}");
             assert_eq!(fixture.record("a").await.fence, other.fence, "the other process keeps its claim");
@@ -281,7 +281,7 @@ async fn failed_transaction_is_retried_in_observe_and_off_modes() {
             let handle = running.source.push(delivery(0, "a"));
             assert_eq!(
                 drive(&fixture.clock, handle.wait()).await,
-                Fate::Settled,
+                Settlement::Settled,
                 "{lanes:?} {mode} {fault:?}"
             );
             assert_eq!(
@@ -367,7 +367,7 @@ async fn hanging_transaction_start_is_retried_without_counting_an_attempt() {
     let handle = running.source.push(delivery(0, "a"));
     drive(&fixture.clock, fixture.inbox.max_runs.wait_len(2)).await;
     fixture.inbox.gates.open("begin");
-    assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled);
+    assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled);
     fixture.assert_no_attempt_counted("a").await;
 }
 
@@ -385,7 +385,7 @@ async fn short_outage_neither_waits_for_the_lease_nor_counts_an_attempt() {
         advance_time(&fixture.clock, 8 * SECOND).await;
         fixture.inbox.dedup.faults().settles_down(false);
         advance_time(&fixture.clock, 3 * SECOND).await;
-        assert_eq!(handle.wait().now_or_never(), Some(Fate::Settled), "{lanes:?}");
+        assert_eq!(handle.wait().now_or_never(), Some(Settlement::Settled), "{lanes:?}");
         fixture.assert_no_attempt_counted("a").await;
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use einmal::jobs::{Enqueued, Job, JobError, JobLetters, JobWorker, JobWorkerBuilder, Jobs, Status};
 use einmal::operator::{Filter, Operator};
 use einmal::outbox::{Bound, Message, Outbox};
-use einmal::store::queue::{Entry, EntryId, QueueName, Which};
+use einmal::store::queue::{Entry, EntryId, ListKind, QueueName};
 use einmal::{
     Answer, Answers, Clock, Context, DedupKey, DedupStore, Disposition, Failure, Handler, Idempotent,
     MemoryStore, MessageId, Reply, Scope, Settled, StoreErrorKind,
@@ -208,7 +208,7 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     // A plain resend bypasses the redrive, so the claim finds the key failed. The job must become a dead letter
     // again.
     let (queue, name) = (fixture.store.queue().unwrap(), QueueName::new(fixture.jobs.name()).unwrap());
-    let number = queue.list(&name, Which::Dead, None, 1).await.unwrap().entries[0].number;
+    let number = queue.list(&name, ListKind::Dead, None, 1).await.unwrap().entries[0].number;
     assert_eq!(queue.resend(&name, vec![number]).await.unwrap(), 1);
     let _job_worker = fixture.start_gated();
     fixture.drained().await;

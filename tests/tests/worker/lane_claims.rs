@@ -9,7 +9,7 @@ use crate::common::*;
 use einmal::claim::{Phase, Record};
 use einmal::worker::Lanes;
 use einmal::{Context, DedupStore, Failure};
-use einmal_testkit::{Fate, ManualClock, Method};
+use einmal_testkit::{ManualClock, Method, Settlement};
 
 async fn record(store: &TestStore, id: &str) -> Record {
     store.inner().get(&key(id)).await.unwrap().unwrap()
@@ -76,11 +76,11 @@ async fn claims_behind_a_blocked_lane_head_are_released_immediately() {
         let mut other =
             start(Arc::clone(&store), other, settings(&clock, &dead_letters), config(Lanes::Partition));
         let taken = other.source.push(delivery_from(1, 0, "behind"));
-        assert_eq!(with_timeout(taken.wait()).await, Fate::Settled, "{blocker:?}");
+        assert_eq!(with_timeout(taken.wait()).await, Settlement::Settled, "{blocker:?}");
         assert_eq!(other.worker.summary().ran_ok, 1);
 
         gates.open("head");
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3], "{blocker:?}");
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 3], "{blocker:?}");
         assert_eq!((journal.count("run behind"), running.worker.summary().duplicate), (1, 1), "{blocker:?}");
     }
 }
@@ -109,7 +109,7 @@ async fn each_claim_is_marked_as_started_only_when_its_handler_starts() {
         }
         gates.open(id);
     }
-    assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
+    assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 3]);
     assert_eq!(store.faults().calls(Method::ClaimMany), 1, "all messages are claimed in one call");
 }
 
@@ -144,9 +144,9 @@ async fn claims_behind_a_slow_message_are_released_when_it_finishes() {
 
     // A duplicate in another lane settles without any time passing.
     let duplicate = running.source.push(delivery_from(1, 0, "last"));
-    assert_eq!(with_timeout(duplicate.wait()).await, Fate::Settled);
+    assert_eq!(with_timeout(duplicate.wait()).await, Settlement::Settled);
     gates.open("next");
-    assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
+    assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 6]);
     for id in ids {
         assert_eq!(journal.count(&format!("run {id}")), 1, "{id}");
     }
@@ -168,7 +168,7 @@ async fn claim_batches_grow_again_after_a_slow_message() {
     }
     advance_time(&clock, 2 * SECOND).await;
     gates.open("slow");
-    assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 128]);
+    assert_eq!(with_timeout(running.source.wait_all()).await, [Settlement::Settled; 128]);
     // The batch sizes are 1, 2, 4 and so on, except for the first duplicates, which wait for the outcome.
     let claims = store.faults().calls(Method::ClaimMany);
     assert!((8..=12).contains(&claims), "{claims} calls");

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use einmal::claim::Refusal;
 use einmal::worker::{Lanes, Limits};
 use einmal::{Clock, Context, DedupStore, Delivery, Failure, Settings};
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -45,7 +45,7 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
         running.source.push(delivery_from(partition, 2 * offset as i64, one));
         running.source.push(delivery_from(partition, 2 * offset as i64 + 1, two));
     }
-    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 8]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 8]);
     for id in ["x", "y", "x2", "y2"] {
         assert_eq!(fixture.journal.count(&format!("run {id}")), 1, "{id}");
     }
@@ -100,7 +100,7 @@ async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
             assert!(took < 60 * SECOND, "must be cancelled immediately, and not by time_limit: {took:?}");
             gates.open("2 before");
         }
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 3]);
         assert_eq!(*state.lock().unwrap(), "shipped", "{fault:?}");
         assert_eq!(store.inner().outcomes(), ["1", "2", "3"], "{fault:?}");
         assert_eq!(running.source.settled(), [0, 1, 2]);
@@ -155,7 +155,7 @@ async fn durable_outcomes_are_a_prefix_of_their_lane() {
         }
         assert_eq!(
             drive(&fixture.clock, running.source.wait_all()).await,
-            [Fate::Settled; 60],
+            [Settlement::Settled; 60],
             "seed {seed}"
         );
         for partition in 0..2 {
@@ -182,9 +182,9 @@ async fn message_that_arrives_while_its_lane_is_rewound_is_not_lost() {
     let second = running.source.push(delivery(1, "b"));
     with_timeout(running.source.wait_taken(2)).await;
     run_until_idle().await;
-    assert_eq!(first.fate(), Fate::Pending, "the worker must keep the delivery");
-    assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled);
-    assert_eq!(drive(&fixture.clock, second.wait()).await, Fate::Settled);
+    assert_eq!(first.fate(), Settlement::Pending, "the worker must keep the delivery");
+    assert_eq!(drive(&fixture.clock, first.wait()).await, Settlement::Settled);
+    assert_eq!(drive(&fixture.clock, second.wait()).await, Settlement::Settled);
     assert_eq!(store.inner().outcomes(), ["a", "b"]);
 }
 
@@ -205,7 +205,7 @@ async fn pending_dead_letter_is_recorded_after_earlier_outcomes_of_its_lane() {
     store.faults().at(Method::SettleMany, 2, Fault::ErrorBefore);
     second.source.push(delivery(0, "a"));
     second.source.push(delivery(1, "pending"));
-    assert_eq!(drive(&fixture.clock, second.source.wait_all()).await, [Fate::Settled; 2]);
+    assert_eq!(drive(&fixture.clock, second.source.wait_all()).await, [Settlement::Settled; 2]);
     assert_eq!(store.inner().outcomes(), ["a", "pending"]);
     assert_eq!(fixture.dead_letters.published().len(), 1);
 }
@@ -229,7 +229,7 @@ async fn retry_blocks_its_lane() {
     for offset in 0..3 {
         running.source.push(delivery(offset, &offset.to_string()));
     }
-    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 3]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 3]);
     assert_eq!(fixture.journal.lines(), ["0 1", "1 1", "1 2", "1 3", "2 1"]);
 }
 
@@ -248,7 +248,7 @@ async fn lane_claims_nothing_behind_a_waiting_head() {
     advance_time(&fixture.clock, 10 * SECOND).await;
     assert_eq!(store.inner().get(&key("behind")).await.unwrap(), None, "never claimed");
     fixture.gates.open("head");
-    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 2]);
     assert_eq!(fixture.journal.count("run head"), 1);
 }
 
@@ -261,7 +261,7 @@ async fn consecutive_duplicates_settle_without_delay() {
         running.source.push(delivery(offset as i64, id));
     }
     // The clock does not advance, so any timed wait would fail this assertion.
-    assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 6]);
+    assert_eq!(with_timeout(running.source.wait_all()).await, [Settlement::Settled; 6]);
     assert_eq!(running.worker.summary().duplicate, 3);
 }
 
@@ -280,10 +280,10 @@ async fn outcomes_are_stored_while_their_lane_waits_for_a_slot() {
     running.source.push(delivery_from(1, 0, "b"));
     fixture.journal.wait_count("run b", 1).await;
     running.source.push(delivery_from(0, 1, "c"));
-    assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled);
+    assert_eq!(drive(&fixture.clock, first.wait()).await, Settlement::Settled);
     assert_eq!(fixture.journal.count("run c"), 0, "another lane holds the only slot");
     fixture.gates.open("b");
-    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 3]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 3]);
 }
 
 #[tokio::test]
@@ -302,7 +302,7 @@ async fn pipeline_depth_limits_the_effects_without_a_durable_outcome() {
     let ended = fixture.journal.lines().iter().filter(|line| line.starts_with("end")).count();
     assert_eq!(ended, 3, "effects that are not durable");
     store.inner().stall(false);
-    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 10]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 10]);
 }
 
 #[tokio::test]
@@ -328,16 +328,16 @@ async fn slow_key_neither_blocks_other_keys_nor_exceeds_the_delivery_limit() {
             others.push(running.source.push(keyed(offset, record_key, &offset.to_string(), "other")));
         }
         for other in &others {
-            assert_eq!(drive(&fixture.clock, other.wait()).await, Fate::Settled);
+            assert_eq!(drive(&fixture.clock, other.wait()).await, Settlement::Settled);
             let held = running.source.taken() - running.source.settled().len();
             assert!(held <= 8, "{held} in flight");
         }
-        assert!(slow.iter().all(|handle| handle.fate() == Fate::Pending), "{lanes:?}");
+        assert!(slow.iter().all(|handle| handle.fate() == Settlement::Pending), "{lanes:?}");
         let concurrent = if lanes == Lanes::Key { 1 } else { 4 };
         assert_eq!(fixture.journal.count("run slow"), concurrent, "{lanes:?}");
         fixture.gates.open("slow");
         for handle in slow {
-            assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled);
+            assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled);
         }
     }
 }
@@ -357,7 +357,7 @@ async fn buffered_message_is_not_claimed_until_a_slot_is_free() {
         advance_time(&fixture.clock, 2 * LEASE).await;
         assert!(store.inner().get(&key("b")).await.unwrap().is_none(), "no claim without a slot");
         fixture.gates.open("a");
-        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 2]);
         assert_eq!(fixture.journal.lines(), ["run a", "end a", "run b", "end b"]);
     }
 }
@@ -377,5 +377,5 @@ async fn lane_in_backoff_holds_no_handler_slot() {
     run_until_idle().await;
     let other = running.source.push(delivery_from(1, 0, "other"));
     // The clock does not advance, so any timed wait would fail this assertion.
-    assert_eq!(with_timeout(other.wait()).await, Fate::Settled);
+    assert_eq!(with_timeout(other.wait()).await, Settlement::Settled);
 }

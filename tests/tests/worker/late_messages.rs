@@ -10,7 +10,7 @@ use einmal::{
     Answers, Clock, Context, Delivery, Disposition, Failure, Idempotent, Mode, OnLate, OnUnknown,
     PolicyBuilder, Recovered, Reply, Settings, Timestamp, names,
 };
-use einmal_testkit::{Fate, ManualClock};
+use einmal_testkit::{ManualClock, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use tokio_util::sync::CancellationToken;
 
@@ -158,7 +158,7 @@ impl Fixture {
             let mut running = run(worker.unwrap());
             messages.into_iter().for_each(|message| drop(running.source.push(message)));
             let fates = drive(&self.clock, running.source.wait_all()).await;
-            assert!(fates.iter().all(|fate| *fate == Fate::Settled), "{path:?}: {fates:?}");
+            assert!(fates.iter().all(|fate| *fate == Settlement::Settled), "{path:?}: {fates:?}");
             assert_counters_add_up(running.worker.summary());
             running.kill().await;
         }

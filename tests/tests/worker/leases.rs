@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::common::*;
 use einmal::worker::Lanes;
 use einmal::{Answer, Idempotent, RunError, Unsettled};
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 
 /// How long a store response is delayed. This is shorter than the timeout of a store call.
 const RESPONSE_DELAY: Duration = Duration::from_secs(8);
@@ -52,7 +52,7 @@ async fn lease_is_counted_from_before_the_claim_request_was_sent() {
         run_until_idle().await;
         assert_eq!(journal.lines(), ["run a"], "{lanes:?}: the handler was cancelled in time");
         store.faults().clear();
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         assert_eq!(journal.lines(), ["run a", "run a", "end a"]);
     }
 }
@@ -77,7 +77,7 @@ async fn lease_is_counted_from_before_the_renewal_request_was_sent() {
         run_until_idle().await;
         assert_eq!(journal.lines(), ["run a"], "{lanes:?}: the handler was cancelled in time");
         store.faults().clear();
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
     }
 }
 

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::worker::{Ack, Assignment, Incoming, Lanes, Limits, Source, Worker};
 use einmal::{Context, DedupStore, Delivery, Failure, Idempotent};
-use einmal_testkit::{Fate, Faults, ManualClock, Method};
+use einmal_testkit::{Faults, ManualClock, Method, Settlement};
 use tokio_util::sync::CancellationToken;
 
 #[tokio::test]
@@ -33,7 +33,7 @@ async fn byte_limit_is_exceeded_by_at_most_one_delivery() {
         advance_time(&clock, 5 * SECOND).await;
         assert_eq!(running.source.taken(), 3, "the third delivery exceeds 1,000 bytes: {lanes:?}");
         gates.open(&"x".repeat(400));
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 20]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 20]);
     }
 }
 
@@ -60,7 +60,7 @@ async fn worker_takes_no_more_deliveries_than_its_limit() {
         assert_eq!(running.source.taken(), 5, "{lanes:?}");
         gates.open("0");
         gates.open("1");
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 20]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 20]);
     }
 }
 
@@ -84,7 +84,7 @@ async fn expired_records_are_purged_and_a_later_duplicate_runs_again() {
     assert_eq!(store.inner().stats().await.unwrap().keys, 0, "expired records are purged without being read");
     assert!(store.faults().calls(Method::PurgeExpired) > 3, "the purge must use several batches");
     let again = running.source.push(delivery(3000, "7"));
-    assert_eq!(drive(&clock, again.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, again.wait()).await, Settlement::Settled);
     assert_eq!(journal.count("run 7"), 2);
 }
 
@@ -150,7 +150,7 @@ async fn stalled_delivery_fails_readiness() {
     let health = running.worker.health().read();
     assert!(health.live && !health.ready && health.reasons[0].contains("topic[0]@3"), "{health:?}");
     gates.open("a");
-    assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
     advance_time(&clock, 2 * SECOND).await;
     assert!(running.worker.health().read().ready);
 }

@@ -11,7 +11,7 @@ use einmal::{
     Answer, Context, DedupStore, Disposition, Idempotent, Later, MemoryConfig, MemoryStore, RunError,
     Settled, Unsettled,
 };
-use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
+use einmal_testkit::{Fault, FaultyStore, ManualClock, Method, Settlement};
 use futures_util::FutureExt;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -68,7 +68,7 @@ async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_proces
     );
 
     for duplicate in duplicates {
-        assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, duplicate.wait()).await, Settlement::Settled);
     }
     assert_eq!(other.run(&key("a"), None, || async { Ok::<i32, ()>(8) }).await.unwrap(), Answer::Replayed(7));
     assert!(journal.lines().is_empty(), "{:?}", journal.lines());
@@ -150,7 +150,7 @@ async fn handler_outlives_its_lease_if_no_other_process_can_take_over() {
         store.faults().down(false);
         advance_time(&clock, LEASE).await;
         finish.notify_waiters();
-        assert_eq!(drive(&clock, message.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, message.wait()).await, Settlement::Settled);
         assert_eq!(runs.load(Ordering::SeqCst), if continues { 1 } else { 2 });
     }
 }

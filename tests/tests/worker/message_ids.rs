@@ -10,7 +10,7 @@ use einmal::{
     Context, DeadLetter, DedupStore, Delivery, Disposition, Failure, IdSource, Idempotent, Identify,
     MissingIdPolicy, Mode, NotNow, Settled, Timestamp, Unsettled,
 };
-use einmal_testkit::{Fate, Fault, ManualClock};
+use einmal_testkit::{Fault, ManualClock, Settlement};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio_util::sync::CancellationToken;
@@ -54,10 +54,10 @@ async fn id_source_that_works_only_once_per_delivery_does_not_skip_the_next_mess
         let mut running =
             start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
         let first = running.source.push(delivery(0, "a"));
-        assert_eq!(drive(&clock, first.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, first.wait()).await, Settlement::Settled);
         running.source.push(delivery(1, "a"));
         running.source.push(delivery(2, "b"));
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 3]);
         assert_eq!(journal.lines(), ["a under a", "b under b"], "{lanes:?}, panics: {panics}");
         let summary = running.worker.summary();
         assert_eq!((summary.ran_ok, summary.duplicate), (2, 1));
@@ -98,7 +98,7 @@ async fn every_message_runs_when_the_id_source_works_only_once_per_delivery() {
                 offset += 1;
             }
         }
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 200], "seed {seed}");
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 200], "seed {seed}");
         for number in 0..100 {
             assert!(
                 journal.count(&format!("{number} under {number}")) >= 1,
@@ -141,7 +141,7 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
             running.source.push(delivery(offset, &number.to_string()));
         }
         let fates = drive(&clock, running.source.wait_all()).await;
-        assert!(fates.iter().all(|fate| *fate == Fate::Settled));
+        assert!(fates.iter().all(|fate| *fate == Settlement::Settled));
         let lines: HashSet<_> = journal.lines().into_iter().collect();
         let dead_lettered: HashSet<_> = dead_letters.published().iter().map(text).collect();
         for number in (0..2_000).step_by(2).map(|number| number.to_string()) {
@@ -201,16 +201,16 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
         let awaiting = running.source.push(delivery_from(0, 0, "awaiting"));
         let behind = running.source.push(delivery_from(0, 1, "behind"));
         let other = running.source.push(delivery_from(1, 0, "other"));
-        assert_eq!(drive(&clock, other.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, other.wait()).await, Settlement::Settled);
         advance_time(&clock, 100 * SECOND).await;
-        assert_eq!(awaiting.fate(), Fate::Pending);
+        assert_eq!(awaiting.fate(), Settlement::Pending);
         assert_eq!(store.get(&key("awaiting")).await.unwrap(), None);
         assert!((5..30).contains(&remote.calls.load(SeqCst)), "the lookup must back off: {:?}", remote.calls);
         let health = running.worker.health().read();
         assert!(health.live && !health.ready);
         assert!(health.reasons.concat().contains("message ID lookup is unavailable"), "{health:?}");
         if lanes == Lanes::Partition {
-            assert_eq!(behind.fate(), Fate::Pending);
+            assert_eq!(behind.fate(), Settlement::Pending);
             assert_eq!(store.get(&key("behind")).await.unwrap(), None, "neither claimed nor run");
         }
 
@@ -218,7 +218,7 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
         running.shutdown.cancel();
         let summary = with_timeout(running.ended()).await.unwrap();
         assert_eq!(summary.in_flight, 0);
-        assert_eq!(awaiting.fate(), Fate::Dropped);
+        assert_eq!(awaiting.fate(), Settlement::Dropped);
         let mut running = start(Arc::clone(&store), recording_handler(&journal), settings(), config(lanes));
         running.source.push(delivery_from(0, 0, "awaiting"));
         running.source.push(delivery_from(0, 1, "behind"));
@@ -232,7 +232,7 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
         advance_time(&clock, 20 * SECOND).await;
         remote.is_available.store(true, SeqCst);
         for handle in [awaiting, behind] {
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         }
         assert!(running.worker.health().read().ready);
         let mut lines = journal.lines();
@@ -259,8 +259,8 @@ async fn hanging_id_lookup_does_not_block_earlier_messages() {
     let awaiting = running.source.push(delivery(1, "awaiting"));
     run_until_idle().await;
     advance_time(&clock, 2 * SECOND).await;
-    assert_eq!(with_timeout(before.wait()).await, Fate::Settled);
-    assert_eq!(awaiting.fate(), Fate::Pending);
+    assert_eq!(with_timeout(before.wait()).await, Settlement::Settled);
+    assert_eq!(awaiting.fate(), Settlement::Pending);
 }
 
 /// `Ok(None)` and a panic are final results, so the lookup is not retried.
@@ -277,7 +277,7 @@ async fn id_lookup_that_finds_nothing_or_panics_counts_as_a_missing_id() {
         let mut running =
             start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
         running.source.push(delivery(0, "a"));
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled]);
         assert_eq!((dead_letters.published().len(), journal.lines().len()), (1, 0));
         assert_eq!(running.worker.summary().rejected_before_claim, 1);
     }
@@ -294,7 +294,7 @@ async fn observe_mode_does_not_wait_for_an_unavailable_id_lookup() {
             start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
         running.source.push(delivery(0, "awaiting"));
         running.source.push(delivery(1, "b"));
-        assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 2]);
+        assert_eq!(with_timeout(running.source.wait_all()).await, [Settlement::Settled; 2]);
         let summary = running.worker.summary();
         assert_eq!((summary.passed, summary.ran_ok, summary.observed.unknown), (1, 1, 1));
     }
@@ -331,7 +331,7 @@ async fn different_record_at_a_known_position_is_a_conflict() {
             (1, "tock", Some(2), (2, 2, 2)),
         ] {
             let record = delivery(offset, payload).with_sent_at(sent_at.map(Timestamp::from_micros));
-            assert_eq!(drive(&clock, running.source.push(record).wait()).await, Fate::Settled);
+            assert_eq!(drive(&clock, running.source.push(record).wait()).await, Settlement::Settled);
             let summary = running.worker.summary();
             assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), expected);
         }

@@ -9,7 +9,7 @@ use einmal::{
     Answer, Context, DedupStore, Delivery, Disposition, Failure, Idempotent, Later, Mode, ModeSwitch, Reply,
     RunError, Settled,
 };
-use einmal_testkit::{Fate, Fault, Handle, ManualClock, Method};
+use einmal_testkit::{Fault, Handle, ManualClock, Method, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -59,7 +59,7 @@ async fn attempt_claimed_in_enforce_mode_finishes_in_enforce_mode() {
         fixture.journal.wait_count("run a", 2).await;
         let behind = fixture.push(0, 1, "b");
         fixture.gates.open("a");
-        assert_eq!(with_timeout(duplicate.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(with_timeout(duplicate.wait()).await, Settlement::Settled, "{lanes:?}");
         fixture.journal.wait_count("end a", 2).await;
         run_until_idle().await;
         let runs = usize::from(lanes != Lanes::Partition);
@@ -68,10 +68,10 @@ async fn attempt_claimed_in_enforce_mode_finishes_in_enforce_mode() {
             runs,
             "must wait for the earlier claim in its lane: {lanes:?}"
         );
-        assert_eq!(first.fate(), Fate::Pending, "settled before its outcome is stored: {lanes:?}");
+        assert_eq!(first.fate(), Settlement::Pending, "settled before its outcome is stored: {lanes:?}");
         fixture.store.inner().stall(false);
-        assert_eq!(with_timeout(first.wait()).await, Fate::Settled, "{lanes:?}");
-        assert_eq!(with_timeout(behind.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(with_timeout(first.wait()).await, Settlement::Settled, "{lanes:?}");
+        assert_eq!(with_timeout(behind.wait()).await, Settlement::Settled, "{lanes:?}");
         assert_eq!(fixture.phase("a").await, "completed");
         let summary = fixture.running.worker.summary();
         assert_counters_add_up(summary);
@@ -91,8 +91,8 @@ async fn attempt_started_in_observe_mode_deduplicates_after_a_switch_to_enforce(
         advance_time(&fixture.clock, 2 * LEASE).await;
         assert_eq!(fixture.journal.count("run a"), 1, "the duplicate must wait: {lanes:?}");
         fixture.gates.open("a");
-        assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled, "{lanes:?}");
-        assert_eq!(drive(&fixture.clock, duplicate.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(drive(&fixture.clock, first.wait()).await, Settlement::Settled, "{lanes:?}");
+        assert_eq!(drive(&fixture.clock, duplicate.wait()).await, Settlement::Settled, "{lanes:?}");
         let summary = fixture.running.worker.summary();
         assert_eq!((summary.ran_ok, summary.duplicate), (1, 1), "{lanes:?}");
         assert_counters_add_up(summary);
@@ -117,7 +117,7 @@ async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
         fixture.gates.close("id 8");
         fixture.mode.set(mode);
         for handle in handles[..8].iter().chain([&done]) {
-            assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{case}");
+            assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled, "{case}");
         }
         fixture.journal.wait_count("run id 8", 1).await;
         assert!(
@@ -125,7 +125,7 @@ async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
             "must be ready while a slow handler runs: {case}"
         );
         fixture.gates.open("id 8");
-        assert_eq!(drive(&fixture.clock, handles[8].wait()).await, Fate::Settled, "{case}");
+        assert_eq!(drive(&fixture.clock, handles[8].wait()).await, Settlement::Settled, "{case}");
         assert!((0..9).all(|n| fixture.journal.count(&format!("run id {n}")) == 1), "{case}");
         // The attempt that was claimed in `Enforce` mode relied on its lease until it expired, so the message runs
         // again.
@@ -147,7 +147,10 @@ async fn shutdown_in_observe_mode_releases_claims_and_leaves_messages_unsettled(
         let Fixture { clock, store, running: worker, .. } = fixture;
         let summary = drive(&clock, worker.ended()).await.unwrap();
         assert_counters_add_up(summary);
-        assert_eq!((running.fate(), behind.fate(), summary.unsettled), (Fate::Dropped, Fate::Dropped, 2));
+        assert_eq!(
+            (running.fate(), behind.fate(), summary.unsettled),
+            (Settlement::Dropped, Settlement::Dropped, 2)
+        );
         let record = store.inner().get(&key("a")).await.unwrap().unwrap();
         assert_eq!((record.phase_name(), record.counters.attempts()), ("released", 0), "{lanes:?}");
     }
@@ -201,7 +204,7 @@ async fn counters_add_up_across_mode_switches() {
         store.faults().clear();
         mode.set(Mode::Enforce);
         let fates = drive(&clock, running.source.wait_all()).await;
-        assert_eq!(fates, [Fate::Settled; 80], "seed {seed}");
+        assert_eq!(fates, [Settlement::Settled; 80], "seed {seed}");
         running.shutdown.cancel();
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_counters_add_up(summary);

@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::common::fixture::{Fixture, counting_handler, stored_result};
 use crate::common::*;
 use bytes::Bytes;
-use einmal::claim::{Claim, Failing, Phase, Verb};
+use einmal::claim::{Claim, Failing, Phase, Transition};
 use einmal::worker::Lanes;
 use einmal::{
     Clock, Context, DedupStoreExt, Delivery, FailReason, Failure, IdSource, Identify, MissingIdPolicy, Mode,
     ModeSwitch, Observed, Position, SledConfig, SledStore,
 };
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 
 const LANES: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
 
@@ -65,8 +65,8 @@ async fn observe_runs_a_duplicate_concurrently_with_its_original() {
         let duplicate = fixture.push_to(1, "a");
         fixture.journal.wait_count("a", 2).await;
         fixture.gates.open("a");
-        assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled);
-        assert_eq!(drive(&fixture.clock, duplicate.wait()).await, Fate::Settled);
+        assert_eq!(drive(&fixture.clock, first.wait()).await, Settlement::Settled);
+        assert_eq!(drive(&fixture.clock, duplicate.wait()).await, Settlement::Settled);
         run_until_idle().await;
         let observed = fixture.observed();
         assert_eq!((observed.would_run, observed.would_in_progress), (1, 1), "{lanes:?}");
@@ -89,13 +89,13 @@ async fn observed_lane_continues_while_outcomes_are_being_stored() {
         let handles = ["a", "b", "c"].map(&mut push);
         let again = push("b");
         for handle in &handles {
-            assert_eq!(with_timeout(handle.wait()).await, Fate::Settled, "{lanes:?}");
+            assert_eq!(with_timeout(handle.wait()).await, Settlement::Settled, "{lanes:?}");
         }
         run_until_idle().await;
-        assert_eq!((fixture.journal.lines().len(), again.fate()), (3, Fate::Pending), "{lanes:?}");
+        assert_eq!((fixture.journal.lines().len(), again.fate()), (3, Settlement::Pending), "{lanes:?}");
         assert!(fixture.store.inner().outcomes().is_empty());
         fixture.store.inner().stall(false);
-        assert_eq!(with_timeout(again.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(with_timeout(again.wait()).await, Settlement::Settled, "{lanes:?}");
         run_until_idle().await;
         assert_eq!(fixture.store.inner().outcomes(), ["a", "b", "c"], "{lanes:?}");
         let observed = fixture.observed();
@@ -112,7 +112,11 @@ async fn observe_runs_and_settles_while_the_store_is_down() {
             let handles: Vec<_> =
                 (0..60).map(|n| fixture.push_to(n % 3, &format!("id {}", n % 20))).collect();
             for handle in &handles {
-                assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?} {fault:?}");
+                assert_eq!(
+                    drive(&fixture.clock, handle.wait()).await,
+                    Settlement::Settled,
+                    "{lanes:?} {fault:?}"
+                );
             }
             assert_eq!(fixture.journal.lines().len(), 60);
             let summary = fixture.summary();
@@ -145,7 +149,7 @@ async fn observe_continues_after_a_permanent_store_failure() {
         store.close().await.unwrap();
         for offset in 0..3 {
             let handle = running.source.push(delivery(offset, "a"));
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled, "{lanes:?}");
             advance_time(&clock, 10 * SECOND).await;
         }
         assert_eq!((journal.count("a"), running.worker.summary().observed.unknown), (3, 3), "{lanes:?}");
@@ -165,7 +169,7 @@ async fn observed_failure_backs_off_without_counting_attempts_or_dead_lettering(
             let runs = fixture.journal.count(id) as u64;
             // The handler runs more often than `Enforce` would allow, but at most about twice a second.
             assert!((20..=140).contains(&runs), "{runs} runs of {id}: {lanes:?}");
-            assert_eq!(handle.fate(), Fate::Pending, "{id}: {lanes:?}");
+            assert_eq!(handle.fate(), Settlement::Pending, "{id}: {lanes:?}");
             let observed = fixture.observed();
             let (fails, permanent) = if is_permanent { (0, runs) } else { (runs, 0) };
             assert_eq!((observed.would_fail, observed.would_give_up), (fails, permanent), "{id}: {lanes:?}");
@@ -179,7 +183,7 @@ async fn observed_failure_backs_off_without_counting_attempts_or_dead_lettering(
 
             // The observed failures were not counted, so all five attempts remain.
             fixture.mode.set(Mode::Enforce);
-            assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{id}: {lanes:?}");
+            assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled, "{id}: {lanes:?}");
             let more = if is_permanent { 1 } else { 5 };
             assert_eq!(fixture.journal.count(id) as u64, runs + more, "{id}: {lanes:?}");
             assert_eq!((fixture.dead_letters.published().len(), fixture.summary().in_flight), (1, 0));
@@ -215,22 +219,22 @@ async fn message_ignored_in_observe_mode_is_settled_and_its_claim_released() {
 async fn observe_runs_the_handler_for_every_claim_response() {
     for lanes in LANES {
         let mut fixture = Fixture::new(lanes, Mode::Observe);
-        let settle = |claim: Claim, verb: Verb| {
+        let settle = |claim: Claim, verb: Transition| {
             let store = fixture.store.clone();
             async move { store.inner().settle(&claim, verb).await.unwrap() }
         };
-        let fail_permanently = || Verb::Fail(Failing::ForGood(FailReason::Rejected("no".into())));
-        let release = || Verb::Release { delay: Duration::ZERO };
+        let fail_permanently = || Transition::Fail(Failing::ForGood(FailReason::Rejected("no".into())));
+        let release = || Transition::Release { delay: Duration::ZERO };
         // A key that is waiting for its backoff.
         let claim = fixture.claim("not yet").await;
-        settle(claim, Verb::Release { delay: 200 * SECOND }).await;
+        settle(claim, Transition::Release { delay: 200 * SECOND }).await;
         // A key with a pending dead letter, and a key that is already dead-lettered.
         let claim = fixture.claim("pending").await;
         settle(claim.clone(), fail_permanently()).await;
         settle(claim, release()).await;
         let claim = fixture.claim("failed").await;
         settle(claim.clone(), fail_permanently()).await;
-        settle(claim, Verb::DeadLettered).await;
+        settle(claim, Transition::DeadLettered).await;
         // A key that another process has claimed.
         fixture.claim("held").await;
         // A completed key, which arrives again below with different content.
@@ -245,7 +249,7 @@ async fn observe_runs_the_handler_for_every_claim_response() {
         }
         let other = delivery(50, "other content").with_headers(vec![header("message-id", "a")]);
         let handle = fixture.running.source.push(other);
-        assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled, "{lanes:?}");
         assert_eq!(fixture.journal.lines(), ["a", "not yet", "pending", "failed", "held", "a"], "{lanes:?}");
 
         let observed = fixture.observed();
@@ -288,7 +292,7 @@ async fn observe_runs_each_message_without_an_id_under_its_own_downstream_key() 
             for offset in 0..2 {
                 let message = Delivery::new(Position::in_log("topic", 0, offset), Some(Bytes::from("same")));
                 let handle = running.source.push(message);
-                assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+                assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled, "{lanes:?}");
             }
             let keys = keys.lock().unwrap().clone();
             assert_eq!(keys[0], keys[1], "the key must be the same on every attempt");
@@ -318,7 +322,7 @@ async fn lost_lease_does_not_cancel_an_observed_handler() {
         fixture.store.faults().down(false);
         fixture.claim("a").await;
         fixture.gates.open("a");
-        assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled, "{lanes:?}");
         run_until_idle().await;
         let (summary, record) = (fixture.summary(), fixture.record("a").await);
         assert_eq!((fixture.journal.count("a"), summary.ran_ok, summary.observed.not_stored), (1, 1, 1));
@@ -336,10 +340,10 @@ async fn off_mode_never_calls_the_store() {
         }
         let message = Delivery::new(Position::in_log("topic", 0, 70), Some(Bytes::from("no id")));
         let without_id = fixture.running.source.push(message);
-        assert_eq!(drive(&fixture.clock, without_id.wait()).await, Fate::Settled);
+        assert_eq!(drive(&fixture.clock, without_id.wait()).await, Settlement::Settled);
         let failing = fixture.push("rejects");
         advance_time(&fixture.clock, 10 * SECOND).await;
-        assert_eq!((fixture.journal.count("a"), failing.fate()), (2, Fate::Pending), "{lanes:?}");
+        assert_eq!((fixture.journal.count("a"), failing.fate()), (2, Settlement::Pending), "{lanes:?}");
         let summary = fixture.summary();
         assert_eq!((summary.passed, summary.observed), (5, Observed::default()), "{lanes:?}");
         let methods =
@@ -358,5 +362,5 @@ async fn observed_lane_does_not_wait_for_the_outcome_of_a_slow_handler() {
     advance_time(&fixture.clock, 2 * SECOND).await;
     fixture.gates.open("slow");
     run_until_idle().await;
-    assert_eq!(next.fate(), Fate::Settled);
+    assert_eq!(next.fate(), Settlement::Settled);
 }

@@ -10,10 +10,12 @@ mod redrive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use einmal::operator::{Actor, Filter, Letter, Operator, Redrive, RedriveCounts, RedriveOptions, Selection};
+use einmal::operator::{
+    Actor, DeadLetterInfo, Filter, Operator, Redrive, RedriveCounts, RedriveOptions, Selection,
+};
 use einmal::worker::Lanes;
 use einmal::{Context, DedupStore, Delivery, Failure, MemoryConfig, MemoryStore, Settings};
-use einmal_testkit::{Fate, FaultyStore, ManualClock};
+use einmal_testkit::{FaultyStore, ManualClock, Settlement};
 
 use crate::common::*;
 
@@ -113,7 +115,7 @@ impl Fixture {
 
     async fn push(&mut self, delivery: Delivery) {
         let handle = self.running().source.push(delivery);
-        assert_eq!(drive(&self.clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&self.clock, handle.wait()).await, Settlement::Settled);
     }
 
     async fn deliver(&mut self, ids: impl IntoIterator<Item = impl AsRef<str>>) {
@@ -129,7 +131,7 @@ impl Fixture {
         self.deliver([id]).await;
     }
 
-    async fn dead_letters(&self) -> Vec<Letter> {
+    async fn dead_letters(&self) -> Vec<DeadLetterInfo> {
         self.operator.dead_letters(&Filter::default(), usize::MAX).await.unwrap()
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use einmal::jobs::{Job, Jobs};
-use einmal::store::queue::{QueueName, Which};
+use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::Lanes;
 use einmal::{
     Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify, MemoryStore, Mode, Origin,
@@ -159,7 +159,7 @@ async fn origin_from_before_a_restart_is_remembered_in_one_row() {
         let _ = idempotent.process(&topic(name), &CancellationToken::new()).await;
         with_timeout(async {
             loop {
-                let page = store.queue().unwrap().list(&table, Which::Dead, None, 10).await.unwrap();
+                let page = store.queue().unwrap().list(&table, ListKind::Dead, None, 10).await.unwrap();
                 let last = page.entries.last().map(|row| row.id);
                 if page.entries.len() == rows && last != last_row && warnings(&capture).len() == warned {
                     break last_row = last;

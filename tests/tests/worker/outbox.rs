@@ -6,14 +6,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::outbox::{Bound, Message, Outbox, SendError, Sender};
 use einmal::relay::Outgoing;
-use einmal::store::queue::Which;
+use einmal::store::queue::ListKind;
 use einmal::worker::{Lanes, Worker};
 use einmal::{
     Answer, Answers, BatchTxHandler, Context, DedupStore, Disposition, Failure, FjallConfig, FjallStore,
     FjallTx, Handler, Idempotent, Incomplete, Mode, Reply, RunError, SledConfig, SledStore, StoreErrorKind,
     TransactionalStore, TxHandler,
 };
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::outbox::{
@@ -57,7 +57,7 @@ async fn only_the_attempt_with_a_stored_outcome_sends_messages() {
         for (offset, id) in (0..).zip(["a", "fails", "a", "ignored", "panics", "rejected"]) {
             running.source.push(delivery(offset, id));
         }
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 6]);
         let mut sent = waiting_texts(&store).await;
         sent.sort();
         assert_eq!(sent, ["a-1", "fails-2", "panics-2"], "{lanes:?}");
@@ -183,7 +183,7 @@ async fn sent_message_continues_the_trace_and_debug_output_hides_its_content() {
         assert!(
             !format!(
                 "{sent:?} {:?} {:?}",
-                list(idempotent.store(), Which::Waiting).await,
+                list(idempotent.store(), ListKind::Waiting).await,
                 idempotent.store().inner()
             )
             .contains("secret")
@@ -201,10 +201,10 @@ async fn full_outbox_starts_no_handler_but_stores_the_messages_of_running_handle
             |context: Context| async move { (0..5).try_for_each(|_| context.send(message("a")).map(drop)) };
         let mut running =
             start(store.clone(), five, outbox_settings(&clock).outbox(outbox), config(Lanes::Partition));
-        assert_eq!(drive(&clock, running.source.push(delivery(0, "a")).wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, running.source.push(delivery(0, "a")).wait()).await, Settlement::Settled);
         assert_eq!(
             drive(&clock, running.source.push(delivery(1, "a")).wait()).await,
-            Fate::Settled,
+            Settlement::Settled,
             "a duplicate is settled even if the outbox is full"
         );
         let next = running.source.push(delivery(2, "b"));
@@ -215,7 +215,7 @@ async fn full_outbox_starts_no_handler_but_stores_the_messages_of_running_handle
 
         let destination = ScriptedDestination::new(&clock);
         let _relay = RunningRelay::for_destination(&store, &clock, &destination);
-        run_until(&clock, async || next.fate() == Fate::Settled && destination.count() == 10).await;
+        run_until(&clock, async || next.fate() == Settlement::Settled && destination.count() == 10).await;
     }
 }
 

@@ -11,7 +11,7 @@ use einmal::{
     Answers, Context, DeadLetterReason, DedupStore, Failure, Idempotent, OnUnknown, Recovered, Reply,
     Settings,
 };
-use einmal_testkit::{Fate, ManualClock};
+use einmal_testkit::{ManualClock, Settlement};
 
 use crate::common::outbox::{Store, is_empty, run_until, store};
 use crate::common::{
@@ -88,7 +88,7 @@ impl Fixture {
             }
             running = self.start(interruption, lanes);
         }
-        assert_eq!(drive(&self.clock, running.source.wait_all()).await, [Fate::Settled]);
+        assert_eq!(drive(&self.clock, running.source.wait_all()).await, [Settlement::Settled]);
         match (self.store.get(&key("a")).await.unwrap().unwrap().phase, &self.dead_letters.published()[..]) {
             (Phase::Completed(outcome), []) => {
                 String::from_utf8(outcome.result.bytes().unwrap().to_vec()).unwrap()
@@ -150,7 +150,7 @@ async fn handler_error_does_not_trigger_recover() {
         async |context: Context| if context.attempt() < 3 { Err(Failure::retry("not yet")) } else { Ok(()) };
     let mut running = start(fixture.store.clone(), handler, fixture.settings.clone(), config(Lanes::None));
     running.source.push(delivery(0, "a"));
-    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled]);
     assert!(fixture.journal.lines().is_empty() && fixture.dead_letters.published().is_empty());
 }
 
@@ -186,7 +186,7 @@ async fn interrupted_batch_is_recovered_instead_of_bisected() {
             }
             running = start();
         }
-        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 4]);
+        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Settlement::Settled; 4]);
         assert_eq!(
             fixture.journal.lines(),
             ["run 4", "recover", "recover", "recover", "recover"],

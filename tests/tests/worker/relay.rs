@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::outbox::Message;
 use einmal::relay::{DeliveryPolicy, Relay, Undelivered};
-use einmal::store::queue::{QueueName, Which};
+use einmal::store::queue::{ListKind, QueueName};
 use einmal::{Clock, DedupStore};
 use einmal_testkit::{ManualClock, Method};
 
@@ -19,7 +19,7 @@ pub(crate) fn setup() -> (ManualClock, Store, ScriptedDestination) {
 }
 
 async fn dead(store: &Store) -> Vec<(String, u32, String)> {
-    let dead = list(store, Which::Dead).await.into_iter();
+    let dead = list(store, ListKind::Dead).await.into_iter();
     dead.map(|dead| (dead.reason.unwrap(), dead.history.failures, dead.history.last_error.unwrap())).collect()
 }
 
@@ -81,7 +81,7 @@ async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
     assert_eq!((summary.sent, summary.failed, summary.buried), (5, 11, 3));
 
     destination.respond_with(|_| Ok(()));
-    let first = list(&store, Which::Dead).await.remove(0);
+    let first = list(&store, ListKind::Dead).await.remove(0);
     store.queue().unwrap().resend(&QueueName::new("out").unwrap(), vec![first.number]).await.unwrap();
     run_until(&clock, async || destination.count() == 6).await;
     assert_eq!(destination.confirmed_with_ids()[5], ("a-1".to_owned(), first.id.to_string()));
@@ -104,7 +104,7 @@ async fn unavailable_destination_is_paused_without_counting_attempts_or_blocking
         assert!(reasons.contains(r#""out" is down: no"#) && reasons.contains("has waited"), "{reasons}");
         send(&store, &clock, [Message::to("other")]).await;
         run_until(&clock, async || other.count() == 1).await;
-        let waiting = list(&store, Which::Waiting).await;
+        let waiting = list(&store, ListKind::Waiting).await;
         assert!(waiting.len() == 3000 && waiting.iter().all(|listed| listed.history.failures == 0));
 
         destination.respond_with(|_| Ok(()));

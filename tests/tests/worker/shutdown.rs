@@ -6,7 +6,7 @@
 use crate::common::*;
 use einmal::worker::{Lanes, Limits, WorkerError};
 use einmal::{DedupStore, StoreError, StoreErrorKind, Unsettled};
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 
 #[tokio::test]
 async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again() {
@@ -35,7 +35,11 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
         store.faults().release();
         let hand = &running.source;
         let fates = drive(&clock, hand.wait_all()).await;
-        assert_eq!(fates, [Fate::Settled, Fate::Settled, Fate::Dropped, Fate::Dropped], "{lanes:?}");
+        assert_eq!(
+            fates,
+            [Settlement::Settled, Settlement::Settled, Settlement::Dropped, Settlement::Dropped],
+            "{lanes:?}"
+        );
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_eq!((summary.ran_ok, summary.unsettled, summary.in_flight), (2, 2, 0));
         assert_counters_add_up(summary);
@@ -49,7 +53,7 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
         for (partition, id) in (0..).zip(["a", "b", "c", "d"]) {
             next.source.push(delivery_from(partition.min(2), partition.into(), id));
         }
-        assert_eq!(drive(&clock, next.source.wait_all()).await, [Fate::Settled; 4]);
+        assert_eq!(drive(&clock, next.source.wait_all()).await, [Settlement::Settled; 4]);
         for id in ["a", "b", "c", "d"] {
             assert_eq!(journal.count(&format!("run {id}")), 1, "{id}, {lanes:?}");
         }
@@ -83,7 +87,7 @@ async fn handler_that_outlasts_the_drain_time_is_released_without_counting_an_at
         let handle = next.source.push(delivery(0, "a"));
         assert_eq!(
             with_timeout(handle.wait()).await,
-            Fate::Settled,
+            Settlement::Settled,
             "must settle without waiting for a lease"
         );
     }
@@ -109,13 +113,13 @@ async fn closing_assignment_settles_running_messages_and_starts_no_new_ones() {
         running.source.close();
         run_until_idle().await;
         gates.open("a");
-        assert_eq!(drive(&clock, runs.wait()).await, Fate::Settled, "{lanes:?}");
-        assert_eq!(drive(&clock, waits.wait()).await, Fate::Dropped, "{lanes:?}");
+        assert_eq!(drive(&clock, runs.wait()).await, Settlement::Settled, "{lanes:?}");
+        assert_eq!(drive(&clock, waits.wait()).await, Settlement::Dropped, "{lanes:?}");
         assert_eq!(journal.count("run b"), 0);
         // The worker continues with its next assignment.
         running.source.reassign();
         let next = running.source.push(delivery(1, "b"));
-        assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, next.wait()).await, Settlement::Settled);
         assert_counters_add_up(running.worker.summary());
     }
 }
@@ -141,8 +145,8 @@ async fn nothing_is_settled_after_the_assignment_is_lost() {
         running.source.lose();
         run_until_idle().await;
         store.faults().release();
-        assert_eq!(drive(&clock, done.wait()).await, Fate::Dropped, "{lanes:?}");
-        assert_eq!(drive(&clock, runs.wait()).await, Fate::Dropped, "{lanes:?}");
+        assert_eq!(drive(&clock, done.wait()).await, Settlement::Dropped, "{lanes:?}");
+        assert_eq!(drive(&clock, runs.wait()).await, Settlement::Dropped, "{lanes:?}");
         assert_eq!(journal.count("end b"), 0, "the running handler must be cancelled");
         // The outcome of "a" is stored anyway, so its redelivery is a duplicate.
         assert_eq!(store.inner().outcomes(), ["a"]);
@@ -150,7 +154,7 @@ async fn nothing_is_settled_after_the_assignment_is_lost() {
         gates.open("b");
         let again = [running.source.push(delivery(0, "a")), running.source.push(delivery_from(1, 0, "b"))];
         for handle in again {
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         }
         let summary = running.worker.summary();
         assert_eq!((summary.ran_ok, summary.duplicate, summary.unsettled), (1, 1, 2), "{lanes:?}");
@@ -173,7 +177,7 @@ async fn end_of_the_source_drains_all_messages_without_a_deadline() {
     running.source.end();
     advance_time(&clock, 60 * SECOND).await;
     gates.open("a");
-    assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
+    assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 3]);
     assert_eq!(drive(&clock, running.ended()).await.unwrap().ran_ok, 3);
 }
 

@@ -7,7 +7,7 @@ use einmal::jobs::{Job, Jobs};
 use einmal::relay::Undelivered;
 use einmal::worker::{HealthCell, Lanes, Worker};
 use einmal::{Context, Failure, Idempotent, MemoryConfig, MemoryStore, Mode};
-use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
+use einmal_testkit::{Fault, FaultyStore, ManualClock, Method, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
 use crate::common::fixture::Fixture;
@@ -87,7 +87,7 @@ async fn store_call_with_a_long_timeout_is_reported_before_it_fails() {
     assert_degraded(running.worker.health(), "the store has not responded");
     store.faults().release();
     advance_time(&clock, SECOND).await;
-    assert_eq!(handle.fate(), Fate::Settled);
+    assert_eq!(handle.fate(), Settlement::Settled);
     assert_healthy(running.worker.health());
 }
 
@@ -123,7 +123,7 @@ async fn retries_that_count_no_attempt_back_off_and_are_reported() {
         assert!(journal.count("run") - before < 60, "{commit:?}: {} runs", journal.count("run") - before);
 
         inbox.commit_faults.lock().unwrap().clear();
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         advance_time(&clock, SECOND).await;
         assert_healthy(running.worker.health());
     }
@@ -302,7 +302,7 @@ async fn wait_for_the_claim_of_a_failed_commit_does_not_count_as_progress() {
     advance_time(&clock, MINUTE).await;
     assert_degraded(running.worker.health(), "orders/a at topic[0]@0 is still claimed or locked");
     inbox.dedup.faults().clear();
-    assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+    assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
     advance_time(&clock, 2 * SECOND).await;
     assert_healthy(running.worker.health());
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use crate::common::*;
 use einmal::worker::{Lanes, Limits};
 use einmal::{Context, DedupStore, Failure};
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use futures_util::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -56,7 +56,7 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
 
         store.faults().down(false);
         for handle in early.iter().chain(&duplicates).chain(&late) {
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         }
         let mut outcomes = store.inner().outcomes();
         outcomes.sort_by_key(|id| id.parse::<u32>().unwrap());
@@ -97,10 +97,10 @@ async fn consumption_resumes_after_an_outage_while_a_slow_handler_runs() {
         assert!(running.worker.health().read().ready, "{lanes:?}");
         for partition in 1..4 {
             let handle = running.source.push(delivery_from(partition, 0, &format!("next {partition}")));
-            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+            assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled, "{lanes:?}");
         }
         gates.open("long");
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 4]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 4]);
     }
 }
 
@@ -123,10 +123,10 @@ async fn consumption_resumes_after_an_outage_while_a_duplicate_waits() {
         advance_time(&clock, 12 * SECOND).await;
         assert!(running.worker.health().read().ready, "{lanes:?}");
         let next = running.source.push(delivery_from(2, 0, "next"));
-        assert_eq!(drive(&clock, next.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(drive(&clock, next.wait()).await, Settlement::Settled, "{lanes:?}");
         assert_eq!(journal.count("run long"), 1, "{lanes:?}");
         gates.open("long");
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Settlement::Settled; 3]);
     }
 }
 
@@ -144,7 +144,7 @@ async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
         advance_time(&clock, 2 * SECOND).await;
         assert!(!running.worker.health().read().ready);
         running.source.lose();
-        assert_eq!(drive(&clock, handle.wait()).await, Fate::Dropped);
+        assert_eq!(drive(&clock, handle.wait()).await, Settlement::Dropped);
         store.faults().down(false);
         advance_time(&clock, 2 * SECOND).await;
         assert!(running.worker.health().read().ready, "{lanes:?}");
@@ -204,7 +204,7 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
                     running.source.push(delivery(offset, id));
                 }
                 let fates = drive(&clock, running.source.wait_all()).await;
-                assert_eq!(fates, [Fate::Settled; 6], "{case}");
+                assert_eq!(fates, [Settlement::Settled; 6], "{case}");
                 for id in ids {
                     assert_eq!(phase(&store, id).await, expected_phase(id), "{id}: {case}");
                     let runs = if id == "retry1" { 2 } else { 1 };
@@ -257,12 +257,14 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
         let fates = drive(&clock, running.source.wait_all()).await;
         for (id, fate) in ids.iter().zip(&fates) {
             match fate {
-                Fate::Settled => assert_eq!(phase(&store, id).await, expected_phase(id), "{id}, seed {seed}"),
-                Fate::Dropped => {}
+                Settlement::Settled => {
+                    assert_eq!(phase(&store, id).await, expected_phase(id), "{id}, seed {seed}")
+                }
+                Settlement::Dropped => {}
                 other => panic!("{other:?}"),
             }
         }
-        let settled = fates.iter().filter(|fate| **fate == Fate::Settled).count() as u64;
+        let settled = fates.iter().filter(|fate| **fate == Settlement::Settled).count() as u64;
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_eq!((summary.unsettled, summary.in_flight), (24 - settled, 0), "seed {seed}");
         assert_counters_add_up(summary);
@@ -271,7 +273,7 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
         let mut next =
             start(store.clone(), logging_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         push_all(&mut next);
-        assert_eq!(drive(&clock, next.source.wait_all()).await, [Fate::Settled; 24], "seed {seed}");
+        assert_eq!(drive(&clock, next.source.wait_all()).await, [Settlement::Settled; 24], "seed {seed}");
         let mut outcomes: HashMap<String, usize> = HashMap::new();
         store.inner().outcomes().into_iter().for_each(|id| *outcomes.entry(id).or_default() += 1);
         for id in &ids {

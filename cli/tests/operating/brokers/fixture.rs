@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use einmal::operator::{Actor, Filter, Letter, LetterKind, Operator, RedriveOptions};
+use einmal::operator::{Actor, DeadLetterInfo, DeadLetterKind, Filter, Operator, RedriveOptions};
 use einmal::worker::Summary;
 use einmal::{
     Context, DedupKey, DedupStore, Delivery, Failure, MessageId, Scope, SledConfig, SledStore, Timestamp,
@@ -115,7 +115,7 @@ impl Fixture {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
-    pub(super) async fn stored_dead_letters(&self) -> Vec<Letter> {
+    pub(super) async fn stored_dead_letters(&self) -> Vec<DeadLetterInfo> {
         self.operator.dead_letters(&Filter::default(), usize::MAX).await.unwrap()
     }
 
@@ -194,7 +194,7 @@ impl Fixture {
         let [dead_letter] = &self.stored_dead_letters().await[..] else {
             panic!("expected exactly one dead letter")
         };
-        assert_eq!((dead_letter.kind, &dead_letter.id), (LetterKind::Operation, &"5f".repeat(32)));
+        assert_eq!((dead_letter.kind, &dead_letter.id), (DeadLetterKind::Operation, &"5f".repeat(32)));
         assert_eq!((&*dead_letter.reason, dead_letter.error.as_deref()), ("rejected", Some("no tax rate")));
         let at = |seconds: u64| Timestamp::from_micros(seconds * 1_000_000);
         assert_eq!((dead_letter.attempts, dead_letter.first_at, dead_letter.at), (3, Some(at(2)), at(3)));

@@ -20,7 +20,7 @@ use einmal::{
 };
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx};
 use einmal_redis::{RedisConfig, RedisStore};
-use einmal_testkit::{Fate, hand_source};
+use einmal_testkit::{Settlement, manual_source};
 use futures_util::StreamExt;
 use tokio_util::sync::CancellationToken;
 
@@ -118,7 +118,7 @@ fn delivery(offset: usize, id: &str) -> Delivery {
 
 async fn run_task(store: impl DedupStore + Clone, fixed: Worker, folder: &Path, task: &str) {
     let Some(count) = task.strip_prefix("fail ").map(|count| count.parse().unwrap()) else {
-        let (mut hand, source) = hand_source();
+        let (mut hand, source) = manual_source();
         std::fs::write(folder.join(format!("ready-{}", std::process::id())), "").unwrap();
         let broker = async {
             for offset in 0.. {
@@ -147,11 +147,11 @@ async fn run_task(store: impl DedupStore + Clone, fixed: Worker, folder: &Path, 
 }
 
 async fn deliver(worker: &Worker, numbers: impl Iterator<Item = usize>) {
-    let (mut hand, source) = hand_source();
+    let (mut hand, source) = manual_source();
     numbers.for_each(|number| drop(hand.push(delivery(number, &id(number)))));
     hand.end();
     worker.run(source, CancellationToken::new()).await.unwrap();
-    assert!(hand.wait_all().await.iter().all(|fate| *fate == Fate::Settled));
+    assert!(hand.wait_all().await.iter().all(|fate| *fate == Settlement::Settled));
 }
 
 /// The handler without the bug. It logs each run of a dead-lettered message to a file, and writes its effect in the

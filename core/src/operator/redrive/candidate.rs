@@ -10,9 +10,9 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::{Identifier, Identity, MissingIdPolicy};
 use crate::operator::markers::{REDRIVEN_WITH_ID, marker};
-use crate::operator::{Letter, LetterKind, Operator, Result, Selection, all};
+use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection, all};
 use crate::queue_format::StoredDeadLetter;
-use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName, Which};
+use crate::store::queue::{AcceptRequest, ListKind, Listed, MAX_BYTES, QueueName};
 use crate::store::system_tables::{Rows, encoding_error};
 
 /// What a redrive would do now. The counts add up to the size of the selection.
@@ -87,14 +87,16 @@ impl<'a> Candidates<'a> {
         options: &RedriveOptions,
         identifier: Option<&'a Identifier>,
     ) -> Self {
-        let (rows, as_id) = (operator.store.rows(queue.clone(), Which::Dead), options.as_id.clone());
+        let (rows, as_id) = (operator.store.rows(queue.clone(), ListKind::Dead), options.as_id.clone());
         Self { operator, queue: queue.clone(), rows, as_id, identifier }
     }
 
     /// Returns the dead letter `number`, or `None` if it is gone. Numbers must be requested in ascending order.
     pub(super) async fn read(&mut self, number: u64) -> Result<Option<Candidate>, StoreError> {
         let Some(row) = self.rows.seek(number).await? else { return Ok(None) };
-        let (_, Some(stored)) = Letter::read(&self.queue, &row, Default::default()) else { return Ok(None) };
+        let (_, Some(stored)) = DeadLetterInfo::read(&self.queue, &row, Default::default()) else {
+            return Ok(None);
+        };
         Candidate::new(self.operator, &row, stored, self.as_id.clone(), self.identifier).await
     }
 }
@@ -221,7 +223,7 @@ impl Operator {
                 let (mut batch, mut bytes) = (Vec::new(), 0);
                 while let Some(&(number, kind)) = left.next_if(|_| batch.len() < 512 && bytes < MAX_BYTES) {
                     let count = match kind {
-                        LetterKind::Foreign if options.as_id.is_none() => &mut preview.foreign,
+                        DeadLetterKind::Foreign if options.as_id.is_none() => &mut preview.foreign,
                         _ if claimed.contains(&kind) => match candidates.read(number).await? {
                             Some(dead_letter) => {
                                 bytes += dead_letter.size();
@@ -230,8 +232,8 @@ impl Operator {
                             }
                             None => &mut preview.gone,
                         },
-                        LetterKind::Sent => &mut preview.resent,
-                        LetterKind::NeedsId => &mut preview.needs_id,
+                        DeadLetterKind::Sent => &mut preview.resent,
+                        DeadLetterKind::NeedsId => &mut preview.needs_id,
                         _ => &mut preview.unreadable,
                     };
                     *count += 1;

@@ -16,7 +16,9 @@ use crate::message::id::DedupKey;
 use crate::message::identify::Identifier;
 use crate::operator::Operator;
 use crate::queue_format::entry_id;
-use crate::store::queue::{self, AcceptAnswer, History, MAX_BYTES, Noting, QueueName, Shard, Take, Taken};
+use crate::store::queue::{
+    self, AcceptAnswer, History, MAX_BYTES, NoteRequest, QueueName, Shard, Take, Taken,
+};
 use crate::store::system_tables::{encoding_error, redrive_queue};
 
 // The reasons why a redrive has ended. These are stored formats.
@@ -84,7 +86,7 @@ impl Operator {
         identifier: &Identifier,
         holder: Token,
     ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
-        let noted = self.call(self.queue()?.note(taken.id, Noting::Read)).await?.unwrap_or_default();
+        let noted = self.call(self.queue()?.note(taken.id, NoteRequest::Read)).await?.unwrap_or_default();
         let read = serde_json::from_slice::<Plan>(&taken.body).ok().zip(Progress::read(&noted.note));
         let Some((queue, (plan, progress))) = read.and_then(|read| Some((read.0.queue()?, read))) else {
             tracing::error!(
@@ -125,9 +127,9 @@ impl Operator {
             }
             let note = run.progress.note().ok_or_else(encoding_error)?;
             let noting = if written.replace(note.clone()).as_ref() == Some(&note) {
-                Noting::Read
+                NoteRequest::Read
             } else {
-                Noting::Write(note)
+                NoteRequest::Write(note)
             };
             let Some(noted) = self.call(self.queue()?.note(taken.id, noting)).await? else { return Ok(None) };
             run.accept().await?;
@@ -212,7 +214,11 @@ impl Execution<'_> {
                 Some(record) if record.is_accepted() => continue,
                 // If the entry still exists, a duplicate from the broker has touched the key. Otherwise the handler
                 // ignored the message.
-                _ if operator.call(operator.queue()?.note(entry_id(&key), Noting::Read)).await?.is_some() => {
+                _ if operator
+                    .call(operator.queue()?.note(entry_id(&key), NoteRequest::Read))
+                    .await?
+                    .is_some() =>
+                {
                     continue;
                 }
                 _ => false,

@@ -11,10 +11,10 @@ use super::purge::PurgePlan;
 use super::queue::QueueChange;
 use super::shared_state::{SharedState, Step, Write, closed};
 use super::writer::{MAX_BYTES, MAX_WRITES, WriteStatus, WriterJob};
-use crate::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Verb};
+use crate::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Transition};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::key_counts::purge_batch_sizes;
-use crate::store::queue::Attached;
+use crate::store::queue::QueueChanges;
 use crate::store::{Groups, LocalState, Purged};
 
 /// The maximum number of records that one purge removes, regardless of the requested limit. They all go into one
@@ -129,7 +129,7 @@ impl StoreHandle {
     pub(super) async fn settle_many(
         &self,
         requests: Vec<SettleRequest>,
-        attached: Vec<Attached>,
+        attached: Vec<QueueChanges>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let mut groups = Groups::default();
         let mut responses = Vec::with_capacity(requests.len());
@@ -164,12 +164,12 @@ impl StoreHandle {
         &'a self,
         (item, remaining): (usize, usize),
         request: &SettleRequest,
-        attached: Option<Attached>,
+        attached: Option<QueueChanges>,
         unsent: &mut Option<UnsentWrites<'a>>,
         sent: &mut Vec<SentWrites>,
     ) -> Result<SettleAnswer, StoreError> {
         // `Started` and `Renew` bypass the writer. They must not wait for a sync, because a lease depends on them.
-        let writes = !matches!(request.verb, Verb::Started | Verb::Renew);
+        let writes = !matches!(request.verb, Transition::Started | Transition::Renew);
         loop {
             sent.extend(unsent.take_if(|unsent| unsent.is_full()).map(UnsentWrites::send));
             if writes && unsent.is_none() {
@@ -186,7 +186,7 @@ impl StoreHandle {
                 }
                 Step::Write(response, mut write) => {
                     if let Some(unsent) = unsent {
-                        unsent.bytes += attached.as_ref().map_or(0, Attached::bytes);
+                        unsent.bytes += attached.as_ref().map_or(0, QueueChanges::bytes);
                         write.queue_change = attached.map(QueueChange::from_attached);
                         unsent.writes.push(write);
                         unsent.items.push(item);

@@ -21,8 +21,8 @@ use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page, Place,
-    Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
+    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -32,31 +32,31 @@ type Result<T> = std::result::Result<T, StoreError>;
 pub(super) enum QueueChange {
     /// Messages that a handler sent. This is by far the most common case, so it is not boxed.
     Sent(Arc<[Entry]>),
-    Attached(Box<Attached>),
+    QueueChanges(Box<QueueChanges>),
     Accepted(Box<Entry>),
 }
 
 impl QueueChange {
-    pub(super) fn from_attached(attached: Attached) -> Self {
+    pub(super) fn from_attached(attached: QueueChanges) -> Self {
         if attached.done.is_none() {
             Self::Sent(attached.entries)
         } else {
-            Self::Attached(Box::new(attached))
+            Self::QueueChanges(Box::new(attached))
         }
     }
 
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Sent(entries) => entries.iter().map(|entry| entry.body.len()).sum(),
-            Self::Attached(attached) => attached.bytes(),
+            Self::QueueChanges(attached) => attached.bytes(),
             Self::Accepted(entry) => entry.body.len(),
         }
     }
 
     pub(super) fn stage(self, access: &mut QueueAccess<'_>) -> Result<()> {
         match self {
-            Self::Sent(entries) => access.attach(Attached { entries, done: None }),
-            Self::Attached(attached) => access.attach(*attached),
+            Self::Sent(entries) => access.attach(QueueChanges { entries, done: None }),
+            Self::QueueChanges(attached) => access.attach(*attached),
             Self::Accepted(entry) => access.accept(*entry),
         }
     }
@@ -131,13 +131,13 @@ impl<E: Engine> EmbeddedStore<E> {
 
 #[async_trait]
 impl<E: Engine> QueueStore for EmbeddedStore<E> {
-    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
+    async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
         let (requests, attached) = requests.into_iter().unzip();
         self.handle.settle_many(requests, attached).await
     }
 
     async fn push(&self, entries: Vec<Entry>) -> Result<()> {
-        let attached = Attached::from(entries);
+        let attached = QueueChanges::from(entries);
         self.access(attached.bytes(), |access| access.attach(attached)).await
     }
 
@@ -145,7 +145,7 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.handle.accept(&requests).await
     }
 
-    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
         self.access(0, move |access| access.hold(holder, queues)).await
     }
 
@@ -158,16 +158,16 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.access(0, release).await
     }
 
-    async fn take(&self, take: Take) -> Result<Takings> {
+    async fn take(&self, take: Take) -> Result<TakenBatch> {
         self.access(0, move |access| access.take(&take)).await
     }
 
-    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+    async fn finish(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
         let queue = queue.clone();
         self.access(0, move |access| access.finish(&queue, verdicts)).await
     }
 
-    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
         ordered::check_note_len(&noting)?;
         self.access(0, move |access| access.note(id, noting)).await
     }
@@ -192,7 +192,7 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     async fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {

@@ -16,8 +16,8 @@ use super::journal::{Journal, Slot};
 use super::key_table::{KeyTable, Shard, TableEntry, Waiters};
 use super::queue::QueueChange;
 use crate::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, SettleAnswer, Verb,
-    state,
+    Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, SettleAnswer,
+    Transition, state,
 };
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -238,7 +238,7 @@ impl SharedState {
     pub(super) fn settle(
         &self,
         claim: &Claim,
-        verb: &Verb,
+        verb: &Transition,
         now: Timestamp,
     ) -> Result<Step<SettleAnswer>, StoreError> {
         self.check()?;
@@ -249,7 +249,7 @@ impl SharedState {
             Some(entry) => (Some(&entry.record), entry.on_disk),
             None => {
                 // Recognizing a retried completion requires comparing the full result.
-                let is_completion = matches!(verb, Verb::Complete { .. });
+                let is_completion = matches!(verb, Transition::Complete { .. });
                 read = if is_completion {
                     self.read(&claim.key)?
                 } else {
@@ -261,7 +261,7 @@ impl SharedState {
         let (change, response) = state::settle(old, claim, verb, now, self.base.max_value);
         match (change, verb) {
             (state::Change::Keep, _) => Ok(Step::Done(response)),
-            (state::Change::Put(record), Verb::Started | Verb::Renew) => {
+            (state::Change::Put(record), Transition::Started | Transition::Renew) => {
                 self.hold(&mut shard, &claim.key, record, on_disk)?;
                 Ok(Step::Done(response))
             }

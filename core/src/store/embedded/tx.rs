@@ -17,10 +17,10 @@ use super::encoding;
 use super::engine::Engine;
 use super::shared_state::{SharedState, Step};
 use super::writer::{PendingBatch, WriteStatus, Writer, WriterJob};
-use crate::claim::{Claim, SettleRequest, Token, Verb};
+use crate::claim::{Claim, SettleRequest, Token, Transition};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
-use crate::store::queue::Attached;
+use crate::store::queue::QueueChanges;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
 /// The maximum number of reads and writes in one transaction.
@@ -66,7 +66,7 @@ pub(super) struct Effects {
     writes: Batch,
     appends: Vec<(String, Vec<u8>)>,
     /// The queue changes. The outbox limits their size, so they do not count towards the transaction's limits.
-    pub(super) attached: Vec<Attached>,
+    pub(super) attached: Vec<QueueChanges>,
     operations: usize,
     bytes: usize,
 }
@@ -139,7 +139,7 @@ impl EmbeddedTx {
 
 impl Effects {
     pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.attached.iter().map(Attached::bytes).sum::<usize>()
+        self.bytes + self.attached.iter().map(QueueChanges::bytes).sum::<usize>()
     }
 
     fn count_operation(&mut self, bytes: usize) -> Result<(), StoreError> {
@@ -265,7 +265,7 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
         if tx.key != claim.key || tx.token != claim.token || !Arc::ptr_eq(&tx.shared, shared) {
             return misuse("the transaction belongs to a different claim".to_owned());
         }
-        let verb = Verb::Complete { result };
+        let verb = Transition::Complete { result };
         loop {
             let permit = self.handle.permit().await?;
             let (response, write) = match shared.settle(claim, &verb, shared.time.now())? {
@@ -290,7 +290,7 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
         self.commit_many(tx, Vec::new()).await
     }
 
-    async fn attach(&self, tx: &mut EmbeddedTx, attached: Attached) -> Result<(), StoreError> {
+    async fn attach(&self, tx: &mut EmbeddedTx, attached: QueueChanges) -> Result<(), StoreError> {
         tx.effects.attached.push(attached);
         Ok(())
     }

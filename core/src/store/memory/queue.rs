@@ -15,8 +15,8 @@ use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Queues};
 use crate::store::queue::{
-    self, AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page,
-    Place, Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+    self, AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest,
+    Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -76,7 +76,7 @@ impl MemoryStore {
 
 #[async_trait]
 impl QueueStore for MemoryStore {
-    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
+    async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
         let (requests, mut attached): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
         self.access(|access| {
             self.settle_all(&requests, |index| {
@@ -96,7 +96,7 @@ impl QueueStore for MemoryStore {
         })
     }
 
-    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
         self.access(|access| access.hold(holder, queues))
     }
 
@@ -105,15 +105,15 @@ impl QueueStore for MemoryStore {
         Ok(())
     }
 
-    async fn take(&self, take: Take) -> Result<Takings> {
+    async fn take(&self, take: Take) -> Result<TakenBatch> {
         self.access(|access| access.take(&take))
     }
 
-    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+    async fn finish(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
         self.access(|access| access.finish(queue, verdicts))
     }
 
-    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
         ordered::check_note_len(&noting)?;
         self.access(|access| access.note(id, noting))
     }
@@ -129,7 +129,7 @@ impl QueueStore for MemoryStore {
     async fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {

@@ -1,7 +1,7 @@
 //! Tests of the in-memory store's internals. The conformance suite covers its behaviour.
 
 use super::*;
-use crate::claim::{Claim, Token, Verb};
+use crate::claim::{Claim, Token, Transition};
 use crate::message::id::{MessageId, Scope};
 use crate::policy::Policy;
 use crate::store::DedupStoreExt;
@@ -23,7 +23,7 @@ async fn expiry_heap_stays_proportional_to_the_number_of_records() {
     for _ in 0..1_000 {
         let held = claim(&store, 0).await;
         store.renew(&held).await.unwrap();
-        store.settle(&held, Verb::Complete { result: None }).await.unwrap();
+        store.settle(&held, Transition::Complete { result: None }).await.unwrap();
         assert_eq!(store.forget(&held.key).await.unwrap(), ForgetAnswer::Forgotten);
     }
     for id in 0..100 {

@@ -100,7 +100,7 @@ pub fn accept(
 
 /// An operation on the progress note or the cancellation flag of an accepted entry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Noting {
+pub enum NoteRequest {
     /// Reads the current state without changing it.
     Read,
     /// Replaces the note, which the handler uses to report its progress.
@@ -119,7 +119,7 @@ pub struct Progress {
 }
 
 /// Shows only the length of a note, because the note may contain payload data.
-impl fmt::Debug for Noting {
+impl fmt::Debug for NoteRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Read => f.write_str("Read"),

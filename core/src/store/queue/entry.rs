@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 
-use super::Place;
+use super::EntryLocation;
 use crate::claim::Fence;
 use crate::error::InvalidSetting;
 use crate::message::id::{DedupKey, MAX_LEN, check};
@@ -148,16 +148,16 @@ impl fmt::Debug for Entry {
 
 /// The queue changes that are written atomically with an outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Attached {
+pub struct QueueChanges {
     /// The messages that the handler sent, in order. They are reference-counted because the caller keeps them until
     /// the store confirms the write.
     pub entries: Arc<[Entry]>,
     /// The entry that the handler processed. It is removed without checking the shard's fencing token, because the
     /// claim already proves ownership.
-    pub done: Option<(QueueName, Place)>,
+    pub done: Option<(QueueName, EntryLocation)>,
 }
 
-impl Attached {
+impl QueueChanges {
     /// Returns whether there are no changes to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -169,7 +169,7 @@ impl Attached {
     }
 }
 
-impl From<Vec<Entry>> for Attached {
+impl From<Vec<Entry>> for QueueChanges {
     fn from(entries: Vec<Entry>) -> Self {
         Self { entries: entries.into(), done: None }
     }

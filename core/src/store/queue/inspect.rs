@@ -71,7 +71,7 @@ impl Counts {
 
 /// Selects which list of a queue to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Which {
+pub enum ListKind {
     /// The entries that are ready, blocked or delayed.
     Waiting,
     /// The dead letters.

@@ -26,8 +26,8 @@ use self::lists::QueueLists;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) use self::recount::recount;
 use super::{
-    Attached, Counts, Entry, EntryId, History, Holding, MAX_NOTE, Noting, Page, Place, Progress, QueueName,
-    Shard, ShardLease, Take, Takings, Verdict, Which,
+    Counts, Entry, EntryId, EntryLocation, History, ListKind, MAX_NOTE, NoteRequest, Page, Progress,
+    QueueChanges, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
 };
 use crate::claim::{Fence, Token};
 use crate::clock::Timestamp;
@@ -74,9 +74,9 @@ impl Queues {
 
 /// Rejects a note that is too long. Stores call this before they access the queue, so that an invalid request is not
 /// mistaken for a storage failure.
-pub(crate) fn check_note_len(noting: &Noting) -> Result<()> {
+pub(crate) fn check_note_len(noting: &NoteRequest) -> Result<()> {
     match noting {
-        Noting::Write(note) if note.len() > MAX_NOTE => Err(StoreError::new(
+        NoteRequest::Write(note) if note.len() > MAX_NOTE => Err(StoreError::new(
             StoreErrorKind::Misuse,
             format!("a progress note can have at most {MAX_NOTE} bytes, but this one has {}", note.len()),
         )),
@@ -103,7 +103,7 @@ impl QueueAccess<'_> {
         self.queues.lists.iter_mut().try_for_each(|(name, lists)| lists.save(self.rows, name))
     }
 
-    pub(crate) fn attach(&mut self, Attached { entries, done }: Attached) -> Result<()> {
+    pub(crate) fn attach(&mut self, QueueChanges { entries, done }: QueueChanges) -> Result<()> {
         let now = self.now;
         for entry in &*entries {
             let (lists, rows) = self.lists(&entry.queue);
@@ -120,7 +120,11 @@ impl QueueAccess<'_> {
         lists.push(rows, &entry, true, now)
     }
 
-    pub(crate) fn hold(&mut self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+    pub(crate) fn hold(
+        &mut self,
+        holder: Token,
+        queues: Vec<(QueueName, Duration)>,
+    ) -> Result<Vec<ShardAssignment>> {
         let now = self.now;
         let holding = |(queue, left): (QueueName, Duration)| {
             let Queues { leases, last_fence, .. } = &mut *self.queues;
@@ -136,7 +140,7 @@ impl QueueAccess<'_> {
                 .extend(shard.map(|shard| (queue.clone(), Lease { holder, shard, until: now.after(left) })));
             let (lists, rows) = self.lists(&queue);
             let leases = shard.into_iter().map(|shard| ShardLease { shard, left, surplus: false }).collect();
-            Ok(Holding {
+            Ok(ShardAssignment {
                 leases,
                 due: shard.is_some() && lists.is_due(now),
                 counts: lists.counts(rows, queue, true, now)?,
@@ -152,16 +156,20 @@ impl QueueAccess<'_> {
             .retain(|name, lease| !(includes_our_shard && name == queue && lease.holder == holder));
     }
 
-    pub(crate) fn take(&mut self, take: &Take) -> Result<Takings> {
+    pub(crate) fn take(&mut self, take: &Take) -> Result<TakenBatch> {
         let Some(&shard) = take.shards.iter().find(|shard| self.is_held(&take.queue, **shard)) else {
-            return Ok(Takings::default());
+            return Ok(TakenBatch::default());
         };
         let (now, (lists, rows)) = (self.now, self.lists(&take.queue));
         lists.take(rows, take, shard, now)
     }
 
-    pub(crate) fn finish(&mut self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
-        let apply = |(place, verdict): (Place, Verdict)| {
+    pub(crate) fn finish(
+        &mut self,
+        queue: &QueueName,
+        verdicts: Vec<(EntryLocation, Verdict)>,
+    ) -> Result<Vec<bool>> {
+        let apply = |(place, verdict): (EntryLocation, Verdict)| {
             if !self.is_held(queue, place.shard) {
                 return Ok(false);
             }
@@ -171,12 +179,12 @@ impl QueueAccess<'_> {
         verdicts.into_iter().map(apply).collect()
     }
 
-    pub(crate) fn note(&mut self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+    pub(crate) fn note(&mut self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
         let Some(mut progress) = progress(self.rows, id)? else { return Ok(None) };
         match noting {
-            Noting::Read => return Ok(Some(progress)),
-            Noting::Write(note) => progress.note = note,
-            Noting::Cancel => progress.cancel = true,
+            NoteRequest::Read => return Ok(Some(progress)),
+            NoteRequest::Write(note) => progress.note = note,
+            NoteRequest::Cancel => progress.cancel = true,
         }
         self.rows.set(layout::note_key(id), Some(layout::encode(&progress, &[])?));
         Ok(Some(progress))
@@ -196,7 +204,7 @@ impl QueueAccess<'_> {
     pub(crate) fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {

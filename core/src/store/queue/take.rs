@@ -35,7 +35,7 @@ pub struct ShardLease {
 
 /// A holder's shard assignment for one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holding {
+pub struct ShardAssignment {
     /// The leases on the shards that it holds.
     pub leases: Vec<ShardLease>,
     /// Whether a `take` on these shards would return or move any entry. A store that is unsure returns `true`, unless
@@ -62,7 +62,7 @@ pub struct Take {
 
 /// The response to a [`Take`] request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Takings {
+pub struct TakenBatch {
     /// The entries. Entries with the same ordering key are in queue order.
     pub entries: Vec<Taken>,
     /// Whether the call stopped at a limit, so that an immediate next call may return more. This can be `true` even
@@ -71,9 +71,8 @@ pub struct Takings {
 }
 
 /// The position of an entry in its queue, and the fencing token under which it was taken.
-#[doc(alias = "Position")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Place {
+pub struct EntryLocation {
     /// The shard that contains the entry.
     pub shard: Shard,
     /// The entry's sequence number, which is never reused within the queue. It does not change when the entry is
@@ -87,7 +86,7 @@ pub struct Place {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Taken {
     /// The position to pass to [`finish`](super::QueueStore::finish).
-    pub place: Place,
+    pub place: EntryLocation,
     /// The ID of the entry.
     pub id: EntryId,
     /// The encoded message.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use einmal::claim::{
     Claim, ClaimRequest, Counters, Failing, Fence, ForceAnswer, ForgetAnswer, Refusal, Stage, Standing,
-    Token, Verb,
+    Token, Transition,
 };
 use einmal::{FailReason, StoredResult, Timestamp};
 
@@ -52,7 +52,7 @@ pub(crate) struct Model {
     pub(crate) operation: Option<Operation>,
     pub(crate) highest_fence: u64,
     /// The transition that last ended a claim, until another call changes the key.
-    pub(crate) last_end: Option<(Owner, Verb)>,
+    pub(crate) last_end: Option<(Owner, Transition)>,
 }
 
 /// The response that the model predicts for a claim request.
@@ -171,7 +171,12 @@ impl Model {
     }
 
     /// Returns the key's state after the transition, or the reason why the transition must be refused.
-    pub(crate) fn settle(&mut self, claim: &Claim, verb: &Verb, now: Timestamp) -> Result<Standing, Refusal> {
+    pub(crate) fn settle(
+        &mut self,
+        claim: &Claim,
+        verb: &Transition,
+        now: Timestamp,
+    ) -> Result<Standing, Refusal> {
         self.remove_if_expired(now);
         let caller = Owner::from_claim(claim);
         let Some(operation) = &mut self.operation else { return Err(Refusal::Superseded) };
@@ -190,21 +195,21 @@ impl Model {
         let mut ends = true;
         let state = match (&operation.state, verb) {
             (ModelState::Running { owner, started, alone, .. }, _) if *owner == caller => match verb {
-                Verb::Started | Verb::Renew => {
+                Transition::Started | Transition::Renew => {
                     ends = false;
-                    let started = *started || *verb == Verb::Started;
+                    let started = *started || *verb == Transition::Started;
                     ModelState::Running { owner: caller, until: held_until, started, alone: *alone }
                 }
-                Verb::Complete { result } => ModelState::Done {
+                Transition::Complete { result } => ModelState::Done {
                     result: StoredResult::within(result.clone(), MAX_RESULT),
                     attempt: operation.failures + operation.interruptions + 1,
                 },
-                Verb::Fail(Failing::ForGood(reason)) => ModelState::PublishingDeadLetter {
+                Transition::Fail(Failing::ForGood(reason)) => ModelState::PublishingDeadLetter {
                     owner: caller,
                     until: held_until,
                     reason: reason.clone(),
                 },
-                Verb::Fail(Failing::Retry { delay }) => {
+                Transition::Fail(Failing::Retry { delay }) => {
                     operation.failures += 1;
                     if operation.failures >= rules.max_failures {
                         ModelState::PublishingDeadLetter {
@@ -216,11 +221,11 @@ impl Model {
                         ModelState::Waiting { not_before: free_from(delay) }
                     }
                 }
-                Verb::Release { delay } => ModelState::Waiting { not_before: free_from(delay) },
-                Verb::DeadLettered => return Err(Refusal::AlreadyEnded),
+                Transition::Release { delay } => ModelState::Waiting { not_before: free_from(delay) },
+                Transition::DeadLettered => return Err(Refusal::AlreadyEnded),
             },
             (ModelState::PublishingDeadLetter { owner, reason, .. }, _) if *owner == caller => match verb {
-                Verb::Renew => {
+                Transition::Renew => {
                     ends = false;
                     ModelState::PublishingDeadLetter {
                         owner: caller,
@@ -228,9 +233,9 @@ impl Model {
                         reason: reason.clone(),
                     }
                 }
-                Verb::DeadLettered => ModelState::DeadLettered { reason: reason.clone() },
-                Verb::Release { .. } => ModelState::DeadLetterPending { reason: reason.clone() },
-                Verb::Started | Verb::Complete { .. } | Verb::Fail(_) => {
+                Transition::DeadLettered => ModelState::DeadLettered { reason: reason.clone() },
+                Transition::Release { .. } => ModelState::DeadLetterPending { reason: reason.clone() },
+                Transition::Started | Transition::Complete { .. } | Transition::Fail(_) => {
                     return Err(Refusal::AlreadyEnded);
                 }
             },
@@ -311,13 +316,15 @@ impl Operation {
 
 /// Returns whether one transition is a retry of the other. A different delay or reason still counts as a retry, and
 /// gets the stored state as its response.
-fn same_call(one: &Verb, other: &Verb) -> bool {
+fn same_call(one: &Transition, other: &Transition) -> bool {
     match (one, other) {
-        (Verb::Complete { result: one }, Verb::Complete { result: other }) => {
+        (Transition::Complete { result: one }, Transition::Complete { result: other }) => {
             StoredResult::within(one.clone(), MAX_RESULT) == StoredResult::within(other.clone(), MAX_RESULT)
         }
-        (Verb::Fail(one), Verb::Fail(other)) => std::mem::discriminant(one) == std::mem::discriminant(other),
-        (Verb::Started | Verb::Renew, _) => false,
+        (Transition::Fail(one), Transition::Fail(other)) => {
+            std::mem::discriminant(one) == std::mem::discriminant(other)
+        }
+        (Transition::Started | Transition::Renew, _) => false,
         _ => std::mem::discriminant(one) == std::mem::discriminant(other),
     }
 }

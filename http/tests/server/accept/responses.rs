@@ -188,7 +188,7 @@ async fn handler_gets_allowed_headers_and_caller_but_no_credentials() {
         .store
         .queue()
         .unwrap()
-        .list(&queue, einmal::store::queue::Which::Waiting, None, 1)
+        .list(&queue, einmal::store::queue::ListKind::Waiting, None, 1)
         .await
         .unwrap();
     assert!(!String::from_utf8_lossy(&stored.entries[0].body).contains("secret"));

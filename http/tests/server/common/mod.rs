@@ -12,7 +12,7 @@ use axum::Router;
 use axum::routing::post as on_post;
 use bytes::Bytes;
 use einmal::relay::Outgoing;
-use einmal::store::queue::{QueueName, Which};
+use einmal::store::queue::{ListKind, QueueName};
 use einmal::{DedupStore, MemoryConfig, MemoryStore};
 use einmal_http::{IdempotencyLayer, IdempotencyLayerBuilder};
 use einmal_testkit::{FaultyStore, ManualClock};
@@ -33,7 +33,8 @@ pub fn store(clock: &ManualClock) -> TestStore {
 
 /// Returns the messages queued for the destination `out`.
 pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
-    let page = store.queue().unwrap().list(&QueueName::new("out").unwrap(), Which::Waiting, None, 100).await;
+    let page =
+        store.queue().unwrap().list(&QueueName::new("out").unwrap(), ListKind::Waiting, None, 100).await;
     page.unwrap().entries.iter().map(|listed| Outgoing::from_listed(listed).unwrap()).collect()
 }
 

@@ -62,12 +62,12 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
         customers(&EndpointRegistry::new([("ann", mock.url())])).clock(clock.shared()).build().unwrap();
     for (name, text, expected) in [
         ("ann", "200", None),
-        ("ann", "302", Some(Blame::Failed)),
-        ("ann", "429", Some(Blame::Postponed)),
-        ("ann", "503", Some(Blame::Postponed)),
+        ("ann", "302", Some(ErrorClass::Failed)),
+        ("ann", "429", Some(ErrorClass::Postponed)),
+        ("ann", "503", Some(ErrorClass::Postponed)),
         ("ann", "200", None),
-        ("unavailable", "200", Some(Blame::Postponed)),
-        ("nobody", "200", Some(Blame::Rejected)),
+        ("unavailable", "200", Some(ErrorClass::Postponed)),
+        ("nobody", "200", Some(ErrorClass::Rejected)),
     ] {
         assert_eq!(
             error_class(&destination, message_with(text).address(name)).await,
@@ -77,7 +77,7 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
     }
     assert_eq!(
         error_class(&destination, message_with("200")).await,
-        Some(Blame::Rejected),
+        Some(ErrorClass::Rejected),
         "without an address"
     );
     let (silent, hanging, ()) = tokio::join!(
@@ -88,14 +88,14 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
             clock.advance(14 * SECOND);
         }
     );
-    assert_eq!((silent, hanging), (Some(Blame::Postponed), Some(Blame::Postponed)));
+    assert_eq!((silent, hanging), (Some(ErrorClass::Postponed), Some(ErrorClass::Postponed)));
 
     // The endpoint is now marked unavailable, so it gets one request at a time.
     tokio::select! {
         result = error_class(&destination, message_with("silence").address("ann")) => panic!("{result:?}"),
         () = async {
             mock.wait_for(7).await;
-            assert_eq!(error_class(&destination, message_with("200").address("ann")).await, Some(Blame::Postponed));
+            assert_eq!(error_class(&destination, message_with("200").address("ann")).await, Some(ErrorClass::Postponed));
         } => {}
     }
     assert_eq!(
@@ -135,7 +135,10 @@ async fn endpoint_that_returned_410_is_reported_and_not_called_again() {
     let registry = EndpointRegistry::new([("ann", mock.url())]);
     let destination = customers(&registry).clock(clock.shared()).build().unwrap();
     let rejected = async |text: &str, gone_calls: usize, requests: usize| {
-        assert_eq!(error_class(&destination, message_with(text).address("ann")).await, Some(Blame::Rejected));
+        assert_eq!(
+            error_class(&destination, message_with(text).address("ann")).await,
+            Some(ErrorClass::Rejected)
+        );
         assert_eq!((registry.gone_calls.load(Ordering::SeqCst), mock.requests()), (gone_calls, requests));
     };
     registry.cannot_write.store(true, Ordering::SeqCst);

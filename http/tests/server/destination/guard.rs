@@ -89,7 +89,7 @@ async fn customer_endpoint_on_loopback_is_refused_by_default() {
     let mock = Mock::new().await;
     let destination =
         WebhookDestination::to_endpoints(EndpointRegistry::new([("ann", mock.url())])).build().unwrap();
-    assert_eq!(error_class(&destination, message_with("200").address("ann")).await, Some(Blame::Failed));
+    assert_eq!(error_class(&destination, message_with("200").address("ann")).await, Some(ErrorClass::Failed));
     assert_eq!(mock.connections(), 0);
 }
 
@@ -108,7 +108,10 @@ async fn dns_rebinding_to_loopback_is_refused() {
     for addresses in [&["127.0.0.1"][..], &["127.0.0.2", "127.0.0.1"], &["::ffff:127.0.0.1"]] {
         resolved(addresses);
         let refused = deliver(&destination, message_with("200").address("ann")).await.unwrap_err();
-        assert!(refused.blame() == Blame::Failed && refused.to_string().contains("loopback"), "{refused}");
+        assert!(
+            refused.blame() == ErrorClass::Failed && refused.to_string().contains("loopback"),
+            "{refused}"
+        );
     }
     assert_eq!((inside.connections(), public.connections()), (0, 0));
 

@@ -10,7 +10,7 @@ use einmal::{
     Reply, Run, Scope, Settings, TransactionalStore, TxHandler,
 };
 use einmal_postgres::PostgresTx;
-use einmal_testkit::{Fate, ManualClock, hand_source};
+use einmal_testkit::{ManualClock, Settlement, manual_source};
 use tokio_util::sync::CancellationToken;
 
 use super::{Schema, request};
@@ -82,7 +82,7 @@ pub(crate) fn settings(shared_tx: usize) -> Settings {
 
 /// Runs a worker on the space-separated `ids` until all messages are settled.
 pub(crate) async fn work(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) {
-    let (mut hand, source) = hand_source();
+    let (mut hand, source) = manual_source();
     for (offset, id) in (0..).zip(ids.split(' ')) {
         let headers = vec![("message-id".into(), Some(id.to_owned().into()))];
         hand.push(Delivery::new(Position::in_log("t", 0, offset), None).with_headers(headers));
@@ -91,7 +91,7 @@ pub(crate) async fn work(idempotent: &Idempotent<impl DedupStore, impl Run>, lan
     let worker = Worker::new(idempotent, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap();
     let run = worker.run(source, CancellationToken::new());
     tokio::time::timeout(Duration::from_secs(120), run).await.unwrap().unwrap();
-    assert!(hand.wait_all().await.iter().all(|fate| *fate == Fate::Settled));
+    assert!(hand.wait_all().await.iter().all(|fate| *fate == Settlement::Settled));
 }
 
 impl Ledger {

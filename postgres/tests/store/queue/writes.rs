@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Refusal, Rules, SettleAnswer, SettleRequest, Verb};
-use einmal::store::queue::{AcceptRequest, Attached, History, QueueStore, UNTIL_OUTCOME, Verdict};
+use einmal::claim::{
+    Claim, ClaimAnswer, ClaimRequest, Refusal, Rules, SettleAnswer, SettleRequest, Transition,
+};
+use einmal::store::queue::{AcceptRequest, History, QueueChanges, QueueStore, UNTIL_OUTCOME, Verdict};
 use einmal::{DedupStore, DedupStoreExt, TransactionalStore, TxAnswer};
 use einmal_postgres::PostgresStore;
 use futures_util::future::join_all;
@@ -14,7 +16,7 @@ use crate::common::ledger::Sql;
 use crate::common::{Schema, claim, request};
 
 fn complete(claim: &Claim) -> SettleRequest {
-    SettleRequest { claim: claim.clone(), verb: Verb::Complete { result: None }, group: None }
+    SettleRequest { claim: claim.clone(), verb: Transition::Complete { result: None }, group: None }
 }
 
 /// Checks one entry and two entries, which use different statements. `clients` calls this for each client.
@@ -59,7 +61,10 @@ pub(crate) async fn assert_entries_are_stored_only_on_commit<S: TransactionalSto
         let mut tx = inbox.begin(&held).await.unwrap();
         for taken in take(&store).await {
             inbox
-                .attach(&mut tx, Attached { done: Some((name(), taken.place)), ..Attached::default() })
+                .attach(
+                    &mut tx,
+                    QueueChanges { done: Some((name(), taken.place)), ..QueueChanges::default() },
+                )
                 .await
                 .unwrap();
         }
@@ -115,7 +120,10 @@ async fn entries_are_stored_in_the_order_of_their_requests() {
     for (id, response) in ids.iter().zip(store.claim_many(ids.iter().map(|id| request(id)).collect()).await) {
         let Ok(ClaimAnswer::Acquired(claim)) = response else { panic!() };
         if id == "1010" {
-            requests.push((SettleRequest { verb: Verb::Renew, ..complete(&claim) }, Attached::default()));
+            requests.push((
+                SettleRequest { verb: Transition::Renew, ..complete(&claim) },
+                QueueChanges::default(),
+            ));
         }
         requests.push((complete(&claim), vec![entry(1, id)].into()));
     }
@@ -178,7 +186,7 @@ async fn ordering_key_is_unblocked_after_concurrent_outcomes_remove_its_entries(
         let held = claim(&store, &taken.id.to_string()).await;
         let mut tx = store.begin(&held).await.unwrap();
         store
-            .attach(&mut tx, Attached { done: Some((name(), taken.place)), ..Attached::default() })
+            .attach(&mut tx, QueueChanges { done: Some((name(), taken.place)), ..QueueChanges::default() })
             .await
             .unwrap();
         open.push(tx);

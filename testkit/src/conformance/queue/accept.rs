@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use einmal::claim::{ClaimRequest, Fence, Rules};
-use einmal::store::queue::{AcceptAnswer, AcceptRequest, MAX_NOTE, Noting, Progress, UNTIL_OUTCOME, Verdict};
+use einmal::store::queue::{
+    AcceptAnswer, AcceptRequest, MAX_NOTE, NoteRequest, Progress, UNTIL_OUTCOME, Verdict,
+};
 use einmal::{DedupStore, StoreErrorKind};
 use futures_util::future::join_all;
 
@@ -147,26 +149,26 @@ pub async fn notes_live_as_long_as_their_entry<H: Harness>(harness: &H) {
     test.queue().accept(requests.into()).await.unwrap();
     test.push([plain.clone()]).await;
     let note = Bytes::from(vec![0; MAX_NOTE]);
-    assert_eq!(test.queue().note(plain.id, Noting::Cancel).await.unwrap(), None);
-    assert_eq!(test.queue().note(a, Noting::Read).await.unwrap(), Some(Progress::default()));
+    assert_eq!(test.queue().note(plain.id, NoteRequest::Cancel).await.unwrap(), None);
+    assert_eq!(test.queue().note(a, NoteRequest::Read).await.unwrap(), Some(Progress::default()));
     assert!(!test.queue().is_cancelled(a).await.unwrap());
-    test.queue().note(a, Noting::Cancel).await.unwrap();
+    test.queue().note(a, NoteRequest::Cancel).await.unwrap();
     for (id, is_cancelled) in [(a, true), (b, false), (plain.id, false)] {
         assert_eq!(test.queue().is_cancelled(id).await.unwrap(), is_cancelled);
     }
     let progress = Some(Progress { note: note.clone(), cancel: true });
-    assert_eq!(test.queue().note(a, Noting::Write(note)).await.unwrap(), progress);
-    let too_long = test.queue().note(a, Noting::Write(vec![0; MAX_NOTE + 1].into())).await;
+    assert_eq!(test.queue().note(a, NoteRequest::Write(note)).await.unwrap(), progress);
+    let too_long = test.queue().note(a, NoteRequest::Write(vec![0; MAX_NOTE + 1].into())).await;
     assert_eq!(too_long.unwrap_err().kind(), StoreErrorKind::Misuse);
 
     let test = test.crash_if_durable().await;
     let holder = test.holder().await;
     let taken = holder.take().await;
     holder.apply(&taken[..1], wait(MINUTE)).await;
-    assert_eq!(test.queue().note(a, Noting::Read).await.unwrap(), progress);
+    assert_eq!(test.queue().note(a, NoteRequest::Read).await.unwrap(), progress);
     holder.apply(&taken[..1], Verdict::Done).await;
     holder.apply(&taken[1..2], dead_letter("attempts")).await;
     for id in [a, b] {
-        assert_eq!(test.queue().note(id, Noting::Read).await.unwrap(), None);
+        assert_eq!(test.queue().note(id, NoteRequest::Read).await.unwrap(), None);
     }
 }

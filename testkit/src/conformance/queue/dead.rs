@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use einmal::store::queue::{Entry, History, Which};
+use einmal::store::queue::{Entry, History, ListKind};
 
 use super::{Fixture, Harness, MINUTE, dead_letter, entry, history, name, text, texts, wait};
 #[doc(hidden)]
@@ -27,7 +27,7 @@ pub async fn dead_letter_retains_the_message_and_unblocks_its_key<H: Harness>(ha
     test.queue().bury(foreign.clone(), "attempts".to_owned(), history(2)).await.unwrap();
 
     let test = test.crash_if_durable().await;
-    let dead = test.list(Which::Dead, 10).await;
+    let dead = test.list(ListKind::Dead, 10).await;
     let seen: Vec<_> =
         dead.iter().map(|dead| (dead.id, text(&dead.body), dead.reason.as_deref().unwrap())).collect();
     assert_eq!(
@@ -54,7 +54,7 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
     holder.apply(&taken, dead_letter("rejected")).await;
     test.advance(10 * MINUTE).await;
     test.push([entry(1, "new")]).await;
-    let numbers: Vec<_> = test.list(Which::Dead, 10).await.iter().map(|dead| dead.number).collect();
+    let numbers: Vec<_> = test.list(ListKind::Dead, 10).await.iter().map(|dead| dead.number).collect();
     assert_eq!(test.queue().resend(&name("other"), numbers.clone()).await.unwrap(), 0);
     assert_eq!(test.queue().resend(&name("q"), vec![numbers[1], numbers[0], numbers[1]]).await.unwrap(), 2);
     assert_eq!(test.queue().discard(&name("q"), numbers.clone()).await.unwrap(), 1);
@@ -70,7 +70,7 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
 /// Paging through a queue returns each entry once, whether it is ready, delayed, blocked or dead-lettered.
 pub async fn queue_listing_is_paginated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    assert_eq!(test.list(Which::Waiting, 3).await, []);
+    assert_eq!(test.list(ListKind::Waiting, 3).await, []);
     let mut sent: Vec<_> = (0..20).map(|key| entry(key, "a")).collect();
     sent.extend((0..5).map(|key| Entry { delay: 10 * MINUTE, ..entry(key, "a") }));
     test.push(sent.clone()).await;
@@ -79,7 +79,8 @@ pub async fn queue_listing_is_paginated<H: Harness>(harness: &H) {
     holder.apply(&taken[..5], wait(MINUTE)).await;
     holder.apply(&taken[5..12], dead_letter("rejected")).await;
     for limit in [1, 3, 100] {
-        let (waiting, dead) = (test.list(Which::Waiting, limit).await, test.list(Which::Dead, limit).await);
+        let (waiting, dead) =
+            (test.list(ListKind::Waiting, limit).await, test.list(ListKind::Dead, limit).await);
         assert_eq!((waiting.len(), dead.len()), (18, 7));
         assert!(
             dead.is_sorted_by_key(|dead| dead.number)

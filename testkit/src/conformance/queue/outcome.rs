@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use einmal::claim::{Claim, Refusal, SettleAnswer, Standing};
-use einmal::store::queue::{Attached, Entry, Verdict};
+use einmal::store::queue::{Entry, QueueChanges, Verdict};
 
 use super::{Fixture, Harness, MINUTE, entry, name, texts, wait};
 use crate::conformance::fixture::{applied, complete, refused, settle_request};
@@ -12,7 +12,7 @@ pub use crate::released_names::queue_outcome::*;
 async fn complete_with<H: Harness>(
     test: &Fixture<'_, H>,
     claim: &Claim,
-    attached: impl Into<Attached>,
+    attached: impl Into<QueueChanges>,
 ) -> SettleAnswer {
     let request = (settle_request(claim, complete("done"), None), attached.into());
     test.queue().settle_with(vec![request]).await.remove(0).unwrap()
@@ -80,8 +80,11 @@ pub async fn entries_of_a_group_are_a_prefix<H: Harness>(harness: &H) {
         ("free", None),
     ] {
         let claim = if id == "stale" { stale.clone() } else { test.start(id).await };
-        let attached =
-            if id == "m" { Attached::default() } else { vec![entry(u64::from(group.is_some()), id)].into() };
+        let attached = if id == "m" {
+            QueueChanges::default()
+        } else {
+            vec![entry(u64::from(group.is_some()), id)].into()
+        };
         requests.push((settle_request(&claim, complete("done"), group), attached));
     }
     let responses = test.queue().settle_with(requests).await;
@@ -105,8 +108,10 @@ pub async fn entry_is_removed_with_its_outcome<H: Harness>(harness: &H) {
     holder.release_shards().await;
     let stale = test.start("a").await;
     test.expire_leases().await;
-    let removes =
-        |index: usize| Attached { done: Some((name("q"), taken[index].place)), ..Attached::default() };
+    let removes = |index: usize| QueueChanges {
+        done: Some((name("q"), taken[index].place)),
+        ..QueueChanges::default()
+    };
     let new_owner = test.start("a").await;
     refused(complete_with(&test, &stale, removes(0)).await);
     assert_eq!(test.counts().await.waiting, 2);

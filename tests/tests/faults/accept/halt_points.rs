@@ -17,8 +17,8 @@ use einmal::claim::{
 };
 use einmal::store::LocalState;
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page, Place,
-    Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
+    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, TransactionalStore, TxAnswer};
 use futures_util::{StreamExt, stream};
@@ -188,7 +188,7 @@ impl<S: TransactionalStore> TransactionalStore for HaltingStore<S> {
         self.store.commit_alone(tx).await
     }
 
-    async fn attach(&self, tx: &mut S::Tx, attached: Attached) -> Result<(), StoreError> {
+    async fn attach(&self, tx: &mut S::Tx, attached: QueueChanges) -> Result<(), StoreError> {
         self.store.attach(tx, attached).await
     }
 }
@@ -205,7 +205,7 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
 
     async fn settle_with(
         &self,
-        requests: Vec<(SettleRequest, Attached)>,
+        requests: Vec<(SettleRequest, QueueChanges)>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         self.inner_queue().settle_with(requests).await
     }
@@ -214,7 +214,11 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
         self.inner_queue().push(entries).await
     }
 
-    async fn hold(&self, by: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>, StoreError> {
+    async fn hold(
+        &self,
+        by: Token,
+        queues: Vec<(QueueName, Duration)>,
+    ) -> Result<Vec<ShardAssignment>, StoreError> {
         self.inner_queue().hold(by, queues).await
     }
 
@@ -227,19 +231,19 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
         self.inner_queue().release(by, queue, shards).await
     }
 
-    async fn take(&self, take: Take) -> Result<Takings, StoreError> {
+    async fn take(&self, take: Take) -> Result<TakenBatch, StoreError> {
         self.inner_queue().take(take).await
     }
 
     async fn finish(
         &self,
         queue: &QueueName,
-        dispositions: Vec<(Place, Verdict)>,
+        dispositions: Vec<(EntryLocation, Verdict)>,
     ) -> Result<Vec<bool>, StoreError> {
         self.inner_queue().finish(queue, dispositions).await
     }
 
-    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>, StoreError> {
+    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>, StoreError> {
         self.inner_queue().note(id, noting).await
     }
 
@@ -254,7 +258,7 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
     async fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page, StoreError> {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Record, Token};
 use einmal::worker::{Lanes, Summary};
 use einmal::{Context, DedupStore, DedupStoreExt, Failure, Mode, ModeSwitch, Observed, Reply};
-use einmal_testkit::{Fate, Handle, ManualClock};
+use einmal_testkit::{Handle, ManualClock, Settlement};
 use futures_util::future::BoxFuture;
 
 use super::*;
@@ -46,7 +46,7 @@ impl Fixture {
 
     pub async fn settled(&mut self, id: &str) {
         let handle = self.push(id);
-        assert_eq!(drive(&self.clock, handle.wait()).await, Fate::Settled, "{id}");
+        assert_eq!(drive(&self.clock, handle.wait()).await, Settlement::Settled, "{id}");
     }
 
     pub fn summary(&self) -> Summary {

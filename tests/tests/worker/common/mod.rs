@@ -34,7 +34,7 @@ use einmal::{
 };
 use einmal_services::wait::until_yielding;
 pub use einmal_testkit::MemoryDeadLetters;
-use einmal_testkit::{FaultyStore, Hand, ManualClock, hand_source};
+use einmal_testkit::{FaultyStore, ManualClock, SourceController, manual_source};
 use futures_util::future::BoxFuture;
 use recording_store::RecordingStore;
 use tokio::sync::watch;
@@ -95,7 +95,7 @@ pub fn with_limits(lanes: Lanes, limits: Limits) -> WorkerConfig {
 
 /// A worker that runs in a background task and reads from a test source.
 pub struct RunningWorker {
-    pub source: Hand,
+    pub source: SourceController,
     pub shutdown: CancellationToken,
     pub worker: Arc<Worker>,
     task: JoinHandle<Result<Summary, WorkerError>>,
@@ -126,7 +126,7 @@ pub fn start<S: DedupStore, H: Handler>(
 }
 
 pub fn run(worker: Worker) -> RunningWorker {
-    let (hand, source) = hand_source();
+    let (hand, source) = manual_source();
     let (shutdown, worker) = (CancellationToken::new(), Arc::new(worker));
     let task = tokio::spawn({
         let (worker, shutdown) = (Arc::clone(&worker), shutdown.clone());

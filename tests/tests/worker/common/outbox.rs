@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::outbox::{Message, Outbox};
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, RelayError, Summary, Undelivered};
-use einmal::store::queue::{Listed, QueueName, Which};
+use einmal::store::queue::{ListKind, Listed, QueueName};
 use einmal::{Clock, DedupStore, Idempotent, MemoryConfig, MemoryStore, Settings};
 use einmal_testkit::{FaultyStore, ManualClock};
 use tokio::task::JoinHandle;
@@ -36,13 +36,13 @@ pub fn text(message: &Outgoing) -> String {
     String::from_utf8(message.payload().map(Bytes::as_ref).unwrap_or_default().to_vec()).unwrap()
 }
 
-pub async fn list(store: &impl DedupStore, which: Which) -> Vec<Listed> {
+pub async fn list(store: &impl DedupStore, which: ListKind) -> Vec<Listed> {
     store.queue().unwrap().list(&QueueName::new("out").unwrap(), which, None, 100_000).await.unwrap().entries
 }
 
 /// Returns the messages that are queued for the destination "out".
 pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
-    list(store, Which::Waiting).await.iter().map(|listed| Outgoing::from_listed(listed).unwrap()).collect()
+    list(store, ListKind::Waiting).await.iter().map(|listed| Outgoing::from_listed(listed).unwrap()).collect()
 }
 
 pub async fn waiting_texts(store: &impl DedupStore) -> Vec<String> {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::claim::{
-    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, Refusal, SettleAnswer, SettleRequest, Verb,
+    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, Refusal, SettleAnswer, SettleRequest,
+    Transition,
 };
 use einmal::store::LocalState;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
@@ -79,7 +80,7 @@ impl<S: DedupStore> RecordingStore<S> {
         let mut write_fault = self.write_fault.lock().unwrap();
         let (id, fault) = write_fault.clone()?;
         let is_target = |request: &SettleRequest| {
-            matches!(request.verb, Verb::Complete { .. }) && request.claim.key.id().as_str() == id
+            matches!(request.verb, Transition::Complete { .. }) && request.claim.key.id().as_str() == id
         };
         let index = requests.iter().position(is_target)?;
         *write_fault = None;
@@ -120,7 +121,7 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        if requests.iter().any(|request| matches!(request.verb, Verb::Complete { .. })) {
+        if requests.iter().any(|request| matches!(request.verb, Transition::Complete { .. })) {
             if requests.len() > *self.max_batch.lock().unwrap() {
                 std::future::pending::<()>().await;
             }

@@ -48,7 +48,7 @@ async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
         panic!("expected two dead letters with equal content")
     };
 
-    let redrive = async |dead_letter: &Letter, id| {
+    let redrive = async |dead_letter: &DeadLetterInfo, id| {
         let filter = Filter { letter: Some(dead_letter.id.clone()), ..Filter::default() };
         let options =
             RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };

@@ -49,7 +49,7 @@ async fn decisions_are_refused_while_a_key_is_claimed() {
     }
     assert_eq!((fixture.store.get(&key("a")).await.unwrap(), fixture.state("nobody").await), (before, None));
     fixture.gates.open("a");
-    assert_eq!(handle.wait().await, Fate::Settled);
+    assert_eq!(handle.wait().await, Settlement::Settled);
 
     for decision in [Decision::Fail, Decision::Release] {
         assert!(

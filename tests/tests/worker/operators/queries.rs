@@ -65,7 +65,7 @@ async fn worker_writes_reports_only_while_an_operator_requests_them() {
     );
     for internal in ["einmal:watchers", "einmal:reports"] {
         let (name, which) =
-            (einmal::store::queue::QueueName::new(internal).unwrap(), einmal::store::queue::Which::Dead);
+            (einmal::store::queue::QueueName::new(internal).unwrap(), einmal::store::queue::ListKind::Dead);
         assert_eq!(
             queue.queue().unwrap().list(&name, which, None, 10).await.unwrap().entries,
             [],

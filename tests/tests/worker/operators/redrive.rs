@@ -1,7 +1,7 @@
 //! Tests that a redrive runs each dead letter once, through the claim of its key.
 
 use einmal::jobs::{Job, Jobs};
-use einmal::operator::{LetterKind, RedriveState};
+use einmal::operator::{DeadLetterKind, RedriveState};
 use einmal::store::queue::{Entry, QueueName};
 use einmal::{Clock, MessageId, Mode, ModeSwitch, OnLate, Position, Scope, Timestamp};
 use einmal_testkit::{Fault, Method};
@@ -192,7 +192,9 @@ async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
     let other = |offset| Delivery::new(Position::in_log("topic", 0, offset), Some("other".into()));
     fixture.push(other(8).with_headers(vec![header("message-id", "a")])).await;
     fixture.push(other(9)).await;
-    assert!(fixture.dead_letters().await.iter().all(|dead_letter| dead_letter.kind == LetterKind::NeedsId));
+    assert!(
+        fixture.dead_letters().await.iter().all(|dead_letter| dead_letter.kind == DeadLetterKind::NeedsId)
+    );
     let started = fixture
         .operator
         .redrive(&fixture.select_all().await, &RedriveOptions::default(), &ada())

@@ -26,8 +26,8 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::embedded::open::SOCKET;
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page, Place,
-    Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
+    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use crate::store::{Capabilities, DedupStore, Purged, RecordPage, RecordQuery, Stats};
 
@@ -290,7 +290,7 @@ impl DedupStore for SocketStore {
 
 #[async_trait]
 impl QueueStore for SocketStore {
-    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
+    async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
         requests.iter().map(|_| self.refuse("settle_with")).collect()
     }
 
@@ -302,7 +302,7 @@ impl QueueStore for SocketStore {
         self.request(Request::Accept(requests)).await
     }
 
-    async fn hold(&self, _: Token, _: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+    async fn hold(&self, _: Token, _: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
         self.refuse("hold")
     }
 
@@ -310,15 +310,15 @@ impl QueueStore for SocketStore {
         self.refuse("release")
     }
 
-    async fn take(&self, _: Take) -> Result<Takings> {
+    async fn take(&self, _: Take) -> Result<TakenBatch> {
         self.refuse("take")
     }
 
-    async fn finish(&self, _: &QueueName, _: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+    async fn finish(&self, _: &QueueName, _: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
         self.refuse("finish")
     }
 
-    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
         self.request(Request::Note(id, noting)).await
     }
 
@@ -333,7 +333,7 @@ impl QueueStore for SocketStore {
     async fn list(
         &self,
         queue: &QueueName,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {

@@ -16,7 +16,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::RecordQuery;
-use crate::store::queue::{AcceptRequest, Entry, EntryId, History, Noting, QueueName, Which};
+use crate::store::queue::{AcceptRequest, Entry, EntryId, History, ListKind, NoteRequest, QueueName};
 
 /// The protocol version. postcard is not self-describing, so increment this whenever a type in a request or response
 /// changes.
@@ -51,10 +51,10 @@ pub(super) enum Request {
     Claim(Vec<ClaimRequest>),
     Settle(Vec<SettleRequest>),
     Accept(Vec<AcceptRequest>),
-    Note(EntryId, Noting),
+    Note(EntryId, NoteRequest),
     DeadLetter(Entry, String, History),
     QueueStats,
-    List(QueueName, Which, Option<Bytes>, usize),
+    List(QueueName, ListKind, Option<Bytes>, usize),
     Resend(QueueName, Vec<u64>),
     Discard(QueueName, Vec<u64>),
 }

@@ -60,7 +60,7 @@ async fn reader_does_not_see_an_unsynced_outcome() {
     faults.hold();
     let settles = claims.into_iter().map(|claim| SettleRequest {
         claim,
-        verb: Verb::Complete { result: None },
+        verb: Transition::Complete { result: None },
         group: None,
     });
     let settling = {
@@ -209,7 +209,7 @@ async fn oversized_settle_call_is_split_into_several_batches() {
     let claims = store.claim_many((0..5000).map(|id| request(&key(id))).collect()).await;
     let settles = claims.into_iter().map(|response| {
         let Ok(ClaimAnswer::Acquired(claim)) = response else { panic!("{response:?}") };
-        SettleRequest { claim, verb: Verb::Complete { result: None }, group: Some(1) }
+        SettleRequest { claim, verb: Transition::Complete { result: None }, group: Some(1) }
     });
     let responses = store.settle_many(settles.collect()).await;
     assert_eq!(responses.len(), 5000);

@@ -11,7 +11,7 @@ async fn batch_writes_one_expiry_list_and_purge_removes_it() {
     let mut settles = Vec::new();
     for id in 0..20 {
         let claim = acquire(&store, &key(id)).await;
-        settles.push(SettleRequest { claim, verb: Verb::Complete { result: None }, group: None });
+        settles.push(SettleRequest { claim, verb: Transition::Complete { result: None }, group: None });
     }
     store.settle_many(settles).await;
     assert_eq!(entries(&store, b'e').len(), 1);
@@ -64,7 +64,10 @@ async fn purge_keeps_and_relists_a_record_with_a_live_claim() {
     assert_eq!(store.purge_expired(9).await.unwrap().removed, 1, "an abandoned claim must expire too");
     assert!(entries(&store, b'r').is_empty());
     assert_eq!(store.stats().await.unwrap().keys, 0);
-    assert_eq!(store.settle(&claim, Verb::Renew).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
+    assert_eq!(
+        store.settle(&claim, Transition::Renew).await.unwrap(),
+        SettleAnswer::Refused(Refusal::Superseded)
+    );
     clock.advance(HOUR);
     store.purge_expired(9).await.unwrap();
     assert!(entries(&store, b'e').is_empty());

@@ -51,7 +51,10 @@ async fn records_in_every_state_survive_reopening() {
     let again = acquire(&store, &lost.key).await;
     assert!(again.interrupted, "the handler had started");
     assert!(again.fence > lost.fence);
-    assert_eq!(store.settle(&lost, Verb::Renew).await.unwrap(), SettleAnswer::Refused(Refusal::TakenOver));
+    assert_eq!(
+        store.settle(&lost, Transition::Renew).await.unwrap(),
+        SettleAnswer::Refused(Refusal::TakenOver)
+    );
     assert_eq!(store.stats().await.unwrap().keys, 4);
 }
 
@@ -121,7 +124,7 @@ async fn stopped_group_does_not_affect_other_batch_items() {
     };
     assert!(matches!(responses[1], Ok(ClaimAnswer::InProgress { .. })));
     assert_eq!(responses[2].as_ref().unwrap(), &ClaimAnswer::Behind);
-    let complete = |claim, group| SettleRequest { claim, verb: Verb::Complete { result: None }, group };
+    let complete = |claim, group| SettleRequest { claim, verb: Transition::Complete { result: None }, group };
     let stale = Claim { fence: crate::claim::Fence::new(1), ..claim(0) };
     let responses = store
         .settle_many(vec![
@@ -145,8 +148,8 @@ async fn the_same_key_twice_in_a_batch_is_two_calls() {
     let Ok(ClaimAnswer::Acquired(claim)) = &responses[0] else { panic!("{responses:?}") };
     assert!(matches!(responses[1], Ok(ClaimAnswer::InProgress { .. })));
     let settle = |verb| SettleRequest { claim: claim.clone(), verb, group: None };
-    let complete = Verb::Complete { result: None };
-    let verbs = [complete.clone(), complete, Verb::Release { delay: HOUR }];
+    let complete = Transition::Complete { result: None };
+    let verbs = [complete.clone(), complete, Transition::Release { delay: HOUR }];
     let responses = store.settle_many(verbs.map(settle).to_vec()).await;
     assert!(applied(responses[0].as_ref().unwrap()) && applied(responses[1].as_ref().unwrap()));
     assert_eq!(responses[2].as_ref().unwrap(), &SettleAnswer::Refused(Refusal::AlreadyEnded));
@@ -239,13 +242,13 @@ async fn random_operations_match_the_memory_store() {
                     claims[random.random_range(claims.len().saturating_sub(12)..claims.len())].clone();
                 let delay = Duration::from_secs(random.random_range(0..60));
                 let verb = match random.random_range(0..7) {
-                    0 => Verb::Started,
-                    1 => Verb::Renew,
-                    2 => Verb::Complete { result: None },
-                    3 => Verb::Fail(Failing::Retry { delay }),
-                    4 => Verb::Fail(Failing::ForGood(crate::FailReason::Parked("x".into()))),
-                    5 => Verb::DeadLettered,
-                    _ => Verb::Release { delay },
+                    0 => Transition::Started,
+                    1 => Transition::Renew,
+                    2 => Transition::Complete { result: None },
+                    3 => Transition::Fail(Failing::Retry { delay }),
+                    4 => Transition::Fail(Failing::ForGood(crate::FailReason::Parked("x".into()))),
+                    5 => Transition::DeadLettered,
+                    _ => Transition::Release { delay },
                 };
                 let actual = store.settle(&actual, verb.clone()).await.unwrap();
                 assert_eq!(

@@ -20,7 +20,7 @@ async fn complete_all(store: &Store, ids: std::ops::Range<usize>) {
     let mut settles = Vec::new();
     for id in ids {
         let claim = acquire(store, &key(id)).await;
-        settles.push(SettleRequest { claim, verb: Verb::Complete { result: None }, group: None });
+        settles.push(SettleRequest { claim, verb: Transition::Complete { result: None }, group: None });
     }
     assert!(store.settle_many(settles).await.iter().all(|response| applied(response.as_ref().unwrap())));
 }

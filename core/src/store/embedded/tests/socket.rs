@@ -12,7 +12,7 @@ use crate::store::RecordQuery;
 use crate::store::embedded::engine::Sealed;
 use crate::store::embedded::{Incomplete, SocketStore};
 use crate::store::queue::{
-    self, AcceptAnswer, AcceptRequest, EntryId, History, Noting, QueueName, QueueStore, Which,
+    self, AcceptAnswer, AcceptRequest, EntryId, History, ListKind, NoteRequest, QueueName, QueueStore,
 };
 
 async fn connect(path: &Path) -> SocketStore {
@@ -66,14 +66,14 @@ async fn the_queue_is_read_and_changed_through_the_socket() {
     let job = AcceptRequest { key: key(1), fingerprint: None, failed_in: None, entry: entry("job") };
     let responses = client.accept(vec![job.clone(), job]).await.unwrap();
     assert!(matches!(responses[..], [AcceptAnswer::Accepted(_), AcceptAnswer::Known(_)]), "{responses:?}");
-    assert!(client.note(entry("job").id, Noting::Cancel).await.unwrap().unwrap().cancel);
+    assert!(client.note(entry("job").id, NoteRequest::Cancel).await.unwrap().unwrap().cancel);
     for id in ["a", "b"] {
         client.bury(entry(id), "rejected".into(), History::default()).await.unwrap();
     }
     assert_eq!(client.look().await.unwrap(), store.look().await.unwrap());
-    let first = client.list(&name, Which::Dead, None, 1).await.unwrap();
-    assert_eq!(first, store.list(&name, Which::Dead, None, 1).await.unwrap());
-    let second = client.list(&name, Which::Dead, first.next, 1).await.unwrap();
+    let first = client.list(&name, ListKind::Dead, None, 1).await.unwrap();
+    assert_eq!(first, store.list(&name, ListKind::Dead, None, 1).await.unwrap());
+    let second = client.list(&name, ListKind::Dead, first.next, 1).await.unwrap();
     assert_eq!(client.resend(&name, vec![first.entries[0].number]).await.unwrap(), 1);
     assert_eq!(client.discard(&name, vec![second.entries[0].number]).await.unwrap(), 1);
     let counts = store.look().await.unwrap().remove(0);
@@ -83,7 +83,7 @@ async fn the_queue_is_read_and_changed_through_the_socket() {
     // Cursors are parsed on the writer thread, where an error would poison the store. Invalid cursors must not do
     // that.
     for (which, cursor) in
-        [Which::Dead, Which::Waiting].into_iter().flat_map(|which| [(which, ""), (which, "garbage")])
+        [ListKind::Dead, ListKind::Waiting].into_iter().flat_map(|which| [(which, ""), (which, "garbage")])
     {
         let _ = client.list(&name, which, Some(cursor.into()), usize::MAX).await;
     }

@@ -24,7 +24,7 @@ use futures_util::future::BoxFuture;
 
 use super::Database;
 use crate::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Refusal, Rules, SettleAnswer, SettleRequest, Stage, Token, Verb,
+    Claim, ClaimAnswer, ClaimRequest, Refusal, Rules, SettleAnswer, SettleRequest, Stage, Token, Transition,
 };
 use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{StoreError, StoreErrorKind};

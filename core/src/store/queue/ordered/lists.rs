@@ -12,7 +12,7 @@ use super::blocked::{BlockedKey, BlockedKeys};
 use super::layout::{self, BLOCKED, DEAD, DELAYED, InlineEntry, KeyBuilder, QueueCounters, READY, Row, Rows};
 use crate::clock::Timestamp;
 use crate::store::queue::{
-    Counts, Entry, History, Listed, MAX_BYTES, Page, Place, QueueName, Verdict, Which,
+    Counts, Entry, EntryLocation, History, ListKind, Listed, MAX_BYTES, Page, QueueName, Verdict,
 };
 
 /// The maximum number of rows that one scan reads, and that one `take` moves between lists.
@@ -166,11 +166,11 @@ impl QueueLists {
     pub(super) fn finish(
         &mut self,
         rows: &mut dyn Rows,
-        place: Place,
+        place: EntryLocation,
         verdict: Verdict,
         now: Timestamp,
     ) -> Result<()> {
-        let Place { number, order, .. } = place;
+        let EntryLocation { number, order, .. } = place;
         if let (Verdict::Done, Some(&Some(InlineEntry { len, note }))) =
             (&verdict, self.handed_out.get(&number))
         {
@@ -298,12 +298,12 @@ impl QueueLists {
     pub(super) fn page(
         &self,
         rows: &dyn Rows,
-        which: Which,
+        which: ListKind,
         after: Option<Bytes>,
         limit: usize,
         now: Timestamp,
     ) -> Result<Page> {
-        let kinds: &[u8] = if which == Which::Dead { &[DEAD] } else { &[BLOCKED, DELAYED, READY] };
+        let kinds: &[u8] = if which == ListKind::Dead { &[DEAD] } else { &[BLOCKED, DELAYED, READY] };
         let (mut page, mut bytes) = (Page { entries: Vec::new(), next: after }, 0);
         for &kind in kinds {
             let prefix = self.keys.key(kind, &[]);

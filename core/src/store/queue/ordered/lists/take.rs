@@ -6,7 +6,7 @@ use super::super::blocked::BlockedKey;
 use super::super::layout::{self, BLOCKED, DELAYED, KeyBuilder, READY, Row, Rows};
 use super::{MAX_ROWS_PER_STEP, QueueLists};
 use crate::clock::Timestamp;
-use crate::store::queue::{MAX_RUN, Place, Shard, Take, Taken, Takings};
+use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Take, Taken, TakenBatch};
 
 /// A `take` request and the response that is being built for it.
 struct TakeInProgress<'a> {
@@ -14,7 +14,7 @@ struct TakeInProgress<'a> {
     shard: Shard,
     now: Timestamp,
     bytes: usize,
-    response: Takings,
+    response: TakenBatch,
 }
 
 impl TakeInProgress<'_> {
@@ -31,7 +31,8 @@ impl TakeInProgress<'_> {
     }
 
     fn hand_out(&mut self, rows: &dyn Rows, keys: &KeyBuilder, number: u64, row: Row) -> Result<()> {
-        let (place, body) = (Place { shard: self.shard, number, order: row.order }, keys.body(rows, &row)?);
+        let (place, body) =
+            (EntryLocation { shard: self.shard, number, order: row.order }, keys.body(rows, &row)?);
         self.bytes += body.len();
         self.response.entries.push(Taken {
             place,
@@ -51,7 +52,7 @@ impl QueueLists {
         take: &Take,
         shard: Shard,
         now: Timestamp,
-    ) -> Result<Takings> {
+    ) -> Result<TakenBatch> {
         for _ in 0..MAX_ROWS_PER_STEP {
             let Some(at) = self.due_delayed(now) else { break };
             let (key, number) = (self.keys.key(DELAYED, &at), self.next_number());
@@ -60,7 +61,7 @@ impl QueueLists {
             rows.set(key, None);
             self.put_ready(rows, number, &row)?;
         }
-        let response = Takings { entries: Vec::new(), more: self.due_delayed(now).is_some() };
+        let response = TakenBatch { entries: Vec::new(), more: self.due_delayed(now).is_some() };
         let mut taking = TakeInProgress { take, shard, now, bytes: 0, response };
         self.take_blocked(rows, &mut taking)?;
         self.take_ready(rows, &mut taking)?;
