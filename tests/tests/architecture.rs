@@ -5,23 +5,24 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-fn sources(directory: &Path, all: &mut String) {
+fn append_sources(directory: &Path, source_code: &mut String) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() && path.file_name().is_some_and(|name| name != "target" && name != ".git") {
-            sources(&path, all);
+            append_sources(&path, source_code);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            all.push_str(&std::fs::read_to_string(&path).unwrap());
+            source_code.push_str(&std::fs::read_to_string(&path).unwrap());
         }
     }
 }
 
 /// Returns the names that a line defines: a function, a module, or a test that a macro generates from `name: …`.
 fn defined(line: &str) -> impl Iterator<Item = &str> {
-    let behind = |word| line.split_once(word).map(|(_, rest)| rest);
+    let text_after = |word| line.split_once(word).map(|(_, rest)| rest);
     let listed = line.trim_start().split_once(": ").map(|(name, _)| name);
     let name = |rest: &str| rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
-    let named = [behind("fn "), behind("mod ")].into_iter().flatten().map(move |rest| &rest[..name(rest)]);
+    let named =
+        [text_after("fn "), text_after("mod ")].into_iter().flatten().map(move |rest| &rest[..name(rest)]);
     named.chain(listed)
 }
 
@@ -31,20 +32,20 @@ fn every_named_test_exists() {
     let text = std::fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
     let (_, text) = text.split_once("## Invariants").unwrap();
     let (text, _) = text.split_once("\n## ").unwrap();
-    let mut all = String::new();
-    sources(root, &mut all);
+    let mut source_code = String::new();
+    append_sources(root, &mut source_code);
     let cells = text.lines().filter(|line| line.starts_with("| ")).filter_map(|row| row.split('|').nth(3));
     let names: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     assert_eq!(names.len() + 1, text.matches("\n| ").count(), "one test for each rule");
     assert!(names.len() >= 16, "{names:?}");
-    let metric = |name: &str| name.starts_with("einmal_") && all.contains(&format!("\"{name}\""));
-    let defined: HashSet<&str> = all.lines().flat_map(defined).collect();
-    let exists = |name: &str| defined.contains(name) || metric(name);
+    let is_metric = |name: &str| name.starts_with("einmal_") && source_code.contains(&format!("\"{name}\""));
+    let defined: HashSet<&str> = source_code.lines().flat_map(defined).collect();
+    let exists = |name: &str| defined.contains(name) || is_metric(name);
     // In the guarantees page, only test names have this many underscores.
     let guarantees = std::fs::read_to_string(root.join("docs/guarantees.md")).unwrap();
     let is_test = |name: &&str| name.matches('_').count() > 3 && !name.contains(char::is_whitespace);
-    let stores: Vec<&str> = guarantees.split('`').skip(1).step_by(2).filter(is_test).collect();
-    assert!(stores.len() > 15, "{stores:?}");
-    let missing: Vec<&str> = names.into_iter().chain(stores).filter(|name| !exists(name)).collect();
+    let guarantee_tests: Vec<&str> = guarantees.split('`').skip(1).step_by(2).filter(is_test).collect();
+    assert!(guarantee_tests.len() > 15, "{guarantee_tests:?}");
+    let missing: Vec<&str> = names.into_iter().chain(guarantee_tests).filter(|name| !exists(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

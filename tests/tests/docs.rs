@@ -23,11 +23,11 @@ fn pages(directory: &str) -> Vec<PathBuf> {
 
 /// Returns the lines of `page` that are outside code blocks.
 fn prose(page: &str) -> impl Iterator<Item = &str> {
-    let mut code = false;
+    let mut is_in_code_block = false;
     page.lines().filter(move |line| {
         let fence = line.trim_start().starts_with("```");
-        code ^= fence;
-        !code && !fence
+        is_in_code_block ^= fence;
+        !is_in_code_block && !fence
     })
 }
 
@@ -68,11 +68,14 @@ fn every_relative_link_resolves() {
 #[test]
 fn every_page_is_in_the_readme_and_compiled() {
     let readme = read(&root().join("README.md"));
-    let compiled = read(&root().join("examples/src/lib.rs"));
+    let examples_source = read(&root().join("examples/src/lib.rs"));
     for page in pages("docs") {
         let path = format!("docs/{}", page.file_name().unwrap().display());
         assert!(readme.contains(&format!("({path})")), "README.md does not name {path}");
-        assert!(compiled.contains(&format!("/{path}\"")), "examples/src/lib.rs does not compile {path}");
+        assert!(
+            examples_source.contains(&format!("/{path}\"")),
+            "examples/src/lib.rs does not compile {path}"
+        );
     }
 }
 

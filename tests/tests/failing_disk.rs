@@ -25,18 +25,18 @@ use einmal_tests::worker_files::{Lines, Tail, lines};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn count(acks: &Path) -> u64 {
+fn acknowledged_writes(acks: &Path) -> u64 {
     acks::read(acks).unwrap().values().sum()
 }
 
 /// Makes the disk fail under load, and waits until every load task has failed. Returns the poisoned store and the
 /// errors.
 async fn fail_under_load<S: Embedded>(disk: &FaultyDisk, acks: &Path) -> (S, Vec<StoreError>) {
-    const WORK: u64 = 500;
+    const PROGRESS_BEFORE_FAULT: u64 = 500;
     let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
-    let written = Arc::new(Lines::append_to(acks).unwrap());
-    let mut load = load(&store, &Acks::new(), &written);
-    until("acknowledged writes", TIMEOUT, || count(acks) > WORK).await;
+    let ack_log = Arc::new(Lines::append_to(acks).unwrap());
+    let mut load = load(&store, &Acks::new(), &ack_log);
+    until("acknowledged writes", TIMEOUT, || acknowledged_writes(acks) > PROGRESS_BEFORE_FAULT).await;
     disk.inject_fault().unwrap();
     let mut errors = Vec::new();
     while let Some(ended) = load.join_next().await {
@@ -47,18 +47,18 @@ async fn fail_under_load<S: Embedded>(disk: &FaultyDisk, acks: &Path) -> (S, Vec
 
 /// Asserts that every call fails with a `Poisoned` error that names the disk fault.
 async fn assert_poisoned<S: Embedded>(store: &S, fault: Fault) {
-    let poisoned = |error: StoreError| {
+    let assert_poisoned_error = |error: StoreError| {
         assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
         assert!(fault.is_named_by(&error.to_string()), "{error}");
     };
     let one = key("one").unwrap();
-    poisoned(store.claim(request("one", None).unwrap()).await.unwrap_err());
-    poisoned(store.get(&one).await.unwrap_err());
-    poisoned(store.forget(&one).await.unwrap_err());
-    poisoned(store.purge_expired(1).await.unwrap_err());
-    poisoned(store.stats().await.unwrap_err());
-    poisoned(store.entries("ledger").unwrap_err());
-    poisoned(store.end().await.unwrap_err());
+    assert_poisoned_error(store.claim(request("one", None).unwrap()).await.unwrap_err());
+    assert_poisoned_error(store.get(&one).await.unwrap_err());
+    assert_poisoned_error(store.forget(&one).await.unwrap_err());
+    assert_poisoned_error(store.purge_expired(1).await.unwrap_err());
+    assert_poisoned_error(store.stats().await.unwrap_err());
+    assert_poisoned_error(store.entries("ledger").unwrap_err());
+    assert_poisoned_error(store.end().await.unwrap_err());
 }
 
 /// Asserts that the reopened store has every acknowledged write, and that it accepts new writes.
@@ -70,10 +70,10 @@ async fn assert_recovered<S: Embedded>(disk: &FaultyDisk, acks: &Path) {
     let Findings { opened, error, lost, wrong, .. } = found.unwrap();
     assert_eq!((opened, error, lost, wrong), (true, None, 0, Vec::new()));
     let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
-    let before = count(acks);
-    let written = Arc::new(Lines::append_to(acks).unwrap());
-    let mut load = load(&store, &acks::read(acks).unwrap(), &written);
-    until("writes after the restart", TIMEOUT, || count(acks) > before + 100).await;
+    let before = acknowledged_writes(acks);
+    let ack_log = Arc::new(Lines::append_to(acks).unwrap());
+    let mut load = load(&store, &acks::read(acks).unwrap(), &ack_log);
+    until("writes after the restart", TIMEOUT, || acknowledged_writes(acks) > before + 100).await;
     load.shutdown().await;
     store.end().await.unwrap();
 }
@@ -85,7 +85,7 @@ fn check_store<S: Embedded>(fault: Fault, test: &str) {
         let mut disk = FaultyDisk::make(fault, sandbox.path()).unwrap();
         let acks = sandbox.path().join("acks");
         let (store, errors) = fail_under_load::<S>(&disk, &acks).await;
-        println!("{fault:?}, after {} operations: {}", count(&acks), errors.first().unwrap());
+        println!("{fault:?}, after {} operations: {}", acknowledged_writes(&acks), errors.first().unwrap());
         for error in &errors {
             assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
             assert!(fault.is_named_by(&error.to_string()), "{error}");
@@ -130,7 +130,7 @@ fn check_start_sync(fault: Fault, test: &str) {
 /// finish with every message processed once.
 fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     const MESSAGES: usize = 6_000;
-    const WORK: usize = 300;
+    const PROGRESS_BEFORE_FAULT: usize = 300;
     let Some(sandbox) = sandbox::enter(test) else { return };
     let mut disk = FaultyDisk::make(fault, sandbox.path()).unwrap();
     let program = env!("CARGO_BIN_EXE_kill-worker");
@@ -144,7 +144,7 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     let logging = Some(("einmal=warn", File::create(&log).unwrap()));
     let mut worker = kill_test.spawn_with_log(None, logging).unwrap();
     let mut settled = Tail::new(kill_test.dir.settled());
-    wait_while(&mut worker, "work", || Ok(settled.count()? > WORK)).unwrap();
+    wait_while(&mut worker, "work", || Ok(settled.count()? > PROGRESS_BEFORE_FAULT)).unwrap();
     disk.inject_fault().unwrap();
     let mut ended = None;
     let end = || {
@@ -160,10 +160,11 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     println!("{}", output.join("\n"));
     assert!(!ended.success(), "{ended}: the worker finished despite the disk fault");
     assert_eq!(ended.code(), Some(1), "{ended}: {output:?}");
-    let names = |line: &String| line.contains("the store is poisoned") && fault.is_named_by(line);
-    assert!(output.iter().any(names), "{output:?}");
-    let stopped = |line: &String| line.starts_with("Error: the worker stopped") && fault.is_named_by(line);
-    assert!(output.iter().any(stopped), "{output:?}");
+    let logs_the_cause = |line: &String| line.contains("the store is poisoned") && fault.is_named_by(line);
+    assert!(output.iter().any(logs_the_cause), "{output:?}");
+    let reports_the_stop =
+        |line: &String| line.starts_with("Error: the worker stopped") && fault.is_named_by(line);
+    assert!(output.iter().any(reports_the_stop), "{output:?}");
     assert!(
         !output.iter().any(|line| line.contains("could not be released")),
         "these warnings would hide the cause"
@@ -176,7 +177,7 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     kill_test.all_done_once(interrupted).unwrap();
 }
 
-macro_rules! failing {
+macro_rules! failing_disk_tests {
     ($($name:ident: $run:ident $(::<$store:ty>)?($($argument:expr),*);)*) => {$(
         #[test]
         fn $name() {
@@ -185,7 +186,7 @@ macro_rules! failing {
     )*};
 }
 
-failing! {
+failing_disk_tests! {
     sled_is_poisoned_and_recovers_on_a_full_disk: check_store::<SledStore>(Fault::Full);
     fjall_is_poisoned_and_recovers_on_a_full_disk: check_store::<FjallStore>(Fault::Full);
     sled_is_poisoned_and_recovers_on_a_full_tmpfs: check_store::<SledStore>(Fault::FullMemory);

@@ -122,14 +122,14 @@ async fn crashes_in_isolation_count_only_against_the_isolated_key() {
         let (store, dead_letters) = (store(&clock), MemoryDeadLetters::default());
         interrupt(&store, &clock, "poison", 2).await;
         gates.close("poison");
-        let begin = || {
+        let start_worker = || {
             let handler = gated_handler(&journal, &gates);
             let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
             running.source.push(delivery_from(0, 0, "poison"));
             running
         };
         for crash in 1..=5 {
-            let mut running = begin();
+            let mut running = start_worker();
             drive(&clock, journal.wait_count("run poison", crash)).await;
             for partition in 1..6 {
                 running.source.push(delivery_from(partition, 0, &format!("neighbour {partition}")));
@@ -139,7 +139,7 @@ async fn crashes_in_isolation_count_only_against_the_isolated_key() {
             running.kill().await;
             clock.advance(LEASE);
         }
-        let mut running = begin();
+        let mut running = start_worker();
         for partition in 1..6 {
             running.source.push(delivery_from(partition, 0, &format!("neighbour {partition}")));
         }
@@ -299,18 +299,18 @@ fn spawn_job_worker(
 async fn long_jobs_interrupted_twice_do_not_block_the_queue() {
     let _serial = SERIAL.lock().await;
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
-    let (store, long) = (outbox::store(&clock), ["a", "b", "c"]);
-    long.iter().for_each(|id| gates.close(id));
+    let (store, long_jobs) = (outbox::store(&clock), ["a", "b", "c"]);
+    long_jobs.iter().for_each(|id| gates.close(id));
     for runs in 1..=3 {
         let (jobs, mut task) = spawn_job_worker(&store, &clock, "q", &journal, &gates);
-        jobs.enqueue_all(long.map(|id| Job::new(id, id))).await.unwrap();
+        jobs.enqueue_all(long_jobs.map(|id| Job::new(id, id))).await.unwrap();
         outbox::run_until(&clock, async || journal.lines().len() > 3 * (runs - 1)).await;
         if runs == 3 {
             assert_eq!(journal.lines().len(), 7, "the first job must start in isolation");
             jobs.enqueue(Job::new("new", "new")).await.unwrap();
             outbox::run_for(&clock, 5 * SECOND).await;
             assert_eq!(
-                (journal.count("end new"), long.map(|id| journal.count(&format!("run {id}")))),
+                (journal.count("end new"), long_jobs.map(|id| journal.count(&format!("run {id}")))),
                 (1, [3; 3])
             );
         }
@@ -330,7 +330,7 @@ async fn each_accepted_job_finishes_once_despite_store_faults() {
         for id in (0..60).map(|number| number.to_string()) {
             while drive(&clock, jobs.enqueue(Job::new(&id, id.clone()))).await.is_err() {}
         }
-        outbox::run_until(&clock, async || outbox::is_empty(&store).await).await;
+        outbox::run_until(&clock, async || outbox::is_queue_empty(&store).await).await;
         task.shutdown().await;
         assert!(store.faults().total() > 20);
         assert!((0..60).all(|number| journal.count(&format!("end {number}")) == 1), "seed {seed}");
@@ -344,8 +344,8 @@ async fn jobs_left_under_an_old_queue_name_are_logged_once() {
     let store = outbox::store(&clock);
     Jobs::builder(store.clone(), "old").build().unwrap().enqueue(Job::new("a", "a")).await.unwrap();
     let _job_worker = spawn_job_worker(&store, &clock, "new", &Journal::default(), &Gates::default());
-    for (passes, expected) in [(50, 0), (20, 1), (200, 1)] {
-        outbox::run_for(&clock, passes * SECOND).await;
+    for (seconds, expected) in [(50, 0), (20, 1), (200, 1)] {
+        outbox::run_for(&clock, seconds * SECOND).await;
         assert_eq!(logs.lines(&["jobs:old", "renamed"]).len(), expected);
     }
 }

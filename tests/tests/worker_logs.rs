@@ -69,12 +69,12 @@ const EVENTS_WITHOUT_ATTEMPT: [&str; 8] = [
 fn assert_identifies_message(event: &Fields) {
     let message = &event["message"];
     assert!(event.contains_key("position"), "no position: {event:?}");
-    let named = event.contains_key("key") || (event.contains_key("scope") && event.contains_key("id"));
-    let has_none = message.contains("no usable ID")
+    let has_key = event.contains_key("key") || (event.contains_key("scope") && event.contains_key("id"));
+    let may_lack_key = message.contains("no usable ID")
         || message.contains("the user's code panicked")
         || message.contains("the message stays unsettled")
         || event.get("reason").is_some_and(|reason| reason == "bad_id");
-    assert!(named || has_none, "no key: {event:?}");
+    assert!(has_key || may_lack_key, "no key: {event:?}");
     let attempt =
         ["attempt", "attempts", "answered_by_attempt"].iter().any(|field| event.contains_key(*field));
     assert!(
@@ -248,7 +248,7 @@ async fn fatal_error_is_logged_with_the_message_that_caused_it() {
         let capture = TraceCapture::start();
         let clock = ManualClock::new();
         let store = store(&clock);
-        store.inner().unreadable("unreadable");
+        store.inner().make_unreadable("unreadable");
         let identify = Identify::new([IdSource::header("message-id")]).or(MissingIdPolicy::Fail);
         let settings = settings(&clock, &MemoryDeadLetters::default()).identify(identify);
         let mut running = start(store, scripted_handler(&Gates::default()), settings, config(lanes));
@@ -265,8 +265,12 @@ async fn fatal_error_is_logged_with_the_message_that_caused_it() {
             ("no usable ID", "topic[0]@1"),
             ("the message stays unsettled", "topic[0]@1"),
         ] {
-            let here = |event: &Fields| event.get("position").is_some_and(|here| here == position);
-            assert!(events.iter().any(|event| event["message"].contains(text) && here(event)), "{text}");
+            let is_at_position =
+                |event: &Fields| event.get("position").is_some_and(|actual| actual == position);
+            assert!(
+                events.iter().any(|event| event["message"].contains(text) && is_at_position(event)),
+                "{text}"
+            );
         }
         let is_worker_event =
             |event: &&Fields| WORKER_EVENTS.iter().any(|text| event["message"].starts_with(text));
@@ -314,15 +318,15 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
         let capture = TraceCapture::start();
         let (clock, gates) = (ManualClock::new(), Gates::default());
         let context = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let with = |offset, id: &str, traceparent: &str| {
+        let traced_delivery = |offset, id: &str, traceparent: &str| {
             let headers = vec![header("message-id", id), header("traceparent", traceparent)];
             delivery(offset, id).with_headers(headers)
         };
         let shown: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (dead_letters, notes) = (MemoryDeadLetters::default(), Arc::clone(&shown));
+        let (dead_letters, hook_calls) = (MemoryDeadLetters::default(), Arc::clone(&shown));
         let settings = settings(&clock, &dead_letters).on_span(move |span, delivery| {
             let name = span.metadata().unwrap().name();
-            notes.lock().unwrap().push(format!(
+            hook_calls.lock().unwrap().push(format!(
                 "{name} {} {}",
                 delivery.position(),
                 delivery.traceparent().is_some()
@@ -330,10 +334,10 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
         });
         let mut running = start(store(&clock), scripted_handler(&gates), settings, config(lanes));
         for (offset, id) in [(4, "retry"), (5, "retry")] {
-            let handle = running.source.push(with(offset, id, context));
+            let handle = running.source.push(traced_delivery(offset, id, context));
             assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         }
-        let handle = running.source.push(with(6, "ok", "no trace context"));
+        let handle = running.source.push(traced_delivery(6, "ok", "no trace context"));
         assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
 
         let attempts = capture.spans("einmal.attempt");
@@ -354,7 +358,7 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
         );
         assert_eq!(duplicates[0]["traceparent"], context);
 
-        let handle = running.source.push(with(7, "reject", context));
+        let handle = running.source.push(traced_delivery(7, "reject", context));
         assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         let dead_letter = capture.spans("einmal.dead_letter").pop().unwrap();
         let fields = ["scope", "id", "position", "attempts", "reason", "traceparent"]

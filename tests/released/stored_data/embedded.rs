@@ -13,36 +13,39 @@ use super::{Release, ReleasedStore, unfinished};
 
 #[tokio::test]
 async fn sled_store_of_0_1_0_opens_with_all_its_records() {
-    opens::<Sled>(Release::V0_1_0, "sled").await;
+    open_and_check::<Sled>(Release::V0_1_0, "sled").await;
 }
 
 #[tokio::test]
 async fn fjall_store_of_0_1_0_opens_with_all_its_records() {
-    opens::<Fjall>(Release::V0_1_0, "fjall").await;
+    open_and_check::<Fjall>(Release::V0_1_0, "fjall").await;
 }
 
 #[tokio::test]
 async fn export_of_0_1_0_is_imported_with_all_its_records() {
-    imports::<Sled>(Release::V0_1_0).await;
-    imports::<Fjall>(Release::V0_1_0).await;
+    import_and_check::<Sled>(Release::V0_1_0).await;
+    import_and_check::<Fjall>(Release::V0_1_0).await;
 }
 
 #[tokio::test]
 async fn sled_store_of_0_1_1_opens_and_its_work_is_finished() {
-    opens::<Sled>(Release::V0_1_1, "sled").await;
+    open_and_check::<Sled>(Release::V0_1_1, "sled").await;
 }
 
 #[tokio::test]
 async fn fjall_store_of_0_1_1_opens_and_its_work_is_finished() {
-    opens::<Fjall>(Release::V0_1_1, "fjall").await;
+    open_and_check::<Fjall>(Release::V0_1_1, "fjall").await;
 }
 
 #[tokio::test]
 async fn export_of_0_1_1_is_imported_and_its_work_is_finished() {
-    tokio::join!(Box::pin(imports::<Sled>(Release::V0_1_1)), Box::pin(imports::<Fjall>(Release::V0_1_1)));
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_1_1)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_1_1))
+    );
 }
 
-async fn opens<E: Engine>(release: Release, name: &str) {
+async fn open_and_check<E: Engine>(release: Release, name: &str) {
     let released = ReleasedStore::unpack(release, name);
     let config = EmbeddedConfig::<E>::new(released.path("store")).unwrap();
     let verified = EmbeddedStore::verify(&config).unwrap();
@@ -50,7 +53,7 @@ async fn opens<E: Engine>(release: Release, name: &str) {
     check_store::<E>(&released, &released.path("store")).await;
 }
 
-async fn imports<E: Engine>(release: Release) {
+async fn import_and_check<E: Engine>(release: Release) {
     let released = ReleasedStore::unpack(release, "sled");
     let config = EmbeddedConfig::<E>::new(released.path("imported")).unwrap();
     let export = File::open(released.path("export")).unwrap();

@@ -49,7 +49,7 @@ async fn postgres_dump_of_0_1_0_is_migrated_with_all_its_records() {
 async fn postgres_dump_of_0_1_1_works_without_migrating_and_its_work_is_finished() {
     let Some(server) = Server::find("postgres_dump_of_0_1_1_works_without_migrating").await else { return };
     let (released, database) = server.restore_0_1_1().await;
-    finish(&released, &database).await;
+    check_and_finish_work(&released, &database).await;
     server.drop_all().await;
 }
 
@@ -64,11 +64,11 @@ async fn postgres_dump_of_0_1_1_is_migrated_without_disturbing_its_workers_and_i
         assert_eq!(after, before);
     }
     assert_same_as_new_schema(&server, &client).await;
-    finish(&released, &database).await;
+    check_and_finish_work(&released, &database).await;
     server.drop_all().await;
 }
 
-async fn finish(released: &ReleasedStore, database: &str) {
+async fn check_and_finish_work(released: &ReleasedStore, database: &str) {
     let store = PostgresStore::connect(PostgresConfig::new(database).unwrap()).await.unwrap();
     check_all_records(&store, released, ClaimOwners::Remote).await;
     unfinished::finish(&store, released).await;
@@ -95,12 +95,12 @@ async fn seen_by_released_workers(client: &Client, released: &ReleasedStore) -> 
 async fn assert_same_as_new_schema(server: &Server, migrated: &Client) {
     let new = server.database("new").await;
     migrate(&PostgresConfig::new(&new).unwrap()).await.unwrap();
-    let (ours, theirs) = (definitions(migrated).await, definitions(&connect(&new).await).await);
-    assert!(ours.len() > 20, "{ours:#?}");
-    for (ours, theirs) in ours.iter().zip(&theirs) {
-        assert_eq!(ours, theirs);
+    let (upgraded, fresh) = (definitions(migrated).await, definitions(&connect(&new).await).await);
+    assert!(upgraded.len() > 20, "{upgraded:#?}");
+    for (upgraded, fresh) in upgraded.iter().zip(&fresh) {
+        assert_eq!(upgraded, fresh);
     }
-    assert_eq!(ours.len(), theirs.len());
+    assert_eq!(upgraded.len(), fresh.len());
 }
 
 /// Returns the definitions of the schema's tables, indexes and functions.

@@ -24,13 +24,13 @@ pub async fn check_all_records<S: DedupStore + Clone>(
     released: &ReleasedStore,
     owners: ClaimOwners,
 ) {
-    let expected: Vec<_> =
+    let expected_records: Vec<_> =
         released.records.iter().map(|(key, record)| (key, after_restart(record.clone(), owners))).collect();
-    let present = expected.iter().filter(|(_, record)| record.is_some()).count();
+    let present_count = expected_records.iter().filter(|(_, record)| record.is_some()).count();
     if store.capabilities().counts_keys {
-        assert_eq!(store.stats().await.unwrap().keys, present as u64 + released.other_keys());
+        assert_eq!(store.stats().await.unwrap().keys, present_count as u64 + released.other_keys());
     }
-    for (key, record) in &expected {
+    for (key, record) in &expected_records {
         assert_eq!(&without_lease(store.get(key).await.unwrap()), record, "{key}");
     }
 
@@ -41,13 +41,14 @@ pub async fn check_all_records<S: DedupStore + Clone>(
     assert_eq!(responses, ["Quittung 1", "\"booked 100\"", &paid, "200 OK"]);
     assert_eq!(effects, 0);
 
-    let highest = expected.iter().filter_map(|(_, record)| Some(record.as_ref()?.fence)).max().unwrap();
-    for (key, record) in expected {
+    let highest_fence =
+        expected_records.iter().filter_map(|(_, record)| Some(record.as_ref()?.fence)).max().unwrap();
+    for (key, record) in expected_records {
         match record {
-            Some(record) => check_record(store, key, &record, highest, owners).await,
+            Some(record) => check_record(store, key, &record, highest_fence, owners).await,
             None => {
                 let claim = acquire(store, key).await;
-                assert!(claim.fence > highest && claim.attempt() == 1, "{claim:?}");
+                assert!(claim.fence > highest_fence && claim.attempt() == 1, "{claim:?}");
             }
         }
     }
@@ -81,7 +82,7 @@ async fn check_record<S: DedupStore>(
     store: &S,
     key: &DedupKey,
     record: &Record,
-    highest: Fence,
+    highest_fence: Fence,
     owners: ClaimOwners,
 ) {
     if let Some(other) = record.fingerprint.and_then(conflicting_fingerprint) {
@@ -92,10 +93,10 @@ async fn check_record<S: DedupStore>(
         let mut rules = Policy::default().rules();
         // The release's claims used this limit.
         rules.max_result = 10_000;
-        let held = held(key, record, ended.token, ended.fence, rules);
+        let held_claim = held_claim(key, record, ended.token, ended.fence, rules);
         let (response, standing) = match result {
-            Some(result) => (store.complete(&held, result).await, Standing::Completed),
-            None => (store.dead_lettered(&held).await, Standing::DeadLettered),
+            Some(result) => (store.complete(&held_claim, result).await, Standing::Completed),
+            None => (store.dead_lettered(&held_claim).await, Standing::DeadLettered),
         };
         assert_eq!(response.unwrap(), SettleAnswer::Applied(standing), "{key}");
     }
@@ -112,13 +113,13 @@ async fn check_record<S: DedupStore>(
             if owners == ClaimOwners::Remote && key.id().as_str().ends_with("century") =>
         {
             assert!(matches!(response, ClaimAnswer::InProgress { .. }), "{key}: {response:?}");
-            let held = held(key, record, *token, record.fence, Policy::default().rules());
-            let response = store.complete(&held, None).await.unwrap();
+            let held_claim = held_claim(key, record, *token, record.fence, Policy::default().rules());
+            let response = store.complete(&held_claim, None).await.unwrap();
             assert_eq!(response, SettleAnswer::Applied(Standing::Completed), "{key}");
         }
         phase => {
-            let claim = acquired(response);
-            assert!(claim.fence > highest, "{key}: {:?} is not above {highest:?}", claim.fence);
+            let claim = expect_acquired(response);
+            assert!(claim.fence > highest_fence, "{key}: {:?} is not above {highest_fence:?}", claim.fence);
             assert_eq!((claim.generation, claim.first_at), (record.generation, record.first_at), "{key}");
             let interrupted_run = matches!(phase, Phase::InProgress { stage: Stage::Run, started: true, .. });
             let mut counters = record.counters;
@@ -137,15 +138,18 @@ async fn check_record<S: DedupStore>(
 }
 
 /// Finishes a claim, and checks that its outcome is stored.
-async fn finish_claim<S: DedupStore>(store: &S, held: &Claim) {
-    let response = match held.stage {
-        Stage::Run => store.complete(held, Some("now".into())).await,
-        Stage::DeadLetter(_) => store.dead_lettered(held).await,
+async fn finish_claim<S: DedupStore>(store: &S, held_claim: &Claim) {
+    let response = match held_claim.stage {
+        Stage::Run => store.complete(held_claim, Some("now".into())).await,
+        Stage::DeadLetter(_) => store.dead_lettered(held_claim).await,
     };
     assert!(matches!(response, Ok(SettleAnswer::Applied(_))), "{response:?}");
-    match (&held.stage, claim(store, &held.key, None).await) {
+    match (&held_claim.stage, claim(store, &held_claim.key, None).await) {
         (Stage::Run, ClaimAnswer::Completed(outcome)) => {
-            assert_eq!((outcome.result, outcome.attempt), (StoredResult::Kept("now".into()), held.attempt()));
+            assert_eq!(
+                (outcome.result, outcome.attempt),
+                (StoredResult::Kept("now".into()), held_claim.attempt())
+            );
         }
         (Stage::DeadLetter(reason), ClaimAnswer::Failed(failed)) => assert_eq!(failed.reason, *reason),
         (_, other) => panic!("{other:?}"),
@@ -167,7 +171,13 @@ fn final_write(record: &Record) -> Option<(Ended, Option<Option<bytes::Bytes>>)>
     }
 }
 
-fn held(key: &DedupKey, record: &Record, token: Token, fence: Fence, rules: einmal::claim::Rules) -> Claim {
+fn held_claim(
+    key: &DedupKey,
+    record: &Record,
+    token: Token,
+    fence: Fence,
+    rules: einmal::claim::Rules,
+) -> Claim {
     let stage = match &record.phase {
         Phase::Failed(failed) => Stage::DeadLetter(failed.reason.clone()),
         _ => Stage::Run,
@@ -195,10 +205,10 @@ async fn claim<S: DedupStore>(store: &S, key: &DedupKey, fingerprint: Option<Fin
 }
 
 pub async fn acquire<S: DedupStore>(store: &S, key: &DedupKey) -> Claim {
-    acquired(claim(store, key, None).await)
+    expect_acquired(claim(store, key, None).await)
 }
 
-fn acquired(response: ClaimAnswer) -> Claim {
+fn expect_acquired(response: ClaimAnswer) -> Claim {
     let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
     claim
 }

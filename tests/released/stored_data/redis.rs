@@ -8,15 +8,15 @@ use super::{Release, ReleasedStore, unfinished};
 
 #[tokio::test]
 async fn redis_dump_of_0_1_1_replays_its_outcomes_and_its_work_is_finished() {
-    finishes_on(Flavour::Redis).await;
+    check_dump_on(Flavour::Redis).await;
 }
 
 #[tokio::test]
 async fn redis_dump_of_0_1_1_works_on_valkey_too() {
-    finishes_on(Flavour::Valkey).await;
+    check_dump_on(Flavour::Valkey).await;
 }
 
-async fn finishes_on(flavour: Flavour) {
+async fn check_dump_on(flavour: Flavour) {
     let Some(program) = flavour.program_or_skip() else { return };
     let (released, folder) =
         (ReleasedStore::unpack(Release::V0_1_1, "redis"), einmal_services::server_folder().unwrap());

@@ -17,12 +17,12 @@ use super::ReleasedStore;
 use crate::service::{self, Effects, until};
 
 pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
-    let expected = released.read("queues.txt");
-    let found = service::inspect(store).await.unwrap();
-    assert_eq!(Vec::from_iter(found.lines()), Vec::from_iter(expected.lines()));
+    let released_listing = released.read("queues.txt");
+    let current_listing = service::inspect(store).await.unwrap();
+    assert_eq!(Vec::from_iter(current_listing.lines()), Vec::from_iter(released_listing.lines()));
 
     let parts = [
-        outbox(store, &expected).boxed_local(),
+        outbox(store, &released_listing).boxed_local(),
         jobs(store).boxed_local(),
         interrupted_job(store).boxed_local(),
         request(store, released).boxed_local(),
@@ -55,7 +55,7 @@ async fn while_running<T, E: std::fmt::Debug>(
     tokio::join!(async { drop(run(stop.clone()).await.unwrap()) }, steps);
 }
 
-fn recording(effects: &Effects) -> impl Handler + use<> {
+fn recording_handler(effects: &Effects) -> impl Handler + use<> {
     let effects = effects.clone();
     move |context: Context| {
         let (id, payload) = (context.key().id().as_str(), String::from_utf8_lossy(context.payload()));
@@ -73,7 +73,7 @@ fn today() -> Actor {
     Actor::new("today", "after the upgrade")
 }
 
-async fn until_waiting<S: DedupStore + Clone>(store: &S, queue: &str, count: u64) -> anyhow::Result<()> {
+async fn until_queue_length<S: DedupStore + Clone>(store: &S, queue: &str, count: u64) -> anyhow::Result<()> {
     let operator = Operator::new(store.clone());
     until(&format!("{count} entries wait in {queue}"), async || {
         let queues = operator.overview().await?.queues;
@@ -96,18 +96,20 @@ impl Destination for Effects {
 }
 
 /// Each message arrives once, with the ID and the content that the release stored, in the order of its key.
-async fn outbox<S: DedupStore + Clone>(store: &S, expected: &str) {
+async fn outbox<S: DedupStore + Clone>(store: &S, released_listing: &str) {
     let (delivered, operator) = (Effects::default(), Operator::new(store.clone()));
     let relay = Relay::builder(store.clone()).destination("invoices", delivered.clone()).build().unwrap();
     while_running(async |stop| relay.run(stop).await, async {
-        let dead = operator.select(&Filter { scope: Some("invoices".into()), ..Filter::default() }).await?;
-        assert_eq!(operator.redrive(&dead, &RedriveOptions::default(), &today()).await?.resent, 1);
-        until_waiting(store, "invoices", 1).await
+        let selection =
+            operator.select(&Filter { scope: Some("invoices".into()), ..Filter::default() }).await?;
+        assert_eq!(operator.redrive(&selection, &RedriveOptions::default(), &today()).await?.resent, 1);
+        until_queue_length(store, "invoices", 1).await
     })
     .await;
 
-    let stored =
-        expected.lines().filter_map(|line| Some(line.strip_prefix("message ")?.rsplit_once(" after ")?.0));
+    let stored = released_listing
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix("message ")?.rsplit_once(" after ")?.0));
     let due: Vec<_> = stored.filter(|message| !message.starts_with("delayed for years")).collect();
     assert_eq!(sorted(delivered.all()), due);
     for key in ["blocked", "waiting"] {
@@ -125,8 +127,8 @@ async fn jobs<S: DedupStore + Clone>(store: &S) {
     }
     let [dead_letter] = &jobs.dead_letters(10).await.unwrap()[..] else { panic!("not one dead letter") };
     assert!(jobs.redrive(dead_letter).await.unwrap());
-    let worker = jobs.worker().build(store.clone(), recording(&effects)).unwrap();
-    while_running(async |stop| worker.run(stop).await, until_waiting(store, jobs.name(), 1)).await;
+    let worker = jobs.worker().build(store.clone(), recording_handler(&effects)).unwrap();
+    while_running(async |stop| worker.run(stop).await, until_queue_length(store, jobs.name(), 1)).await;
 
     assert_eq!(
         sorted(effects.all()),
@@ -144,8 +146,8 @@ async fn interrupted_job<S: DedupStore + Clone>(store: &S) {
         panic!("not open")
     };
     assert_eq!(progress, "page 3 of 9");
-    let worker = jobs.worker().build(store.clone(), recording(&effects)).unwrap();
-    while_running(async |stop| worker.run(stop).await, until_waiting(store, jobs.name(), 0)).await;
+    let worker = jobs.worker().build(store.clone(), recording_handler(&effects)).unwrap();
+    while_running(async |stop| worker.run(stop).await, until_queue_length(store, jobs.name(), 0)).await;
     assert_eq!(effects.all(), ["running: Bericht, again"]);
 }
 
@@ -154,7 +156,8 @@ async fn request<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
     let effects = Effects::default();
     let exports = service::exports(store.clone(), &effects).unwrap();
     let worker = &exports.worker;
-    while_running(async |stop| worker.run(stop).await, until_waiting(store, worker.jobs().name(), 0)).await;
+    while_running(async |stop| worker.run(stop).await, until_queue_length(store, worker.jobs().name(), 0))
+        .await;
 
     let poll = Request::get(released.read("location.txt")).body(Full::<bytes::Bytes>::default()).unwrap();
     let polled = exports.operations.clone().oneshot(poll).await.unwrap();
@@ -167,8 +170,9 @@ async fn request<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
 async fn webhook<S: DedupStore + Clone>(store: &S) {
     let effects = Effects::default();
     let builder = WebhookReceiver::builder(Provider::cloud_events_from_anyone(), "pushes");
-    let (_, worker) = builder.build_accepting(store.clone(), recording(&effects)).unwrap();
-    while_running(async |stop| worker.run(stop).await, until_waiting(store, worker.jobs().name(), 0)).await;
+    let (_, worker) = builder.build_accepting(store.clone(), recording_handler(&effects)).unwrap();
+    while_running(async |stop| worker.run(stop).await, until_queue_length(store, worker.jobs().name(), 0))
+        .await;
     assert!(matches!(&effects.all()[..], [effect] if effect.ends_with(": [43]")), "{effects:?}");
 }
 
@@ -183,7 +187,7 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) {
         .await
         .unwrap();
 
-    let worker = service::payments_worker(store.clone(), recording(&effects)).unwrap();
+    let worker = service::payments_worker(store.clone(), recording_handler(&effects)).unwrap();
     let ended = until("both redrives have ended", async || {
         Ok(operator.redrives().await?.iter().all(|redrive| redrive.state.has_ended()))
     });
@@ -194,12 +198,15 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) {
         redrives.iter().map(|entry| (&*entry.actor.who, entry.state, entry.counts.done)).collect();
     assert_eq!(ends, [("today", RedriveState::Done, 2), ("ada", RedriveState::Done, 5)]);
     // When the broker redelivers these messages, no handler runs.
-    let consumer = service::payments(store.clone(), recording(&effects)).unwrap();
+    let consumer = service::payments(store.clone(), recording_handler(&effects)).unwrap();
     for id in ["p-1", "p-3", "archived"] {
         let disposition =
             consumer.process(&service::delivery("payments", 99, id), &CancellationToken::new()).await;
         assert!(matches!(disposition, Disposition::Settle(Settled::Duplicate(_))), "{id}: {disposition:?}");
     }
-    let ran = [("archived", ""), ("p-3", ", again"), ("p-4", ""), ("p-5", ""), ("untouched", "")];
-    assert_eq!(sorted(effects.all()), ran.map(|(id, again)| format!("{id}: Betrag für {id}{again}")));
+    let expected_runs = [("archived", ""), ("p-3", ", again"), ("p-4", ""), ("p-5", ""), ("untouched", "")];
+    assert_eq!(
+        sorted(effects.all()),
+        expected_runs.map(|(id, again)| format!("{id}: Betrag für {id}{again}"))
+    );
 }

@@ -107,11 +107,11 @@ fn postgres(store: &PostgresStore, config: &PostgresConfig, tx: &PostgresTx) {
     assert_send::<Result<u64, StoreError>>(tx.execute("DELETE FROM t WHERE id = $1", &[&"1"]));
 }
 
-fn testkit(clock: &ManualClock, faults: &Faults, hand: &Hand, handle: &Handle) {
+fn testkit(clock: &ManualClock, faults: &Faults, controller: &Hand, handle: &Handle) {
     assert_send::<()>(clock.wait_for_sleepers(1));
     assert_send::<()>(faults.wait_hanging(1));
-    assert_send::<()>(hand.wait_taken(1));
-    assert_send::<()>(hand.wait_idle());
-    assert_send::<Vec<Fate>>(hand.wait_all());
+    assert_send::<()>(controller.wait_taken(1));
+    assert_send::<()>(controller.wait_idle());
+    assert_send::<Vec<Fate>>(controller.wait_all());
     assert_send::<Fate>(handle.wait());
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{read, root};
 
 /// The label names of each exported series.
-type Exported = BTreeMap<String, BTreeSet<String>>;
+type ExportedSeries = BTreeMap<String, BTreeSet<String>>;
 
 /// Where the source code lists a label's values: the metric, the label, the file, and the text before and after the
 /// list.
@@ -72,8 +72,8 @@ fn labels(source: &str, constant: &str) -> Vec<String> {
     labels
 }
 
-fn exported() -> Exported {
-    let mut exported = Exported::new();
+fn exported() -> ExportedSeries {
+    let mut exported = ExportedSeries::new();
     for folder in ["core", "kafka", "amqp", "http", "redis"].map(|name| root().join(name).join("src")) {
         let (names, sources) = (read(&folder.join("names.rs")), sources(&folder));
         for item in names.split_inclusive("\";") {
@@ -105,9 +105,9 @@ fn has_value(metric: &str, label: &str, value: &str) -> bool {
     })
 }
 
-/// Returns the problems in a PromQL query. `shown` lists the labels that its legend or alert text displays.
-fn problems(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
-    let (mut problems, mut metrics, mut grouped) = (Vec::new(), Vec::new(), Vec::new());
+/// Returns the problems in a PromQL query. `displayed_labels` lists the labels that its legend or alert text displays.
+fn problems(exported: &ExportedSeries, query: &str, displayed_labels: &[&str]) -> Vec<String> {
+    let (mut problems, mut metrics, mut grouping_labels) = (Vec::new(), Vec::new(), Vec::new());
     let mut rest = query;
     while let Some(index) = rest.find(is_word) {
         let (word, after) =
@@ -116,7 +116,7 @@ fn problems(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
         rest = after.trim_start();
         if ["by", "on"].contains(&word) {
             let (list, after) = rest.split_once(')').unwrap();
-            grouped.extend(words(list));
+            grouping_labels.extend(words(list));
             rest = after;
         } else if !(is_variable
             || rest.starts_with('(')
@@ -126,33 +126,37 @@ fn problems(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
             let (selector, after) =
                 rest.strip_prefix('{').map_or(("", rest), |all| all.split_once('}').unwrap());
             rest = after;
-            let mut selected = Vec::new();
+            let mut selector_labels = Vec::new();
             for matcher in selector.split_terminator(',') {
                 let (label, values) = (words(matcher).next().unwrap(), quoted(matcher).next().unwrap());
                 let is_known = |value: &&str| *value == format!("${label}") || has_value(word, label, value);
                 let unknown = values.split('|').filter(|value| !is_known(value));
                 problems.extend(unknown.map(|value| format!("{word} has no {label} {value:?} (see VALUES)")));
-                selected.push(label);
+                selector_labels.push(label);
             }
-            metrics.push((word, selected));
+            metrics.push((word, selector_labels));
         }
     }
-    for (metric, selected) in &metrics {
+    for (metric, selector_labels) in &metrics {
         let Some(labels) = exported.get(*metric) else {
             problems.push(format!("there is no {metric}"));
             continue;
         };
-        let unknown = selected.iter().chain(&grouped).chain(shown).filter(|label| !labels.contains(**label));
+        let unknown = selector_labels
+            .iter()
+            .chain(&grouping_labels)
+            .chain(displayed_labels)
+            .filter(|label| !labels.contains(**label));
         problems.extend(unknown.map(|label| format!("{metric} has no label {label}")));
     }
-    let is_summed = words(query).any(|word| ["sum", "min", "max"].contains(&word));
-    let lost = shown.iter().filter(|label| is_summed && !grouped.contains(label));
+    let is_aggregated = words(query).any(|word| ["sum", "min", "max"].contains(&word));
+    let lost = displayed_labels.iter().filter(|label| is_aggregated && !grouping_labels.contains(label));
     problems.extend(lost.map(|label| format!("{label} is aggregated away in {query}")));
     problems.extend(metrics.is_empty().then(|| format!("no metric is in {query:?}")));
     problems
 }
 
-fn dashboard_problems(exported: &Exported, text: &str) -> Vec<String> {
+fn dashboard_problems(exported: &ExportedSeries, text: &str) -> Vec<String> {
     let dashboard: Value = serde_json::from_str(text).unwrap();
     let text_at = |value: &Value, path| value.pointer(path).and_then(Value::as_str).unwrap().to_owned();
     let panels = dashboard.get("panels").and_then(Value::as_array).unwrap();
@@ -175,7 +179,7 @@ fn dashboard_problems(exported: &Exported, text: &str) -> Vec<String> {
     all
 }
 
-fn alert_problems(exported: &Exported, text: &str) -> Vec<String> {
+fn alert_problems(exported: &ExportedSeries, text: &str) -> Vec<String> {
     let rule_problems = |rule: &str| {
         let mut lines = rule.split_once("expr:").unwrap().1.lines();
         let first = lines.next().into_iter();
@@ -186,20 +190,20 @@ fn alert_problems(exported: &Exported, text: &str) -> Vec<String> {
     text.split("- alert:").skip(1).flat_map(rule_problems).collect()
 }
 
-fn files() -> [String; 2] {
+fn read_dashboard_and_alerts() -> [String; 2] {
     ["grafana.json", "alerts.yml"].map(|name| read(&root().join("dashboards").join(name)))
 }
 
 #[test]
 fn dashboard_and_alerts_query_only_exported_metrics() {
-    let (exported, [dashboard, alerts]) = (exported(), files());
+    let (exported, [dashboard, alerts]) = (exported(), read_dashboard_and_alerts());
     let problems = [dashboard_problems(&exported, &dashboard), alert_problems(&exported, &alerts)].concat();
     assert!(problems.is_empty(), "{problems:#?}");
 }
 
 #[test]
 fn check_detects_misspelled_metrics_labels_and_values() {
-    let (exported, [dashboard, alerts]) = (exported(), files());
+    let (exported, [dashboard, alerts]) = (exported(), read_dashboard_and_alerts());
     for (right, wrong) in [
         ("einmal_late_total", "einmal_late"),
         ("einmal_waiting", "enimal_waiting"),

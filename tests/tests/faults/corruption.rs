@@ -97,7 +97,7 @@ async fn intact_files(path: &Path) -> [Files; 2] {
 }
 
 /// Returns the corrupted content of a file, or `None` to delete the file.
-fn damage(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
+fn corrupt(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
     let mut bytes = content.to_vec();
     // sled pads its file with zeroes to the end of the segment.
     let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |offset| offset + 1);
@@ -137,14 +137,14 @@ fn assert_untouched(after: &Files, before: &Files, case: &str) {
 }
 
 /// Opens the damaged files, and returns whether that succeeded. Panics if data is lost without an error.
-async fn opens_without_loss(path: &Path, damaged: &Files, case: &str) -> bool {
-    write(path, damaged);
+async fn opens_without_loss(path: &Path, corrupted: &Files, case: &str) -> bool {
+    write(path, corrupted);
     let opened = tokio::time::timeout(Duration::from_secs(120), open(path)).await;
     let store = match opened.unwrap_or_else(|_| panic!("{case}: opening the store hangs")) {
         Ok(store) => store,
         Err(error) => {
             assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{case}: {error}");
-            assert_untouched(&read(path), damaged, case);
+            assert_untouched(&read(path), corrupted, case);
             // A second open must fail too, instead of succeeding without the damaged data.
             let again = open(path).await.map(|_| ()).unwrap_err();
             assert_eq!(again.kind(), StoreErrorKind::Corrupt, "{case}, again: {again}");
@@ -158,8 +158,9 @@ async fn opens_without_loss(path: &Path, damaged: &Files, case: &str) -> bool {
             }
             Ok(other) => panic!("{case}: {id} is not completed: {other:?}"),
             Err(error) => {
-                let typed = [StoreErrorKind::Corrupt, StoreErrorKind::Poisoned, StoreErrorKind::Undecodable];
-                assert!(typed.contains(&error.kind()), "{case}: {id}: {error}");
+                let allowed_kinds =
+                    [StoreErrorKind::Corrupt, StoreErrorKind::Poisoned, StoreErrorKind::Undecodable];
+                assert!(allowed_kinds.contains(&error.kind()), "{case}: {id}: {error}");
             }
         }
     }
@@ -187,16 +188,16 @@ async fn corrupt_file_is_reported_or_loses_no_data() {
             files.keys()
         );
         for (name, content) in &files {
-            let times = if name == "db" { 40 } else { 14 };
-            for kind in 0..times {
-                let mut damaged = files.clone();
-                match damage(kind, content, &mut random) {
-                    Some(content) => damaged.insert(name.clone(), content),
-                    None => damaged.remove(name),
+            let corruption_count = if name == "db" { 40 } else { 14 };
+            for kind in 0..corruption_count {
+                let mut corrupted = files.clone();
+                match corrupt(kind, content, &mut random) {
+                    Some(content) => corrupted.insert(name.clone(), content),
+                    None => corrupted.remove(name),
                 };
                 let path = directory.path().join("damaged");
                 let case = format!("{state}: {name}, damage {kind}, seed {seed}");
-                match opens_without_loss(&path, &damaged, &case).await {
+                match opens_without_loss(&path, &corrupted, &case).await {
                     true => opened += 1,
                     false => refused += 1,
                 }
@@ -215,16 +216,18 @@ async fn leftover_creation_marker_loses_no_data() {
     let directory = tempfile::tempdir().unwrap();
     let [closed, _] = intact_files(&directory.path().join("whole")).await;
     for content in ["", "garbage"] {
-        let mark = ("einmal.creating".to_owned(), content.as_bytes().to_vec());
+        let marker = ("einmal.creating".to_owned(), content.as_bytes().to_vec());
         let path = directory.path().join(format!("new-{}", content.len()));
-        write(&path, &Files::from([mark.clone()]));
+        write(&path, &Files::from([marker.clone()]));
         let store = open(&path).await.unwrap();
         fill(&store, 0..1).await;
         store.close().await.unwrap();
-        let mut beside = closed.clone();
-        beside.extend([mark]);
+        let mut store_with_marker = closed.clone();
+        store_with_marker.extend([marker]);
         let path = directory.path().join(format!("beside-{}", content.len()));
-        assert!(opens_without_loss(&path, &beside, "a creation marker next to a complete store").await);
+        assert!(
+            opens_without_loss(&path, &store_with_marker, "a creation marker next to a complete store").await
+        );
     }
 }
 

@@ -14,12 +14,12 @@ fn kill_test(messages: usize, lanes: &'static str) -> KillTest {
     KillTest::new(env!("CARGO_BIN_EXE_kill-worker"), messages.to_string(), messages, lanes, "inbox").unwrap()
 }
 
-async fn crash_loop(death: CrashKind, lanes: &'static str, store: &'static str) {
+async fn crash_loop(crash_kind: CrashKind, lanes: &'static str, store: &'static str) {
     let kill_test = kill_test(600, lanes).on(store);
-    let mut crash_loop = CrashLoop::begin(&kill_test, death).unwrap();
+    let mut crash_loop = CrashLoop::begin(&kill_test, crash_kind).unwrap();
     crash_loop.die().unwrap();
-    let ended = kill_test.spawn(None).unwrap().wait().unwrap();
-    assert!(ended.success(), "{ended}");
+    let exit_status = kill_test.spawn(None).unwrap().wait().unwrap();
+    assert!(exit_status.success(), "{exit_status}");
     crash_loop.check().await.unwrap();
     let dead_letters: Vec<Value> =
         lines(&kill_test.dir.dead_letters()).unwrap().iter().map(|line| line.parse().unwrap()).collect();
@@ -31,10 +31,10 @@ async fn crash_loop(death: CrashKind, lanes: &'static str, store: &'static str) 
 }
 
 macro_rules! crash_loop_tests {
-    ($($name:ident: $death:ident $lanes:literal $store:literal;)*) => {$(
+    ($($name:ident: $crash_kind:ident $lanes:literal $store:literal;)*) => {$(
         #[tokio::test]
         async fn $name() {
-            crash_loop(CrashKind::$death, $lanes, $store).await;
+            crash_loop(CrashKind::$crash_kind, $lanes, $store).await;
         }
     )*};
 }

@@ -23,61 +23,65 @@ fn kill_test(store: &'static str, messages: usize, lanes: &'static str, effect: 
 
 /// Runs a worker until it has processed all messages.
 fn run_to_completion(kill_test: &KillTest) {
-    let ended = kill_test.spawn(None).unwrap().wait().unwrap();
-    assert!(ended.success(), "{ended}");
+    let exit_status = kill_test.spawn(None).unwrap().wait().unwrap();
+    assert!(exit_status.success(), "{exit_status}");
 }
 
 /// Kills the worker at `point` three times, and then lets it finish.
-fn killed_at(store: &'static str, point: KillPoint, lanes: &'static str) {
+fn check_kills_at(store: &'static str, point: KillPoint, lanes: &'static str) {
     // At most 1,024 messages are in flight, so 4,000 messages need several batches. Outcomes move from the log to the
     // database one log file at a time, and a file holds up to 192 KiB plus one batch, or 2,400 messages. The three
     // runs fill at most eight files before the last kill.
-    let moves = matches!(point, KillPoint::BeforeMoving | KillPoint::AfterMoving);
-    let kill_test = kill_test(store, if moves { 20_000 } else { 4_000 }, lanes, "inbox");
+    let is_move_point = matches!(point, KillPoint::BeforeMoving | KillPoint::AfterMoving);
+    let kill_test = kill_test(store, if is_move_point { 20_000 } else { 4_000 }, lanes, "inbox");
     let mut interrupted = 0;
     // Batches are few and large when many writes are waiting, so the batch points use small counts. The first batch
     // is written when the store opens.
-    let batches =
-        moves || matches!(point, KillPoint::BeforeFlush | KillPoint::AfterFlush | KillPoint::AfterSync);
-    for nth in if batches { [1, 2, 3] } else { [1, 7, 40] } {
+    let is_batch_point = is_move_point
+        || matches!(point, KillPoint::BeforeFlush | KillPoint::AfterFlush | KillPoint::AfterSync);
+    for nth in if is_batch_point { [1, 2, 3] } else { [1, 7, 40] } {
         let mut child = kill_test.spawn(Some((point, nth))).unwrap();
-        let ended = child.wait().unwrap();
-        assert_eq!(ended.signal(), Some(SIGKILL), "{point:?} was not reached {nth} times: {ended}");
+        let exit_status = child.wait().unwrap();
+        assert_eq!(
+            exit_status.signal(),
+            Some(SIGKILL),
+            "{point:?} was not reached {nth} times: {exit_status}"
+        );
         interrupted += kill_test.after(child.id()).unwrap();
     }
     run_to_completion(&kill_test);
     kill_test.all_done_once(interrupted).unwrap();
 }
 
-macro_rules! killed {
+macro_rules! kill_point_tests {
     ($($name:ident: $point:ident;)*) => {$(
         mod $name {
             use super::*;
 
             #[test]
             fn ordered() {
-                killed_at("sled", KillPoint::$point, "partition");
+                check_kills_at("sled", KillPoint::$point, "partition");
             }
 
             #[test]
             fn unordered() {
-                killed_at("sled", KillPoint::$point, "none");
+                check_kills_at("sled", KillPoint::$point, "none");
             }
 
             #[test]
             fn ordered_on_fjall() {
-                killed_at("fjall", KillPoint::$point, "partition");
+                check_kills_at("fjall", KillPoint::$point, "partition");
             }
 
             #[test]
             fn unordered_on_fjall() {
-                killed_at("fjall", KillPoint::$point, "none");
+                check_kills_at("fjall", KillPoint::$point, "none");
             }
         }
     )*};
 }
 
-killed! {
+kill_point_tests! {
     killed_after_the_claim: AfterClaim;
     killed_in_the_handler: InHandler;
     killed_after_the_effect: AfterEffect;
@@ -129,8 +133,8 @@ fn check_repeated_effects(store: &'static str) {
     let kill_test = kill_test(store, 4_000, "partition", "file");
     let kills = [150, 300, 450];
     for nth in kills {
-        let ended = kill_test.spawn(Some((KillPoint::AfterEffect, nth))).unwrap().wait().unwrap();
-        assert_eq!(ended.signal(), Some(SIGKILL));
+        let exit_status = kill_test.spawn(Some((KillPoint::AfterEffect, nth))).unwrap().wait().unwrap();
+        assert_eq!(exit_status.signal(), Some(SIGKILL));
     }
     run_to_completion(&kill_test);
     let mut effects: HashMap<String, usize> = HashMap::new();

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 const MESSAGES: i64 = 500;
 
-async fn fill(store: Arc<dyn DedupStore>) {
+async fn fill_outbox(store: Arc<dyn DedupStore>) {
     let scope = Scope::new("relay").unwrap();
     let idempotent =
         Idempotent::without_handler(store, Settings::new(scope.clone()).outbox(Outbox::new(["next"])))
@@ -40,7 +40,7 @@ async fn fill(store: Arc<dyn DedupStore>) {
         .unwrap();
 }
 
-fn spawn(store: &str, topic: &Topic, step: &str) -> Child {
+fn spawn_relay(store: &str, topic: &Topic, step: &str) -> Child {
     let mut relay = Command::new(env!("CARGO_BIN_EXE_outbox-worker"));
     relay.args(["relay", store, &topic.brokers, &topic.name, step]).env("RUST_LOG", "einmal=warn");
     relay
@@ -50,7 +50,7 @@ fn spawn(store: &str, topic: &Topic, step: &str) -> Child {
         .unwrap()
 }
 
-async fn waiting(store: &dyn DedupStore) -> usize {
+async fn queue_length(store: &dyn DedupStore) -> usize {
     store
         .queue()
         .unwrap()
@@ -65,11 +65,11 @@ async fn waiting(store: &dyn DedupStore) -> usize {
 /// Runs a relay in this process until `work` completes.
 async fn with_relay<T>(
     store: &Arc<dyn DedupStore>,
-    to: impl Destination,
+    destination: impl Destination,
     work: impl Future<Output = T>,
 ) -> T {
     let (relay, stop) = (
-        Relay::builder(Arc::clone(store)).destination("next", to).build().unwrap(),
+        Relay::builder(Arc::clone(store)).destination("next", destination).build().unwrap(),
         CancellationToken::new(),
     );
     let work = async {
@@ -87,7 +87,7 @@ async fn with_relay<T>(
 async fn deliver_remaining(store: &Arc<dyn DedupStore>, topic: &Topic) -> usize {
     let empty = async {
         let mut progress = Progress::new("queued messages", 0);
-        while !progress.has_reached_target(waiting(&**store).await).unwrap() {
+        while !progress.has_reached_target(queue_length(&**store).await).unwrap() {
             tokio::time::sleep(5 * POLL_INTERVAL).await;
         }
     };
@@ -116,7 +116,7 @@ async fn deliver_remaining(store: &Arc<dyn DedupStore>, topic: &Topic) -> usize 
     records.len() - ids.len()
 }
 
-fn schema(address: &str) -> String {
+fn new_schema_location(address: &str) -> String {
     format!("{address}#relay_{:08x}", rand::random::<u32>())
 }
 
@@ -134,14 +134,17 @@ async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
     let kill_test = async |kind: &str, step: &str| {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         let folder = tempfile::tempdir().unwrap();
-        let location =
-            if kind == "postgres" { schema(&address) } else { format!("{kind}:{}", folder.path().display()) };
-        fill(open(&location).await.unwrap()).await;
-        let mut relay = spawn(&location, &topic, step);
+        let location = if kind == "postgres" {
+            new_schema_location(&address)
+        } else {
+            format!("{kind}:{}", folder.path().display())
+        };
+        fill_outbox(open(&location).await.unwrap()).await;
+        let mut relay = spawn_relay(&location, &topic, step);
         until("the relay to be killed", || Ok(relay.try_wait()?.is_some())).await.unwrap();
         assert_eq!(relay.wait().unwrap().signal(), Some(9), "{kind}, {step}");
         let store = open(&location).await.unwrap();
-        let left = waiting(&*store).await;
+        let left = queue_length(&*store).await;
         assert!(left > 0 && (step != "removed" || left < 500), "{kind}, {step}: {left} are left");
         let duplicates = deliver_remaining(&store, &topic).await;
         assert!(
@@ -172,30 +175,31 @@ async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
     let test = "suspended_relay_cannot_remove_entries_after_a_takeover";
     let Some(address) = address_or_skip(Service::Postgres, test) else { return };
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let (location, attempts) = (schema(&address), Arc::new(AtomicUsize::new(0)));
+    let (location, attempts) = (new_schema_location(&address), Arc::new(AtomicUsize::new(0)));
     let store = open(&location).await.unwrap();
-    fill(Arc::clone(&store)).await;
-    let mut old = spawn(&location, &topic, "stops");
-    let is_suspended = || Ok(std::fs::read_to_string(format!("/proc/{}/stat", old.id()))?.contains(") T "));
+    fill_outbox(Arc::clone(&store)).await;
+    let mut old_relay = spawn_relay(&location, &topic, "stops");
+    let is_suspended =
+        || Ok(std::fs::read_to_string(format!("/proc/{}/stat", old_relay.id()))?.contains(") T "));
     until("the relay to be suspended", is_suspended).await.unwrap();
 
-    let late = async {
+    let resume_old_relay = async {
         until("the take-over of every key", || Ok(attempts.load(Ordering::Relaxed) >= 50)).await.unwrap();
-        let (before, log) = (waiting(&*store).await, BufReader::new(old.stderr.take().unwrap()));
-        kill_process(Pid::from_child(&old), Signal::CONT).unwrap();
-        let is_refused =
+        let (before, log) = (queue_length(&*store).await, BufReader::new(old_relay.stderr.take().unwrap()));
+        kill_process(Pid::from_child(&old_relay), Signal::CONT).unwrap();
+        let logs_takeover =
             move || log.lines().any(|line| line.unwrap().contains("another relay has taken over"));
         assert!(
-            tokio::time::timeout(WAIT_TIMEOUT, tokio::task::spawn_blocking(is_refused))
+            tokio::time::timeout(WAIT_TIMEOUT, tokio::task::spawn_blocking(logs_takeover))
                 .await
                 .unwrap()
                 .unwrap()
         );
-        assert_eq!(waiting(&*store).await, before);
+        assert_eq!(queue_length(&*store).await, before);
     };
-    with_relay(&store, UnavailableDestination(Arc::clone(&attempts)), late).await;
-    old.kill().unwrap();
-    old.wait().unwrap();
+    with_relay(&store, UnavailableDestination(Arc::clone(&attempts)), resume_old_relay).await;
+    old_relay.kill().unwrap();
+    old_relay.wait().unwrap();
     assert!(
         deliver_remaining(&store, &topic).await > 0,
         "the entries that the old relay could not remove must be sent again"

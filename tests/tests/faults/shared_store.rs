@@ -31,14 +31,18 @@ fn ids(messages: usize) -> HashSet<String> {
 
 /// Returns a worker's static member name. The names change after every fifth kill, so that the partitions of the
 /// killed member move only when its session expires.
-fn name(kills: usize, worker: usize) -> String {
+fn member_name(kills: usize, worker: usize) -> String {
     format!("worker-{worker}-{}", kills / 5)
 }
 
-async fn killed(mut shared: SharedStoreWorkers, feed: impl AsyncFn(std::ops::Range<usize>)) {
-    let mut workers: Vec<Child> = (0..3).map(|n| shared.spawn(Some(&name(0, n)), 0).unwrap()).collect();
+async fn check_random_kills(
+    mut shared: SharedStoreWorkers,
+    publish_range: impl AsyncFn(std::ops::Range<usize>),
+) {
+    let mut workers: Vec<Child> =
+        (0..3).map(|n| shared.spawn(Some(&member_name(0, n)), 0).unwrap()).collect();
     let (mut random, mut kills, mut sent, mut interrupted) = (StdRng::seed_from_u64(6), 0, 0, 0);
-    let mut fed = HashSet::new();
+    let mut published_ids = HashSet::new();
     for turn in 0.. {
         if kills == KILLS {
             break;
@@ -47,9 +51,9 @@ async fn killed(mut shared: SharedStoreWorkers, feed: impl AsyncFn(std::ops::Ran
         // The other workers would drain the backlog before a restarted worker gets any of it, so keep refilling it.
         let before = shared.starts(worker).await.unwrap();
         while shared.starts(worker).await.unwrap() <= before {
-            if shared.done().await.unwrap() + BACKLOG >= fed.len() {
-                feed(sent..sent + BACKLOG).await;
-                fed.extend((sent..sent + BACKLOG).map(id_of));
+            if shared.done().await.unwrap() + BACKLOG >= published_ids.len() {
+                publish_range(sent..sent + BACKLOG).await;
+                published_ids.extend((sent..sent + BACKLOG).map(id_of));
                 sent += BACKLOG;
             } else {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -59,10 +63,10 @@ async fn killed(mut shared: SharedStoreWorkers, feed: impl AsyncFn(std::ops::Ran
         let interrupted_now = shared.kill(worker).await.unwrap();
         interrupted += interrupted_now;
         kills += usize::from(interrupted_now > 0);
-        *worker = shared.spawn(Some(&name(kills, turn % 3)), 0).unwrap();
+        *worker = shared.spawn(Some(&member_name(kills, turn % 3)), 0).unwrap();
     }
     let all = MESSAGES.max(sent);
-    feed(sent..all).await;
+    publish_range(sent..all).await;
     let ids = ids(all);
     shared.until_done(ids.len()).await.unwrap();
     let duplicated = shared.end(workers, &ids).await.unwrap();
@@ -80,7 +84,7 @@ async fn killed_kafka_workers_with_a_shared_store_lose_and_duplicate_nothing() {
         let Some(shared) = SharedStoreWorkers::new(test, PROGRAM, source, effect).await.unwrap() else {
             return;
         };
-        killed(shared, async |numbers| topic.produce(numbers).unwrap()).await;
+        check_random_kills(shared, async |numbers| topic.produce(numbers).unwrap()).await;
     }
 }
 
@@ -93,7 +97,7 @@ async fn killed_rabbitmq_workers_with_a_shared_store_lose_and_duplicate_nothing(
         else {
             return;
         };
-        killed(shared, async |numbers| queue.publish(numbers).await.unwrap()).await;
+        check_random_kills(shared, async |numbers| queue.publish(numbers).await.unwrap()).await;
         queue.until_empty().await.unwrap();
     }
 }

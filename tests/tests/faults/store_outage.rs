@@ -45,9 +45,10 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
     let direct = PostgresConfig::builder(&address).schema(&schema).build().unwrap();
     migrate(&direct).await.unwrap();
     let server = address.split_once('@').unwrap().1.split_once('/').unwrap().0;
-    let network = Proxy::start(server).await.unwrap();
-    let through = address.replace(server, &network.address().to_string());
-    let store = PostgresStore::connect(PostgresConfig::builder(through).schema(&schema).build().unwrap());
+    let proxy = Proxy::start(server).await.unwrap();
+    let proxied_address = address.replace(server, &proxy.address().to_string());
+    let store =
+        PostgresStore::connect(PostgresConfig::builder(proxied_address).schema(&schema).build().unwrap());
     let layer = IdempotencyLayer::builder(store.await.unwrap()).unscoped().lease(LEASE).build().unwrap();
     let bank = Bank { started: Arc::default(), finish: Arc::new(Semaphore::new(0)) };
     let service = {
@@ -64,7 +65,7 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
     let first = join_all((0..PAYMENTS).map(&pay));
     let outage = async {
         until("all payments run", || Ok(bank.started.load(Ordering::SeqCst) == PAYMENTS)).await.unwrap();
-        network.down();
+        proxy.down();
         bank.finish.add_permits(PAYMENTS);
     };
     let (responses, ()) = tokio::join!(first, outage);
@@ -76,7 +77,7 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    network.resume();
+    proxy.resume();
     // The clients retry without a pause, so that they race with the background writes of the responses.
     let retried = join_all((0..PAYMENTS).map(async |payment| {
         loop {

@@ -57,7 +57,7 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
     let limit = |limit| ("x-delivery-limit", AMQPValue::LongLongInt(limit));
     let ttl = || ("x-message-ttl", AMQPValue::LongInt(60_000));
 
-    let good: [Arguments<'_>; 4] = [
+    let safe_cases: [Arguments<'_>; 4] = [
         &[],
         &[quorum()],
         &[
@@ -74,19 +74,19 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
             ("x-max-priority", AMQPValue::LongInt(3)),
         ],
     ];
-    for arguments in good {
+    for arguments in safe_cases {
         assert_eq!(warnings(&address, arguments, true).await, Vec::<String>::new(), "{arguments:?}");
     }
-    let bad: [(Arguments<'_>, bool, &str); 4] = [
+    let unsafe_cases: [(Arguments<'_>, bool, &str); 4] = [
         (&[quorum(), exchange(), limit(4)], true, "drops a message after 4 returns"),
         (&[quorum(), limit(20)], true, "deletes the messages that are dropped by x-delivery-limit"),
         (&[ttl()], true, "deletes the messages that are dropped by x-message-ttl"),
         (&[], false, "does not exist, so a message that must be dead-lettered"),
     ];
-    for (arguments, has_dead_letter_queue, expected) in bad {
+    for (arguments, has_dead_letter_queue, expected_warning) in unsafe_cases {
         let warnings = warnings(&address, arguments, has_dead_letter_queue).await;
         assert!(
-            warnings.len() == 1 && warnings.iter().all(|line| line.contains(expected)),
+            warnings.len() == 1 && warnings.iter().all(|line| line.contains(expected_warning)),
             "{arguments:?}: {warnings:?}"
         );
     }

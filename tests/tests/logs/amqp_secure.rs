@@ -42,10 +42,10 @@ async fn assert_consumes(queue: &Queue, config: AmqpConfigBuilder) {
     assert_eq!(queue.count(&queue.name).await.unwrap(), 0);
 }
 
-/// Asserts that the worker stays live, runs no handler, and reports a health issue that contains `expected`.
-async fn assert_refused(expected: &str, config: AmqpConfigBuilder) {
+/// Asserts that the worker stays live, runs no handler, and reports a health issue that contains `expected_reason`.
+async fn assert_refused(expected_reason: &str, config: AmqpConfigBuilder) {
     let (worker, runs) = worker(config);
-    let reason = worker.until_not_ready(expected).await.unwrap();
+    let reason = worker.until_not_ready(expected_reason).await.unwrap();
     println!("{reason}");
     assert!(worker.worker().health().read().live);
     assert_eq!(runs.ids(), 0);
@@ -71,7 +71,7 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
     assert_refused("ACCESS_REFUSED", broker.config(&queue.name, &wrong, trusted())).await;
 
     let config = broker.config(&queue.name, password, trusted());
-    let shown = format!("{config:?} {:?}", config.clone().build().unwrap());
+    let debug_output = format!("{config:?} {:?}", config.clone().build().unwrap());
     assert_consumes(&queue, config.clone()).await;
 
     // A message that the AMQP client can't decode is read over a separate connection, which must use TLS too.
@@ -82,9 +82,12 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
     worker.stop().await.unwrap();
     assert_eq!(raw.take(&queue.dead_letters()).unwrap().1, b"content");
 
-    assert!(!logs.lines(&["WARN", "ACCESS_REFUSED"]).is_empty() && shown.contains("amqps://"), "{shown}");
+    assert!(
+        !logs.lines(&["WARN", "ACCESS_REFUSED"]).is_empty() && debug_output.contains("amqps://"),
+        "{debug_output}"
+    );
     for secret in [password, &wrong] {
-        assert!(!shown.contains(secret));
+        assert!(!debug_output.contains(secret));
         assert_eq!(logs.lines(&[secret]), Vec::<String>::new());
     }
 }

@@ -14,7 +14,7 @@ use einmal_tests::logs::Logs;
 use rdkafka::ClientConfig;
 use tokio_util::sync::CancellationToken;
 
-const REFUSED: &str = "handshake with the broker failed";
+const HANDSHAKE_ERROR: &str = "handshake with the broker failed";
 
 async fn broker(test: &str, secure: &SecureListeners) -> Option<DedicatedBroker> {
     address_or_skip(Service::Kafka, test)?;
@@ -49,16 +49,16 @@ async fn assert_consumes(broker: &DedicatedBroker, name: &str, settings: impl Fn
     worker.stop().await.unwrap();
 }
 
-/// Asserts that the worker stays live, runs no handler, and fails readiness with a reason that contains `expected`.
+/// Asserts that the worker stays live, runs no handler, and fails readiness with a reason that contains `expected_reason`.
 async fn assert_refused(
     broker: &DedicatedBroker,
     name: &str,
-    expected: &str,
+    expected_reason: &str,
     settings: impl FnOnce(&mut ClientConfig),
 ) {
     let topic = topic(broker, name).await;
     let (worker, runs) = member(&topic, settings);
-    let reason = worker.until_not_ready(expected).await.unwrap();
+    let reason = worker.until_not_ready(expected_reason).await.unwrap();
     println!("{name}: {reason}");
     let health = worker.worker().health().read();
     assert!(health.live && !health.ready, "{health:?}");
@@ -100,20 +100,20 @@ async fn certificates_are_checked_on_both_sides() {
         secure.trusting(client, "stranger");
     })
     .await;
-    assert_refused(&broker, "no-certificate", REFUSED, |client| secure.over_mutual_tls(client)).await;
-    assert_refused(&broker, "untrusted-client", REFUSED, |client| {
+    assert_refused(&broker, "no-certificate", HANDSHAKE_ERROR, |client| secure.over_mutual_tls(client)).await;
+    assert_refused(&broker, "untrusted-client", HANDSHAKE_ERROR, |client| {
         secure.over_mutual_tls(client);
         secure.as_client(client, "stranger-client");
     })
     .await;
     // A plaintext client on a TLS listener gets no specific error, so it can only suggest the likely cause.
     assert_refused(&broker, "no-tls", "a wrong security.protocol", |client| {
-        let mut over = client.clone();
-        secure.over_tls(&mut over);
-        client.set("bootstrap.servers", over.get("bootstrap.servers").unwrap());
+        let mut tls_client = client.clone();
+        secure.over_tls(&mut tls_client);
+        client.set("bootstrap.servers", tls_client.get("bootstrap.servers").unwrap());
     })
     .await;
-    assert!(!logs.lines(&["ERROR", REFUSED, untrusted]).is_empty());
+    assert!(!logs.lines(&["ERROR", HANDSHAKE_ERROR, untrusted]).is_empty());
     assert_eq!(logs.lines(&["BEGIN", "KEY"]), Vec::<String>::new());
 }
 
@@ -128,7 +128,7 @@ async fn passwords_are_verified_and_never_logged() {
     assert_consumes(&broker, "plain", |client| secure.over_sasl(client, "PLAIN")).await;
     let wrong = format!("wrong-{}", secure.password());
     for mechanism in ["SCRAM-SHA-512", "PLAIN"] {
-        assert_refused(&broker, &format!("wrong-{mechanism}"), REFUSED, |client| {
+        assert_refused(&broker, &format!("wrong-{mechanism}"), HANDSHAKE_ERROR, |client| {
             secure.over_sasl(client, mechanism);
             client.set("sasl.password", &wrong);
         })
@@ -147,18 +147,20 @@ async fn passwords_are_verified_and_never_logged() {
     client.set("debug", "all");
     let builder = KafkaWorker::builder(topic.config(client).build().unwrap())
         .dead_letters(Some(DeadLetterTopic::Fixed(dead_letters.name.clone())));
-    let shown = format!("{builder:?}");
-    let refuse = |_: Context| std::future::ready(Err::<(), _>(Failure::reject("no")));
-    let worker = Arc::new(builder.build(MemoryStore::default(), refuse).unwrap());
-    let shown = format!("{shown} {worker:?}");
+    let debug_output = format!("{builder:?}");
+    let reject_all = |_: Context| std::future::ready(Err::<(), _>(Failure::reject("no")));
+    let worker = Arc::new(builder.build(MemoryStore::default(), reject_all).unwrap());
+    let debug_output = format!("{debug_output} {worker:?}");
     let (running, shutdown) = (worker.clone(), CancellationToken::new());
     let stop = shutdown.clone();
     let work = tokio::spawn(async move { running.run(stop).await });
     // Some IDs are duplicates, so there are fewer than ten new dead letters.
-    let all = 10 + ids_of(0..10).len();
-    until("the dead letters", || Ok(dead_letters.bounds(0)?.1 == all && topic.committed()? == [10]))
-        .await
-        .unwrap();
+    let expected_end_offset = 10 + ids_of(0..10).len();
+    until("the dead letters", || {
+        Ok(dead_letters.bounds(0)?.1 == expected_end_offset && topic.committed()? == [10])
+    })
+    .await
+    .unwrap();
     until("the retention", || Ok(!logs.lines(&["WARN", "keeps messages", &topic.name]).is_empty()))
         .await
         .unwrap();
@@ -168,10 +170,13 @@ async fn passwords_are_verified_and_never_logged() {
     check_password_rotation(&mut broker, &secure).await;
 
     // The log is verbose enough that a leaked password would appear in it.
-    assert!(!logs.lines(&["librdkafka", "SASL"]).is_empty() && !logs.lines(&["ERROR", REFUSED]).is_empty());
-    assert!(shown.contains("sasl.password"), "{shown}");
+    assert!(
+        !logs.lines(&["librdkafka", "SASL"]).is_empty()
+            && !logs.lines(&["ERROR", HANDSHAKE_ERROR]).is_empty()
+    );
+    assert!(debug_output.contains("sasl.password"), "{debug_output}");
     for secret in [secure.password(), &wrong] {
-        assert!(!shown.contains(secret));
+        assert!(!debug_output.contains(secret));
         assert_eq!(logs.lines(&[secret]), Vec::<String>::new());
     }
 }
@@ -186,13 +191,13 @@ async fn check_password_rotation(broker: &mut DedicatedBroker, secure: &SecureLi
     client.set("sasl.password", "not this").set("delivery.timeout.ms", "5000");
     let config = topic.config(client).password(Password::file(file.path())).close(Duration::from_secs(10));
     let runs = Runs::default();
-    let noted = runs.clone();
-    let refuse = move |context: Context| {
-        noted.note(context.key().id().as_str());
+    let handler_runs = runs.clone();
+    let reject_all = move |context: Context| {
+        handler_runs.note(context.key().id().as_str());
         std::future::ready(Err::<(), _>(Failure::reject("no")))
     };
     let worker = Running::start(
-        KafkaWorker::builder(config.build().unwrap()).build(MemoryStore::default(), refuse).unwrap(),
+        KafkaWorker::builder(config.build().unwrap()).build(MemoryStore::default(), reject_all).unwrap(),
     );
     worker.until_committed(&topic, &[10]).await.unwrap();
 

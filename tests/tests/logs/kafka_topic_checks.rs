@@ -12,7 +12,7 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::mocking::MockCluster;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-const WARNING: &str = "runs again. Give the worker's policy";
+const RETENTION_WARNING: &str = "runs again. Give the worker's policy";
 
 fn start_worker(config: KafkaConfig) -> Running {
     let policy = Policy::builder().retention(Duration::from_secs(3_600)).build().unwrap();
@@ -41,7 +41,7 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
     let names = topics.iter().map(|topic| topic.name.clone());
     let config = KafkaConfig::builder(longer.member()).topics(names).drain(Duration::from_secs(3));
     let worker = start_worker(config.build().unwrap());
-    let warnings = |topic: &Topic| logs.lines(&["WARN", WARNING, &topic.name]);
+    let warnings = |topic: &Topic| logs.lines(&["WARN", RETENTION_WARNING, &topic.name]);
     let accepted = |topic: &Topic| logs.lines(&["DEBUG", "no longer than outcomes", &topic.name]);
 
     // Wait until after the partition assignment, which reports the topics a second time.
@@ -53,14 +53,17 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
     .await
     .unwrap();
     worker.stop().await.unwrap();
-    for (topic, expected) in [
+    for (topic, expected_warning) in [
         (longer, "keeps messages for 3600.001s"),
         (no_limit, "keeps messages forever"),
         (compact, "keeps messages forever"),
         (default, "keeps messages for 604800s"),
     ] {
         let warnings = warnings(topic);
-        assert!(warnings.len() == 1 && warnings[0].contains(expected), "{expected}: {warnings:?}");
+        assert!(
+            warnings.len() == 1 && warnings[0].contains(expected_warning),
+            "{expected_warning}: {warnings:?}"
+        );
         assert!(warnings[0].contains("outcomes are remembered for 3600s"), "{warnings:?}");
     }
     for topic in [as_long, both] {
@@ -72,31 +75,35 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
 async fn missing_dead_letter_topic_logs_one_warning() {
     let logs = Logs::capture();
     let test = "missing_dead_letter_topic_logs_one_warning";
-    let Some(with) = Topic::for_test(&format!("{test}-with"), 1, &[]).await.unwrap() else { return };
-    let Some(without) = Topic::for_test(&format!("{test}-without"), 1, &[]).await.unwrap() else { return };
-    with.dead_letters().await.unwrap();
-    let names = [&with.name, &without.name];
-    let config = KafkaConfig::builder(with.member()).topics(names).drain(Duration::from_secs(3));
+    let Some(with_dlq) = Topic::for_test(&format!("{test}-with"), 1, &[]).await.unwrap() else { return };
+    let Some(without_dlq) = Topic::for_test(&format!("{test}-without"), 1, &[]).await.unwrap() else {
+        return;
+    };
+    with_dlq.dead_letters().await.unwrap();
+    let names = [&with_dlq.name, &without_dlq.name];
+    let config = KafkaConfig::builder(with_dlq.member()).topics(names).drain(Duration::from_secs(3));
     let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
     let worker = KafkaWorker::builder(config.build().unwrap()).build(MemoryStore::default(), handler);
     let worker = Running::start(worker.unwrap());
     let warnings = |topic: &Topic| {
         logs.lines(&["WARN", &format!("the dead-letter topic {}.dead-letter does not exist", topic.name)])
     };
-    with.produce(0..4).unwrap();
-    worker.until_committed(&with, &[4]).await.unwrap();
-    until("the warning", || Ok(!warnings(&without).is_empty())).await.unwrap();
+    with_dlq.produce(0..4).unwrap();
+    worker.until_committed(&with_dlq, &[4]).await.unwrap();
+    until("the warning", || Ok(!warnings(&without_dlq).is_empty())).await.unwrap();
     worker.stop().await.unwrap();
-    assert_eq!((warnings(&without).len(), warnings(&with).len()), (1, 0));
+    assert_eq!((warnings(&without_dlq).len(), warnings(&with_dlq).len()), (1, 0));
 }
 
 #[tokio::test]
 async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
     let logs = Logs::capture();
     let test = "dead_letter_topic_with_too_small_a_message_limit_logs_a_warning";
-    let less = [("max.message.bytes", "900000")];
+    let lower_limit = [("max.message.bytes", "900000")];
     let Some(large) = Topic::for_test(&format!("{test}-large"), 1, &[]).await.unwrap() else { return };
-    let Some(small) = Topic::for_test(&format!("{test}-small"), 1, &less).await.unwrap() else { return };
+    let Some(small) = Topic::for_test(&format!("{test}-small"), 1, &lower_limit).await.unwrap() else {
+        return;
+    };
     // Both dead-letter topics have the broker's default limit of about 1 MiB.
     large.dead_letters().await.unwrap();
     small.dead_letters().await.unwrap();
@@ -153,7 +160,9 @@ async fn retention_warning_covers_topics_subscribed_by_pattern() {
     let pattern = format!("^{}$", topic.name);
     let config = KafkaConfig::builder(topic.member()).topics([pattern]).drain(Duration::from_secs(3));
     let worker = start_worker(config.build().unwrap());
-    until("the warning", || Ok(!logs.lines(&["WARN", WARNING, &topic.name]).is_empty())).await.unwrap();
+    until("the warning", || Ok(!logs.lines(&["WARN", RETENTION_WARNING, &topic.name]).is_empty()))
+        .await
+        .unwrap();
     worker.stop().await.unwrap();
 }
 

@@ -20,13 +20,18 @@ fn warnings(scope: &str) -> Vec<String> {
     Logs::capture().lines(&["WARN", "different origins", &format!("the scope {scope:?}")])
 }
 
-fn kafka(topic: &Topic, scope: &str, store: impl DedupStore) -> Running<KafkaWorker> {
+fn start_kafka_worker(topic: &Topic, scope: &str, store: impl DedupStore) -> Running<KafkaWorker> {
     topic.produce(0..1).unwrap();
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
     Running::start(worker.scope(Scope::new(scope).unwrap()).build(store, Runs::default().counter()).unwrap())
 }
 
-async fn amqp(queue: &Queue, address: &str, scope: &str, store: impl DedupStore) -> Running<AmqpWorker> {
+async fn start_amqp_worker(
+    queue: &Queue,
+    address: &str,
+    scope: &str,
+    store: impl DedupStore,
+) -> Running<AmqpWorker> {
     queue.publish(0..1).await.unwrap();
     let config = AmqpConfig::builder(address, &queue.name).declare(Queues::classic());
     let worker = queue.worker(config).unwrap().scope(Scope::new(scope).unwrap());
@@ -43,11 +48,11 @@ async fn stop_after_one_message<W: BrokerWorker>(running: Running<W>) {
 }
 
 async fn assert_degraded_by<W: BrokerWorker>(running: Running<W>, scope: &str, parts: &[&str]) {
-    let names_all = |text: &String| parts.iter().all(|part| text.contains(part));
-    let is_reported = || Ok(running.worker().health().read().reasons.iter().any(names_all));
+    let contains_all_parts = |text: &String| parts.iter().all(|part| text.contains(part));
+    let is_reported = || Ok(running.worker().health().read().reasons.iter().any(contains_all_parts));
     running.until("the health issue", is_reported).await.unwrap();
     assert!(running.worker().health().read().is_degraded());
-    assert!(matches!(&warnings(scope)[..], [one] if names_all(one)), "{:?}", warnings(scope));
+    assert!(matches!(&warnings(scope)[..], [one] if contains_all_parts(one)), "{:?}", warnings(scope));
     running.stop().await.unwrap();
 }
 
@@ -56,8 +61,8 @@ async fn assert_reported_across_processes<S: DedupStore>(test: &str, connect: im
     Logs::capture();
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
-    stop_after_one_message(kafka(&topic, test, connect().await)).await;
-    let second = amqp(&queue, &queue.address, test, connect().await).await;
+    stop_after_one_message(start_kafka_worker(&topic, test, connect().await)).await;
+    let second = start_amqp_worker(&queue, &queue.address, test, connect().await).await;
     assert_degraded_by(
         second,
         test,
@@ -103,13 +108,13 @@ async fn another_kafka_cluster_is_reported_and_another_bootstrap_list_is_not() {
     let (brokers, mock) = (topic.brokers.clone(), MockCluster::new(1).unwrap());
     for list in [brokers.replace("127.0.0.1", "localhost"), brokers.clone()] {
         topic.brokers = list;
-        stop_after_one_message(kafka(&topic, test, store.clone())).await;
+        stop_after_one_message(start_kafka_worker(&topic, test, store.clone())).await;
     }
     assert_eq!(warnings(test), [""; 0]);
     mock.create_topic(&topic.name, 1, 1).unwrap();
     topic.brokers = mock.bootstrap_servers();
     assert_degraded_by(
-        kafka(&topic, test, store),
+        start_kafka_worker(&topic, test, store),
         test,
         &["(cluster mock", "them, give each its own `scope`"],
     )
@@ -124,13 +129,14 @@ async fn another_rabbitmq_cluster_is_reported_and_another_address_is_not() {
         Logs::capture(),
         MemoryStore::default(),
     );
-    let Some(elsewhere) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
+    let Some(other_cluster_queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
     let Some(broker) = DedicatedBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
-    let queue = Queue::with_name(broker.direct(), elsewhere.name.clone(), Queues::classic()).await.unwrap();
+    let queue =
+        Queue::with_name(broker.direct(), other_cluster_queue.name.clone(), Queues::classic()).await.unwrap();
     for address in [broker.direct(), broker.address()] {
-        stop_after_one_message(amqp(&queue, &address, test, store.clone()).await).await;
+        stop_after_one_message(start_amqp_worker(&queue, &address, test, store.clone()).await).await;
     }
     assert_eq!(warnings(test), [""; 0]);
-    let running = amqp(&elsewhere, &elsewhere.address, test, store).await;
+    let running = start_amqp_worker(&other_cluster_queue, &other_cluster_queue.address, test, store).await;
     assert_degraded_by(running, test, &["(vhost \"/\" of cluster ", "them, give each its own `scope`"]).await;
 }

@@ -72,7 +72,7 @@ impl Partition {
 
 struct Owner {
     process: Arc<Process>,
-    hand: SourceController,
+    controller: SourceController,
     handles: Vec<Handle>,
 }
 
@@ -121,7 +121,7 @@ impl Broker {
         let delivery = Delivery::new(position, Some(id.to_string().into()))
             .with_key(Some(Bytes::from(self.messages[id].key.to_string())))
             .with_headers(vec![("message-id".into(), Some(format!("m{id}").into()))]);
-        owner.handles.push(owner.hand.push(delivery));
+        owner.handles.push(owner.controller.push(delivery));
     }
 
     /// Returns whether `process` owns a partition with unsettled deliveries.
@@ -172,11 +172,11 @@ pub(crate) fn assign_free_partitions(world: &Arc<World>) {
             continue;
         }
         let (sender, process) = members[world.pick(0..members.len())].clone();
-        let (committed, end, (hand, mut source)) =
+        let (committed, end, (controller, mut source)) =
             (partition.first_unsettled(), partition.log.len(), manual_source());
         world.log(format_args!("{process} is assigned partition {number} at offset {committed}"));
         partition.settled.retain(|offset| *offset < committed);
-        partition.owner = Some(Owner { process: Arc::clone(&process), hand, handles: Vec::new() });
+        partition.owner = Some(Owner { process: Arc::clone(&process), controller, handles: Vec::new() });
         (committed..end).for_each(|offset| broker.deliver(number, offset));
         let world = Arc::clone(world);
         tokio::spawn(async move {
@@ -201,9 +201,9 @@ pub(crate) async fn rebalance(world: &Arc<World>, number: usize, revocation: Rev
     match revocation {
         Revocation::Graceful => {
             update(&|partition| partition.is_rebalancing = true);
-            owner.hand.close();
+            owner.controller.close();
             world.wait_until(REVOKE_LIMIT, || !owner.has_pending()).await;
-            owner.hand.lose();
+            owner.controller.lose();
             sleep(world.millis(0..3000)).await;
             update(&|partition| partition.is_rebalancing = false);
             assign_free_partitions(world);
@@ -214,7 +214,7 @@ pub(crate) async fn rebalance(world: &Arc<World>, number: usize, revocation: Rev
                 partition.settled.retain(|offset| *offset < committed);
             });
             // A consumer learns of the loss before it is assigned the same partition again.
-            let is_own = || {
+            let is_assigned_again = || {
                 let broker = world.broker.lock().unwrap();
                 broker.partitions[number]
                     .owner
@@ -222,8 +222,8 @@ pub(crate) async fn rebalance(world: &Arc<World>, number: usize, revocation: Rev
                     .is_some_and(|new| Arc::ptr_eq(&new.process, &owner.process))
             };
             assign_free_partitions(world);
-            world.wait_until(unnoticed_for, is_own).await;
-            owner.hand.lose();
+            world.wait_until(unnoticed_for, is_assigned_again).await;
+            owner.controller.lose();
         }
     }
     sleep(SECOND).await;
@@ -237,7 +237,7 @@ pub(crate) async fn rebalance(world: &Arc<World>, number: usize, revocation: Rev
 pub(crate) fn leave_group(world: &Arc<World>, process: &Arc<Process>) {
     for partition in &mut world.broker.lock().unwrap().partitions {
         if let Some(owner) = partition.owner.take_if(|owner| Arc::ptr_eq(&owner.process, process)) {
-            owner.hand.lose();
+            owner.controller.lose();
         }
     }
     assign_free_partitions(world);

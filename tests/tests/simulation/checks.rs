@@ -46,7 +46,7 @@ struct FinishedRun {
     /// The index of its claim in `History::claims`.
     claim: usize,
     /// Earlier runs in its lane whose outcomes were not durable yet, with their claims.
-    behind: Vec<(usize, usize)>,
+    unstored_predecessors: Vec<(usize, usize)>,
 }
 
 impl History {
@@ -60,7 +60,7 @@ impl History {
     }
 }
 
-pub(crate) fn id_in(payload: &[u8]) -> usize {
+pub(crate) fn parse_id(payload: &[u8]) -> usize {
     std::str::from_utf8(payload).unwrap().parse().unwrap()
 }
 
@@ -89,7 +89,7 @@ fn outbox_backlog(world: &World) -> u64 {
 }
 
 pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) {
-    let id = id_in(&claim.key.id().as_str().as_bytes()[1..]);
+    let id = parse_id(&claim.key.id().as_str().as_bytes()[1..]);
     let by = process.map_or_else(|| "a delayed request".to_owned(), Process::to_string);
     world.log(format_args!("{by} claims m{id}: {:?}, {:?}", claim.stage, claim.counters));
     world.history.lock().unwrap().claims.push((id, process.map(|process| process.number)));
@@ -105,7 +105,7 @@ pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batc
     let finished = history.finished.get(&process.number).map_or(&[][..], Vec::as_slice);
     if let Some(run) = finished.iter().rfind(|run| run.id == id) {
         // The store refuses an outcome after a takeover, and with it the outcomes behind it in the lane.
-        let mut claims = run.behind.iter().copied().chain([(id, run.claim)]);
+        let mut claims = run.unstored_predecessors.iter().copied().chain([(id, run.claim)]);
         if !claims.any(|(id, claim)| history.is_taken_over(process.number, id, claim)) {
             world.violation(format!("{process} runs m{id} again, although it had finished it"));
         }
@@ -127,8 +127,11 @@ pub(crate) fn on_handler_finish(world: &World, process: &Process, id: usize) {
     let mut history = world.history.lock().unwrap();
     let claim_of = |id: usize| Some((id, *history.started.get(&(process.number, id))?));
     let pending = predecessors(world, id).into_iter().take_while(|id| outcome(world, *id).is_none());
-    let run =
-        FinishedRun { id, claim: claim_of(id).unwrap().1, behind: pending.filter_map(claim_of).collect() };
+    let run = FinishedRun {
+        id,
+        claim: claim_of(id).unwrap().1,
+        unstored_predecessors: pending.filter_map(claim_of).collect(),
+    };
     history.finished.entry(process.number).or_default().push(run);
 }
 

@@ -72,14 +72,14 @@ fn simulate(seed: u64) -> Report {
     })
 }
 
-fn variable(name: &str) -> Option<u64> {
+fn number_from_env(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.trim().parse().unwrap_or_else(|_| panic!("{name} must be a whole number, but is {text:?}")))
 }
 
 #[test]
 fn overlapping_faults_break_no_safety_or_liveness_rule() {
-    let (first, seconds) = (variable("EINMAL_SIM_SEED"), variable("EINMAL_SIM_SECONDS"));
+    let (first, seconds) = (number_from_env("EINMAL_SIM_SEED"), number_from_env("EINMAL_SIM_SECONDS"));
     let is_single = first.is_some() && seconds.is_none();
     let (first, deadline) =
         (first.unwrap_or(0), SystemClock.monotonic() + Duration::from_secs(seconds.unwrap_or(30)));

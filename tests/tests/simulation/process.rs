@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::broker::{self, Behaviour, DeliverySender};
-use crate::checks::{self, id_in};
+use crate::checks::{self, parse_id};
 use crate::store::Connection;
 use crate::world::{SECOND, SimClock, World};
 
@@ -231,7 +231,7 @@ impl App {
         process.state().running_handlers += 1;
         let (_run, mut results, mut finished) = (HandlerRun(&self), Vec::new(), Vec::new());
         for context in &batch {
-            let id = id_in(context.payload());
+            let id = parse_id(context.payload());
             let message = world.broker.lock().unwrap().messages[id];
             checks::on_handler_start(world, process, id, &finished);
             sleep(world.millis(if message.behaviour == Behaviour::IsSlow { 1000..25_000 } else { 0..300 }))
@@ -276,7 +276,7 @@ impl DeadLetters for App {
         if world.outages().dead_letters_fail > 0 {
             return Err(DeadLetterError::new("the dead-letter queue is unavailable"));
         }
-        checks::on_dead_letter(world, id_in(dead_letter.delivery.payload().unwrap()));
+        checks::on_dead_letter(world, parse_id(dead_letter.delivery.payload().unwrap()));
         Ok(())
     }
 }
@@ -290,7 +290,7 @@ impl Destination for App {
         if outages.destination_fails > 0 {
             return Err(Undelivered::down("connection refused"));
         }
-        checks::on_outbox_delivery(world, id_in(message.payload().unwrap()), message.id().to_string());
+        checks::on_outbox_delivery(world, parse_id(message.payload().unwrap()), message.id().to_string());
         if outages.confirmations_lost > 0 && world.chance(50) {
             std::future::pending::<()>().await;
         }

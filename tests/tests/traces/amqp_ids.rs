@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::common::{TRACE, continue_trace, exported, spans, trace_and_parent, traceparent};
+use crate::common::{TRACE_ID, continue_trace, span_exporter, spans, trace_and_parent, traceparent};
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, Failure, FingerprintPolicy, MemoryStore};
 use einmal_amqp::Queues;
@@ -11,19 +11,20 @@ use einmal_tests::running::Running;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 
-const BINARY: &str = r#"{"message": "Hello World!"}"#;
-const STRUCTURED: &str = r#"{
+const BINARY_MODE_PAYLOAD: &str = r#"{"message": "Hello World!"}"#;
+const STRUCTURED_MODE_PAYLOAD: &str = r#"{
     "specversion": "1.0", "type": "com.example.someevent", "source": "/mycontext", "id": "1234",
     "datacontenttype": "application/json", "data": {"message":"Hello World!"}
 }"#;
 
 /// The `message_id` property, content type, headers and payload, and the expected ID, or `None` if the handler must
 /// not run.
-type Case = (Option<&'static str>, &'static str, &'static [(&'static str, &'static str)], &'static str, Run);
-type Run = Option<&'static str>;
+type Case =
+    (Option<&'static str>, &'static str, &'static [(&'static str, &'static str)], &'static str, ExpectedId);
+type ExpectedId = Option<&'static str>;
 
 /// The message ID and the `traceparent` that a handler received.
-type Ran = (String, Option<String>);
+type HandlerRun = (String, Option<String>);
 
 const JSON: &str = "application/json";
 
@@ -40,18 +41,18 @@ const MESSAGES: [Case; 10] = [
             ("cloudEvents:type", "com.example.someevent"),
             ("cloudEvents:specversion", "1.0"),
         ],
-        BINARY,
+        BINARY_MODE_PAYLOAD,
         Some("ce:10:/mycontext:1234"),
     ),
     (
         None,
         JSON,
         &[("cloudEvents_id", "1234"), ("cloudEvents_source", "/other")],
-        BINARY,
+        BINARY_MODE_PAYLOAD,
         Some("ce:6:/other:1234"),
     ),
     // The same event as the second message, in structured mode.
-    (None, "application/cloudevents+json", &[], STRUCTURED, None),
+    (None, "application/cloudevents+json", &[], STRUCTURED_MODE_PAYLOAD, None),
     // MassTransit writes its ID both as the property and into the envelope.
     (
         Some("0c2a0000-5d6e"),
@@ -64,7 +65,7 @@ const MESSAGES: [Case; 10] = [
     (None, JSON, &[("task", "shop.charge"), ("id", "7b5d54ef"), ("retries", "0")], "[]", Some("7b5d54ef")),
     (Some("native"), JSON, &[], "{}", None),
     // An incomplete CloudEvent, which does not fall back to another ID source, and a message without any ID.
-    (Some("1234"), JSON, &[("cloudEvents:id", "1234")], BINARY, None),
+    (Some("1234"), JSON, &[("cloudEvents:id", "1234")], BINARY_MODE_PAYLOAD, None),
     (None, JSON, &[], "{}", None),
     // A Celery retry must run again.
     (
@@ -77,19 +78,19 @@ const MESSAGES: [Case; 10] = [
 ];
 
 /// Returns the ID of the producer's span for a message.
-fn parent(number: usize) -> String {
+fn parent_span_id(number: usize) -> String {
     format!("{:016x}", number + 1)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
     // Install the exporter first, because creating a queue installs a default subscriber if there is none.
-    exported();
+    span_exporter();
     let test = "producer_ids_are_recognized_and_traces_continue_through_rabbitmq";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
     for (number, (message_id, content_type, headers, payload, _)) in MESSAGES.iter().enumerate() {
         let mut table = FieldTable::default();
-        let trace = traceparent(TRACE, &parent(number));
+        let trace = traceparent(TRACE_ID, &parent_span_id(number));
         for (name, value) in headers.iter().chain(&[("traceparent", trace.as_str())]) {
             table.insert((*name).into(), AMQPValue::LongString((*value).into()));
         }
@@ -101,7 +102,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
         queue.send(payload.as_bytes().to_vec(), properties).await.unwrap();
     }
 
-    let runs: Arc<Mutex<Vec<Ran>>> = Arc::default();
+    let runs: Arc<Mutex<Vec<HandlerRun>>> = Arc::default();
     let handler = {
         let runs = Arc::clone(&runs);
         move |context: Context| {
@@ -122,9 +123,10 @@ async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
     let summary = running.stop().await.unwrap();
 
     let ran = MESSAGES.iter().enumerate().filter_map(|(number, sent)| Some((number, sent.4?)));
-    let expected: Vec<_> =
-        ran.map(|(number, id)| (id.to_owned(), Some(traceparent(TRACE, &parent(number))))).collect();
-    assert_eq!(*runs.lock().unwrap(), expected);
+    let expected_runs: Vec<_> = ran
+        .map(|(number, id)| (id.to_owned(), Some(traceparent(TRACE_ID, &parent_span_id(number)))))
+        .collect();
+    assert_eq!(*runs.lock().unwrap(), expected_runs);
     assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), (6, 2, 0), "{summary:?}");
     assert_eq!(summary.rejected_before_claim, 2, "{summary:?}");
 
@@ -136,7 +138,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
         parents
     };
     let sent_in = |numbers: &[usize]| {
-        numbers.iter().map(|number| (TRACE.to_owned(), parent(*number))).collect::<Vec<_>>()
+        numbers.iter().map(|number| (TRACE_ID.to_owned(), parent_span_id(*number))).collect::<Vec<_>>()
     };
     assert_eq!(parents_of("einmal.attempt"), sent_in(&[0, 1, 2, 4, 5, 9]));
     assert_eq!(parents_of("einmal.duplicate"), sent_in(&[3, 6]));

@@ -19,8 +19,8 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 use tracing_subscriber::layer::SubscriberExt;
 
 /// The producer's trace ID, followed by the ID of the span in which the producer sent its message.
-pub const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
-pub const PARENT: &str = "00f067aa0ba902b7";
+pub const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+pub const PARENT_SPAN_ID: &str = "00f067aa0ba902b7";
 
 /// Returns the `traceparent` header of a message that was sent in the span `parent` of `trace`.
 pub fn traceparent(trace: &str, parent: &str) -> String {
@@ -29,9 +29,9 @@ pub fn traceparent(trace: &str, parent: &str) -> String {
 
 /// Returns the exporter, and installs it on first use. It is global, because short-lived subscribers would miss
 /// spans.
-pub fn exported() -> &'static InMemorySpanExporter {
-    static EXPORTED: OnceLock<InMemorySpanExporter> = OnceLock::new();
-    EXPORTED.get_or_init(|| {
+pub fn span_exporter() -> &'static InMemorySpanExporter {
+    static EXPORTER: OnceLock<InMemorySpanExporter> = OnceLock::new();
+    EXPORTER.get_or_init(|| {
         let exporter = InMemorySpanExporter::default();
         let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
         let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
@@ -60,7 +60,7 @@ pub fn continue_or_link(span: &tracing::Span, delivery: &Delivery) {
 
 /// Returns the finished spans named `name` for the message at `position`.
 pub fn spans(name: &str, position: &str) -> Vec<SpanData> {
-    let all = exported().get_finished_spans().unwrap();
+    let all = span_exporter().get_finished_spans().unwrap();
     let is_match =
         |span: &SpanData| span.name == name && attribute(span, "position").as_deref() == Some(position);
     all.into_iter().filter(is_match).collect()

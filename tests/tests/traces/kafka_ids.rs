@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use crate::common::{
-    PARENT, TRACE, attribute, continue_trace, exported, spans, trace_and_parent, traceparent,
+    PARENT_SPAN_ID, TRACE_ID, attribute, continue_trace, span_exporter, spans, trace_and_parent, traceparent,
 };
 use einmal::{Context, Failure, FingerprintPolicy, MemoryStore};
 use einmal_kafka::{DeadLetterTopic, KafkaWorker};
@@ -14,14 +14,14 @@ use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer, ThreadedPr
 use rdkafka::{Message, Offset, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
 
-const BINARY: &str = r#"{"message": "Hello World!"}"#;
-const STRUCTURED: &str = r#"{
+const BINARY_MODE_PAYLOAD: &str = r#"{"message": "Hello World!"}"#;
+const STRUCTURED_MODE_PAYLOAD: &str = r#"{
     "specversion": "1.0", "type": "com.example.someevent", "source": "/mycontext", "id": "1234",
     "datacontenttype": "application/json", "data": {"message":"Hello World!"}
 }"#;
 
 /// The message ID and the `traceparent` that a handler received.
-type Run = (String, Option<String>);
+type HandlerRun = (String, Option<String>);
 
 type HeaderList = &'static [(&'static str, &'static str)];
 
@@ -35,10 +35,10 @@ const MESSAGES: [(HeaderList, &str); 8] = [
             ("ce_type", "com.example.someevent"),
             ("content-type", "application/json; charset=utf-8"),
         ],
-        BINARY,
+        BINARY_MODE_PAYLOAD,
     ),
     // The same event in structured mode, and then the same ID from another source.
-    (&[("content-type", "application/cloudevents+json; charset=utf-8")], STRUCTURED),
+    (&[("content-type", "application/cloudevents+json; charset=utf-8")], STRUCTURED_MODE_PAYLOAD),
     (
         &[
             ("ce_specversion", "1.0"),
@@ -46,21 +46,21 @@ const MESSAGES: [(HeaderList, &str); 8] = [
             ("ce_source", "/other"),
             ("ce_type", "com.example.someevent"),
         ],
-        BINARY,
+        BINARY_MODE_PAYLOAD,
     ),
     // The same ID as two different header converters write it.
     (&[("id", "7b5d54ef")], "row"),
     (&[("id", r#""7b5d54ef""#)], "row"),
     (&[("MessageId", "0c2a0000-5d6e")], "{}"),
     // An incomplete CloudEvent, which does not fall back to another ID source, and a message without any ID.
-    (&[("ce_id", "1234"), ("message-id", "1234")], BINARY),
-    (&[("correlation-id", "1234")], BINARY),
+    (&[("ce_id", "1234"), ("message-id", "1234")], BINARY_MODE_PAYLOAD),
+    (&[("correlation-id", "1234")], BINARY_MODE_PAYLOAD),
 ];
 
 fn send(topic: &Topic) {
     let producer: ThreadedProducer<DefaultProducerContext> = topic.client().create().unwrap();
     for (offset, (headers, payload)) in MESSAGES.iter().enumerate() {
-        let trace = traceparent(TRACE, &parent(offset));
+        let trace = traceparent(TRACE_ID, &parent_span_id(offset));
         let all = OwnedHeaders::new().insert(Header { key: "traceparent", value: Some(&trace) });
         let add =
             |all: OwnedHeaders, (key, value): &(&str, &str)| all.insert(Header { key, value: Some(*value) });
@@ -73,8 +73,8 @@ fn send(topic: &Topic) {
 }
 
 /// Returns the ID of the producer's span for a message.
-fn parent(offset: usize) -> String {
-    if offset == 0 { PARENT.to_owned() } else { format!("{offset:016x}") }
+fn parent_span_id(offset: usize) -> String {
+    if offset == 0 { PARENT_SPAN_ID.to_owned() } else { format!("{offset:016x}") }
 }
 
 /// Returns the headers of the first `count` records of a topic.
@@ -98,13 +98,13 @@ fn headers_in(topic: &Topic, count: usize) -> Vec<Vec<(String, String)>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     // Install the exporter first, because creating a topic installs a default subscriber if there is none.
-    exported();
+    span_exporter();
     let test = "producer_ids_are_recognized_and_traces_continue_through_kafka";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let dead_letters = Topic::create(topic.brokers.clone(), "dead-letters", 1, &[]).await.unwrap();
     send(&topic);
 
-    let runs: Arc<Mutex<Vec<Run>>> = Arc::default();
+    let runs: Arc<Mutex<Vec<HandlerRun>>> = Arc::default();
     let handler = {
         let runs = Arc::clone(&runs);
         move |context: Context| {
@@ -133,7 +133,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     shutdown.cancel();
     let summary = work.await.unwrap().unwrap();
 
-    let run = |id: &str, offset| (id.to_owned(), Some(traceparent(TRACE, &parent(offset))));
+    let run = |id: &str, offset| (id.to_owned(), Some(traceparent(TRACE_ID, &parent_span_id(offset))));
     let expected = [
         run("ce:10:/mycontext:1234", 0),
         run("ce:6:/other:1234", 2),
@@ -158,7 +158,11 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     for (name, offset) in names {
         let spans = spans(name, &format!("{}[0]@{offset}", topic.name));
         assert_eq!(spans.len(), 1, "{name} of {offset}");
-        assert_eq!(trace_and_parent(&spans[0]), (TRACE.to_owned(), parent(offset)), "{name} of {offset}");
+        assert_eq!(
+            trace_and_parent(&spans[0]),
+            (TRACE_ID.to_owned(), parent_span_id(offset)),
+            "{name} of {offset}"
+        );
         let answered_by = attribute(&spans[0], "answered_by_attempt");
         assert_eq!(answered_by.as_deref(), (name == "einmal.duplicate").then_some("1"));
     }
@@ -170,6 +174,6 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
         let value = |name: &str| dead_letter.iter().find(|header| header.0 == name).unwrap().1.as_str();
         assert_eq!(value("einmal-reason"), "bad_id");
         assert!(value("einmal-detail").contains(expected), "{}", value("einmal-detail"));
-        assert_eq!(value("traceparent"), traceparent(TRACE, &parent(offset)));
+        assert_eq!(value("traceparent"), traceparent(TRACE_ID, &parent_span_id(offset)));
     }
 }

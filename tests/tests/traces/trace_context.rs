@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::common::{
-    PARENT, TRACE, attribute, continue_or_link, continue_trace, exported, spans, trace_and_parent,
-    traceparent,
+    PARENT_SPAN_ID, TRACE_ID, attribute, continue_or_link, continue_trace, span_exporter, spans,
+    trace_and_parent, traceparent,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -57,32 +57,35 @@ fn settings() -> Settings {
 }
 
 fn parent() -> (String, String) {
-    (TRACE.to_owned(), PARENT.to_owned())
+    (TRACE_ID.to_owned(), PARENT_SPAN_ID.to_owned())
 }
 
 #[tokio::test]
 async fn attempt_span_is_a_child_of_the_producer_span() {
-    exported();
+    span_exporter();
     for (topic, lanes) in [("in-lanes", Lanes::Partition), ("unordered", Lanes::None)] {
         let settings = settings().on_span(continue_trace);
         let idempotent = Idempotent::new(MemoryStore::default(), handle, settings).unwrap();
         let worker =
             Arc::new(Worker::new(&idempotent, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap());
-        let (mut hand, source) = manual_source();
+        let (mut controller, source) = manual_source();
         let shutdown = CancellationToken::new();
         let work = tokio::spawn({
             let (worker, shutdown) = (Arc::clone(&worker), shutdown.clone());
             async move { worker.run(source, shutdown).await }
         });
         // The duplicate is sent in a different span than the original.
-        let again = "b7ad6b7169203331";
-        for (offset, id, payload, span) in
-            [(0, "a", "again", PARENT), (1, "a", "again", again), (2, "b", "never", PARENT)]
-        {
-            let handle = hand.push(delivery(topic, offset, id, payload, &traceparent(TRACE, span)));
+        let duplicate_parent = "b7ad6b7169203331";
+        for (offset, id, payload, span) in [
+            (0, "a", "again", PARENT_SPAN_ID),
+            (1, "a", "again", duplicate_parent),
+            (2, "b", "never", PARENT_SPAN_ID),
+        ] {
+            let handle = controller.push(delivery(topic, offset, id, payload, &traceparent(TRACE_ID, span)));
             assert_eq!(handle.wait().await, Settlement::Settled);
         }
-        let handle = hand.push(delivery(topic, 3, "c", "ok", &traceparent(&"0".repeat(32), PARENT)));
+        let handle =
+            controller.push(delivery(topic, 3, "c", "ok", &traceparent(&"0".repeat(32), PARENT_SPAN_ID)));
         assert_eq!(handle.wait().await, Settlement::Settled);
         shutdown.cancel();
         work.await.unwrap().unwrap();
@@ -101,12 +104,16 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
         for (inner, attempt) in inner.iter().zip(&attempts) {
             assert_eq!(
                 trace_and_parent(inner),
-                (TRACE.to_owned(), attempt.span_context.span_id().to_string())
+                (TRACE_ID.to_owned(), attempt.span_context.span_id().to_string())
             );
         }
 
         let duplicate = spans("einmal.duplicate", &format!("{topic}[0]@1")).pop().unwrap();
-        assert_eq!(trace_and_parent(&duplicate), (TRACE.to_owned(), again.to_owned()), "{topic}");
+        assert_eq!(
+            trace_and_parent(&duplicate),
+            (TRACE_ID.to_owned(), duplicate_parent.to_owned()),
+            "{topic}"
+        );
         assert_eq!(attribute(&duplicate, "answered_by_attempt").as_deref(), Some("2"));
 
         for name in ["einmal.attempt", "einmal.dead_letter"] {
@@ -122,30 +129,30 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
             [dead_letter, inner].map(|name| spans(name, &format!("{topic}[0]@2"))[0].clone());
         assert_eq!(
             trace_and_parent(&inner),
-            (TRACE.to_owned(), dead_letter.span_context.span_id().to_string())
+            (TRACE_ID.to_owned(), dead_letter.span_context.span_id().to_string())
         );
         // An invalid `traceparent` starts a new trace.
         let (trace, parent) = trace_and_parent(&spans("einmal.attempt", &format!("{topic}[0]@3"))[0]);
-        assert!(trace != TRACE && trace != "0".repeat(32), "{trace}");
+        assert!(trace != TRACE_ID && trace != "0".repeat(32), "{trace}");
         assert_eq!(parent, "0".repeat(16));
     }
 }
 
 #[tokio::test]
 async fn duplicate_span_can_be_linked_to_the_producer_span() {
-    exported();
+    span_exporter();
     let settings = settings().on_span(continue_or_link);
     let idempotent = Idempotent::new(MemoryStore::default(), handle, settings).unwrap();
     let cancel = CancellationToken::new();
     for offset in [0, 1] {
         let _ = idempotent
-            .process(&delivery("linked", offset, "a", "ok", &traceparent(TRACE, PARENT)), &cancel)
+            .process(&delivery("linked", offset, "a", "ok", &traceparent(TRACE_ID, PARENT_SPAN_ID)), &cancel)
             .await;
     }
     assert_eq!(trace_and_parent(&spans("einmal.attempt", "linked[0]@0")[0]), parent());
     let duplicate = spans("einmal.duplicate", "linked[0]@1").pop().unwrap();
     assert_eq!(attribute(&duplicate, "answered_by_attempt").as_deref(), Some("1"));
-    assert_ne!(trace_and_parent(&duplicate).0, TRACE);
+    assert_ne!(trace_and_parent(&duplicate).0, TRACE_ID);
     let links: Vec<_> = duplicate.links.iter().map(|link| &link.span_context).collect();
     let links: Vec<_> =
         links.iter().map(|context| (context.trace_id().to_string(), context.span_id().to_string())).collect();

@@ -80,7 +80,11 @@ fn push(running: &mut RunningWorker, ids: &str) {
     (0..).zip(ids.split(' ')).for_each(|(offset, id)| drop(running.source.push(delivery(offset, id))));
 }
 
-fn begin(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) -> RunningWorker {
+fn start_and_push(
+    idempotent: &Idempotent<impl DedupStore, impl Run>,
+    lanes: Lanes,
+    ids: &str,
+) -> RunningWorker {
     let mut running = run(Worker::new(idempotent, config(lanes)).unwrap());
     push(&mut running, ids);
     running
@@ -102,16 +106,16 @@ impl Fixture {
             .policy(policy().batch(4, SECOND).shared_tx(4).build().unwrap())
     }
 
-    fn plain(&self, lanes: Lanes, ids: &str) -> RunningWorker {
-        begin(
+    fn start_plain(&self, lanes: Lanes, ids: &str) -> RunningWorker {
+        start_and_push(
             &Idempotent::batch(self.store.clone(), self.handler.clone(), self.settings()).unwrap(),
             lanes,
             ids,
         )
     }
 
-    fn in_tx(&self, lanes: Lanes, ids: &str) -> RunningWorker {
-        begin(
+    fn start_in_tx(&self, lanes: Lanes, ids: &str) -> RunningWorker {
+        start_and_push(
             &Idempotent::batch_in_tx(self.store.clone(), self.handler.clone(), self.settings()).unwrap(),
             lanes,
             ids,
@@ -124,7 +128,7 @@ impl Fixture {
             drive(&self.clock, running.source.wait_all())
                 .await
                 .iter()
-                .all(|fate| *fate == Settlement::Settled)
+                .all(|settlement| *settlement == Settlement::Settled)
         );
         assert_counters_add_up(running.worker.summary());
         self.handler.journal.lines()
@@ -148,7 +152,7 @@ impl Fixture {
 async fn batch_runs_when_it_is_full_or_its_linger_time_expires() {
     for lanes in LANES {
         let fixture = Fixture::new();
-        let mut running = fixture.plain(lanes, "a b c");
+        let mut running = fixture.start_plain(lanes, "a b c");
         run_until_idle().await;
         assert!(fixture.handler.journal.lines().is_empty());
         push(&mut running, "d e a f");
@@ -166,7 +170,7 @@ async fn batch_message_is_not_settled_before_its_outcome_is_stored() {
     for lanes in LANES {
         let fixture = Fixture::new();
         fixture.store.dedup.faults().at(Method::SettleMany, 1, Fault::HangBefore);
-        let running = fixture.plain(lanes, "a b a c");
+        let running = fixture.start_plain(lanes, "a b a c");
         run_until_idle().await;
         assert_eq!((fixture.handler.journal.lines().len(), running.source.settled().len()), (1, 0));
         assert_eq!(fixture.batches(&running).await, ["a b c"]);
@@ -177,7 +181,7 @@ async fn batch_message_is_not_settled_before_its_outcome_is_stored() {
 async fn failed_message_does_not_affect_the_rest_of_its_batch() {
     for lanes in LANES {
         let (fixture, ids) = (Fixture::new(), "rejects a fails b");
-        let running = fixture.plain(lanes, ids);
+        let running = fixture.start_plain(lanes, ids);
         assert_eq!(fixture.batches(&running).await, [ids, "fails"]);
         assert_eq!(fixture.attempts(ids).await, [0, 0, 1, 0]);
         assert_eq!((running.worker.summary().ran_ok, fixture.dead_letters.published().len()), (3, 1));
@@ -187,7 +191,7 @@ async fn failed_message_does_not_affect_the_rest_of_its_batch() {
 #[tokio::test]
 async fn batch_handler_that_stops_at_a_failure_preserves_order() {
     let (fixture, ids) = (Fixture::new(), "a stops b c");
-    let running = fixture.plain(Lanes::Partition, ids);
+    let running = fixture.start_plain(Lanes::Partition, ids);
     assert_eq!(fixture.batches(&running).await, [ids, "stops", "b c"]);
     assert_eq!((running.source.settled(), fixture.attempts(ids).await), (vec![0, 1, 2, 3], vec![0, 1, 0, 0]));
 }
@@ -198,7 +202,7 @@ async fn failed_batch_is_bisected_and_only_the_failing_message_counts_an_attempt
         LANES.into_iter().flat_map(|lanes| ["panics", "breaks", "hangs", "skipped"].map(|id| (lanes, id)))
     {
         let (fixture, ids) = (Fixture::new(), format!("a b c {culprit}"));
-        let batches = fixture.batches(&fixture.plain(lanes, &ids)).await;
+        let batches = fixture.batches(&fixture.start_plain(lanes, &ids)).await;
         assert_eq!(batches, [&ids, "a b", &format!("c {culprit}"), "c", culprit, culprit]);
         assert_eq!(fixture.attempts(&ids).await, [0, 0, 0, 1]);
     }
@@ -210,7 +214,7 @@ async fn batch_that_times_out_twice_is_split_into_single_messages() {
     let settings = settings(&fixture.clock, &fixture.dead_letters);
     let idempotent = Idempotent::batch(fixture.store.clone(), fixture.handler.clone(), settings).unwrap();
     assert_eq!(
-        fixture.batches(&begin(&idempotent, Lanes::Partition, ids)).await,
+        fixture.batches(&start_and_push(&idempotent, Lanes::Partition, ids)).await,
         [ids, "hangs a b c", "hangs", "hangs", "a b c d e f g"]
     );
 }
@@ -219,7 +223,7 @@ async fn batch_that_times_out_twice_is_split_into_single_messages() {
 async fn cancelled_batch_is_released_without_counting_an_attempt() {
     for lanes in LANES {
         let (fixture, ids) = (Fixture::new(), "a b c hangs");
-        let running = fixture.in_tx(lanes, ids);
+        let running = fixture.start_in_tx(lanes, ids);
         fixture.handler.journal.wait_len(1).await;
         running.source.lose();
         assert!(!with_timeout(running.source.wait_all()).await.contains(&Settlement::Settled));
@@ -232,7 +236,7 @@ async fn cancelled_batch_is_released_without_counting_an_attempt() {
 async fn writes_of_a_failed_message_are_not_committed_with_its_batch() {
     for lanes in LANES {
         let (fixture, ids) = (Fixture::new(), "a fails rejects b");
-        let running = fixture.in_tx(lanes, ids);
+        let running = fixture.start_in_tx(lanes, ids);
         fixture.batches(&running).await;
         fixture.assert_rows("a fails b");
         assert_eq!(fixture.attempts(ids).await, [0, 1, 0, 0]);
@@ -251,7 +255,7 @@ async fn failed_batch_commit_leaves_each_row_exactly_once() {
     ] {
         let fixture = Fixture::new();
         fixture.store.fail_commits(&[commit]);
-        assert_eq!(fixture.batches(&fixture.in_tx(Lanes::Partition, ids)).await, batches, "{commit:?}");
+        assert_eq!(fixture.batches(&fixture.start_in_tx(Lanes::Partition, ids)).await, batches, "{commit:?}");
         fixture.assert_rows(ids);
         assert_eq!(fixture.attempts(ids).await, [0; 4]);
     }
@@ -263,7 +267,7 @@ async fn shared_transaction_is_bisected_on_a_store_without_savepoints() {
         let (fixture, ids) = (Fixture::new(), "a retry panic b");
         let handler = RowWriter { journal: fixture.handler.journal.clone(), gates: Gates::default() };
         fixture
-            .batches(&begin(
+            .batches(&start_and_push(
                 &Idempotent::in_tx(fixture.store.clone(), handler, fixture.settings()).unwrap(),
                 lanes,
                 ids,
@@ -286,7 +290,7 @@ async fn observe_mode_runs_each_message_as_its_own_batch() {
             fixture.handler.clone(),
             fixture.settings().mode(Mode::Observe),
         );
-        assert_eq!(fixture.batches(&begin(&idempotent.unwrap(), lanes, "a a")).await, ["a", "a"]);
+        assert_eq!(fixture.batches(&start_and_push(&idempotent.unwrap(), lanes, "a a")).await, ["a", "a"]);
     }
 }
 
@@ -297,7 +301,7 @@ async fn embedded_store_commits_a_batch_atomically() {
     let idempotent =
         Idempotent::batch_in_tx(store.clone(), fixture.handler.clone(), fixture.settings()).unwrap();
     assert_eq!(
-        with_timeout(begin(&idempotent, Lanes::Partition, "a b rejects c").source.wait_all()).await,
+        with_timeout(start_and_push(&idempotent, Lanes::Partition, "a b rejects c").source.wait_all()).await,
         [Settlement::Settled; 4]
     );
 

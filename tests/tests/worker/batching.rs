@@ -63,7 +63,7 @@ async fn hanging_claim_does_not_block_later_batches() {
 /// Each handler returns only after all handlers have started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn handlers_that_block_their_threads_run_concurrently() {
-    for (count, hands_over_its_thread) in [(4, false), (40, true)] {
+    for (count, uses_block_in_place) in [(4, false), (40, true)] {
         let started = Arc::new((Mutex::new(0), Condvar::new()));
         let handler = move |_: Context| {
             let wait_for_all = || {
@@ -75,18 +75,15 @@ async fn handlers_that_block_their_threads_run_concurrently() {
                     .unwrap()
                     .0
             };
-            let arrived = if hands_over_its_thread {
-                tokio::task::block_in_place(wait_for_all)
-            } else {
-                wait_for_all()
-            };
+            let arrived =
+                if uses_block_in_place { tokio::task::block_in_place(wait_for_all) } else { wait_for_all() };
             std::future::ready(if arrived == count { Ok(()) } else { Err(Failure::ignore()) })
         };
-        let (clock, (mut hand, source)) = (ManualClock::new(), manual_source());
+        let (clock, (mut controller, source)) = (ManualClock::new(), manual_source());
         for offset in 0..count {
-            hand.push(delivery(offset, &offset.to_string()));
+            controller.push(delivery(offset, &offset.to_string()));
         }
-        hand.end();
+        controller.end();
         let summary = worker(&clock, &store(&clock), handler, 64).run(source, CancellationToken::new()).await;
         assert_eq!(summary.unwrap().ran_ok, count as u64);
     }
@@ -111,7 +108,7 @@ async fn message_waiting_for_a_slot_is_dropped_when_its_partition_is_revoked() {
 async fn dropped_claim_is_released_unless_its_handler_has_started() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     let store = store(&clock);
-    let begin = || {
+    let start_worker = || {
         let settings = settings(&clock, &MemoryDeadLetters::default());
         let mut running =
             start(store.clone(), gated_handler(&journal, &gates), settings, config(Lanes::Partition));
@@ -121,7 +118,7 @@ async fn dropped_claim_is_released_unless_its_handler_has_started() {
     };
     let record = async |id| store.get(&key(id)).await.unwrap().unwrap();
     gates.close("started");
-    let running = begin();
+    let running = start_worker();
     journal.wait_len(1).await;
     running.kill().await;
     run_until_idle().await;
@@ -129,7 +126,7 @@ async fn dropped_claim_is_released_unless_its_handler_has_started() {
     assert_eq!(record("behind").await.phase_name(), "released");
 
     gates.open("started");
-    assert_eq!(drive(&clock, begin().source.wait_all()).await, [Settlement::Settled; 2]);
+    assert_eq!(drive(&clock, start_worker().source.wait_all()).await, [Settlement::Settled; 2]);
     assert_eq!(record("started").await.counters.interruptions, 1);
     assert_eq!(record("behind").await.counters.interruptions, 0);
 }
@@ -165,9 +162,9 @@ async fn blocking_handler_does_not_delay_other_outcomes_or_slots() {
             }
             succeed(context)
         };
-        let (clock, (mut hand, source)) = (ManualClock::new(), manual_source());
-        let [before, _, after] = ["before", "blocks", "after"].map(|id| hand.push(delivery(0, id)));
-        hand.end();
+        let (clock, (mut controller, source)) = (ManualClock::new(), manual_source());
+        let [before, _, after] = ["before", "blocks", "after"].map(|id| controller.push(delivery(0, id)));
+        controller.end();
         let worker = worker(&clock, &store(&clock), handler, 2);
         let (summary, ()) = tokio::join!(worker.run(source, CancellationToken::new()), async {
             assert_eq!(

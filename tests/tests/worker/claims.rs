@@ -66,24 +66,24 @@ async fn check_stale_claim_holder(lanes: Lanes) {
     let snapshotter = recorder.snapshotter();
     let _metrics = metrics::set_default_local_recorder(&recorder);
     // The first worker has its own clock that never advances, as if its thread were blocked.
-    let (blocked, clock) = (ManualClock::new(), ManualClock::new());
+    let (frozen_clock, clock) = (ManualClock::new(), ManualClock::new());
     let (journal, gates) = (Journal::default(), Gates::default());
     let store = store(&clock);
     gates.close("a");
     let mut first = start(
         store.clone(),
         gated_handler(&journal, &gates),
-        settings(&blocked, &MemoryDeadLetters::default()),
+        settings(&frozen_clock, &MemoryDeadLetters::default()),
         config(lanes),
     );
     let stale = first.source.push(delivery(0, "a"));
     journal.wait_len(1).await;
     clock.advance(LEASE + SECOND);
 
-    let done = Journal::default();
+    let second_journal = Journal::default();
     let mut second = start(
         store.clone(),
-        gated_handler(&done, &Gates::default()),
+        gated_handler(&second_journal, &Gates::default()),
         settings(&clock, &MemoryDeadLetters::default()),
         config(lanes),
     );
@@ -97,7 +97,7 @@ async fn check_stale_claim_holder(lanes: Lanes) {
     assert_eq!(store.inner().outcomes(), ["a"], "only one outcome is stored");
     assert!(counter(&snapshotter, "einmal_settle_refused_total") >= 1, "a refusal is counted");
     // The first worker claims again, and finds the outcome of the second worker.
-    assert_eq!(drive(&blocked, stale.wait()).await, Settlement::Settled);
+    assert_eq!(drive(&frozen_clock, stale.wait()).await, Settlement::Settled);
     let summary = first.worker.summary();
     assert_eq!((summary.ran_ok, summary.duplicate), (0, 1));
 }
@@ -184,7 +184,7 @@ async fn lost_write_response_is_not_mistaken_for_a_lost_lease() {
 }
 
 /// Returns a handler that fails the first `times` runs of payloads starting with "bad", and otherwise succeeds.
-fn failing(
+fn failing_handler(
     journal: &Journal,
     times: usize,
     failure: impl Fn() -> Failure + Send + Sync + 'static,
@@ -209,7 +209,7 @@ fn failing(
 async fn postponed_message_runs_on_redelivery() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store(&clock);
-    let handler = || failing(&journal, 1, || Failure::retry_after(10 * SECOND));
+    let handler = || failing_handler(&journal, 1, || Failure::retry_after(10 * SECOND));
     let first_handler = handler();
     let mut first = start(
         store.clone(),
@@ -226,7 +226,7 @@ async fn postponed_message_runs_on_redelivery() {
 
     let mut second = start(
         store,
-        failing(&journal, 0, Failure::ignore),
+        failing_handler(&journal, 0, Failure::ignore),
         settings(&clock, &MemoryDeadLetters::default()),
         config(Lanes::None),
     );
@@ -242,7 +242,7 @@ async fn message_is_dead_lettered_at_the_failure_limit() {
         let (clock, journal, dead_letters) =
             (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = store(&clock);
-        let handler = failing(&journal, usize::MAX, || Failure::retry("no"));
+        let handler = failing_handler(&journal, usize::MAX, || Failure::retry("no"));
         let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
         running.source.push(delivery(0, "bad"));
         running.source.push(delivery(1, "good"));
@@ -264,7 +264,7 @@ async fn handler_panic_fails_only_its_own_message() {
         let (clock, journal, dead_letters) =
             (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = store(&clock);
-        let handler = failing(&journal, 2, || panic!("the handler panics"));
+        let handler = failing_handler(&journal, 2, || panic!("the handler panics"));
         let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
         let bad = running.source.push(delivery(0, "bad"));
         let good = running.source.push(delivery(1, "good"));

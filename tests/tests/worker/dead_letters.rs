@@ -204,19 +204,19 @@ async fn same_id_with_different_content_is_dead_lettered_as_a_conflict() {
             (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let mut running =
             start(store(&clock), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
-        let with = |offset, payload: &'static str| {
+        let with_payload = |offset, payload: &'static str| {
             Delivery::new(delivery(offset, "").position().clone(), Some(Bytes::from(payload)))
                 .with_headers(vec![header("message-id", "good")])
         };
         for (offset, payload) in [(0, "pay 1"), (1, "pay 1000"), (2, "pay 1")] {
-            let handle = running.source.push(with(offset, payload));
+            let handle = running.source.push(with_payload(offset, payload));
             assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);
         }
         assert_eq!(journal.count("good"), 1);
         let published = dead_letters.published();
         assert_eq!(published.len(), 1);
-        let named = published[0].key.as_ref().map(|key| key.id().as_str());
-        assert_eq!((published[0].reason.code(), named), ("conflict", Some("good")));
+        let dead_letter_id = published[0].key.as_ref().map(|key| key.id().as_str());
+        assert_eq!((published[0].reason.code(), dead_letter_id), ("conflict", Some("good")));
         assert_eq!(published[0].delivery.payload().unwrap().as_ref(), b"pay 1000");
         let summary = running.worker.summary();
         assert_eq!((summary.ran_ok, summary.conflict, summary.duplicate), (1, 1, 1), "{lanes:?}");

@@ -18,41 +18,41 @@ use tokio_util::sync::CancellationToken;
 
 const CHAIN: &str = "charging the card: connection refused";
 
-fn refused() -> io::Error {
+fn connection_refused() -> io::Error {
     io::ErrorKind::ConnectionRefused.into()
 }
 
-fn charging() -> anyhow::Error {
-    anyhow::Error::new(refused()).context("charging the card")
+fn anyhow_error() -> anyhow::Error {
+    anyhow::Error::new(connection_refused()).context("charging the card")
 }
 
 /// An error with a fixed message and a cause.
 #[derive(Debug)]
-struct Wrapping(&'static str, io::Error);
+struct WrappingError(&'static str, io::Error);
 
-impl fmt::Display for Wrapping {
+impl fmt::Display for WrappingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.0)
     }
 }
 
-impl Error for Wrapping {
+impl Error for WrappingError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         Some(&self.1)
     }
 }
 
-fn wrapping() -> Wrapping {
-    Wrapping("charging the card", refused())
+fn wrapping_error() -> WrappingError {
+    WrappingError("charging the card", connection_refused())
 }
 
-async fn failing(context: Context) -> Result<(), Failure> {
+async fn failing_handler(context: Context) -> Result<(), Failure> {
     Err(match context.payload() {
-        b"anyhow" => Failure::retry(charging()),
-        b"question mark" => wrapping().into(),
-        b"prints its cause" => Wrapping(CHAIN, refused()).into(),
-        b"long" => Failure::retry(charging().context("ä".repeat(2000)).context("order 7")),
-        _ => Failure::reject("declined").because(charging()),
+        b"anyhow" => Failure::retry(anyhow_error()),
+        b"question mark" => wrapping_error().into(),
+        b"prints its cause" => WrappingError(CHAIN, connection_refused()).into(),
+        b"long" => Failure::retry(anyhow_error().context("ä".repeat(2000)).context("order 7")),
+        _ => Failure::reject("declined").because(anyhow_error()),
     })
 }
 
@@ -66,7 +66,8 @@ fn has_logged_chain(capture: &TraceCapture, message: &str) -> bool {
 async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
     let (capture, clock, dead_letters) =
         (TraceCapture::start(), ManualClock::new(), MemoryDeadLetters::default());
-    let mut running = start(store(&clock), failing, settings(&clock, &dead_letters), config(Lanes::None));
+    let mut running =
+        start(store(&clock), failing_handler, settings(&clock, &dead_letters), config(Lanes::None));
     for id in ["anyhow", "question mark", "prints its cause", "rejected", "long"] {
         assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Settlement::Settled);
         let error = dead_letters.published().pop().unwrap().last_error.unwrap();
@@ -84,7 +85,7 @@ async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
 async fn stored_dead_letter_of_a_rejection_has_the_reason_and_the_causes() {
     let (clock, store) = (ManualClock::new(), MemoryStore::default());
     let settings = settings(&clock, &MemoryDeadLetters::default()).store_dead_letters();
-    let mut running = start(store.clone(), failing, settings, config(Lanes::None));
+    let mut running = start(store.clone(), failing_handler, settings, config(Lanes::None));
     drive(&clock, running.source.push(delivery(0, "rejected")).wait()).await;
     let queue = QueueName::new(format!("consumer:{SCOPE}")).unwrap();
     let page = store.queue().unwrap().list(&queue, ListKind::Dead, None, 10).await.unwrap();
@@ -93,16 +94,17 @@ async fn stored_dead_letter_of_a_rejection_has_the_reason_and_the_causes() {
 
 #[tokio::test]
 async fn error_of_a_whole_batch_is_logged_with_its_causes() {
-    struct Failing;
+    struct FailingBatchHandler;
     #[async_trait::async_trait]
-    impl BatchHandler for Failing {
+    impl BatchHandler for FailingBatchHandler {
         async fn handle(&self, _: Vec<Context>) -> Result<Answers, Failure> {
-            Err(Failure::retry(charging()))
+            Err(Failure::retry(anyhow_error()))
         }
     }
     let (capture, clock, dead_letters) =
         (TraceCapture::start(), ManualClock::new(), MemoryDeadLetters::default());
-    let idempotent = Idempotent::batch(store(&clock), Failing, settings(&clock, &dead_letters)).unwrap();
+    let idempotent =
+        Idempotent::batch(store(&clock), FailingBatchHandler, settings(&clock, &dead_letters)).unwrap();
     let mut running = run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
     let [_, _, last] =
         [(0, "a"), (1, "b"), (2, "c")].map(|(offset, id)| running.source.push(delivery(offset, id)));
@@ -115,17 +117,17 @@ async fn error_of_a_whole_batch_is_logged_with_its_causes() {
 
 #[tokio::test]
 async fn lookup_destination_publisher_and_password_errors_show_their_causes() {
-    assert_eq!(NotNow::from(wrapping()).to_string(), CHAIN);
-    assert_eq!(Undelivered::failed(charging()).to_string(), CHAIN);
-    assert_eq!(Undelivered::down(ErrorChain::new(&wrapping())).to_string(), CHAIN);
-    let long = Undelivered::failed(charging().context("x".repeat(2000))).to_string();
+    assert_eq!(NotNow::from(wrapping_error()).to_string(), CHAIN);
+    assert_eq!(Undelivered::failed(anyhow_error()).to_string(), CHAIN);
+    assert_eq!(Undelivered::down(ErrorChain::new(&wrapping_error())).to_string(), CHAIN);
+    let long = Undelivered::failed(anyhow_error().context("x".repeat(2000))).to_string();
     assert!(long.ends_with(CHAIN) && long.len() <= MAX_REASON_LEN, "{long}");
-    let unpublished = DeadLetterError::new("to S3").with_source(charging()).to_string();
+    let unpublished = DeadLetterError::new("to S3").with_source(anyhow_error()).to_string();
     assert!(unpublished.contains(&format!("to S3: {CHAIN};")), "{unpublished}");
     for password in [
-        Password::from_fn(|| async { Err(charging()) }),
-        Password::from_fn(|| async { Err(Box::<dyn Error + Send + Sync>::from(wrapping())) }),
-        Password::from_fn(|| async { Err(io::Error::other(wrapping())) }),
+        Password::from_fn(|| async { Err(anyhow_error()) }),
+        Password::from_fn(|| async { Err(Box::<dyn Error + Send + Sync>::from(wrapping_error())) }),
+        Password::from_fn(|| async { Err(io::Error::other(wrapping_error())) }),
     ] {
         let error = password.get().await.unwrap_err().to_string();
         assert!(error.ends_with(CHAIN), "{error}");
@@ -134,16 +136,16 @@ async fn lookup_destination_publisher_and_password_errors_show_their_causes() {
 
 #[test]
 fn cause_that_is_only_part_of_a_word_in_its_context_is_recorded() {
-    let error = Wrapping("order 14045", io::Error::other("404"));
+    let error = WrappingError("order 14045", io::Error::other("404"));
     assert_eq!(ErrorChain::new(&error).to_string(), "order 14045: 404");
 }
 
 #[tokio::test]
 async fn store_outage_wrapped_in_context_does_not_count_as_an_attempt() {
-    struct Wraps;
+    struct WrappedOutageHandler;
 
     #[async_trait::async_trait]
-    impl einmal::TxHandler<MemoryInbox> for Wraps {
+    impl einmal::TxHandler<MemoryInbox> for WrappedOutageHandler {
         async fn handle(&self, _: Context, _: &mut Vec<String>) -> Result<einmal::Reply, Failure> {
             let outage = StoreError::new(StoreErrorKind::Unavailable, "the connection was lost");
             Err(Failure::retry(anyhow::Error::new(outage).context("booking the payment")))
@@ -151,9 +153,12 @@ async fn store_outage_wrapped_in_context_does_not_count_as_an_attempt() {
     }
 
     let clock = ManualClock::new();
-    let idempotent =
-        Idempotent::in_tx(MemoryInbox::new(&clock), Wraps, settings(&clock, &MemoryDeadLetters::default()))
-            .unwrap();
+    let idempotent = Idempotent::in_tx(
+        MemoryInbox::new(&clock),
+        WrappedOutageHandler,
+        settings(&clock, &MemoryDeadLetters::default()),
+    )
+    .unwrap();
     let result = idempotent.process(&delivery(0, "a"), &CancellationToken::new()).await;
     let Disposition::Unsettled(Unsettled::Store(error)) = result else { panic!("{result:?}") };
     assert!(error.to_string().starts_with("booking the payment: the connection was lost"), "{error}");

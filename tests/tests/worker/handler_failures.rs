@@ -21,19 +21,19 @@ async fn failing_handler(context: Context) -> Result<(), Failure> {
 
 #[tokio::test]
 async fn dead_letter_contains_the_last_handler_error() {
-    let cut = format!("{} … {}", "ä".repeat(126), "ä".repeat(127));
+    let truncated_error = format!("{} … {}", "ä".repeat(126), "ä".repeat(127));
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
         let settings = settings(&clock, &dead_letters).policy(policy().time_limit(SECOND).build().unwrap());
         let mut running = start(store(&clock), failing_handler, settings, config(lanes));
-        for (id, not_confirmed, expected) in [
+        for (id, failed_publishes, expected) in [
             ("bad", 0, "503 at attempt 5"),
             ("bad, and its dead letter is late", 2, "503 at attempt 5"),
             ("panics", 0, "the handler panicked: no such account"),
             ("hangs", 0, "the handler exceeded its time limit of 1s"),
-            ("talks", 0, &cut),
+            ("talks", 0, &truncated_error),
         ] {
-            dead_letters.fail_next(not_confirmed);
+            dead_letters.fail_next(failed_publishes);
             assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Settlement::Settled);
             let headers = dead_letters.published().pop().unwrap().headers();
             assert!(headers.contains(&("einmal-last-error", expected.to_owned())), "{id}: {headers:?}");
@@ -69,10 +69,10 @@ async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane()
 
 #[tokio::test]
 async fn backoff_is_shortened_after_consecutive_failures_only_with_fail_fast() {
-    let usual = policy().backoff(Backoff::default());
+    let default_backoff = policy().backoff(Backoff::default());
     for (policy, expected) in [
-        (usual, [true, true, true, true, false, true]),
-        (usual.fail_fast(2, Duration::ZERO), [true, true, false, false, false, true]),
+        (default_backoff, [true, true, true, true, false, true]),
+        (default_backoff.fail_fast(2, Duration::ZERO), [true, true, false, false, false, true]),
     ] {
         let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
         let settings = settings(&clock, &dead_letters).policy(policy.build().unwrap());

@@ -126,11 +126,17 @@ async fn error_or_panic_releases_the_key_without_counting_an_attempt() {
 #[tokio::test]
 async fn different_content_is_a_conflict_and_a_running_key_is_in_progress() {
     let fixture = Fixture::new();
-    let print = |content: &str| Some(Fingerprint::raw(Some(content.as_bytes())));
+    let fingerprint = |content: &str| Some(Fingerprint::raw(Some(content.as_bytes())));
     let work = || async { Ok::<u32, ()>(1) };
-    assert_eq!(fixture.idempotent.run(&key("a"), print("one"), work).await.unwrap(), Answer::Ran(1));
-    assert_eq!(fixture.idempotent.run(&key("a"), print("other"), work).await.unwrap(), Answer::Conflict);
-    assert_eq!(fixture.idempotent.run(&key("a"), print("one"), work).await.unwrap(), Answer::Replayed(1));
+    assert_eq!(fixture.idempotent.run(&key("a"), fingerprint("one"), work).await.unwrap(), Answer::Ran(1));
+    assert_eq!(
+        fixture.idempotent.run(&key("a"), fingerprint("other"), work).await.unwrap(),
+        Answer::Conflict
+    );
+    assert_eq!(
+        fixture.idempotent.run(&key("a"), fingerprint("one"), work).await.unwrap(),
+        Answer::Replayed(1)
+    );
 
     let outer = || async {
         match fixture.idempotent.run(&key("b"), None, work).await.unwrap() {

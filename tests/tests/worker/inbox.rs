@@ -353,7 +353,7 @@ async fn waiting_for_a_transaction_does_not_count_against_time_limit() {
         advance_time(&clock, 7 * SECOND).await;
         inbox.gates.open("begin");
         advance_time(&clock, 3 * SECOND).await;
-        assert_eq!((inbox.max_runs.lines(), journal.count("run a")), (vec!["4s".to_owned()], 1));
+        assert_eq!((inbox.time_limits.lines(), journal.count("run a")), (vec!["4s".to_owned()], 1));
         advance_time(&clock, 2 * SECOND).await;
         assert_eq!(journal.count("run a"), 2);
     }
@@ -365,7 +365,7 @@ async fn hanging_transaction_start_is_retried_without_counting_an_attempt() {
     fixture.inbox.gates.close("begin");
     let mut running = fixture.start(Lanes::None);
     let handle = running.source.push(delivery(0, "a"));
-    drive(&fixture.clock, fixture.inbox.max_runs.wait_len(2)).await;
+    drive(&fixture.clock, fixture.inbox.time_limits.wait_len(2)).await;
     fixture.inbox.gates.open("begin");
     assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled);
     fixture.assert_no_attempt_counted("a").await;

@@ -17,7 +17,7 @@ use einmal_testkit::ManualClock;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::common::outbox::{Store, is_empty, run_for, run_until, store};
+use crate::common::outbox::{Store, is_queue_empty, run_for, run_until, store};
 use crate::common::{
     Gates, Journal, LEASE, MemoryDeadLetters, SECOND, drive, gated_handler, policy, settings, with_timeout,
 };
@@ -80,8 +80,8 @@ impl Fixture {
         self.jobs.status(id).await.unwrap()
     }
 
-    async fn drained(&self) {
-        run_until(&self.clock, async || is_empty(&self.store).await).await;
+    async fn wait_until_queue_is_empty(&self) {
+        run_until(&self.clock, async || is_queue_empty(&self.store).await).await;
     }
 }
 
@@ -101,12 +101,12 @@ async fn duplicate_job_runs_once_and_different_content_is_a_conflict() {
     assert_eq!(fixture.jobs.enqueue(Job::new("a", "other")).await.unwrap(), Enqueued::Conflict);
     fixture.gates.open("a");
     assert!(matches!(with_timeout(fixture.jobs.wait("a", DAY)).await.unwrap(), Some(Status::Done(_))));
-    assert!(is_empty(&fixture.store).await, "the entry is removed with the outcome");
+    assert!(is_queue_empty(&fixture.store).await, "the entry is removed with the outcome");
     assert!(matches!(fixture.enqueue("a").await, Enqueued::Known(Status::Done(_))), "after the run");
 
     let other = fixture.jobs.in_scope(Scope::new("tenant").unwrap());
     assert_eq!(other.enqueue(Job::new("a", "of tenant")).await.unwrap(), Enqueued::New);
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert_eq!(fixture.journal.lines(), ["run a", "end a", "run of tenant", "end of tenant"]);
 }
 
@@ -132,7 +132,7 @@ async fn job_does_not_expire_before_its_outcome_and_its_retention_starts_then() 
         (b"ignored", 2) => Err(Failure::ignore()),
         _ => Err(Failure::reject("no")),
     });
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     drive(&fixture.clock, job_worker.stop()).await;
     fixture.clock.advance(DAY - 60 * SECOND);
     assert!(matches!(fixture.status("done").await, Some(Status::Done(_))));
@@ -155,8 +155,8 @@ async fn delayed_job_does_not_run_before_it_is_due() {
     ];
     fixture.jobs.enqueue_all(jobs).await.unwrap();
     let _job_worker = fixture.start_gated();
-    for (passes, ended) in [(48, 1), (5, 2), (44, 2), (6, 3)] {
-        run_for(&fixture.clock, passes * SECOND).await;
+    for (seconds, ended) in [(48, 1), (5, 2), (44, 2), (6, 3)] {
+        run_for(&fixture.clock, seconds * SECOND).await;
         assert_eq!(fixture.journal.lines().len(), 2 * ended, "{:?}", fixture.journal.lines());
     }
 }
@@ -184,7 +184,7 @@ async fn jobs_move_immediately_after_a_shutdown_and_after_lease_expiry_after_a_c
     run_until(&fixture.clock, async || fixture.journal.count("run slow") == 3).await;
     assert!(fixture.clock.monotonic() >= died + LEASE / 2);
     fixture.gates.open("slow");
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert_eq!(fixture.journal.count("end slow"), 1);
 }
 
@@ -193,7 +193,7 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     let fixture = Fixture::new();
     fixture.jobs.enqueue(Job::new("a", "a").header("kind", "mail")).await.unwrap();
     let failing = fixture.start(async |_: Context| Err::<(), _>(Failure::retry("no\0line")));
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     drive(&fixture.clock, failing.stop()).await;
     let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else {
         panic!("expected one dead letter")
@@ -211,14 +211,14 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     let number = queue.list(&name, ListKind::Dead, None, 1).await.unwrap().entries[0].number;
     assert_eq!(queue.resend(&name, vec![number]).await.unwrap(), 1);
     let _job_worker = fixture.start_gated();
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else {
         panic!("the job must be a dead letter again")
     };
     assert!(fixture.journal.lines().is_empty());
 
     assert!(fixture.jobs.redrive(dead_letter).await.unwrap());
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert!(!fixture.jobs.redrive(dead_letter).await.unwrap());
     assert_eq!((fixture.journal.count("end a"), fixture.jobs.dead_letters(10).await.unwrap().len()), (1, 0));
 }
@@ -228,10 +228,10 @@ async fn job_redrive_writes_the_audit_entry_and_headers_of_an_operator_redrive()
     let fixture = Fixture::new();
     let _job_worker = fixture.start(async |_: Context| Err::<(), _>(Failure::reject("no")));
     fixture.enqueue("a").await;
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     let first = fixture.jobs.dead_letters(10).await.unwrap().remove(0);
     assert!(fixture.jobs.redrive(&first).await.unwrap());
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
 
     let operator = Operator::new(fixture.store.clone());
     let [again] = &operator.dead_letters(&Filter::default(), 10).await.unwrap()[..] else { panic!() };
@@ -255,12 +255,12 @@ async fn job_redrive_uses_the_payload_that_the_caller_corrected() {
         _ => Err(Failure::reject("no")),
     });
     fixture.enqueue("a").await;
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     let mut dead_job = fixture.jobs.dead_letters(10).await.unwrap().remove(0);
     let position = dead_job.delivery.as_ref().unwrap().position().clone();
     dead_job.delivery = Some(einmal::Delivery::new(position, Some("corrected".into())));
     assert!(fixture.jobs.redrive(&dead_job).await.unwrap());
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert!(matches!(fixture.jobs.status("a").await.unwrap(), Some(Status::Done(_))));
 }
 
@@ -269,10 +269,10 @@ async fn redriven_dead_letter_cannot_redrive_a_later_failure() {
     let fixture = Fixture::new();
     let _job_worker = fixture.start(async |_: Context| Err::<(), _>(Failure::reject("no")));
     fixture.enqueue("a").await;
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     let first = fixture.jobs.dead_letters(10).await.unwrap().remove(0);
     assert!(fixture.jobs.redrive(&first).await.unwrap());
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert!(!fixture.jobs.redrive(&first).await.unwrap());
     let [second] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else {
         panic!("expected one dead letter")
@@ -289,7 +289,7 @@ async fn failed_job_stays_queued_until_its_dead_letter_is_confirmed() {
         worker.build(fixture.store.clone(), async |_: Context| Err::<(), _>(Failure::reject("no"))).unwrap(),
     );
     fixture.enqueue("a").await;
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert_eq!((dead_letters.attempts(), dead_letters.published().len()), (4, 1));
 }
 
@@ -329,7 +329,7 @@ async fn cancellation_skips_a_waiting_job_and_notifies_a_running_job() {
         );
         fixture.jobs.cancel(id).await.unwrap();
     }
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert_eq!(
         [fixture.status("waits").await, fixture.status("agrees").await],
         [const { Some(Status::Cancelled) }; 2]
@@ -352,7 +352,7 @@ async fn cancelled_job_is_left_out_of_its_batch() {
     };
     let _job_worker =
         RunningJobWorker::spawn(fixture.worker().build_batch(fixture.store.clone(), handler).unwrap());
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert_eq!(
         (fixture.journal.lines(), fixture.status("b").await),
         (vec!["ac".to_owned()], Some(Status::Cancelled))

@@ -57,14 +57,16 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
 async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
     let faults =
         [WriteFault::Unknown, WriteFault::UnknownApplied, WriteFault::Refused(Refusal::AlreadyEnded)];
-    for (fault, second_runs) in faults.into_iter().flat_map(|fault| [(fault, true), (fault, false)]) {
+    for (fault, is_second_still_running) in
+        faults.into_iter().flat_map(|fault| [(fault, true), (fault, false)])
+    {
         let clock = ManualClock::new();
         let (journal, gates) = (Journal::default(), Gates::default());
         let store = Arc::new(store(&clock));
         let state = Arc::new(Mutex::new(String::new()));
         store.inner().fail_next_write("1", fault);
         // When the first outcome fails to be stored, the second handler is either still running or already finished.
-        if second_runs {
+        if is_second_still_running {
             gates.close("2 before");
         }
         let handler = {
@@ -93,7 +95,7 @@ async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
             running.source.push(delivery.with_headers(vec![header("message-id", &id)]));
         }
         running.source.end();
-        if second_runs {
+        if is_second_still_running {
             let began = clock.monotonic();
             drive(&clock, journal.wait_count("run 2", 2)).await;
             let took = clock.monotonic() - began;

@@ -15,7 +15,7 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::inbox::{CommitFault, MemoryInbox, RowWriter};
-use crate::common::outbox::{self, is_empty, run_until};
+use crate::common::outbox::{self, is_queue_empty, run_until};
 use crate::common::{
     Gates, Journal, MemoryDeadLetters, SECOND, assert_counters_add_up, config, delivery, drive,
     gated_handler, policy, run, settings,
@@ -23,8 +23,8 @@ use crate::common::{
 use crate::jobs::RunningJobWorker;
 
 const RETENTION: Duration = Duration::from_secs(3600);
-const OLD: Duration = Duration::from_secs(7200);
-const PARKED: &str = "late: older than the retention";
+const LATE_AGE: Duration = Duration::from_secs(7200);
+const PARKED_REASON: &str = "late: older than the retention";
 
 /// The API through which a test processes its messages.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -61,11 +61,11 @@ struct Effects {
     ran: String,
     recovered: String,
     parked: String,
-    counted: u64,
+    late_count: u64,
 }
 
-fn effects(ran: &str, recovered: &str, parked: &str, counted: u64) -> Effects {
-    Effects { ran: ran.into(), recovered: recovered.into(), parked: parked.into(), counted }
+fn effects(ran: &str, recovered: &str, parked: &str, late_count: u64) -> Effects {
+    Effects { ran: ran.into(), recovered: recovered.into(), parked: parked.into(), late_count }
 }
 
 fn id(context: &Context) -> String {
@@ -77,7 +77,7 @@ fn sorted(mut ids: Vec<String>) -> String {
     ids.join(" ")
 }
 
-fn counted(metrics: &Snapshotter) -> u64 {
+fn late_count(metrics: &Snapshotter) -> u64 {
     let count = |(key, _, _, value): (metrics_util::CompositeKey, _, _, _)| match value {
         DebugValue::Counter(count) if key.key().name() == names::LATE => count,
         _ => 0,
@@ -93,14 +93,17 @@ impl Fixture {
         Self { store: MemoryInbox::new(&clock), clock, dead_letters, journal, policy, mode: Mode::Enforce }
     }
 
-    fn ago(&self, age: Duration) -> u64 {
+    fn timestamp_ago(&self, age: Duration) -> u64 {
         self.clock.wall().as_micros() - age.as_micros() as u64
     }
 
     /// Returns deliveries for the space-separated `ids`. All are late, except for IDs that start with "new".
     fn messages(&self, ids: &str) -> Vec<Delivery> {
-        let age = |id: &str| if id.starts_with("new") { SECOND } else { OLD };
-        (0..).zip(ids.split(' ')).map(|(offset, id)| sent(offset, id, self.ago(age(id)))).collect()
+        let age = |id: &str| if id.starts_with("new") { SECOND } else { LATE_AGE };
+        (0..)
+            .zip(ids.split(' '))
+            .map(|(offset, id)| delivery_sent_at(offset, id, self.timestamp_ago(age(id))))
+            .collect()
     }
 
     /// Returns settings with a `recover` function whose result is selected by the message ID.
@@ -117,7 +120,7 @@ impl Fixture {
         })
     }
 
-    async fn handle(&self, path: Path, messages: Vec<Delivery>) -> Effects {
+    async fn process_all(&self, path: Path, messages: Vec<Delivery>) -> Effects {
         let recorder = DebuggingRecorder::new();
         let (metrics, _local) = (recorder.snapshotter(), metrics::set_default_local_recorder(&recorder));
         let (store, journal) = (self.store.clone(), self.journal.clone());
@@ -157,8 +160,11 @@ impl Fixture {
         if let Some(worker) = worker {
             let mut running = run(worker.unwrap());
             messages.into_iter().for_each(|message| drop(running.source.push(message)));
-            let fates = drive(&self.clock, running.source.wait_all()).await;
-            assert!(fates.iter().all(|fate| *fate == Settlement::Settled), "{path:?}: {fates:?}");
+            let settlements = drive(&self.clock, running.source.wait_all()).await;
+            assert!(
+                settlements.iter().all(|settlement| *settlement == Settlement::Settled),
+                "{path:?}: {settlements:?}"
+            );
             assert_counters_add_up(running.worker.summary());
             running.kill().await;
         }
@@ -172,14 +178,17 @@ impl Fixture {
             )
         };
         let parked = self.dead_letters.published().into_iter().map(|dead_letter| {
-            assert_eq!((dead_letter.reason.code(), dead_letter.reason.detail()), ("parked", Some(PARKED)));
+            assert_eq!(
+                (dead_letter.reason.code(), dead_letter.reason.detail()),
+                ("parked", Some(PARKED_REASON))
+            );
             dead_letter.key.unwrap().id().as_str().to_owned()
         });
-        effects(&logged_ids("run "), &logged_ids("recover "), &sorted(parked.collect()), counted(&metrics))
+        effects(&logged_ids("run "), &logged_ids("recover "), &sorted(parked.collect()), late_count(&metrics))
     }
 }
 
-fn sent(offset: i64, id: &str, micros: u64) -> Delivery {
+fn delivery_sent_at(offset: i64, id: &str, micros: u64) -> Delivery {
     delivery(offset, id).with_sent_at(Some(Timestamp::from_micros(micros)))
 }
 
@@ -205,7 +214,7 @@ async fn on_late_policy_applies_to_every_processing_path() {
             fixture.policy = fixture.policy.on_unknown(on_unknown);
             let messages = fixture.messages("done new1 new2 old new3 new4 unknown");
             assert_eq!(
-                fixture.handle(path, messages).await,
+                fixture.process_all(path, messages).await,
                 expected,
                 "{on_late:?}, {on_unknown:?}, {path:?}"
             );
@@ -219,8 +228,8 @@ async fn late_message_is_counted_once_even_if_it_runs_again() {
         let fixture = Fixture::new(OnLate::Run);
         // After a conflict, the transaction runs again under the same claim.
         fixture.store.fail_commits(&[CommitFault::Conflict, CommitFault::Conflict]);
-        let actual = fixture.handle(path, fixture.messages("a b retry")).await;
-        assert!(actual.ran.ends_with("retry retry") && actual.counted == 3, "{path:?}: {actual:?}");
+        let actual = fixture.process_all(path, fixture.messages("a b retry")).await;
+        assert!(actual.ran.ends_with("retry retry") && actual.late_count == 3, "{path:?}: {actual:?}");
     }
 }
 
@@ -228,7 +237,7 @@ async fn late_message_is_counted_once_even_if_it_runs_again() {
 async fn failing_recover_uses_up_the_attempts_without_running_the_handler() {
     for path in PATHS {
         let fixture = Fixture::new(OnLate::Recover);
-        let actual = fixture.handle(path, fixture.messages("fails")).await;
+        let actual = fixture.process_all(path, fixture.messages("fails")).await;
         assert_eq!(actual, effects("", "fails fails fails", "fails", 1), "{path:?}");
     }
 }
@@ -237,8 +246,8 @@ async fn failing_recover_uses_up_the_attempts_without_running_the_handler() {
 async fn message_on_time_at_its_first_claim_is_not_late_on_retry_or_as_a_duplicate() {
     let fixture = Fixture::new(OnLate::DeadLetter);
     // The second attempt and the duplicate come 10 s later, when the message is older than the retention.
-    let message = sent(0, "retry", fixture.ago(RETENTION));
-    let actual = fixture.handle(Path::Process, vec![message.clone(), message]).await;
+    let message = delivery_sent_at(0, "retry", fixture.timestamp_ago(RETENTION));
+    let actual = fixture.process_all(Path::Process, vec![message.clone(), message]).await;
     assert_eq!(actual, effects("retry retry", "", "", 0));
 }
 
@@ -246,28 +255,28 @@ async fn message_on_time_at_its_first_claim_is_not_late_on_retry_or_as_a_duplica
 async fn duplicate_of_an_expired_outcome_is_dead_lettered_as_late() {
     let fixture = Fixture::new(OnLate::DeadLetter);
     let messages = fixture.messages("new");
-    fixture.handle(Path::Process, messages.clone()).await;
+    fixture.process_all(Path::Process, messages.clone()).await;
     fixture.clock.advance(RETENTION);
-    assert_eq!(fixture.handle(Path::Process, messages).await, effects("new", "", "new", 1));
+    assert_eq!(fixture.process_all(Path::Process, messages).await, effects("new", "", "new", 1));
 }
 
 #[tokio::test]
 async fn implausible_timestamps_are_not_late_and_millisecond_mixups_are_corrected() {
     let fixture = Fixture::new(OnLate::DeadLetter);
-    let now = fixture.ago(Duration::ZERO);
+    let now = fixture.timestamp_ago(Duration::ZERO);
     let messages = vec![
         delivery(0, "none"),
-        sent(1, "zero", 0),
-        sent(2, "seconds-for-millis", now / 1000),
-        sent(3, "ahead", now + 1_000_000),
-        sent(4, "max", u64::MAX),
-        sent(5, "millis-new", now * 1000),
-        sent(6, "millis-old", fixture.ago(OLD) * 1000),
-        sent(7, "just-late", fixture.ago(RETENTION) - 1),
+        delivery_sent_at(1, "zero", 0),
+        delivery_sent_at(2, "seconds-for-millis", now / 1000),
+        delivery_sent_at(3, "ahead", now + 1_000_000),
+        delivery_sent_at(4, "max", u64::MAX),
+        delivery_sent_at(5, "millis-new", now * 1000),
+        delivery_sent_at(6, "millis-old", fixture.timestamp_ago(LATE_AGE) * 1000),
+        delivery_sent_at(7, "just-late", fixture.timestamp_ago(RETENTION) - 1),
     ];
     let expected =
         effects("ahead max millis-new none seconds-for-millis zero", "", "just-late millis-old", 2);
-    assert_eq!(fixture.handle(Path::Process, messages).await, expected);
+    assert_eq!(fixture.process_all(Path::Process, messages).await, expected);
 }
 
 #[tokio::test]
@@ -277,7 +286,7 @@ async fn observe_and_off_modes_ignore_the_on_late_policy() {
             PATHS.into_iter().flat_map(|path| [(OnLate::DeadLetter, path), (OnLate::Recover, path)])
         {
             let fixture = Fixture { mode, ..Fixture::new(on_late) };
-            let actual = fixture.handle(path, fixture.messages("done old")).await;
+            let actual = fixture.process_all(path, fixture.messages("done old")).await;
             assert_eq!(actual, effects("done old", "", "", 0), "{mode:?}, {on_late:?}, {path:?}");
         }
     }
@@ -289,12 +298,12 @@ async fn job_is_never_late() {
     let store = outbox::store(&clock);
     let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
     jobs.enqueue(Job::new("a", Bytes::from("a"))).await.unwrap();
-    clock.advance(OLD);
+    clock.advance(LATE_AGE);
     let worker = jobs.worker().policy(policy.build().unwrap());
     let _job_worker = RunningJobWorker::spawn(
         worker.build(store.clone(), gated_handler(&journal, &Gates::default())).unwrap(),
     );
-    run_until(&clock, async || is_empty(&store).await).await;
+    run_until(&clock, async || is_queue_empty(&store).await).await;
     assert_eq!(journal.lines(), ["run a", "end a"]);
 }
 

@@ -116,7 +116,7 @@ fn text(dead_letter: &DeadLetter) -> String {
 /// One call in a hundred fails. For `IdSource::custom` that means a missing ID, while `IdSource::lookup` is retried.
 #[tokio::test]
 async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() {
-    for (lanes, waits) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
+    for (lanes, uses_lookup) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
         let (clock, journal, dead_letters) =
             (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let random = Mutex::new(StdRng::seed_from_u64(1));
@@ -124,7 +124,7 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
             let fails = random.lock().unwrap().random_ratio(1, 100);
             (!fails).then(|| String::from_utf8(delivery.payload().unwrap().to_vec()).unwrap())
         };
-        let source = if waits {
+        let source = if uses_lookup {
             IdSource::lookup(move |delivery| {
                 let found = find(&delivery).ok_or_else(|| NotNow::new("a transient error"));
                 async { found.map(Some) }
@@ -140,19 +140,19 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
             let number = if offset % 2 == 0 { offset } else { (offset - 41).max(0) & !1 };
             running.source.push(delivery(offset, &number.to_string()));
         }
-        let fates = drive(&clock, running.source.wait_all()).await;
-        assert!(fates.iter().all(|fate| *fate == Settlement::Settled));
+        let settlements = drive(&clock, running.source.wait_all()).await;
+        assert!(settlements.iter().all(|settlement| *settlement == Settlement::Settled));
         let lines: HashSet<_> = journal.lines().into_iter().collect();
         let dead_lettered: HashSet<_> = dead_letters.published().iter().map(text).collect();
         for number in (0..2_000).step_by(2).map(|number| number.to_string()) {
             let ran = lines.contains(&format!("{number} under {number}"));
             assert!(
                 ran || dead_lettered.contains(&number),
-                "{number} was settled without a run: {lanes:?}, {waits}"
+                "{number} was settled without a run: {lanes:?}, {uses_lookup}"
             );
         }
         assert_eq!(lines.len(), journal.lines().len(), "no message may run twice");
-        assert_eq!(dead_lettered.is_empty(), waits, "a retried lookup dead-letters nothing");
+        assert_eq!(dead_lettered.is_empty(), uses_lookup, "a retried lookup dead-letters nothing");
     }
 }
 
@@ -306,8 +306,8 @@ async fn process_returns_unsettled_while_the_id_lookup_is_unavailable() {
     let (clock, journal, remote) = (ManualClock::new(), Journal::default(), RemoteLookup::default());
     let settings = settings(&clock, &MemoryDeadLetters::default()).identify(Identify::new([remote.source()]));
     let idempotent = Idempotent::new(store(&clock), recording_handler(&journal), settings).unwrap();
-    let (message, never) = (delivery(0, "awaiting"), CancellationToken::new());
-    let process = || idempotent.process(&message, &never);
+    let (message, cancel) = (delivery(0, "awaiting"), CancellationToken::new());
+    let process = || idempotent.process(&message, &cancel);
     assert!(matches!(process().await, Disposition::Unsettled(Unsettled::NoIdNow(_))));
     remote.is_available.store(true, SeqCst);
     assert!(matches!(process().await, Disposition::Settle(Settled::Ran { .. })));

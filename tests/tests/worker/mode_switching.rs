@@ -203,8 +203,8 @@ async fn counters_add_up_across_mode_switches() {
         }
         store.faults().clear();
         mode.set(Mode::Enforce);
-        let fates = drive(&clock, running.source.wait_all()).await;
-        assert_eq!(fates, [Settlement::Settled; 80], "seed {seed}");
+        let settlements = drive(&clock, running.source.wait_all()).await;
+        assert_eq!(settlements, [Settlement::Settled; 80], "seed {seed}");
         running.shutdown.cancel();
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_counters_add_up(summary);
@@ -268,12 +268,12 @@ async fn current_mode_is_exported_as_a_gauge() {
 async fn process_in_observe_mode_settles_by_the_handler_result() {
     let (clock, journal, mode) = (ManualClock::new(), Journal::default(), ModeSwitch::new(Mode::Observe));
     let store = store(&clock);
-    let notes = journal.clone();
+    let handler_journal = journal.clone();
     let handler = move |context: Context| {
-        let notes = notes.clone();
+        let handler_journal = handler_journal.clone();
         async move {
-            notes.append("run");
-            let after = notes.clone();
+            handler_journal.append("run");
+            let after = handler_journal.clone();
             context.after_completion(async move { after.append("after") });
             match context.payload() {
                 b"reject" => Err(Failure::reject("no")),

@@ -21,7 +21,7 @@ async fn observe_runs_every_duplicate_and_counts_the_decisions_of_enforce() {
     for lanes in LANES {
         let mut fixture = Fixture::new(lanes, Mode::Observe);
         for id in ["a", "b", "c", "a", "c", "a"] {
-            fixture.settled(id).await;
+            fixture.push_and_settle(id).await;
         }
         assert_eq!(fixture.journal.lines(), ["a", "b", "c", "a", "c", "a"], "{lanes:?}");
         let summary = fixture.summary();
@@ -32,7 +32,7 @@ async fn observe_runs_every_duplicate_and_counts_the_decisions_of_enforce() {
         // After the switch to `Enforce`, the outcomes that `Observe` stored deduplicate messages.
         fixture.mode.set(Mode::Enforce);
         for id in ["a", "b", "c", "d"] {
-            fixture.settled(id).await;
+            fixture.push_and_settle(id).await;
         }
         assert_eq!(fixture.journal.lines().len(), 7, "{lanes:?}");
         let summary = fixture.summary();
@@ -44,11 +44,11 @@ async fn observe_runs_every_duplicate_and_counts_the_decisions_of_enforce() {
 async fn observed_duplicate_does_not_overwrite_the_stored_outcome() {
     for lanes in LANES {
         let mut fixture = Fixture::new(lanes, Mode::Observe);
-        fixture.settled("a").await;
+        fixture.push_and_settle("a").await;
         let calls = |fixture: &Fixture| fixture.store.faults().calls(Method::SettleMany);
         let (first, settles) = (fixture.record("a").await, calls(&fixture));
         assert_eq!(stored_result(&first), "run 1");
-        fixture.settled("a").await;
+        fixture.push_and_settle("a").await;
         assert_eq!((fixture.journal.count("a"), fixture.record("a").await), (2, first), "{lanes:?}");
         assert_eq!(calls(&fixture), settles, "{lanes:?}");
     }
@@ -128,7 +128,7 @@ async fn observe_runs_and_settles_while_the_store_is_down() {
             // When the store is available again, the worker resumes using it.
             fixture.store.faults().clear();
             advance_time(&fixture.clock, LEASE + 10 * SECOND).await;
-            fixture.settled("id 3").await;
+            fixture.push_and_settle("id 3").await;
             assert_eq!(fixture.observed().unknown, 60, "{lanes:?} {fault:?}");
             run_until_idle().await;
             assert_eq!(fixture.record("id 3").await.phase_name(), "completed", "{lanes:?} {fault:?}");
@@ -184,8 +184,8 @@ async fn observed_failure_backs_off_without_counting_attempts_or_dead_lettering(
             // The observed failures were not counted, so all five attempts remain.
             fixture.mode.set(Mode::Enforce);
             assert_eq!(drive(&fixture.clock, handle.wait()).await, Settlement::Settled, "{id}: {lanes:?}");
-            let more = if is_permanent { 1 } else { 5 };
-            assert_eq!(fixture.journal.count(id) as u64, runs + more, "{id}: {lanes:?}");
+            let runs_in_enforce = if is_permanent { 1 } else { 5 };
+            assert_eq!(fixture.journal.count(id) as u64, runs + runs_in_enforce, "{id}: {lanes:?}");
             assert_eq!((fixture.dead_letters.published().len(), fixture.summary().in_flight), (1, 0));
         }
     }
@@ -208,7 +208,7 @@ async fn observe_respects_retry_after() {
 async fn message_ignored_in_observe_mode_is_settled_and_its_claim_released() {
     for lanes in LANES {
         let mut fixture = Fixture::new(lanes, Mode::Observe);
-        fixture.settled("ignores").await;
+        fixture.push_and_settle("ignores").await;
         run_until_idle().await;
         assert_eq!(fixture.record("ignores").await.phase_name(), "released");
         assert_eq!((fixture.summary().ignored, fixture.summary().observed.would_run), (1, 1), "{lanes:?}");
@@ -219,9 +219,9 @@ async fn message_ignored_in_observe_mode_is_settled_and_its_claim_released() {
 async fn observe_runs_the_handler_for_every_claim_response() {
     for lanes in LANES {
         let mut fixture = Fixture::new(lanes, Mode::Observe);
-        let settle = |claim: Claim, verb: Transition| {
+        let settle = |claim: Claim, transition: Transition| {
             let store = fixture.store.clone();
-            async move { store.inner().settle(&claim, verb).await.unwrap() }
+            async move { store.inner().settle(&claim, transition).await.unwrap() }
         };
         let fail_permanently = || Transition::Fail(Failing::ForGood(FailReason::Rejected("no".into())));
         let release = || Transition::Release { delay: Duration::ZERO };
@@ -238,14 +238,14 @@ async fn observe_runs_the_handler_for_every_claim_response() {
         // A key that another process has claimed.
         fixture.claim("held").await;
         // A completed key, which arrives again below with different content.
-        fixture.settled("a").await;
+        fixture.push_and_settle("a").await;
         let mut before = Vec::new();
         for id in ["not yet", "failed", "held", "a"] {
             before.push((id, fixture.record(id).await));
         }
 
         for id in ["not yet", "pending", "failed", "held"] {
-            fixture.settled(id).await;
+            fixture.push_and_settle(id).await;
         }
         let other = delivery(50, "other content").with_headers(vec![header("message-id", "a")]);
         let handle = fixture.running.source.push(other);
@@ -336,7 +336,7 @@ async fn off_mode_never_calls_the_store() {
     for lanes in LANES {
         let mut fixture = Fixture::new(lanes, Mode::Off);
         for id in ["a", "b", "a", "ignores"] {
-            fixture.settled(id).await;
+            fixture.push_and_settle(id).await;
         }
         let message = Delivery::new(Position::in_log("topic", 0, 70), Some(Bytes::from("no id")));
         let without_id = fixture.running.source.push(message);

@@ -39,7 +39,7 @@ struct Fixture {
     store: FaultyStore<MemoryStore>,
     /// Uses the inner store, so injected faults do not affect it.
     operator: Operator,
-    broker: MemoryDeadLetters,
+    broker_dlq: MemoryDeadLetters,
     /// The IDs whose handler has succeeded.
     effects: Journal,
     deliveries: Arc<std::sync::Mutex<Vec<Delivery>>>,
@@ -56,11 +56,11 @@ impl Fixture {
     }
 
     fn with_settings(change: impl FnOnce(Settings) -> Settings) -> Self {
-        let (clock, broker) = (ManualClock::new(), MemoryDeadLetters::default());
+        let (clock, broker_dlq) = (ManualClock::new(), MemoryDeadLetters::default());
         let store = FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()));
         let mut fixture = Self {
             operator: Operator::new(store.inner().clone()).with_clock(clock.shared()),
-            settings: change(settings(&clock, &broker).store_dead_letters()),
+            settings: change(settings(&clock, &broker_dlq).store_dead_letters()),
             effects: Journal::default(),
             deliveries: Arc::default(),
             gates: Gates::default(),
@@ -69,7 +69,7 @@ impl Fixture {
             offset: 0,
             clock,
             store,
-            broker,
+            broker_dlq,
         };
         fixture.start();
         fixture
@@ -139,18 +139,18 @@ impl Fixture {
         self.operator.select(&Filter::default()).await.unwrap()
     }
 
-    async fn begin(&self, selection: &Selection, options: RedriveOptions) -> String {
+    async fn start_redrive(&self, selection: &Selection, options: RedriveOptions) -> String {
         self.operator.redrive(selection, &options, &ada()).await.unwrap().redrives.remove(0)
     }
 
-    async fn status(&self, id: &str) -> Redrive {
+    async fn redrive_status(&self, id: &str) -> Redrive {
         self.operator.redrives().await.unwrap().into_iter().find(|redrive| redrive.id == id).unwrap()
     }
 
     async fn wait_for_end(&self, id: &str) -> Redrive {
         let ended = async {
             loop {
-                let redrive = self.status(id).await;
+                let redrive = self.redrive_status(id).await;
                 assert_eq!(counts(&redrive).iter().sum::<u32>() as usize, redrive.total, "{redrive:?}");
                 if redrive.state.has_ended() {
                     return redrive;
@@ -162,10 +162,11 @@ impl Fixture {
     }
 
     async fn redrive_all(&self) -> Redrive {
-        self.wait_for_end(&self.begin(&self.select_all().await, RedriveOptions::default()).await).await
+        self.wait_for_end(&self.start_redrive(&self.select_all().await, RedriveOptions::default()).await)
+            .await
     }
 
-    fn assert_once(&self, ids: &[String]) {
+    fn assert_effects(&self, ids: &[String]) {
         let (mut effects, mut ids) = (self.effects.lines(), ids.to_vec());
         effects.sort();
         ids.sort();

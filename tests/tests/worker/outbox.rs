@@ -141,12 +141,16 @@ async fn invalid_message_is_refused_by_send() {
     assert_eq!(late, vec![Err(SendError::Closed); 3]);
     assert_eq!(waiting_texts(idempotent.store()).await, ["first", "second"]);
 
-    let without = |context: Context| {
+    let handler_without_outbox = |context: Context| {
         assert_eq!(context.send(message("a")), Err(SendError::NoOutbox));
         std::future::ready(Ok::<_, Failure>(()))
     };
-    let idempotent =
-        Idempotent::new(store(&clock), without, settings(&clock, &MemoryDeadLetters::default())).unwrap();
+    let idempotent = Idempotent::new(
+        store(&clock),
+        handler_without_outbox,
+        settings(&clock, &MemoryDeadLetters::default()),
+    )
+    .unwrap();
     assert!(matches!(process(&idempotent, "a").await, Disposition::Settle(_)));
 }
 
@@ -197,10 +201,14 @@ async fn full_outbox_starts_no_handler_but_stores_the_messages_of_running_handle
     for outbox in [Outbox::new(["other"]).destination("out", bound), Outbox::new(["out"]).total(bound)] {
         let clock = ManualClock::new();
         let store = store(&clock);
-        let five =
+        let sends_five =
             |context: Context| async move { (0..5).try_for_each(|_| context.send(message("a")).map(drop)) };
-        let mut running =
-            start(store.clone(), five, outbox_settings(&clock).outbox(outbox), config(Lanes::Partition));
+        let mut running = start(
+            store.clone(),
+            sends_five,
+            outbox_settings(&clock).outbox(outbox),
+            config(Lanes::Partition),
+        );
         assert_eq!(drive(&clock, running.source.push(delivery(0, "a")).wait()).await, Settlement::Settled);
         assert_eq!(
             drive(&clock, running.source.push(delivery(1, "a")).wait()).await,
@@ -215,7 +223,8 @@ async fn full_outbox_starts_no_handler_but_stores_the_messages_of_running_handle
 
         let destination = ScriptedDestination::new(&clock);
         let _relay = RunningRelay::for_destination(&store, &clock, &destination);
-        run_until(&clock, async || next.fate() == Settlement::Settled && destination.count() == 10).await;
+        run_until(&clock, async || next.fate() == Settlement::Settled && destination.confirmed_count() == 10)
+            .await;
     }
 }
 
@@ -262,7 +271,7 @@ async fn run_sending_stores_messages_with_the_outcome() {
 }
 
 /// Increments one shared row, so that concurrent transactions conflict. It rejects "bad" after writing and sending.
-struct Counting;
+struct CountingHandler;
 
 fn count(context: &Context, tx: &mut FjallTx) -> Result<Reply, Failure> {
     let before = tx.get("counts", b"all")?.map_or(0, |count| count[0]);
@@ -272,7 +281,7 @@ fn count(context: &Context, tx: &mut FjallTx) -> Result<Reply, Failure> {
 }
 
 #[async_trait]
-impl TxHandler<FjallStore> for Counting {
+impl TxHandler<FjallStore> for CountingHandler {
     async fn handle(&self, context: Context, tx: &mut FjallTx) -> Result<Reply, Failure> {
         let result = count(&context, tx);
         tokio::task::yield_now().await;
@@ -281,7 +290,7 @@ impl TxHandler<FjallStore> for Counting {
 }
 
 #[async_trait]
-impl BatchTxHandler<FjallStore> for Counting {
+impl BatchTxHandler<FjallStore> for CountingHandler {
     async fn handle(&self, batch: Vec<Context>, tx: &mut FjallTx) -> Result<Answers, Failure> {
         Ok(batch.iter().map(|context| count(context, tx)).collect())
     }
@@ -297,11 +306,11 @@ async fn transaction_commits_effect_outcome_and_messages_atomically() {
             outbox_settings(&ManualClock::new()).clock(Arc::new(einmal::SystemClock)).policy(policy);
         let worker = match kind {
             "batch" => Worker::new(
-                &Idempotent::batch_in_tx(store.clone(), Counting, settings).unwrap(),
+                &Idempotent::batch_in_tx(store.clone(), CountingHandler, settings).unwrap(),
                 config(Lanes::None),
             ),
             _ => Worker::new(
-                &Idempotent::in_tx(store.clone(), Counting, settings).unwrap(),
+                &Idempotent::in_tx(store.clone(), CountingHandler, settings).unwrap(),
                 config(Lanes::None),
             ),
         };
@@ -358,9 +367,9 @@ async fn messages_attached_to_a_plain_transaction_survive_export_and_import() {
     store.close().await.unwrap();
 
     assert_eq!(FjallStore::verify(&config).unwrap().findings, [""; 0]);
-    let (mut export, config_of_new) = (Vec::new(), SledConfig::new(folder.path().join("new")).unwrap());
+    let (mut export, new_config) = (Vec::new(), SledConfig::new(folder.path().join("new")).unwrap());
     assert_eq!(FjallStore::export(&config, &mut export).unwrap().missing, [""; 0]);
-    SledStore::import(&config_of_new, export.as_slice(), Incomplete::Refuse).unwrap();
-    let new = SledStore::open(config_of_new).await.unwrap();
+    SledStore::import(&new_config, export.as_slice(), Incomplete::Refuse).unwrap();
+    let new = SledStore::open(new_config).await.unwrap();
     assert_eq!(waiting(&new).await.iter().map(text).collect::<Vec<_>>(), ["a", &long]);
 }

@@ -12,7 +12,7 @@ use einmal::{
 use einmal_testkit::ManualClock;
 use tokio_util::sync::CancellationToken;
 
-const WARNING: &str = "Identify::strict_json";
+const STRICT_JSON_HINT: &str = "Identify::strict_json";
 const PLAIN: &str = r#"{"id":"a"}"#;
 
 fn with_bom(json: &str) -> Vec<u8> {
@@ -90,19 +90,20 @@ async fn unreadable_json_keeps_its_id_with_a_warning_and_is_read_or_refused_in_s
         (pointer_or_key(), record(""), "key", None, "key"),
         (pointer_or_decoded, record(&b"\x1f\x8b"[..]), "unpacked", None, "unpacked"),
     ];
-    for (case, (identify, delivery, released, warning, strict)) in cases.into_iter().enumerate() {
+    for (case, (identify, delivery, default_result, warning, strict_result)) in cases.into_iter().enumerate()
+    {
         let (capture, twice) = (TraceCapture::start(), [delivery.clone(), delivery]);
         assert_eq!(
             results(identify.clone(), FingerprintPolicy::Message, &twice).await,
-            [released, "duplicate"],
+            [default_result, "duplicate"],
             "{case}"
         );
         assert_eq!(
             results(identify.strict_json(), FingerprintPolicy::Message, &twice).await[0],
-            strict,
+            strict_result,
             "{case}"
         );
-        let logged = capture.messages(WARNING);
+        let logged = capture.messages(STRICT_JSON_HINT);
         assert_eq!(logged.len(), usize::from(warning.is_some()), "{case}: {logged:?}");
         assert!(warning.is_none_or(|part| logged[0].contains(part)), "{case}: {logged:?}");
     }

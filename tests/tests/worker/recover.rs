@@ -13,7 +13,7 @@ use einmal::{
 };
 use einmal_testkit::{ManualClock, Settlement};
 
-use crate::common::outbox::{Store, is_empty, run_until, store};
+use crate::common::outbox::{Store, is_queue_empty, run_until, store};
 use crate::common::{
     Gates, Journal, MemoryDeadLetters, RunningWorker, SECOND, config, delivery, drive, gated_handler, key,
     policy, run, settings, start,
@@ -24,12 +24,12 @@ use crate::jobs::RunningJobWorker;
 enum Interruption {
     Kill,
     Shutdown,
-    MaxRun,
+    TimeLimit,
     Panic,
 }
 
 const INTERRUPTIONS: [Interruption; 4] =
-    [Interruption::Kill, Interruption::Shutdown, Interruption::MaxRun, Interruption::Panic];
+    [Interruption::Kill, Interruption::Shutdown, Interruption::TimeLimit, Interruption::Panic];
 
 /// The successive results of `recover`. `None` is a failure, and the last result repeats.
 type Script = Vec<Option<Recovered>>;
@@ -77,7 +77,7 @@ impl Fixture {
     }
 
     /// Interrupts the first run, and returns the final result or the reason of the dead letter.
-    async fn end_after(&self, interruption: Interruption, lanes: Lanes) -> String {
+    async fn result_after(&self, interruption: Interruption, lanes: Lanes) -> String {
         let mut running = self.start(interruption, lanes);
         self.journal.wait_count("run", 1).await;
         if matches!(interruption, Interruption::Kill | Interruption::Shutdown) {
@@ -122,14 +122,14 @@ async fn recover_and_on_unknown_decide_after_each_kind_of_interruption() {
         ),
         (vec![None], OnUnknown::RunAgain, &[], PARKED),
     ];
-    for (script, on_unknown, lines, end) in cases {
+    for (script, on_unknown, lines, expected_result) in cases {
         for (interruption, lanes) in INTERRUPTIONS
             .into_iter()
             .flat_map(|interruption| [(interruption, Lanes::Partition), (interruption, Lanes::None)])
         {
             let fixture = Fixture::new(script.clone(), on_unknown);
             let case = format!("{script:?}, {on_unknown:?}, {interruption:?}, {lanes:?}");
-            assert_eq!(fixture.end_after(interruption, lanes).await, end, "{case}");
+            assert_eq!(fixture.result_after(interruption, lanes).await, expected_result, "{case}");
             match lines {
                 [] => {
                     assert!(
@@ -210,6 +210,6 @@ async fn cancelled_job_with_an_unknown_effect_ends_as_interrupted() {
     first.task.abort();
     jobs.cancel("a").await.unwrap();
     let _second = start();
-    run_until(&clock, async || is_empty(&store).await).await;
+    run_until(&clock, async || is_queue_empty(&store).await).await;
     assert_eq!((jobs.status("a").await.unwrap(), journal.lines().len()), (Some(Status::Interrupted), 1));
 }

@@ -9,7 +9,7 @@ use einmal::{Clock, DedupStore};
 use einmal_testkit::{ManualClock, Method};
 
 use crate::common::outbox::{
-    RunningRelay, ScriptedDestination, Store, is_empty, list, message, run_for, run_until, send, store,
+    RunningRelay, ScriptedDestination, Store, is_queue_empty, list, message, run_for, run_until, send, store,
 };
 use crate::common::{SECOND, run_until_idle};
 
@@ -18,9 +18,11 @@ pub(crate) fn setup() -> (ManualClock, Store, ScriptedDestination) {
     (clock.clone(), store(&clock), ScriptedDestination::new(&clock))
 }
 
-async fn dead(store: &Store) -> Vec<(String, u32, String)> {
-    let dead = list(store, ListKind::Dead).await.into_iter();
-    dead.map(|dead| (dead.reason.unwrap(), dead.history.failures, dead.history.last_error.unwrap())).collect()
+async fn list_dead_letters(store: &Store) -> Vec<(String, u32, String)> {
+    let entries = list(store, ListKind::Dead).await.into_iter();
+    entries
+        .map(|entry| (entry.reason.unwrap(), entry.history.failures, entry.history.last_error.unwrap()))
+        .collect()
 }
 
 #[tokio::test]
@@ -32,8 +34,8 @@ async fn relay_delivers_keys_concurrently_with_one_message_in_flight_per_key() {
     let _relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_until_idle().await;
     assert_eq!(destination.tried(), ["a-1", "b-1", "c-1"]);
-    assert!(!is_empty(&store).await);
-    run_until(&clock, async || is_empty(&store).await).await;
+    assert!(!is_queue_empty(&store).await);
+    run_until(&clock, async || is_queue_empty(&store).await).await;
     assert_eq!(destination.tried().len(), 5);
 }
 
@@ -68,10 +70,10 @@ async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
     let relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_for(&clock, 3 * SECOND).await;
     send(&store, &clock, ["a-3", "b-2"].map(message)).await;
-    run_until(&clock, async || is_empty(&store).await).await;
+    run_until(&clock, async || is_queue_empty(&store).await).await;
     assert_eq!(destination.confirmed(), ["b-1", "c-2", "b-2", "a-2", "a-3"]);
     assert_eq!(destination.tried().iter().filter(|text| *text == "a-1").count(), 5);
-    let dead_letters = dead(&store).await;
+    let dead_letters = list_dead_letters(&store).await;
     assert_eq!(
         dead_letters[..2],
         [("attempts".into(), 5, "too large".into()), ("rejected".into(), 1, "gone".into())]
@@ -83,7 +85,7 @@ async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
     destination.respond_with(|_| Ok(()));
     let first = list(&store, ListKind::Dead).await.remove(0);
     store.queue().unwrap().resend(&QueueName::new("out").unwrap(), vec![first.number]).await.unwrap();
-    run_until(&clock, async || destination.count() == 6).await;
+    run_until(&clock, async || destination.confirmed_count() == 6).await;
     assert_eq!(destination.confirmed_with_ids()[5], ("a-1".to_owned(), first.id.to_string()));
 }
 
@@ -103,12 +105,12 @@ async fn unavailable_destination_is_paused_without_counting_attempts_or_blocking
         let reasons = relay.reasons();
         assert!(reasons.contains(r#""out" is down: no"#) && reasons.contains("has waited"), "{reasons}");
         send(&store, &clock, [Message::to("other")]).await;
-        run_until(&clock, async || other.count() == 1).await;
+        run_until(&clock, async || other.confirmed_count() == 1).await;
         let waiting = list(&store, ListKind::Waiting).await;
         assert!(waiting.len() == 3000 && waiting.iter().all(|listed| listed.history.failures == 0));
 
         destination.respond_with(|_| Ok(()));
-        run_until(&clock, async || is_empty(&store).await && relay.reasons().is_empty()).await;
+        run_until(&clock, async || is_queue_empty(&store).await && relay.reasons().is_empty()).await;
         let mut confirmed = destination.confirmed();
         confirmed.sort_by_key(|text| text.split('-').next().unwrap().parse::<usize>().unwrap());
         assert!(confirmed.iter().eq((0..100).flat_map(|key| all.iter().skip(key).step_by(100))));
@@ -124,7 +126,7 @@ async fn hanging_deliveries_for_some_keys_do_not_block_other_keys() {
     let relay = RunningRelay::for_destination(&store, &clock, &destination);
     send(&store, &clock, (0..100).map(|number| message(&format!("up-{number}")))).await;
     run_for(&clock, 105 * SECOND).await;
-    assert_eq!((destination.count(), relay.relay.summary()[0].buried), (100, 0));
+    assert_eq!((destination.confirmed_count(), relay.relay.summary()[0].buried), (100, 0));
 }
 
 #[tokio::test]
@@ -185,9 +187,12 @@ async fn message_is_dead_lettered_at_the_max_age_of_its_destination() {
         destination.respond_with(move |_| Err(undelivered.clone()));
         send(&store, &clock, ["a", "b", "c"].map(message)).await;
         let _relay = RunningRelay::for_destination(&store, &clock, &destination);
-        run_until(&clock, async || is_empty(&store).await).await;
+        run_until(&clock, async || is_queue_empty(&store).await).await;
         assert!((600 * SECOND..605 * SECOND).contains(&clock.monotonic()), "{:?}", clock.monotonic());
-        assert_eq!(dead(&store).await, vec![("too_old".to_owned(), 0, "unavailable".to_owned()); 3]);
+        assert_eq!(
+            list_dead_letters(&store).await,
+            vec![("too_old".to_owned(), 0, "unavailable".to_owned()); 3]
+        );
     }
 }
 
@@ -199,7 +204,7 @@ async fn backlog_of_a_slow_key_does_not_block_other_keys() {
     let slow: Vec<_> = (0..3000).map(|number| format!("slow-{number}")).collect();
     send(&store, &clock, slow.iter().map(|text| message(text)).chain([message("other")])).await;
     let _relay = RunningRelay::for_destination(&store, &clock, &destination);
-    run_until(&clock, async || destination.count() == 3001).await;
+    run_until(&clock, async || destination.confirmed_count() == 3001).await;
     let mut confirmed = destination.confirmed();
     let position = confirmed.iter().position(|text| text == "other").unwrap();
     confirmed.remove(position);
@@ -211,7 +216,7 @@ async fn delayed_message_is_delivered_when_due_and_does_not_block_its_key() {
     let (clock, store, destination) = setup();
     send(&store, &clock, [message("a-late").after(60 * SECOND), message("a-now")]).await;
     let _relay = RunningRelay::for_destination(&store, &clock, &destination);
-    run_until(&clock, async || destination.count() == 2).await;
+    run_until(&clock, async || destination.confirmed_count() == 2).await;
     assert_eq!(destination.confirmed(), ["a-now", "a-late"]);
     let times = destination.tried_at();
     assert!((60 * SECOND..62 * SECOND).contains(&(times[1] - times[0])), "{times:?}");

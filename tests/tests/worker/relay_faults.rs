@@ -10,7 +10,7 @@ use einmal_testkit::{Fault, FaultyStore};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::common::outbox::{RunningRelay, is_empty, message, run_for, run_until, send, waiting_texts};
+use crate::common::outbox::{RunningRelay, is_queue_empty, message, run_for, run_until, send, waiting_texts};
 use crate::common::{SECOND, drive, run_until_idle, with_timeout};
 use crate::relay::setup;
 
@@ -36,14 +36,14 @@ async fn random_faults_preserve_key_order_and_message_ids() {
         send(&store, &clock, (0..1200).map(|number| message(&format!("{}-{number}", key(number))))).await;
         let mut relays = [(); 2].map(|()| RunningRelay::for_destination(&store, &clock, &destination));
         for turn in 0..4 {
-            run_until(&clock, async || destination.count() > 250 * turn).await;
+            run_until(&clock, async || destination.confirmed_count() > 250 * turn).await;
             let old = std::mem::replace(
                 &mut relays[turn % 2],
                 RunningRelay::for_destination(&store, &clock, &destination),
             );
             if turn < 2 { old.task.abort() } else { old.shutdown.cancel() }
         }
-        run_until(&clock, async || is_empty(&store).await).await;
+        run_until(&clock, async || is_queue_empty(&store).await).await;
 
         let (mut ids, mut first) = (HashMap::new(), BTreeMap::<usize, Vec<usize>>::new());
         for (text, id) in destination.confirmed_with_ids() {
@@ -67,11 +67,11 @@ async fn relay_stops_delivering_before_its_lease_expires_and_resumes_after_the_o
     store.faults().down(true);
     run_for(&clock, 90 * SECOND).await;
     // The lease lasts 30 s and a delivery may take 10 s, so no delivery may start after 20 s.
-    assert!(destination.count() > 10 && destination.tried_at().iter().all(|at| *at <= 20 * SECOND));
+    assert!(destination.confirmed_count() > 10 && destination.tried_at().iter().all(|at| *at <= 20 * SECOND));
     assert!(relay.reasons().contains("the queue's store failed"), "{}", relay.reasons());
     store.faults().down(false);
-    run_until(&clock, async || is_empty(&store).await && relay.reasons().is_empty()).await;
-    assert_eq!(destination.count(), 100);
+    run_until(&clock, async || is_queue_empty(&store).await && relay.reasons().is_empty()).await;
+    assert_eq!(destination.confirmed_count(), 100);
 }
 
 #[tokio::test]

@@ -33,10 +33,10 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
         assert_eq!(journal.count("run c") + journal.count("run d"), 0, "no new handler may start");
         gates.open("b");
         store.faults().release();
-        let hand = &running.source;
-        let fates = drive(&clock, hand.wait_all()).await;
+        let controller = &running.source;
+        let settlements = drive(&clock, controller.wait_all()).await;
         assert_eq!(
-            fates,
+            settlements,
             [Settlement::Settled, Settlement::Settled, Settlement::Dropped, Settlement::Dropped],
             "{lanes:?}"
         );
@@ -251,7 +251,7 @@ impl DedupStore for PoisonableStore {
 
 #[tokio::test]
 async fn permanent_store_failure_stops_the_worker() {
-    for (lanes, when) in [
+    for (lanes, failure_point) in [
         (Lanes::Partition, "claiming"),
         (Lanes::None, "claiming"),
         (Lanes::Partition, "completing"),
@@ -267,26 +267,29 @@ async fn permanent_store_failure_stops_the_worker() {
             settings(&clock, &MemoryDeadLetters::default()),
             config(lanes),
         );
-        if when == "completing" {
+        if failure_point == "completing" {
             running.source.push(delivery(0, "a"));
             journal.wait_len(1).await;
         }
         store.is_poisoned.store(true, std::sync::atomic::Ordering::SeqCst);
         gates.open("a");
-        if when == "claiming" {
+        if failure_point == "claiming" {
             running.source.push(delivery(0, "a"));
         }
         let worker = std::sync::Arc::clone(&running.worker);
         let error = drive(&clock, running.ended()).await.unwrap_err();
         let WorkerError::Fatal(Unsettled::Store(cause) | Unsettled::OutcomeUnknown(Some(cause))) = &error
         else {
-            panic!("{when}: {error:?}")
+            panic!("{failure_point}: {error:?}")
         };
         let (health, cause) = (worker.health().read(), cause.to_string());
-        assert!(error.to_string().contains(&cause), "{when}: {error}");
-        assert!(!health.live && format!("{:?}", health.reasons).contains(&cause), "{when}: {health:?}");
+        assert!(error.to_string().contains(&cause), "{failure_point}: {error}");
+        assert!(
+            !health.live && format!("{:?}", health.reasons).contains(&cause),
+            "{failure_point}: {health:?}"
+        );
         let summary = worker.summary();
-        assert_eq!((summary.ran_ok, summary.in_flight), (0, 0), "{when}");
+        assert_eq!((summary.ran_ok, summary.in_flight), (0, 0), "{failure_point}");
         assert_counters_add_up(summary);
     }
 }

@@ -29,10 +29,10 @@ fn assert_healthy(health: &HealthCell) {
     assert_eq!(health.read().reasons, [""; 0]);
 }
 
-struct CountsRuns(Journal);
+struct RunCountingHandler(Journal);
 
 #[async_trait::async_trait]
-impl einmal::TxHandler<MemoryInbox> for CountsRuns {
+impl einmal::TxHandler<MemoryInbox> for RunCountingHandler {
     async fn handle(&self, _: Context, _: &mut Vec<String>) -> Result<einmal::Reply, Failure> {
         self.0.append("run");
         Ok(einmal::Reply::bytes("done"))
@@ -42,7 +42,7 @@ impl einmal::TxHandler<MemoryInbox> for CountsRuns {
 fn inbox_worker(clock: &ManualClock, inbox: &MemoryInbox, journal: &Journal) -> RunningWorker {
     let idempotent = Idempotent::in_tx(
         inbox.clone(),
-        CountsRuns(journal.clone()),
+        RunCountingHandler(journal.clone()),
         settings(clock, &MemoryDeadLetters::default()),
     );
     run(Worker::new(&idempotent.unwrap(), config(Lanes::Partition)).unwrap())
@@ -223,7 +223,7 @@ async fn relay_reports_a_message_that_is_postponed_again_and_again() {
     run_for(&clock, MINUTE).await;
     assert_degraded(running_relay.relay.health(), "429 Too Many Requests");
     destination.respond_with(|_| Ok(()));
-    outbox::run_until(&clock, async || destination.count() == 1).await;
+    outbox::run_until(&clock, async || destination.confirmed_count() == 1).await;
     run_for(&clock, 3 * SECOND).await;
     assert_healthy(running_relay.relay.health());
 }
@@ -245,7 +245,7 @@ async fn relay_reports_leases_that_are_too_short_for_a_delivery() {
     assert_degraded(running_relay.relay.health(), "raise `time_limit`");
     store.faults().clear();
     run_for(&clock, 10 * SECOND).await;
-    assert_eq!(destination.count(), 1);
+    assert_eq!(destination.confirmed_count(), 1);
     assert_healthy(running_relay.relay.health());
 }
 
@@ -296,7 +296,7 @@ async fn wait_for_the_claim_of_a_failed_commit_does_not_count_as_progress() {
     inbox.dedup.faults().settles_down(true);
     let settings =
         settings(&clock, &MemoryDeadLetters::default()).policy(policy().lease(2 * MINUTE).build().unwrap());
-    let idempotent = Idempotent::in_tx(inbox.clone(), CountsRuns(journal), settings).unwrap();
+    let idempotent = Idempotent::in_tx(inbox.clone(), RunCountingHandler(journal), settings).unwrap();
     let mut running = run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
     let handle = running.source.push(delivery(0, "a"));
     advance_time(&clock, MINUTE).await;

@@ -203,8 +203,8 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
                 for (offset, id) in (0..).zip(ids) {
                     running.source.push(delivery(offset, id));
                 }
-                let fates = drive(&clock, running.source.wait_all()).await;
-                assert_eq!(fates, [Settlement::Settled; 6], "{case}");
+                let settlements = drive(&clock, running.source.wait_all()).await;
+                assert_eq!(settlements, [Settlement::Settled; 6], "{case}");
                 for id in ids {
                     assert_eq!(phase(&store, id).await, expected_phase(id), "{id}: {case}");
                     let runs = if id == "retry1" { 2 } else { 1 };
@@ -254,9 +254,9 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
         };
         drive(&clock, some_are_settled).await;
         running.shutdown.cancel();
-        let fates = drive(&clock, running.source.wait_all()).await;
-        for (id, fate) in ids.iter().zip(&fates) {
-            match fate {
+        let settlements = drive(&clock, running.source.wait_all()).await;
+        for (id, settlement) in ids.iter().zip(&settlements) {
+            match settlement {
                 Settlement::Settled => {
                     assert_eq!(phase(&store, id).await, expected_phase(id), "{id}, seed {seed}")
                 }
@@ -264,7 +264,8 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
                 other => panic!("{other:?}"),
             }
         }
-        let settled = fates.iter().filter(|fate| **fate == Settlement::Settled).count() as u64;
+        let settled =
+            settlements.iter().filter(|settlement| **settlement == Settlement::Settled).count() as u64;
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_eq!((summary.unsettled, summary.in_flight), (24 - settled, 0), "seed {seed}");
         assert_counters_add_up(summary);

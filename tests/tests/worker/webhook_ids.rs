@@ -19,7 +19,7 @@ fn recording_handler(journal: &Journal) -> impl Handler + use<> {
     }
 }
 
-fn by_member() -> Provider {
+fn provider_with_json_id() -> Provider {
     Provider::custom("acme", |webhook| Ok(Verified::Event(webhook.member("id"))))
 }
 
@@ -37,14 +37,20 @@ async fn member_reads_behind_a_byte_order_mark_unless_that_changes_a_released_id
     };
     let utf16: &[u8] = b"\xff\xfe{\0}\0";
     for (case, provider, body, id_len, warnings) in [
-        ("no fallback", by_member(), WITH_BOM, Some(1), 0),
+        ("no fallback", provider_with_json_id(), WITH_BOM, Some(1), 0),
         ("a fallback", with_fallback(), WITH_BOM, Some("fallback".len()), 1),
         ("a fallback, strict", with_fallback().strict_json(), WITH_BOM, Some(1), 0),
-        ("the hash", by_member().or_body_as_id(), WITH_BOM, Some(64), 1),
-        ("the hash, strict", by_member().or_body_as_id().strict_json(), WITH_BOM, Some(1), 0),
-        ("the hash of UTF-16", by_member().or_body_as_id(), utf16, Some(64), 1),
-        ("the hash of UTF-16, strict", by_member().or_body_as_id().strict_json(), utf16, None, 0),
-        ("the hash of a form", by_member().or_body_as_id().strict_json(), b"text=hi", Some(64), 0),
+        ("the hash", provider_with_json_id().or_body_as_id(), WITH_BOM, Some(64), 1),
+        ("the hash, strict", provider_with_json_id().or_body_as_id().strict_json(), WITH_BOM, Some(1), 0),
+        ("the hash of UTF-16", provider_with_json_id().or_body_as_id(), utf16, Some(64), 1),
+        ("the hash of UTF-16, strict", provider_with_json_id().or_body_as_id().strict_json(), utf16, None, 0),
+        (
+            "the hash of a form",
+            provider_with_json_id().or_body_as_id().strict_json(),
+            b"text=hi",
+            Some(64),
+            0,
+        ),
     ] {
         let (capture, journal, clock) =
             (TraceCapture::start(), Journal::default(), einmal_testkit::ManualClock::new());
@@ -70,7 +76,7 @@ async fn two_senders_of_one_endpoint_name_are_reported_without_their_tokens() {
     {
         let (capture, store, journal) = (TraceCapture::start(), MemoryStore::default(), Journal::default());
         let builder = || {
-            let builder = WebhookReceiver::builder(by_member(), "orders");
+            let builder = WebhookReceiver::builder(provider_with_json_id(), "orders");
             if is_shared { builder.shared_across_origins() } else { builder }
         };
         let waiting = builder().build(store.clone(), recording_handler(&journal)).unwrap();

@@ -45,8 +45,8 @@ pub async fn compute() -> Result<String> {
         anyhow::ensure!(response.status().is_success(), "{name}: {}", response.status());
         append_claims(&mut lines, name, &store)?;
     }
-    type Change = fn(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder;
-    let layers: [(&str, Change); 8] = [
+    type ConfigureLayer = fn(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder;
+    let layers: [(&str, ConfigureLayer); 8] = [
         ("http", |layer| layer),
         ("http of a tenant", |layer| layer.scope(|_| async { Ok("Bäckerei".to_owned()) })),
         ("http with a prefix", |layer| layer.key_prefix("v2:")),
@@ -56,9 +56,9 @@ pub async fn compute() -> Result<String> {
         ("http without path", |layer| layer.fingerprint(Fingerprints::default().without_path())),
         ("http without method", |layer| layer.fingerprint(Fingerprints::default().without_method())),
     ];
-    for (name, change) in layers {
+    for (name, configure) in layers {
         let store = RecordingStore::new(MemoryStore::default());
-        let layer = change(IdempotencyLayer::builder(store.clone()).unscoped()).build()?;
+        let layer = configure(IdempotencyLayer::builder(store.clone()).unscoped()).build()?;
         let handler = tower::service_fn(async |_: Request<Body<Full<Bytes>>>| {
             Ok::<_, http::Error>(Response::new(Full::new(Bytes::new())))
         });
@@ -77,7 +77,7 @@ async fn no_op(_: Context) -> Result<(), Failure> {
 }
 
 fn append_claims(lines: &mut String, name: &str, store: &RecordingStore<MemoryStore>) -> Result<()> {
-    let claims = store.take();
+    let claims = store.take_claims();
     anyhow::ensure!(!claims.is_empty(), "{name}: nothing was claimed");
     for (key, fingerprint) in claims {
         writeln!(
@@ -130,24 +130,24 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
     let event =
         r#"{"specversion":"1.0","type":"paid","id":"42","source":"/orders","data":{"b":1.0,"a":"x"}}"#;
     let envelope = r#"{"messageId":"5d0c0000-7b44","messageType":["urn:message:Paid"],"message":{}}"#;
-    let connect = r#"{"schema":{"type":"string","optional":false},"payload":"7e1b"}"#;
-    let long: &'static str = "/eine/sehr/lange/quelle/für/ereignisse/von/bestellungen/in/allen/läden/dieser/kette/\
+    let kafka_connect_header = r#"{"schema":{"type":"string","optional":false},"payload":"7e1b"}"#;
+    let long_source: &'static str = "/eine/sehr/lange/quelle/für/ereignisse/von/bestellungen/in/allen/läden/dieser/kette/\
         /eine/sehr/lange/quelle/für/ereignisse/von/bestellungen/in/allen/läden/dieser/kette/\
         /eine/sehr/lange/quelle/für/ereignisse/von/bestellungen/in/allen/läden/dieser/kette/";
     let json = r#"{"id":"evt-1","n":{"id":42},"sent":1,"amount":1.50}"#;
-    let structured = [("content-type", "application/cloudevents+json; charset=utf-8")];
+    let structured_headers = [("content-type", "application/cloudevents+json; charset=utf-8")];
     let default = Identify::default;
-    let only = |source| Identify::new([source]);
+    let only_source = |source| Identify::new([source]);
     let leave_out = || FingerprintPolicy::CanonicalJson { leave_out: vec!["/sent".into()] };
     let raw = || FingerprintPolicy::RawPayload;
-    let binary = [
+    let binary_headers = [
         ("ce_id", "42"),
         ("ce_source", "/orders"),
         ("ce_type", "paid"),
         ("content-type", "application/json"),
     ];
     vec![
-        ("CloudEvent of Kafka", default(), raw(), delivery("{}", &binary)),
+        ("CloudEvent of Kafka", default(), raw(), delivery("{}", &binary_headers)),
         (
             "CloudEvent of HTTP",
             default(),
@@ -166,18 +166,28 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
             raw(),
             delivery("{}", &[("cloudEvents_id", "№ 42"), ("cloudEvents_source", "/Aufträge")]),
         ),
-        ("CloudEvent, long", default(), raw(), delivery("{}", &[("ce_id", "42"), ("ce_source", long)])),
-        ("CloudEvent, structured", default(), FingerprintPolicy::CloudEvent, delivery(event, &structured)),
+        (
+            "CloudEvent, long",
+            default(),
+            raw(),
+            delivery("{}", &[("ce_id", "42"), ("ce_source", long_source)]),
+        ),
+        (
+            "CloudEvent, structured",
+            default(),
+            FingerprintPolicy::CloudEvent,
+            delivery(event, &structured_headers),
+        ),
         (
             "CloudEvent, the same binary",
             default(),
             FingerprintPolicy::CloudEvent,
-            delivery(r#"{"a":"x","b":1}"#, &binary),
+            delivery(r#"{"a":"x","b":1}"#, &binary_headers),
         ),
         ("header message-id", default(), raw(), delivery("x", &[("Message-Id", "№ 1: ß")])),
         (
             "header of another name",
-            only(IdSource::header("event-id")),
+            only_source(IdSource::header("event-id")),
             raw(),
             delivery("", &[("event-id", "a b")]),
         ),
@@ -190,10 +200,10 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
         ),
         ("Debezium", default(), raw(), delivery("{}", &[("id", "7e1b")])),
         ("Debezium, JSON", default(), raw(), delivery("{}", &[("id", "\"7e1b\"")])),
-        ("Debezium, with schema", default(), raw(), delivery("{}", &[("id", connect)])),
+        ("Debezium, with schema", default(), raw(), delivery("{}", &[("id", kafka_connect_header)])),
         (
             "Debezium, another header",
-            only(IdSource::DebeziumOutbox("key".into())),
+            only_source(IdSource::DebeziumOutbox("key".into())),
             raw(),
             delivery("", &[("key", "1")]),
         ),
@@ -206,15 +216,15 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
                 &[("lang", "py"), ("task", "shop.pay"), ("id", "9a5c-77"), ("retries", "0")],
             ),
         ),
-        ("JSON, text", only(IdSource::json_pointer("/id")), leave_out(), delivery(json, &[])),
-        ("JSON, number", only(IdSource::json_pointer("/n/id")), leave_out(), delivery(json, &[])),
+        ("JSON, text", only_source(IdSource::json_pointer("/id")), leave_out(), delivery(json, &[])),
+        ("JSON, number", only_source(IdSource::json_pointer("/n/id")), leave_out(), delivery(json, &[])),
         (
             "record key",
-            only(IdSource::RecordKey),
+            only_source(IdSource::RecordKey),
             FingerprintPolicy::Unchecked,
             delivery("x", &[]).with_key(Some(Bytes::from_static("Schlüssel".as_bytes()))),
         ),
-        ("position", only(IdSource::Position), raw(), delivery("x", &[])),
+        ("position", only_source(IdSource::Position), raw(), delivery("x", &[])),
         (
             "position, for want of an id",
             default().or(MissingIdPolicy::Position),
@@ -223,13 +233,13 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
         ),
         (
             "custom",
-            only(IdSource::custom(|delivery| Some(format!("{}!", delivery.position().source())))),
+            only_source(IdSource::custom(|delivery| Some(format!("{}!", delivery.position().source())))),
             raw(),
             delivery("x", &[]),
         ),
         (
             "no payload",
-            only(IdSource::RecordKey),
+            only_source(IdSource::RecordKey),
             raw(),
             Delivery::new(Position::in_log("t", 0, 1), None).with_key(Some(Bytes::from_static(b"k"))),
         ),

@@ -48,12 +48,12 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     let store = RecordingStore::new(EmbeddedStore::<E>::open(config()?).await?);
     states::fill(&store, "orders").await?;
     unfinished::outbox(&store.store).await?;
-    let mut keys = store.take();
+    let mut keys = store.take_claims();
     store.store.close().await?;
 
     let store = RecordingStore::new(EmbeddedStore::<E>::open(config()?).await?);
     states::fill(&store, "Größe/注文 🛒").await?;
-    in_tx(&store, async |tx: &mut EmbeddedTx| {
+    commit_user_writes(&store, async |tx: &mut EmbeddedTx| {
         tx.put("Lager", "Äpfel".as_bytes(), "7")?;
         tx.append("ledger", "sold")?;
         Ok(tx.append("ledger", "sold again")?)
@@ -61,8 +61,8 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     .await?;
     call_all_twice(&store).await?;
     unfinished::leave(&store.store, directory).await?;
-    keys.extend(store.take());
-    write(&store, keys, directory).await?;
+    keys.extend(store.take_claims());
+    write_record_files(&store, keys, directory).await?;
     // Let the store finish any move from the write-ahead log to the database.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     std::mem::forget(store);
@@ -77,7 +77,7 @@ async fn postgres(directory: &Path) -> Result<()> {
     let store = RecordingStore::new(PostgresStore::connect(config).await?);
     states::fill(&store, "orders").await?;
     states::fill(&store, "Größe/注文 🛒").await?;
-    in_tx(&store, async |tx: &mut einmal_postgres::PostgresTx| {
+    commit_user_writes(&store, async |tx: &mut einmal_postgres::PostgresTx| {
         tx.execute("CREATE TABLE public.lager (was text PRIMARY KEY, menge integer NOT NULL)", &[]).await?;
         tx.execute("INSERT INTO public.lager VALUES ('Äpfel', 7)", &[]).await.map(drop).map_err(Into::into)
     })
@@ -92,7 +92,7 @@ async fn postgres(directory: &Path) -> Result<()> {
     store.stats().await?;
     unfinished::outbox(&store.store).await?;
     unfinished::leave(&store.store, directory).await?;
-    write(&store, store.take(), directory).await?;
+    write_record_files(&store, store.take_claims(), directory).await?;
     servers::dump_postgres(&server, folder.path(), directory)
 }
 
@@ -105,7 +105,7 @@ async fn redis(directory: &Path) -> Result<()> {
     call_all_twice(&store).await?;
     unfinished::outbox(&store.store).await?;
     unfinished::leave(&store.store, directory).await?;
-    write(&store, store.take(), directory).await?;
+    write_record_files(&store, store.take_claims(), directory).await?;
     servers::dump_redis(&server, directory)
 }
 
@@ -117,7 +117,7 @@ async fn call_all_twice<S: DedupStore + Clone>(store: &S) -> Result<()> {
     Ok(())
 }
 
-async fn in_tx<S: TransactionalStore>(store: &S, write: impl AsyncFnOnce(&mut S::Tx) -> Result<()>) -> Result<()> {
+async fn commit_user_writes<S: TransactionalStore>(store: &S, write: impl AsyncFnOnce(&mut S::Tx) -> Result<()>) -> Result<()> {
     let request = ClaimRequest {
         key: DedupKey::new(Scope::new("inbox")?, MessageId::new("1")?),
         token: Token::random(),
@@ -136,7 +136,7 @@ async fn in_tx<S: TransactionalStore>(store: &S, write: impl AsyncFnOnce(&mut S:
 /// Writes `records.jsonl`, with the scope, ID and current record of each key, and `other-keys.txt`, with the number
 /// of keys that belong to the unfinished work. An embedded store will drop the claims whose handlers have not
 /// started.
-async fn write<S: DedupStore>(
+async fn write_record_files<S: DedupStore>(
     store: &S,
     keys: Vec<(DedupKey, Option<einmal::Fingerprint>)>,
     directory: &Path,

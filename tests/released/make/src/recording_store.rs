@@ -26,7 +26,7 @@ impl<S> RecordingStore<S> {
     }
 
     /// Returns the keys and fingerprints that were claimed since the last call.
-    pub fn take(&self) -> Vec<(DedupKey, Option<Fingerprint>)> {
+    pub fn take_claims(&self) -> Vec<(DedupKey, Option<Fingerprint>)> {
         std::mem::take(&mut *self.claims.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -55,11 +55,11 @@ pub fn payments<S: DedupStore, H: Handler>(store: S, handler: H) -> Result<Idemp
 
 /// Runs a worker whose broker has no messages, so that it only carries out redrives.
 pub async fn run_idle(worker: Worker, stop: CancellationToken) -> Result<()> {
-    struct Never;
-    impl Ack for Never {
+    struct NoAck;
+    impl Ack for NoAck {
         fn settle(self) {}
     }
-    let (_broker, source) = tokio::sync::mpsc::channel::<Incoming<Never>>(1);
+    let (_broker, source) = tokio::sync::mpsc::channel::<Incoming<NoAck>>(1);
     worker.run(source, stop).await?;
     Ok(())
 }
@@ -87,10 +87,11 @@ pub fn exports(store: impl DedupStore, effects: &Effects) -> Result<einmal_http:
         .respond(Respond::AtOnce)
         .caller(|request| request.extensions.get::<String>().cloned());
     let builder = IdempotencyLayer::builder(store).scope(|_| async { Ok("Bäckerei Müller".to_owned()) });
-    Ok(builder.build_accepting(accept, |layer| BoxCloneService::new(layer.layer(export).then(buffer)))?)
+    Ok(builder
+        .build_accepting(accept, |layer| BoxCloneService::new(layer.layer(export).then(buffer_body)))?)
 }
 
-async fn buffer<B: BodyExt<Data = Bytes>>(
+async fn buffer_body<B: BodyExt<Data = Bytes>>(
     response: Result<Response<B>, Infallible>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (parts, body) = response?.into_parts();
@@ -123,8 +124,8 @@ pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
             stats.name, stats.waiting, stats.dead_letters
         ));
     }
-    for which in [Which::Waiting, Which::Dead] {
-        for entry in queue.list(&QueueName::new("invoices")?, which, None, 100).await?.entries {
+    for list_kind in [Which::Waiting, Which::Dead] {
+        for entry in queue.list(&QueueName::new("invoices")?, list_kind, None, 100).await?.entries {
             let message = Outgoing::of_listed(&entry).context("an outbox message is unreadable")?;
             let history = (entry.history.failures, entry.history.last_error, entry.reason);
             lines.push(format!("message {} after {history:?}", describe_message(&message)));

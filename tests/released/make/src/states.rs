@@ -21,10 +21,10 @@ struct StateWriter<'a, S> {
 /// Writes keys in all states to `scope`.
 pub async fn fill<S: DedupStore>(store: &S, scope: &str) -> Result<()> {
     let writer = StateWriter { store, scope };
-    writer.completed().await?;
-    writer.failed().await?;
-    writer.released().await?;
-    writer.claimed().await
+    writer.write_completed_keys().await?;
+    writer.write_failed_keys().await?;
+    writer.write_released_keys().await?;
+    writer.write_claimed_keys().await
 }
 
 impl<S: DedupStore> StateWriter<'_, S> {
@@ -58,23 +58,23 @@ impl<S: DedupStore> StateWriter<'_, S> {
     }
 
     /// Claims a key, and marks its handler as started.
-    async fn run(&self, id: &str) -> Result<Claim> {
+    async fn start_attempt(&self, id: &str) -> Result<Claim> {
         self.claim(id, Some(Fingerprint::raw(Some(id.as_bytes()))), LEASE, true).await
     }
 
     /// Lets a started claim expire, so that the next claim counts an interruption.
-    async fn interrupt(&self, id: &str) -> Result<()> {
+    async fn interrupt_attempt(&self, id: &str) -> Result<()> {
         self.claim(id, Some(Fingerprint::raw(Some(id.as_bytes()))), SHORT_LEASE, true).await?;
         tokio::time::sleep(SHORT_LEASE * 20).await;
         Ok(())
     }
 
-    async fn retry(&self, id: &str, delay: Duration) -> Result<()> {
-        let claim = self.run(id).await?;
+    async fn fail_attempt(&self, id: &str, delay: Duration) -> Result<()> {
+        let claim = self.start_attempt(id).await?;
         ensure_applied(self.store.fail(&claim, Failing::Retry { delay }).await?)
     }
 
-    async fn completed(&self) -> Result<()> {
+    async fn write_completed_keys(&self) -> Result<()> {
         let results = [
             ("done", None),
             ("done: empty result", Some(Bytes::new())),
@@ -83,7 +83,7 @@ impl<S: DedupStore> StateWriter<'_, S> {
             ("done: result too long to be kept", Some(Bytes::from(vec![b'x'; 10_001]))),
         ];
         for (id, result) in results {
-            let claim = self.run(id).await?;
+            let claim = self.start_attempt(id).await?;
             ensure_applied(self.store.complete(&claim, result).await?)?;
         }
         let fingerprints = [
@@ -95,13 +95,13 @@ impl<S: DedupStore> StateWriter<'_, S> {
             let claim = self.claim(id, fingerprint, LEASE, false).await?;
             ensure_applied(self.store.complete(&claim, None).await?)?;
         }
-        self.retry("done: at the third attempt", Duration::ZERO).await?;
-        self.interrupt("done: at the third attempt").await?;
-        let claim = self.run("done: at the third attempt").await?;
+        self.fail_attempt("done: at the third attempt", Duration::ZERO).await?;
+        self.interrupt_attempt("done: at the third attempt").await?;
+        let claim = self.start_attempt("done: at the third attempt").await?;
         ensure_applied(self.store.complete(&claim, Some(Bytes::from_static(b"at last"))).await?)
     }
 
-    async fn failed(&self) -> Result<()> {
+    async fn write_failed_keys(&self) -> Result<()> {
         let reasons = [
             FailReason::Attempts,
             FailReason::CrashLoop,
@@ -110,38 +110,38 @@ impl<S: DedupStore> StateWriter<'_, S> {
         ];
         for reason in reasons {
             let code = reason.code();
-            let claim = self.run(&format!("failed: {code}")).await?;
+            let claim = self.start_attempt(&format!("failed: {code}")).await?;
             ensure_applied(self.store.fail(&claim, Failing::ForGood(reason.clone())).await?)?;
             ensure_applied(self.store.dead_lettered(&claim).await?)?;
-            let claim = self.run(&format!("owed: {code}")).await?;
+            let claim = self.start_attempt(&format!("owed: {code}")).await?;
             ensure_applied(self.store.fail(&claim, Failing::ForGood(reason.clone())).await?)?;
             ensure_applied(self.store.release(&claim, Duration::ZERO).await?)?;
             // The owner of this claim is about to publish the dead letter.
-            let claim = self.run(&format!("owed: {code}, held")).await?;
+            let claim = self.start_attempt(&format!("owed: {code}, held")).await?;
             ensure_applied(self.store.fail(&claim, Failing::ForGood(reason)).await?)?;
         }
         for _ in 0..4 {
-            self.retry("owed: after five attempts", Duration::ZERO).await?;
+            self.fail_attempt("owed: after five attempts", Duration::ZERO).await?;
         }
-        let claim = self.run("owed: after five attempts").await?;
+        let claim = self.start_attempt("owed: after five attempts").await?;
         ensure_applied(self.store.fail(&claim, Failing::Retry { delay: Duration::ZERO }).await?)?;
         ensure_applied(self.store.release(&claim, Duration::ZERO).await?)
     }
 
-    async fn released(&self) -> Result<()> {
-        let claim = self.run("released: uncharged").await?;
+    async fn write_released_keys(&self) -> Result<()> {
+        let claim = self.start_attempt("released: uncharged").await?;
         ensure_applied(self.store.release(&claim, Duration::ZERO).await?)?;
-        self.retry("released: one failure", Duration::ZERO).await?;
-        self.interrupt("released: in its back-off").await?;
-        self.retry("released: in its back-off", Duration::ZERO).await?;
-        self.retry("released: in its back-off", CENTURY).await
+        self.fail_attempt("released: one failure", Duration::ZERO).await?;
+        self.interrupt_attempt("released: in its back-off").await?;
+        self.fail_attempt("released: in its back-off", Duration::ZERO).await?;
+        self.fail_attempt("released: in its back-off", CENTURY).await
     }
 
-    async fn claimed(&self) -> Result<()> {
+    async fn write_claimed_keys(&self) -> Result<()> {
         self.claim("claimed", None, LEASE, false).await?;
-        self.run("claimed: started").await?;
-        self.retry("claimed: started again", Duration::ZERO).await?;
-        self.run("claimed: started again").await?;
+        self.start_attempt("claimed: started").await?;
+        self.fail_attempt("claimed: started again", Duration::ZERO).await?;
+        self.start_attempt("claimed: started again").await?;
         // On a shared store, this claim is still live when the tests run.
         self.claim("claimed: for a century", None, CENTURY, true).await?;
         Ok(())

@@ -21,27 +21,27 @@ use tower::ServiceExt;
 use crate::service::{self, Effects, TEN_YEARS, policy, until};
 
 /// A delay that is still pending when the data is written, and has passed when a test runs.
-const SOON: Duration = Duration::from_secs(30);
+const SHORT_DELAY: Duration = Duration::from_secs(30);
 
 /// Leaves jobs, accepted requests and dead letters. Workers that are inside a handler keep running, so that the data
 /// looks as if the process had been killed.
 pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
     jobs(store).await?;
     interrupted_job(store).await?;
-    accepted(store, directory).await?;
+    accepted_requests(store, directory).await?;
     dead_letters(store).await?;
     Ok(std::fs::write(directory.join("queues.txt"), service::inspect(store).await?)?)
 }
 
-struct Refusing;
+struct FailingDestination;
 
 #[async_trait]
-impl Destination for Refusing {
+impl Destination for FailingDestination {
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
         match message.payload().map(AsRef::as_ref) {
             Some(b"delivered") => Ok(()),
             Some(b"rejected") => Err(Undelivered::rejected("no such customer")),
-            _ => Err(Undelivered::failed("the customer is locked").retry_after(SOON)),
+            _ => Err(Undelivered::failed("the customer is locked").retry_after(SHORT_DELAY)),
         }
     }
 }
@@ -57,7 +57,7 @@ pub async fn outbox<S: DedupStore + Clone>(store: &S) -> Result<()> {
     )
     .await?;
 
-    let relay = Relay::builder(store.clone()).destination("invoices", Refusing).build()?;
+    let relay = Relay::builder(store.clone()).destination("invoices", FailingDestination).build()?;
     let (stop, name) = (CancellationToken::new(), QueueName::new("invoices")?);
     let queue = store.queue().context("the store has no queue")?;
     let attempted = async {
@@ -77,7 +77,7 @@ pub async fn outbox<S: DedupStore + Clone>(store: &S) -> Result<()> {
         ordered("waiting 2").cloud_event("/orders", "paid").attribute("subject", "o-2"),
         ordered("waiting 3").key("record key").partition(2).address("eu.invoices"),
         Message::to("invoices").key("gone").tombstone(),
-        message("delayed").after(SOON),
+        message("delayed").after(SHORT_DELAY),
         message("delayed for years").after(TEN_YEARS),
     ];
     send(store, "o-2", messages).await
@@ -116,7 +116,7 @@ async fn jobs<S: DedupStore + Clone>(store: &S) -> Result<()> {
     };
     tokio::try_join!(ended, async { Ok(worker.run(stop.clone()).await?) })?;
 
-    let delayed = [job("delayed").after(SOON), job("delayed for years").after(TEN_YEARS)];
+    let delayed = [job("delayed").after(SHORT_DELAY), job("delayed for years").after(TEN_YEARS)];
     jobs.enqueue_all([job("waiting"), job("cancelled")].into_iter().chain(delayed)).await?;
     jobs.cancel("cancelled").await?;
     Ok(())
@@ -139,7 +139,7 @@ async fn interrupted_job<S: DedupStore + Clone>(store: &S) -> Result<()> {
 }
 
 /// Leaves a request and a webhook that were accepted, but that no worker has started.
-async fn accepted<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
+async fn accepted_requests<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
     let response =
         service::request_export(&service::exports(store.clone(), &Effects::default())?.routes).await?;
     ensure!(response.status() == 202, "the request was not accepted: {response:?}");

@@ -16,7 +16,7 @@ pub(super) struct HttpResponse {
 }
 
 /// The URLs of an operation's status and of its result.
-pub(super) type Addresses = (String, String);
+pub(super) type OperationUrls = (String, String);
 
 impl HttpResponse {
     pub(super) fn header(&self, name: &str) -> Option<&str> {
@@ -29,7 +29,7 @@ impl HttpResponse {
 
     /// Asserts that this is a 202, and returns the URLs from its headers.
     #[track_caller]
-    pub(super) fn addresses(&self) -> Addresses {
+    pub(super) fn operation_urls(&self) -> OperationUrls {
         assert_eq!(self.status, 202, "{self:?}");
         (self.header("operation-location").unwrap().to_owned(), self.header("location").unwrap().to_owned())
     }
@@ -104,10 +104,10 @@ impl Client {
     }
 
     /// Polls the status URL until `is_expected` accepts the status or the operation has ended.
-    pub(super) async fn status(&mut self, address: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
+    pub(super) async fn status(&mut self, status_url: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
         let polls = async {
             loop {
-                let response = self.get(address).await;
+                let response = self.get(status_url).await;
                 assert_eq!(response.status, 200, "{response:?}");
                 let status = response.json();
                 if status["status"] != "running" || is_expected(&status) {
@@ -120,7 +120,7 @@ impl Client {
     }
 
     /// Waits for the operation to end, and returns its final status, such as "succeeded".
-    pub(super) async fn end(&mut self, address: &str) -> String {
-        self.status(address, |_| false).await["status"].as_str().unwrap().to_owned()
+    pub(super) async fn wait_for_final_status(&mut self, status_url: &str) -> String {
+        self.status(status_url, |_| false).await["status"].as_str().unwrap().to_owned()
     }
 }

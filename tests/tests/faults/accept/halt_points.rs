@@ -52,7 +52,7 @@ pub(super) enum Step {
 pub(super) struct Halt(pub(super) Option<(Step, String)>, pub(super) PathBuf);
 
 impl Halt {
-    fn is(&self, step: Step, id: &str) -> bool {
+    fn is_selected(&self, step: Step, id: &str) -> bool {
         self.0.as_ref().is_some_and(|(halt_step, key)| (*halt_step, &**key) == (step, id))
     }
 
@@ -62,7 +62,7 @@ impl Halt {
 
     /// Hangs forever if `step` and one of `keys` are the selected halt point.
     pub(super) async fn halt_if_selected(&self, step: Step, keys: &[DedupKey]) {
-        if keys.iter().any(|key| self.is(step, key.id().as_str())) {
+        if keys.iter().any(|key| self.is_selected(step, key.id().as_str())) {
             self.signal_halted();
             std::future::pending::<()>().await;
         }
@@ -77,7 +77,7 @@ pub(super) async fn halt_middleware(State(halt): State<Arc<Halt>>, request: Requ
         _ if request.uri().path().ends_with("/result") => Step::InResult,
         _ => Step::InStatus,
     };
-    if !halt.is(step, id) {
+    if !halt.is_selected(step, id) {
         return next.run(request).await;
     }
     if step == Step::InBody {
@@ -188,8 +188,8 @@ impl<S: TransactionalStore> TransactionalStore for HaltingStore<S> {
         self.store.commit_alone(tx).await
     }
 
-    async fn attach(&self, tx: &mut S::Tx, attached: QueueChanges) -> Result<(), StoreError> {
-        self.store.attach(tx, attached).await
+    async fn attach(&self, tx: &mut S::Tx, changes: QueueChanges) -> Result<(), StoreError> {
+        self.store.attach(tx, changes).await
     }
 }
 
@@ -243,8 +243,8 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
         self.inner_queue().finish(queue, dispositions).await
     }
 
-    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>, StoreError> {
-        self.inner_queue().note(id, noting).await
+    async fn note(&self, id: EntryId, request: NoteRequest) -> Result<Option<Progress>, StoreError> {
+        self.inner_queue().note(id, request).await
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<(), StoreError> {
@@ -258,11 +258,11 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
     async fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        list_kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page, StoreError> {
-        self.inner_queue().list(queue, which, after, limit).await
+        self.inner_queue().list(queue, list_kind, after, limit).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError> {

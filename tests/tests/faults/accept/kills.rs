@@ -9,13 +9,13 @@ use einmal_tests::running::{POLL_INTERVAL, WAIT_TIMEOUT, until};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use super::client::{Addresses, Client, HttpResponse, request};
+use super::client::{Client, HttpResponse, OperationUrls, request};
 use super::halt_points::{Step, TRUNCATED_HEADER};
 use super::process::{Server, ServerConfig, StoreLocation};
-use super::server::{HELD, RETENTION};
+use super::server::{PAUSING_BODY, RETENTION};
 
 /// This environment variable overrides the number of requests for every store.
-const REQUESTS: &str = "EINMAL_ACCEPT_REQUESTS";
+const REQUESTS_VARIABLE: &str = "EINMAL_ACCEPT_REQUESTS";
 const CLIENTS: usize = 48;
 
 /// Each step, the behaviour of the client whose request halts there, and the phases that its key may have after the
@@ -60,7 +60,7 @@ impl Behaviour {
 
 fn request_body(number: usize) -> String {
     if Behaviour::for_request(number) == Behaviour::ResendsDuringRun {
-        HELD.to_owned()
+        PAUSING_BODY.to_owned()
     } else {
         format!("order {number}")
     }
@@ -80,7 +80,7 @@ struct KillTest {
 /// The responses that the clients have received, by request number.
 #[derive(Default)]
 struct Observations {
-    addresses: HashMap<usize, Addresses>,
+    operation_urls: HashMap<usize, OperationUrls>,
     results: HashMap<usize, String>,
     truncated: HashSet<usize>,
 }
@@ -90,7 +90,7 @@ impl KillTest {
         number * STEPS.len() / self.requests
     }
 
-    fn victim(&self, round: usize) -> usize {
+    fn halted_request(&self, round: usize) -> usize {
         let middle = (2 * round + 1) * self.requests / (2 * STEPS.len());
         (middle..).find(|number| Behaviour::for_request(*number) == STEPS[round].1).unwrap()
     }
@@ -99,9 +99,11 @@ impl KillTest {
     fn has_reached(&self, step: Step, number: usize) -> bool {
         let observed = self.observed.lock().unwrap();
         match step {
-            Step::InBody | Step::BeforeWrite | Step::AfterWrite => !observed.addresses.contains_key(&number),
+            Step::InBody | Step::BeforeWrite | Step::AfterWrite => {
+                !observed.operation_urls.contains_key(&number)
+            }
             Step::BeforeClaim | Step::InHandler | Step::AfterCommit => {
-                observed.addresses.contains_key(&number)
+                observed.operation_urls.contains_key(&number)
             }
             Step::InStatus | Step::InResult => observed.truncated.contains(&number),
         }
@@ -110,16 +112,16 @@ impl KillTest {
     /// Kills one server at each step, and returns the server that was started after the last kill.
     async fn kill_at_each_step(&self) -> Server {
         let config = |round: usize| ServerConfig {
-            halt_at: STEPS.get(round).map(|(step, ..)| (*step, self.victim(round).to_string())),
-            inspect_key: round.checked_sub(1).map(|before| self.victim(before).to_string()),
+            halt_at: STEPS.get(round).map(|(step, ..)| (*step, self.halted_request(round).to_string())),
+            inspect_key: round.checked_sub(1).map(|before| self.halted_request(before).to_string()),
             ..self.config.clone()
         };
         let mut server = config(0).start().await;
         for (round, (step, _, phases)) in STEPS.into_iter().enumerate() {
             self.serving.send_replace(Some((round, server.address)));
-            let (halted_file, victim) = (config(round).halted_file(), self.victim(round));
-            let is_reached = || Ok(halted_file.exists() && self.has_reached(step, victim));
-            until(&format!("{step:?} of {victim}"), is_reached).await.unwrap();
+            let (halted_file, halted_request) = (config(round).halted_file(), self.halted_request(round));
+            let is_reached = || Ok(halted_file.exists() && self.has_reached(step, halted_request));
+            until(&format!("{step:?} of {halted_request}"), is_reached).await.unwrap();
             self.serving.send_replace(None);
             server.kill();
             server = config(round + 1).start().await;
@@ -160,7 +162,7 @@ impl Caller<'_> {
     /// Sends the request again until a server responds.
     async fn call_server(&mut self, method: &str, path: &str, body: &str) -> HttpResponse {
         let (kill_test, number) = (self.kill_test, self.number);
-        let (whole, mut serving) =
+        let (request_text, mut serving) =
             (request(method, path, &number.to_string(), body), kill_test.serving.subscribe());
         loop {
             let has_begun =
@@ -168,8 +170,8 @@ impl Caller<'_> {
             let (round, server) = serving.wait_for(has_begun).await.unwrap().unwrap();
             self.connection.take_if(|(opened_in, _)| *opened_in != round);
             let (_, client) = self.connection.get_or_insert_with(|| (round, Client::new(server)));
-            let stalls = STEPS.get(round).is_some_and(|entry| entry.0 == Step::InBody)
-                && number == kill_test.victim(round);
+            let sends_half_body = STEPS.get(round).is_some_and(|entry| entry.0 == Step::InBody)
+                && number == kill_test.halted_request(round);
             let on_head = |response: &HttpResponse| {
                 kill_test
                     .observed
@@ -178,7 +180,12 @@ impl Caller<'_> {
                     .truncated
                     .extend(response.header(TRUNCATED_HEADER).map(|_| number));
             };
-            match client.send(&whole[..whole.len() - if stalls { body.len() / 2 } else { 0 }], on_head).await
+            match client
+                .send(
+                    &request_text[..request_text.len() - if sends_half_body { body.len() / 2 } else { 0 }],
+                    on_head,
+                )
+                .await
             {
                 Ok(response) => return response,
                 Err(error) => assert_ne!(
@@ -201,8 +208,8 @@ impl Caller<'_> {
             );
         } else {
             assert_eq!(
-                *observed.addresses.entry(number).or_insert_with(|| response.addresses()),
-                response.addresses()
+                *observed.operation_urls.entry(number).or_insert_with(|| response.operation_urls()),
+                response.operation_urls()
             );
             assert!(!observed.results.contains_key(&number), "{number} runs again after its result");
         }
@@ -214,7 +221,7 @@ impl Caller<'_> {
         self.record(&response)
     }
 
-    async fn post_another(&mut self) {
+    async fn post_conflicting_body(&mut self) {
         let response = self.call_server("POST", "/orders", "another").await;
         assert_eq!(response.status, 422, "{}: {response:?}", self.number);
     }
@@ -245,22 +252,22 @@ impl Caller<'_> {
         if self.post().await {
             return;
         }
-        let (status, result) = self.kill_test.observed.lock().unwrap().addresses[&self.number].clone();
+        let (status, result) = self.kill_test.observed.lock().unwrap().operation_urls[&self.number].clone();
         match Behaviour::for_request(self.number) {
             Behaviour::Disconnects => *self.connection = None,
             Behaviour::ResendsImmediately => drop(self.post().await),
             Behaviour::ResendsDuringRun => {
                 self.poll(async |caller| caller.status(&status).await["progress"].is_number()).await;
                 assert!(!self.post().await, "the handler is still paused");
-                self.post_another().await;
+                self.post_conflicting_body().await;
                 self.kill_test.config.resume(&self.number.to_string());
             }
             Behaviour::ResendsAfterRun => {
                 self.poll(async |caller| caller.result(&result).await).await;
                 assert!(self.post().await);
-                self.post_another().await;
+                self.post_conflicting_body().await;
             }
-            Behaviour::SendsAnotherBody => self.post_another().await,
+            Behaviour::SendsAnotherBody => self.post_conflicting_body().await,
             Behaviour::PollsStatus => {
                 self.poll(async |caller| caller.status(&status).await["status"] == "succeeded").await
             }
@@ -285,7 +292,7 @@ async fn check(server: &Server, observed: &Observations, requests: usize) {
                 row,
                 "the row must match the client's result"
             );
-            let response = match observed.addresses.get(&number) {
+            let response = match observed.operation_urls.get(&number) {
                 Some((status, result)) => {
                     let now = client.status(status, |_| true).await;
                     let now =
@@ -305,13 +312,13 @@ async fn check(server: &Server, observed: &Observations, requests: usize) {
 async fn kill_test(kind: &str, requests: usize) {
     let folder = tempfile::tempdir().unwrap();
     let Some(location) = StoreLocation::make(kind, folder.path()).await else { return };
-    let requests = std::env::var(REQUESTS).map_or(requests, |requests| requests.parse().unwrap());
+    let requests = std::env::var(REQUESTS_VARIABLE).map_or(requests, |requests| requests.parse().unwrap());
     assert!(requests >= 40 * STEPS.len(), "each half of a round needs clients with each behaviour");
     let (config, serving) = (ServerConfig::new(location, folder.path()), watch::Sender::new(None));
     let kill_test =
         KillTest { config, requests, next: AtomicUsize::new(0), serving, observed: Mutex::default() };
     let (server, ()) = tokio::join!(kill_test.kill_at_each_step(), kill_test.clients());
-    server.wait_until_drained().await;
+    server.wait_until_queue_is_empty().await;
     server.kill();
 
     // This server has no worker, which proves that all operations finished without their clients polling for them.
@@ -319,10 +326,15 @@ async fn kill_test(kind: &str, requests: usize) {
     let (runs, observed) =
         (kill_test.config.runs(), std::mem::take(&mut *kill_test.observed.lock().unwrap()));
     check(&server, &observed, requests).await;
-    let interrupted =
-        kill_test.victim(STEPS.iter().position(|entry| entry.0 == Step::InHandler).unwrap()).to_string();
+    let interrupted = kill_test
+        .halted_request(STEPS.iter().position(|entry| entry.0 == Step::InHandler).unwrap())
+        .to_string();
     assert!(runs.iter().filter(|(id, _)| *id == interrupted).count() > 1);
-    println!("{kind}: {requests} requests, {} with a 202, {} runs", observed.addresses.len(), runs.len());
+    println!(
+        "{kind}: {requests} requests, {} with a 202, {} runs",
+        observed.operation_urls.len(),
+        runs.len()
+    );
     server.stop().await;
     kill_test.config.location.remove().await;
 }

@@ -129,7 +129,7 @@ impl ServerConfig {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        let listens = move || {
+        let wait_for_address = move || {
             let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines().map_while(Result::ok);
             let line = lines.find_map(|line| Some(line.strip_prefix("listening at ")?.to_owned()));
             let (address, initial_phase) = line
@@ -138,7 +138,7 @@ impl ServerConfig {
                 .expect("the server did not print its address");
             Server { address: address.parse().unwrap(), initial_phase: initial_phase.to_owned(), child }
         };
-        tokio::task::spawn_blocking(listens).await.unwrap()
+        tokio::task::spawn_blocking(wait_for_address).await.unwrap()
     }
 }
 
@@ -174,7 +174,7 @@ impl Server {
     }
 
     /// Waits until the queue is empty, without polling any single operation.
-    pub(super) async fn wait_until_drained(&self) {
+    pub(super) async fn wait_until_queue_is_empty(&self) {
         let mut progress = Progress::new("queued requests", 0);
         while !progress.has_reached_target(self.read("/waiting").await.parse().unwrap()).unwrap() {
             tokio::time::sleep(2 * POLL_INTERVAL).await;

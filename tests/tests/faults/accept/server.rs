@@ -29,8 +29,8 @@ use super::halt_points::{Halt, HaltingStore, Step, halt_middleware};
 use super::process::{CONFIG_VARIABLE, OnInterruption, ServerConfig, StoreLocation, connect};
 
 /// The handler of a request with this body pauses until the test calls `ServerConfig::resume`.
-pub(super) const HELD: &str = "held";
-pub(super) const RECOVERED: &str = "found at the bank";
+pub(super) const PAUSING_BODY: &str = "held";
+pub(super) const RECOVERED_BODY: &str = "found at the bank";
 pub(super) const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
 /// The entry point of the child process, which serves until its standard input closes. As a normal test it does
@@ -63,7 +63,7 @@ trait Ledger: TransactionalStore + Clone {
     async fn rows(&self, config: &ServerConfig) -> Vec<String>;
 }
 
-macro_rules! embedded {
+macro_rules! impl_embedded_ledger {
     ($($store:ty),*) => {$(
         #[async_trait]
         impl Ledger for $store {
@@ -78,7 +78,7 @@ macro_rules! embedded {
         }
     )*};
 }
-embedded!(SledStore, FjallStore);
+impl_embedded_ledger!(SledStore, FjallStore);
 
 #[async_trait]
 impl Ledger for PostgresStore {
@@ -110,7 +110,7 @@ async fn order<S: Ledger>(
 ) -> Response {
     let (id, pid) = (operation.key().id().as_str(), std::process::id());
     (&app.runs).write_all(format!("{id} {pid}\n").as_bytes()).unwrap();
-    if body == HELD {
+    if body == PAUSING_BODY {
         while progress.report(pid).await.is_err() {}
         let resume = async {
             while !app.config.resume_file(id).exists() {
@@ -168,15 +168,15 @@ fn settings(config: &ServerConfig) -> Accept {
         OnInterruption::RunAgain => accept,
         OnInterruption::Park => accept.on_unknown(OnUnknown::Park),
         OnInterruption::Recover => accept.on_unknown(OnUnknown::Park).recover(async |_| {
-            Ok(Recovered::Done(http::Response::new(Bytes::from_static(RECOVERED.as_bytes()))))
+            Ok(Recovered::Done(http::Response::new(Bytes::from_static(RECOVERED_BODY.as_bytes()))))
         }),
     }
 }
 
 async fn serve<S: Ledger>(config: ServerConfig, store: S) {
     let stop = CancellationToken::new();
-    let stops = stop.clone().drop_guard();
-    std::thread::spawn(move || (std::io::stdin().read_line(&mut String::new()), drop(stops)));
+    let stop_on_drop = stop.clone().drop_guard();
+    std::thread::spawn(move || (std::io::stdin().read_line(&mut String::new()), drop(stop_on_drop)));
 
     // Read the phase before the worker can change it.
     let initial_phase = record(&store, config.inspect_key.as_deref().unwrap_or("nothing")).await;

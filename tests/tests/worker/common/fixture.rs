@@ -44,7 +44,7 @@ impl Fixture {
         self.push_to(0, id)
     }
 
-    pub async fn settled(&mut self, id: &str) {
+    pub async fn push_and_settle(&mut self, id: &str) {
         let handle = self.push(id);
         assert_eq!(drive(&self.clock, handle.wait()).await, Settlement::Settled, "{id}");
     }

@@ -36,9 +36,9 @@ pub struct MemoryInbox {
     pub table: Arc<Mutex<BTreeMap<String, u32>>>,
     pub commit_faults: Arc<Mutex<VecDeque<CommitFault>>>,
     pub begin_errors: Arc<Mutex<VecDeque<StoreErrorKind>>>,
-    /// A new transaction waits at the gate "begin", after its `time_limit` is logged in `max_runs`.
+    /// A new transaction waits at the gate "begin", after its `time_limit` is logged in `time_limits`.
     pub gates: Gates,
-    pub max_runs: Journal,
+    pub time_limits: Journal,
 }
 
 impl MemoryInbox {
@@ -49,7 +49,7 @@ impl MemoryInbox {
             commit_faults: Arc::default(),
             begin_errors: Arc::default(),
             gates: Gates::default(),
-            max_runs: Journal::default(),
+            time_limits: Journal::default(),
         }
     }
 
@@ -78,7 +78,7 @@ impl TransactionalStore for MemoryInbox {
     }
 
     async fn begin_for(&self, claim: &Claim, time_limit: Duration) -> Result<Self::Tx, StoreError> {
-        self.max_runs.append(format!("{time_limit:?}"));
+        self.time_limits.append(format!("{time_limit:?}"));
         self.gates.wait("begin").await;
         self.begin(claim).await
     }

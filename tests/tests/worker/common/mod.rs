@@ -126,13 +126,13 @@ pub fn start<S: DedupStore, H: Handler>(
 }
 
 pub fn run(worker: Worker) -> RunningWorker {
-    let (hand, source) = manual_source();
+    let (controller, source) = manual_source();
     let (shutdown, worker) = (CancellationToken::new(), Arc::new(worker));
     let task = tokio::spawn({
         let (worker, shutdown) = (Arc::clone(&worker), shutdown.clone());
         async move { worker.run(source, shutdown).await }
     });
-    RunningWorker { source: hand, shutdown, worker, task }
+    RunningWorker { source: controller, shutdown, worker, task }
 }
 
 /// Awaits `future`, and panics if that takes longer than `TIMEOUT`.

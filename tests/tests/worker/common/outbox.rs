@@ -36,8 +36,14 @@ pub fn text(message: &Outgoing) -> String {
     String::from_utf8(message.payload().map(Bytes::as_ref).unwrap_or_default().to_vec()).unwrap()
 }
 
-pub async fn list(store: &impl DedupStore, which: ListKind) -> Vec<Listed> {
-    store.queue().unwrap().list(&QueueName::new("out").unwrap(), which, None, 100_000).await.unwrap().entries
+pub async fn list(store: &impl DedupStore, list_kind: ListKind) -> Vec<Listed> {
+    store
+        .queue()
+        .unwrap()
+        .list(&QueueName::new("out").unwrap(), list_kind, None, 100_000)
+        .await
+        .unwrap()
+        .entries
 }
 
 /// Returns the messages that are queued for the destination "out".
@@ -105,7 +111,7 @@ impl ScriptedDestination {
         self.state.lock().unwrap().confirmed.clone()
     }
 
-    pub fn count(&self) -> usize {
+    pub fn confirmed_count(&self) -> usize {
         self.state.lock().unwrap().confirmed.len()
     }
 }
@@ -180,6 +186,6 @@ pub async fn run_for(clock: &ManualClock, time: Duration) {
     run_until(clock, async || clock.monotonic() >= deadline).await;
 }
 
-pub async fn is_empty(store: &Store) -> bool {
+pub async fn is_queue_empty(store: &Store) -> bool {
     store.inner().queue().unwrap().look().await.unwrap().iter().all(|counts| counts.waiting == 0)
 }

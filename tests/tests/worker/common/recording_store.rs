@@ -72,7 +72,7 @@ impl<S: DedupStore> RecordingStore<S> {
     }
 
     /// Makes every claim of `id` fail as if its record could not be decoded.
-    pub fn unreadable(&self, id: &str) {
+    pub fn make_unreadable(&self, id: &str) {
         *self.unreadable.lock().unwrap() = Some(id.to_owned());
     }
 
@@ -92,7 +92,7 @@ impl<S: DedupStore> RecordingStore<S> {
         self.outcomes.lock().unwrap().clone()
     }
 
-    async fn is_done(&self, key: &DedupKey) -> bool {
+    async fn has_outcome(&self, key: &DedupKey) -> bool {
         let record = self.inner.get(key).await.unwrap();
         record.is_some_and(|record| matches!(record.phase_name(), "completed" | "failed"))
     }
@@ -129,7 +129,7 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
         }
         let mut unfinished = Vec::new();
         for request in &requests {
-            if !self.is_done(&request.claim.key).await {
+            if !self.has_outcome(&request.claim.key).await {
                 unfinished.push(request.claim.key.clone());
             }
         }
@@ -137,7 +137,7 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
             None => self.inner.settle_many(requests).await,
             Some((index, fault)) => {
                 let applied = if matches!(fault, WriteFault::UnknownApplied) { index + 1 } else { index };
-                let behind = requests.iter().skip(index + 1).cloned().collect::<Vec<_>>();
+                let later_requests = requests.iter().skip(index + 1).cloned().collect::<Vec<_>>();
                 let mut responses =
                     self.inner.settle_many(requests.into_iter().take(applied).collect()).await;
                 responses.truncate(index);
@@ -148,16 +148,17 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
                     WriteFault::Denied => Err(StoreError::new(StoreErrorKind::Misuse, "permission denied")),
                     WriteFault::Refused(refusal) => Ok(SettleAnswer::Refused(refusal)),
                 });
-                if behind.iter().any(|request| request.group.is_none()) {
-                    responses.extend(self.inner.settle_many(behind).await);
+                if later_requests.iter().any(|request| request.group.is_none()) {
+                    responses.extend(self.inner.settle_many(later_requests).await);
                 } else {
-                    responses.extend(behind.iter().map(|_| Ok(SettleAnswer::Refused(Refusal::Behind))));
+                    responses
+                        .extend(later_requests.iter().map(|_| Ok(SettleAnswer::Refused(Refusal::Behind))));
                 }
                 responses
             }
         };
         for key in unfinished {
-            if self.is_done(&key).await {
+            if self.has_outcome(&key).await {
                 self.outcomes.lock().unwrap().push(key.id().as_str().to_owned());
             }
         }

@@ -26,7 +26,7 @@ async fn full_queue_refuses_batches_with_new_jobs_but_still_recognizes_known_job
         assert_eq!(jobs.enqueue(Job::new("0", "other")).await.unwrap(), Enqueued::Conflict);
 
         let _job_worker = fixture.start_gated();
-        fixture.drained().await;
+        fixture.wait_until_queue_is_empty().await;
         run_for(&fixture.clock, SECOND).await;
         assert_eq!(jobs.enqueue(job(capacity)).await.unwrap(), Enqueued::New);
     }
@@ -74,7 +74,7 @@ async fn handler_enqueues_jobs_with_its_outcome_even_if_its_own_queue_is_full() 
         fixture.worker().outbox(outbox).build(fixture.store.clone(), handler).unwrap(),
     );
     fixture.enqueue("first").await;
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     assert_eq!(["first", "sent", "twice", "plain"].map(|line| fixture.journal.count(line)), [2, 1, 1, 1]);
     assert!(matches!(
         (fixture.status("of 1").await, fixture.status("of 2").await),
@@ -90,7 +90,7 @@ async fn unreadable_entry_is_dead_lettered_and_does_not_block_other_jobs() {
     fixture.store.queue().unwrap().push(vec![entry]).await.unwrap();
     fixture.enqueue("a").await;
     let _job_worker = fixture.start_gated();
-    fixture.drained().await;
+    fixture.wait_until_queue_is_empty().await;
     let dead_letters = fixture.jobs.dead_letters(10).await.unwrap();
     assert_eq!(
         (&*dead_letters[0].reason, fixture.jobs.redrive(&dead_letters[0]).await.unwrap()),
@@ -148,5 +148,5 @@ async fn invalid_settings_and_jobs_are_refused_with_a_specific_error() {
         fixture.jobs.enqueue(Job::new("a", vec![0; 32 << 20])).await,
         Err(JobError::Invalid(_))
     ));
-    assert!(is_empty(&fixture.store).await);
+    assert!(is_queue_empty(&fixture.store).await);
 }

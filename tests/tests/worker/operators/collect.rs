@@ -7,7 +7,7 @@ use super::*;
 
 /// Returns a published dead letter as a consumer of the broker's dead-letter queue would receive it.
 fn read_from_broker(fixture: &Fixture, index: usize) -> Delivery {
-    let dead_letter = &fixture.broker.published()[index];
+    let dead_letter = &fixture.broker_dlq.published()[index];
     let mut headers = dead_letter.delivery.headers().to_vec();
     headers.extend(dead_letter.headers().into_iter().map(|(name, value)| header(name, &value)));
     Delivery::new(Position::in_queue("dead-letter"), dead_letter.delivery.payload().cloned())
@@ -54,7 +54,9 @@ async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
             RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
         counts(
             &fixture
-                .wait_for_end(&fixture.begin(&fixture.operator.select(&filter).await.unwrap(), options).await)
+                .wait_for_end(
+                    &fixture.start_redrive(&fixture.operator.select(&filter).await.unwrap(), options).await,
+                )
                 .await,
         )
     };
@@ -62,7 +64,7 @@ async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
     collect().await;
     assert_eq!(redrive(first, "b").await, [0, 0, 0, 1, 0, 0, 0]);
     assert_eq!(redrive(second, "c").await, [1, 0, 0, 0, 0, 0, 0]);
-    fixture.assert_once(&["a", "c"].map(String::from));
+    fixture.assert_effects(&["a", "c"].map(String::from));
 }
 
 async fn collect_foreign(fixture: &Fixture, dead_letters: &[Delivery]) {
@@ -94,7 +96,7 @@ async fn worker_identifies_messages_that_the_broker_dead_lettered() {
     );
     assert_eq!(counts(&fixture.redrive_all().await), [2, 1, 0, 2, 0, 0, 0]);
     fixture.deliver(["new"]).await;
-    fixture.assert_once(&["done", "other", "tried", "tried", "new"].map(String::from));
+    fixture.assert_effects(&["done", "other", "tried", "tried", "new"].map(String::from));
 }
 
 #[tokio::test]

@@ -79,7 +79,7 @@ async fn key_failed_by_an_operator_is_dead_lettered_without_running() {
         (&entry.actor, entry.action.as_str(), entry.what.as_str()),
         (&ada(), "fail", "it was released")
     );
-    fixture.assert_once(&[]);
+    fixture.assert_effects(&[]);
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn released_key_runs_without_waiting_for_its_backoff() {
     assert_eq!(fixture.operator.key(&key("later")).await.unwrap().unwrap().counters.failures, 1);
     fixture.running().source.push(delivery(0, "later"));
     run_until_idle().await;
-    fixture.assert_once(&["later".into()]);
+    fixture.assert_effects(&["later".into()]);
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn message_is_not_settled_until_its_dead_letter_is_stored() {
     faults.at(einmal_testkit::Method::SettleMany, 2, einmal_testkit::Fault::ErrorBefore);
     fixture.deliver(["a"]).await;
     assert_eq!(
-        (faults.total(), fixture.broker.published().len(), fixture.dead_letters().await.len()),
+        (faults.total(), fixture.broker_dlq.published().len(), fixture.dead_letters().await.len()),
         (1, 2, 1)
     );
 }

@@ -42,7 +42,7 @@ async fn dead_letters_are_grouped_by_error_pattern_and_selected_by_filters() {
 #[tokio::test]
 async fn worker_writes_reports_only_while_an_operator_requests_them() {
     let mut fixture = Fixture::new();
-    let (faults, queue) = (fixture.store.faults(), fixture.store.inner().clone());
+    let (faults, inner_store) = (fixture.store.faults(), fixture.store.inner().clone());
     advance_time(&fixture.clock, 10 * SECOND).await;
     assert_eq!(faults.calls(Method::SettleMany), 0);
 
@@ -59,15 +59,15 @@ async fn worker_writes_reports_only_while_an_operator_requests_them() {
     advance_time(&fixture.clock, 10 * SECOND).await;
     assert_eq!(faults.calls(Method::SettleMany), writes);
     assert_eq!(
-        queue.queue().unwrap().look().await.unwrap().len(),
+        inner_store.queue().unwrap().look().await.unwrap().len(),
         1,
         "the worker must leave nothing in the store except its dead letter"
     );
     for internal in ["einmal:watchers", "einmal:reports"] {
-        let (name, which) =
+        let (name, list_kind) =
             (einmal::store::queue::QueueName::new(internal).unwrap(), einmal::store::queue::ListKind::Dead);
         assert_eq!(
-            queue.queue().unwrap().list(&name, which, None, 10).await.unwrap().entries,
+            inner_store.queue().unwrap().list(&name, list_kind, None, 10).await.unwrap().entries,
             [],
             "{internal}"
         );

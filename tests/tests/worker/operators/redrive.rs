@@ -17,17 +17,22 @@ async fn redriven_message_reaches_the_handler_unchanged_and_is_never_late() {
     let sent = sent.with_headers(vec![header("message-id", "a"), ("empty".into(), None)]);
     fixture.push(sent.clone()).await;
     assert_eq!(
-        (fixture.dead_letters().await[0].reason.as_str(), fixture.broker.published().len()),
+        (fixture.dead_letters().await[0].reason.as_str(), fixture.broker_dlq.published().len()),
         ("parked", 1)
     );
 
     fixture.set_fixed(true);
     let redrive = fixture.redrive_all().await;
     assert_eq!((redrive.state, counts(&redrive)), (RedriveState::Done, [1, 0, 0, 0, 0, 0, 0]));
-    let [got] = &fixture.deliveries.lock().unwrap().clone()[..] else { panic!("the handler must run once") };
-    assert_eq!((got.payload(), got.key(), got.position()), (sent.payload(), sent.key(), sent.position()));
-    assert_eq!((got.sent_at(), &got.headers()[..2]), (sent.sent_at(), sent.headers()));
-    assert_eq!(got.headers()[2], header("einmal-redrives", "1"));
+    let [received] = &fixture.deliveries.lock().unwrap().clone()[..] else {
+        panic!("the handler must run once")
+    };
+    assert_eq!(
+        (received.payload(), received.key(), received.position()),
+        (sent.payload(), sent.key(), sent.position())
+    );
+    assert_eq!((received.sent_at(), &received.headers()[..2]), (sent.sent_at(), sent.headers()));
+    assert_eq!(received.headers()[2], header("einmal-redrives", "1"));
     assert_eq!(fixture.operator.overview().await.unwrap().queues, [], "no dead letter or entry may remain");
     assert!(fixture.operator.key(&key("a")).await.unwrap().unwrap().expires_at.is_some());
     assert_eq!(
@@ -48,19 +53,20 @@ async fn redrive_skips_completed_keys_and_refuses_stale_dead_letters() {
     fixture.store.force(&key("forced"), 3600 * SECOND).await.unwrap();
     fixture.store.forget(&key("forgotten")).await.unwrap();
 
-    let watched = Operator::new(fixture.store.clone());
+    let counting_operator = Operator::new(fixture.store.clone());
     let writes = || {
         [Method::ClaimMany, Method::SettleMany, Method::Force]
             .map(|method| fixture.store.faults().calls(method))
     };
     let (before, preview) =
-        (writes(), watched.preview(&selection, &RedriveOptions::default()).await.unwrap());
+        (writes(), counting_operator.preview(&selection, &RedriveOptions::default()).await.unwrap());
     assert_eq!([preview.run, preview.run_as_new, preview.answered, preview.refused], [2, 1, 1, 2]);
     assert_eq!(writes(), before, "a dry run writes nothing");
 
-    let redrive = fixture.wait_for_end(&fixture.begin(&selection, RedriveOptions::default()).await).await;
+    let redrive =
+        fixture.wait_for_end(&fixture.start_redrive(&selection, RedriveOptions::default()).await).await;
     assert_eq!(counts(&redrive), [3, 1, 0, 2, 0, 0, 0]);
-    fixture.assert_once(&["runs", "done", "forgotten"].map(String::from));
+    fixture.assert_effects(&["runs", "done", "forgotten"].map(String::from));
     let left: Vec<_> =
         fixture.dead_letters().await.into_iter().map(|dead_letter| dead_letter.key.unwrap()).collect();
     assert_eq!(
@@ -76,11 +82,11 @@ async fn concurrent_redrives_run_each_dead_letter_once() {
     fixture.deliver(ids(30)).await;
     fixture.set_fixed(true);
     let selection = fixture.select_all().await;
-    let first = fixture.begin(&selection, RedriveOptions::default()).await;
-    let second = fixture.begin(&selection, RedriveOptions::default()).await;
+    let first = fixture.start_redrive(&selection, RedriveOptions::default()).await;
+    let second = fixture.start_redrive(&selection, RedriveOptions::default()).await;
     assert_eq!(counts(&fixture.wait_for_end(&first).await), [30, 0, 0, 0, 0, 0, 0]);
     assert_eq!(counts(&fixture.wait_for_end(&second).await), [0, 0, 0, 0, 30, 0, 0]);
-    fixture.assert_once(&ids(30));
+    fixture.assert_effects(&ids(30));
 }
 
 #[tokio::test]
@@ -94,7 +100,7 @@ async fn redrive_halts_after_its_first_step_if_the_handler_still_fails() {
 
     let dead_letters = fixture.dead_letters().await;
     assert_eq!(
-        (dead_letters.len(), fixture.broker.published().len()),
+        (dead_letters.len(), fixture.broker_dlq.published().len()),
         (50, 50),
         "a repeated failure is stored, but not published to the broker again"
     );
@@ -103,7 +109,7 @@ async fn redrive_halts_after_its_first_step_if_the_handler_still_fails() {
 
     fixture.set_fixed(true);
     assert_eq!(counts(&fixture.redrive_all().await), [50, 0, 0, 0, 0, 0, 0]);
-    fixture.assert_once(&ids(50));
+    fixture.assert_effects(&ids(50));
 }
 
 #[tokio::test]
@@ -113,11 +119,11 @@ async fn redrive_respects_its_ramp_and_rate_and_can_be_stopped() {
     fixture.set_fixed(true);
     fixture.gates.close("m-2");
     let id = fixture
-        .begin(&fixture.select_all().await, RedriveOptions { rate: 10, ..RedriveOptions::default() })
+        .start_redrive(&fixture.select_all().await, RedriveOptions { rate: 10, ..RedriveOptions::default() })
         .await;
     advance_time(&fixture.clock, 20 * SECOND).await;
     assert_eq!(
-        counts(&fixture.status(&id).await),
+        counts(&fixture.redrive_status(&id).await),
         [2, 0, 0, 0, 0, 1, 197],
         "a step waits for all its outcomes"
     );
@@ -127,7 +133,7 @@ async fn redrive_respects_its_ramp_and_rate_and_can_be_stopped() {
     let began = fixture.clock.monotonic();
     drive(&fixture.clock, fixture.effects.wait_len(64)).await;
     assert!(fixture.clock.monotonic() - began >= 5 * SECOND, "60 messages at a rate of 10 per second");
-    assert!(fixture.operator.stop_redrive(&fixture.status(&id).await, &ada()).await.unwrap());
+    assert!(fixture.operator.stop_redrive(&fixture.redrive_status(&id).await, &ada()).await.unwrap());
     let redrive = fixture.wait_for_end(&id).await;
     advance_time(&fixture.clock, 10 * SECOND).await;
     let left = redrive.counts.left as usize;
@@ -150,7 +156,7 @@ async fn interrupted_redrive_runs_each_dead_letter_once() {
             fixture.force_and_deliver("m-1").await;
             fixture.store.forget(&key("m-2")).await.unwrap();
             let (id, faults) = (
-                fixture.begin(&fixture.select_all().await, RedriveOptions::default()).await,
+                fixture.start_redrive(&fixture.select_all().await, RedriveOptions::default()).await,
                 fixture.store.faults(),
             );
             faults.at(method, nth, fault);
@@ -202,18 +208,20 @@ async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
         .unwrap();
     assert_eq!((started.left, started.redrives.len()), (2, 0));
 
-    let under = |id| RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
-    let error = fixture.operator.redrive(&fixture.select_all().await, &under("b"), &ada()).await.unwrap_err();
+    let with_new_id =
+        |id| RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
+    let error =
+        fixture.operator.redrive(&fixture.select_all().await, &with_new_id("b"), &ada()).await.unwrap_err();
     assert!(error.to_string().contains("exactly one letter"), "{error}");
     let conflict = Filter { reason: Some("conflict".into()), ..Filter::default() };
     let conflict = fixture.operator.select(&conflict).await.unwrap();
-    let taken = fixture.wait_for_end(&fixture.begin(&conflict, under("a")).await).await;
+    let taken = fixture.wait_for_end(&fixture.start_redrive(&conflict, with_new_id("a")).await).await;
     assert_eq!(counts(&taken), [0, 0, 0, 1, 0, 0, 0], "the ID of another message must be refused");
     assert_eq!(
-        counts(&fixture.wait_for_end(&fixture.begin(&conflict, under("b")).await).await),
+        counts(&fixture.wait_for_end(&fixture.start_redrive(&conflict, with_new_id("b")).await).await),
         [1, 0, 0, 0, 0, 0, 0]
     );
-    fixture.assert_once(&["a", "b"].map(String::from));
+    fixture.assert_effects(&["a", "b"].map(String::from));
 }
 
 #[tokio::test]
@@ -221,21 +229,23 @@ async fn redrive_runs_only_on_a_worker_of_its_scope_in_enforce_mode() {
     let mode = ModeSwitch::new(Mode::Enforce);
     let mut fixture = Fixture::with_settings(|settings| settings.mode(mode.clone()));
     let others = Journal::default();
-    let other = settings(&fixture.clock, &fixture.broker).scope(Scope::new("mail").unwrap());
+    let other = settings(&fixture.clock, &fixture.broker_dlq).scope(Scope::new("mail").unwrap());
     let _other =
         start(fixture.store.clone(), gated_handler(&others, &Gates::default()), other, config(Lanes::None));
     fixture.deliver(["a", "later"]).await;
 
     mode.set(Mode::Observe);
     let later = Filter { ids: vec!["later".into()], ..Filter::default() };
-    let id = fixture.begin(&fixture.operator.select(&later).await.unwrap(), RedriveOptions::default()).await;
+    let id = fixture
+        .start_redrive(&fixture.operator.select(&later).await.unwrap(), RedriveOptions::default())
+        .await;
     advance_time(&fixture.clock, 30 * SECOND).await;
-    assert_eq!(fixture.status(&id).await.state, RedriveState::Waiting);
+    assert_eq!(fixture.redrive_status(&id).await.state, RedriveState::Waiting);
 
     mode.set(Mode::Enforce);
     fixture.set_fixed(true);
     assert_eq!(counts(&fixture.wait_for_end(&id).await), [1, 0, 0, 0, 0, 0, 0]);
-    fixture.assert_once(&["later".into()]);
+    fixture.assert_effects(&["later".into()]);
     assert_eq!(others.lines(), [""; 0]);
 }
 
@@ -248,14 +258,14 @@ async fn redriven_message_in_flight_during_a_mode_switch_waits_for_enforce() {
     // The first claim fails, so that the message waits inside the worker.
     let faults = fixture.store.faults();
     faults.at(Method::ClaimMany, 1, Fault::ErrorBefore);
-    let id = fixture.begin(&fixture.select_all().await, RedriveOptions::default()).await;
+    let id = fixture.start_redrive(&fixture.select_all().await, RedriveOptions::default()).await;
     drive(&fixture.clock, yield_until(|| faults.total() == 1)).await;
     mode.set(Mode::Off);
     advance_time(&fixture.clock, 30 * SECOND).await;
-    fixture.assert_once(&[]);
+    fixture.assert_effects(&[]);
     mode.set(Mode::Enforce);
     assert_eq!(counts(&fixture.wait_for_end(&id).await), [1, 0, 0, 0, 0, 0, 0]);
-    fixture.assert_once(&["a".into()]);
+    fixture.assert_effects(&["a".into()]);
 }
 
 #[tokio::test]
@@ -292,7 +302,7 @@ async fn dead_letters_of_jobs_and_relays_return_to_their_queues() {
         (started.resent, counts(&fixture.wait_for_end(&started.redrives[0]).await)),
         (1, [1, 0, 0, 0, 0, 0, 0])
     );
-    fixture.assert_once(&["job".into()]);
+    fixture.assert_effects(&["job".into()]);
     let queues = fixture.operator.overview().await.unwrap().queues;
     assert!(
         matches!(&queues[..], [hooks] if hooks.waiting == 1 && hooks.dead_letters.is_empty()),
