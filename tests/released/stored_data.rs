@@ -19,7 +19,7 @@ use crate::ids;
 #[derive(Clone, Copy, PartialEq)]
 enum Release {
     V0_1_0,
-    /// This version added queues and the Redis store.
+    /// Version 0.1.1 added queues and the Redis store.
     V0_1_1,
 }
 
@@ -75,9 +75,9 @@ async fn ids_and_fingerprints_match_0_1_0() {
     let released = std::fs::read_to_string(Release::V0_1_0.data().join("ids.txt")).unwrap();
     assert_eq!(computed.lines().count(), released.lines().count());
     for (computed, released) in computed.lines().zip(released.lines()) {
-        // Fingerprints of different versions never conflict, so a record of the release is still replayed. Only IDs
-        // that are derived from a position may have a new fingerprint version, because a position can be reused for
-        // another message.
+        // The key must be unchanged, and so must the fingerprint, with one exception. IDs that are derived from a
+        // position may have a new fingerprint version, because a position can be reused for another message. A record
+        // of the release is still replayed then, because fingerprints of different versions never conflict.
         let is_position = released.starts_with("position");
         let without_fingerprint = |line: &str| line.rsplit_once("\tv").map(|(key, _)| key.to_owned());
         if is_position && fingerprint_version(computed) != fingerprint_version(released) {

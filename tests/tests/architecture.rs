@@ -41,7 +41,7 @@ fn every_named_test_exists() {
     let is_metric = |name: &str| name.starts_with("einmal_") && source_code.contains(&format!("\"{name}\""));
     let defined: HashSet<&str> = source_code.lines().flat_map(defined).collect();
     let exists = |name: &str| defined.contains(name) || is_metric(name);
-    // In the guarantees page, only test names have this many underscores.
+    // In the guarantees page, only test names have more than three underscores.
     let guarantees = std::fs::read_to_string(root.join("docs/guarantees.md")).unwrap();
     let is_test = |name: &&str| name.matches('_').count() > 3 && !name.contains(char::is_whitespace);
     let guarantee_tests: Vec<&str> = guarantees.split('`').skip(1).step_by(2).filter(is_test).collect();

@@ -1,5 +1,5 @@
-//! Checks the Markdown documentation: links resolve, every page is listed and compiled, and every metric is
-//! described.
+//! Checks the Markdown documentation: links resolve, the README lists every page, the examples on every page are
+//! compiled, and every metric is described. The `dashboards` module checks the Grafana dashboard and the alerts.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports a fault by failing")]
 

@@ -1,7 +1,8 @@
 //! Tests of the embedded stores on a disk that fills up, returns I/O errors, or becomes read-only.
 //!
-//! The store must be poisoned with an error that names the cause, and a worker must exit without settling anything
-//! that is not durable. After the disk is repaired, a restart must find all acknowledged writes.
+//! The store must become poisoned, which means that every later call fails, with an error that names the cause. A
+//! worker must exit without settling anything that is not durable. After the disk is repaired, a restart must find
+//! all acknowledged writes.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports a fault by failing")]
@@ -97,8 +98,8 @@ fn check_store<S: Embedded>(fault: Fault, test: &str) {
     });
 }
 
-/// On an idle store, the first write records a handler's start. It must poison the store, because no log write
-/// follows.
+/// On an idle store, the first write after the fault is the record that a handler has started. That failed write must
+/// poison the store itself, because no write to the write-ahead log follows it.
 fn check_idle_store(fault: Fault, test: &str) {
     let Some(sandbox) = sandbox::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -110,7 +111,8 @@ fn check_idle_store(fault: Fault, test: &str) {
     });
 }
 
-/// A failed fsync must poison the store, because the next fsync can succeed without writing the lost data.
+/// Fails the fsync that makes a handler's start durable. That must poison the store, because the next fsync can
+/// succeed without writing the lost data.
 fn check_start_sync(fault: Fault, test: &str) {
     let Some(sandbox) = sandbox::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -137,7 +139,7 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     let kill_test = KillTest::new(program, MESSAGES.to_string(), MESSAGES, lanes, "inbox").unwrap();
     fs::create_dir(disk.path().join("store")).unwrap();
     std::os::unix::fs::symlink(disk.path().join("store"), kill_test.dir.store()).unwrap();
-    // Slow the handler down, so that the disk fails before all messages are processed.
+    // Slow the handler down by 2 ms per message, so that the disk fails before all messages are processed.
     fs::write(kill_test.dir.pause(), "2").unwrap();
 
     let log = sandbox.path().join("log");

@@ -12,7 +12,8 @@ use einmal_tests::power::run::{Report, Settings, run};
 use einmal_tests::power::sandbox;
 use einmal_tests::power::subject::Subject;
 
-/// Runs `cycles` power losses. Returns `None` if the test was skipped, or has already run in a child process.
+/// Runs `cycles` power losses on the store or file that `subject` names. With `during_creation`, the power fails
+/// while the store is being created. Returns `None` if the test was skipped, or has already run in a child process.
 fn power_losses(test: &str, subject: &str, cycles: usize, during_creation: bool) -> Option<Report> {
     let sandbox = sandbox::enter(test)?;
     let subject = Subject::parse(subject).unwrap();

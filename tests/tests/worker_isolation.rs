@@ -1,4 +1,5 @@
-//! Tests that a key that was interrupted twice runs in isolation, while no other handler runs in the process.
+//! Tests that a key that was interrupted twice runs in isolation, while no other handler runs in the process. The
+//! file also has the tests of job workers whose faults can cause such interruptions, and of a renamed job queue.
 //!
 //! The isolation lock is process-wide, and would block unrelated tests on other threads. Every test that can take the
 //! lock therefore lives in this separate test program, and holds `SERIAL`.
@@ -91,7 +92,8 @@ async fn key_interrupted_twice_runs_in_isolation() {
     }
 }
 
-/// Otherwise, a crash that another message causes during the write would count against the isolated key.
+/// If the isolation ended earlier, a crash that another message causes during the write would count against the
+/// isolated key.
 #[tokio::test]
 async fn isolation_lasts_until_the_outcome_is_stored() {
     let _serial = SERIAL.lock().await;

@@ -32,6 +32,7 @@ use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 
+/// Texts in the test messages that must never be logged. The last one is the payload of a conflicting message.
 const SECRETS: [&str; 4] = ["PAYLOAD-SECRET", "KEY-SECRET", "HEADER-SECRET", "%50AYLOAD"];
 /// A valid ID with a right-to-left override character, which logs must escape.
 const BIDI_ID: &str = "ok\u{202e}";

@@ -74,13 +74,14 @@ async fn check_and_finish_work(released: &ReleasedStore, database: &str) {
     unfinished::finish(&store, released).await;
 }
 
-/// Returns both schema versions, which a released worker requires to stay the same, and the types of each of its
-/// statements.
+/// Returns what a migration must not change for the running workers of a release: the versions of the record schema
+/// and the queue schema, and the parameter and column types of each statement that they send.
 async fn seen_by_released_workers(client: &Client, released: &ReleasedStore) -> Vec<String> {
     let versions = "SELECT concat_ws(' ', m.version, q.version) FROM einmal.meta m, einmal.queue_meta q";
     let mut seen = vec![client.query_one(versions, &[]).await.unwrap().get(0)];
     for sql in released.read("statements.sql").split(";\n") {
-        // The log lacks the types of parameters. The few statements that need them must fail in the same way.
+        // `statements.sql` lacks the types of parameters, so a few statements can't be prepared. They must fail with
+        // the same error code before and after the migration.
         let prepared = client.prepare(sql).await.map_err(|error| error.code().cloned());
         let types = prepared.map(|prepared| {
             let columns: Vec<_> =
@@ -113,6 +114,7 @@ async fn definitions(client: &Client) -> Vec<String> {
     client.query(all, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
 }
 
+/// The shared PostgreSQL server, on which a test creates its own databases.
 struct Server {
     address: String,
     /// A unique prefix for database names, because other tests use the same server.

@@ -156,8 +156,8 @@ async fn finish_claim<S: DedupStore>(store: &S, held_claim: &Claim) {
     }
 }
 
-/// Returns the write that ended the record's last claim: `Some(result)` for a completion, or `None` for a published
-/// dead letter.
+/// Returns the write that ended the record's last claim, if the test can repeat it. The second value is
+/// `Some(result)` for a completion, and `None` for a published dead letter.
 fn final_write(record: &Record) -> Option<(Ended, Option<Option<bytes::Bytes>>)> {
     let ended = record.ended?;
     match (&record.phase, ended.by) {
@@ -171,6 +171,7 @@ fn final_write(record: &Record) -> Option<(Ended, Option<Option<bytes::Bytes>>)>
     }
 }
 
+/// Rebuilds the claim that the release held for `record`.
 fn held_claim(
     key: &DedupKey,
     record: &Record,
@@ -213,7 +214,8 @@ fn expect_acquired(response: ClaimAnswer) -> Claim {
     claim
 }
 
-/// Returns a fingerprint of the same version for different content.
+/// Returns a fingerprint of the same version for different content. Version 1 hashes raw bytes, and version 2 hashes
+/// canonical JSON.
 fn conflicting_fingerprint(fingerprint: Fingerprint) -> Option<Fingerprint> {
     let other = match fingerprint.version() {
         1 => Fingerprint::raw(Some(b"another")),

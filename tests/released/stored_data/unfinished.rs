@@ -31,7 +31,7 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
     ];
     join_all(parts).await;
 
-    // Only what is delayed for years remains, and new audit entries follow the old ones.
+    // Only the message and the job that are delayed for years remain, and new audit entries follow the old ones.
     let operator = Operator::new(store.clone());
     let overview = operator.overview().await.unwrap();
     let queues: Vec<_> =
@@ -69,6 +69,7 @@ fn sorted(mut lines: Vec<String>) -> Vec<String> {
     lines
 }
 
+/// Returns the operator who acts after the upgrade, for the audit log.
 fn today() -> Actor {
     Actor::new("today", "after the upgrade")
 }
@@ -84,7 +85,7 @@ async fn until_queue_length<S: DedupStore + Clone>(store: &S, queue: &str, count
 
 #[async_trait]
 impl Destination for Effects {
-    /// The messages get older with every day that passes after the release.
+    /// Raises the age limit, because the stored messages get older with every day that passes after the release.
     fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy { max_age: service::TEN_YEARS, stalled_after: None, ..DeliveryPolicy::default() }
     }
@@ -95,7 +96,8 @@ impl Destination for Effects {
     }
 }
 
-/// Each message arrives once, with the ID and the content that the release stored, in the order of its key.
+/// Each message must arrive once, with the ID and the content that the release stored. Messages with the same
+/// ordering key must arrive in order.
 async fn outbox<S: DedupStore + Clone>(store: &S, released_listing: &str) {
     let (delivered, operator) = (Effects::default(), Operator::new(store.clone()));
     let relay = Relay::builder(store.clone()).destination("invoices", delivered.clone()).build().unwrap();

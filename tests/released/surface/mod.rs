@@ -1,5 +1,5 @@
-//! Pins for the parts of the released API that the generated listing can't see (see README.md). Apart from the values of
-//! constants, these tests pass if they compile.
+//! Checks the parts of the released API that the generated API listing can't show (see README.md). Except for the
+//! tests of constants, these tests pass if they compile.
 
 mod constants;
 mod hidden;

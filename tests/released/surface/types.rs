@@ -1,5 +1,5 @@
-//! Properties of types that the listing leaves out: lifetimes, module paths, the contents of re-exports, and the bounds of
-//! auto traits.
+//! Properties of types that the API listing leaves out: lifetimes, module paths, the contents of re-exports, and the
+//! bounds of auto traits.
 
 use std::fmt::Debug;
 use std::future::Ready;
@@ -45,7 +45,7 @@ fn foreign_types_come_from_the_same_modules() {
     let _: fn(&PostgresTx) -> &tokio_postgres::Client = PostgresTx::client;
 }
 
-/// Both types became re-exports in version 0.1.1, so `api-compatible.txt` exempts them from the listing check.
+/// Both `Tls` types became re-exports in version 0.1.1, so `api-compatible.txt` exempts them from the listing check.
 #[test]
 fn tls_types_of_the_adapters_keep_their_methods_and_traits() {
     fn check<T: Clone + Debug + Default + Send + Sync + Unpin>(

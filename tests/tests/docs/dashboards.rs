@@ -13,8 +13,8 @@ use super::{read, root};
 /// The label names of each exported series.
 type ExportedSeries = BTreeMap<String, BTreeSet<String>>;
 
-/// Where the source code lists a label's values: the metric, the label, the file, and the text before and after the
-/// list.
+/// The places where the source code lists the values of a label. The columns are the metric, the label, the file, the
+/// text before the list, and the text after the list.
 const VALUES: [[&str; 5]; 3] = [
     ["einmal_health_issue", "severity", "core/src/health.rs", "const fn label", "\n    }"],
     ["einmal_answered_total", "answer", "core/src/worker/summary.rs", "const ALL", "];"],
@@ -105,7 +105,7 @@ fn has_value(metric: &str, label: &str, value: &str) -> bool {
     })
 }
 
-/// Returns the problems in a PromQL query. `displayed_labels` lists the labels that its legend or alert text displays.
+/// Returns the problems in a PromQL query. `displayed_labels` are the labels in its legend or alert text.
 fn problems(exported: &ExportedSeries, query: &str, displayed_labels: &[&str]) -> Vec<String> {
     let (mut problems, mut metrics, mut grouping_labels) = (Vec::new(), Vec::new(), Vec::new());
     let mut rest = query;

@@ -67,6 +67,7 @@ async fn chain_of_three_workers_applies_each_effect_once_and_in_order_under_faul
     if [Service::Kafka, Service::RabbitMq].iter().any(|service| address_or_skip(*service, test).is_none()) {
         return;
     }
+    // The chain processes 4,500 messages, with faults from seed 7.
     match einmal_tests::chaos::chain::run(env!("CARGO_BIN_EXE_outbox-worker").into(), 4500, 7).await.unwrap()
     {
         Some(report) => assert!(report.ok, "{report:#?}"),

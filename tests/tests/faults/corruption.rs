@@ -1,5 +1,7 @@
 //! Corrupts each file of a sled store in many ways. Opening the store must then either fail with a typed error and
-//! keep the files, or succeed without losing data.
+//! leave the files in place, or succeed without losing data silently.
+//!
+//! Two further tests cover a leftover creation marker, and the independence of fjall's files from Cargo features.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -85,7 +87,7 @@ async fn intact_files(path: &Path) -> [Files; 2] {
         held.push(acquire(&store, id).await);
     }
     fill(&store, KEYS * 2 / 3..KEYS).await;
-    // The store acknowledges a batch before it records the batch's number. If a kill falls between the two,
+    // The store acknowledges a batch of writes before it records the batch's number. If a kill falls between the two,
     // corruption of that batch looks like an unfinished write. So the last batch uses a key that the test does not
     // check.
     let last = acquire(&store, KEYS + 5).await;
@@ -96,7 +98,8 @@ async fn intact_files(path: &Path) -> [Files; 2] {
     [read(path), killed]
 }
 
-/// Returns the corrupted content of a file, or `None` to delete the file.
+/// Returns the corrupted content of a file, or `None` to delete the file. Kinds 0 to 6 are fixed changes, and all
+/// higher kinds change the file at a random offset.
 fn corrupt(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
     let mut bytes = content.to_vec();
     // sled pads its file with zeroes to the end of the segment.
@@ -123,8 +126,8 @@ fn corrupt(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> 
     Some(bytes)
 }
 
-/// Asserts that a failed open has changed and deleted nothing. The exceptions are sled's own: it rewrites its
-/// snapshots, and cuts off its log where the log becomes unreadable.
+/// Asserts that a failed open has changed and deleted nothing. There are two exceptions, both made by sled itself: it
+/// rewrites its snapshots, and it discards the unreadable end of its log in the file `db`.
 fn assert_untouched(after: &Files, before: &Files, case: &str) {
     for (name, content) in before {
         let now = after.get(name);
@@ -136,7 +139,7 @@ fn assert_untouched(after: &Files, before: &Files, case: &str) {
     }
 }
 
-/// Opens the damaged files, and returns whether that succeeded. Panics if data is lost without an error.
+/// Opens the corrupted files, and returns whether that succeeded. Panics if data is lost without an error.
 async fn opens_without_loss(path: &Path, corrupted: &Files, case: &str) -> bool {
     write(path, corrupted);
     let opened = tokio::time::timeout(Duration::from_secs(120), open(path)).await;
@@ -145,7 +148,7 @@ async fn opens_without_loss(path: &Path, corrupted: &Files, case: &str) -> bool 
         Err(error) => {
             assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{case}: {error}");
             assert_untouched(&read(path), corrupted, case);
-            // A second open must fail too, instead of succeeding without the damaged data.
+            // A second open must fail too, instead of succeeding without the corrupted data.
             let again = open(path).await.map(|_| ()).unwrap_err();
             assert_eq!(again.kind(), StoreErrorKind::Corrupt, "{case}, again: {again}");
             return false;

@@ -1,5 +1,5 @@
-//! Tests that a message that always crashes its process is dead-lettered, and that kills from outside dead-letter
-//! nothing.
+//! Tests that a message that always crashes its process is dead-lettered, and that no message is dead-lettered just
+//! because the process is killed from outside.
 
 use einmal::claim::Phase;
 use einmal_tests::crash_loop::{CrashLoop, POISON};
@@ -23,6 +23,7 @@ async fn crash_loop(crash_kind: CrashKind, lanes: &'static str, store: &'static 
     crash_loop.check().await.unwrap();
     let dead_letters: Vec<Value> =
         lines(&kill_test.dir.dead_letters()).unwrap().iter().map(|line| line.parse().unwrap()).collect();
+    // The seven attempts are two interruptions, followed by five crashes in isolation.
     let payload = format!("payload of {POISON}");
     assert_eq!(
         dead_letters,
@@ -53,6 +54,7 @@ crash_loop_tests! {
 async fn five_kills_by_an_operator_dead_letter_no_message() {
     const KILLS: u32 = 5;
     let kill_test = kill_test(3_000, "none");
+    // Each handler pauses for 10 ms, so that a kill interrupts several of them.
     std::fs::write(kill_test.dir.pause(), "10").unwrap();
     // The poison ID matches no message. This enables the dead-letter queue without making any handler crash.
     std::fs::write(kill_test.dir.poison(), "nobody Abort").unwrap();

@@ -29,14 +29,16 @@ fn run_to_completion(kill_test: &KillTest) {
 
 /// Kills the worker at `point` three times, and then lets it finish.
 fn check_kills_at(store: &'static str, point: KillPoint, lanes: &'static str) {
-    // At most 1,024 messages are in flight, so 4,000 messages need several batches. Outcomes move from the log to the
-    // database one log file at a time, and a file holds up to 192 KiB plus one batch, or 2,400 messages. The three
-    // runs fill at most eight files before the last kill.
+    // At most 1,024 messages are in flight, so 4,000 messages need several write batches. The points at which
+    // outcomes move from the write-ahead log to the database need more messages. Outcomes move one log file at a
+    // time, and a file holds up to 192 KiB plus one batch, or 2,400 messages. The three runs fill at most eight files
+    // before the last kill.
     let is_move_point = matches!(point, KillPoint::BeforeMoving | KillPoint::AfterMoving);
     let kill_test = kill_test(store, if is_move_point { 20_000 } else { 4_000 }, lanes, "inbox");
     let mut interrupted = 0;
-    // Batches are few and large when many writes are waiting, so the batch points use small counts. The first batch
-    // is written when the store opens.
+    // The worker kills itself when it reaches `point` for the nth time. Points that are reached once per batch get a
+    // small n, because batches are few and large when many writes are waiting. The first batch is written when the
+    // store opens.
     let is_batch_point = is_move_point
         || matches!(point, KillPoint::BeforeFlush | KillPoint::AfterFlush | KillPoint::AfterSync);
     for nth in if is_batch_point { [1, 2, 3] } else { [1, 7, 40] } {

@@ -1,4 +1,5 @@
-//! Kills a relay to a real Kafka broker at each of its steps, or suspends it until its lease has expired.
+//! Tests of a relay process that delivers to a real Kafka broker. The relay is killed at each step of a delivery, or
+//! suspended until its lease has expired.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead, BufReader};
@@ -40,6 +41,7 @@ async fn fill_outbox(store: Arc<dyn DedupStore>) {
         .unwrap();
 }
 
+/// Starts a relay process that kills itself at `step`. With the step "stops", it suspends itself instead.
 fn spawn_relay(store: &str, topic: &Topic, step: &str) -> Child {
     let mut relay = Command::new(env!("CARGO_BIN_EXE_outbox-worker"));
     relay.args(["relay", store, &topic.brokers, &topic.name, step]).env("RUST_LOG", "einmal=warn");
@@ -154,7 +156,7 @@ async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
         drop_schema(&location).await;
     };
     for kind in ["sled", "fjall", "postgres"] {
-        // The trials run concurrently, because on a shared store each waits for a lease to expire.
+        // The cases run concurrently, because on a shared store each waits for a lease to expire.
         join_all(["taken", "published", "confirmed", "removed"].map(|step| kill_test(kind, step))).await;
     }
 }
@@ -184,6 +186,7 @@ async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
     until("the relay to be suspended", is_suspended).await.unwrap();
 
     let resume_old_relay = async {
+        // The messages have 50 ordering keys, and the new relay attempts one message per key.
         until("the take-over of every key", || Ok(attempts.load(Ordering::Relaxed) >= 50)).await.unwrap();
         let (before, log) = (queue_length(&*store).await, BufReader::new(old_relay.stderr.take().unwrap()));
         kill_process(Pid::from_child(&old_relay), Signal::CONT).unwrap();

@@ -20,7 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shared-worker");
 const MESSAGES: usize = 10_000;
-/// The number of kills in each of the four runs.
+/// The number of kills for each combination of a broker and a kind of effect.
 const KILLS: usize = 10;
 /// The minimum number of waiting messages, so that a kill has work to interrupt.
 const BACKLOG: usize = 100;
@@ -35,6 +35,7 @@ fn member_name(kills: usize, worker: usize) -> String {
     format!("worker-{worker}-{}", kills / 5)
 }
 
+/// Kills and restarts three workers in turn, and checks the effects. `publish_range` publishes more messages.
 async fn check_random_kills(
     mut shared: SharedStoreWorkers,
     publish_range: impl AsyncFn(std::ops::Range<usize>),

@@ -55,6 +55,7 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
         let bank = bank.clone();
         layer.layer(service_fn(move |request| bank.clone().pay(request)))
     };
+    // Returns the response's status, and whether it was replayed.
     let pay = async |payment: usize| {
         let request = Request::post("/pay").header("idempotency-key", format!("payment-{payment}"));
         let request = request.body(Full::from("100")).unwrap();

@@ -1,4 +1,5 @@
-//! Tests of the warnings about existing RabbitMQ queues whose arguments can lose messages.
+//! Tests of the warnings about existing RabbitMQ queues whose arguments can lose messages, and about a message that
+//! the broker has dropped.
 
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
     for arguments in safe_cases {
         assert_eq!(warnings(&address, arguments, true).await, Vec::<String>::new(), "{arguments:?}");
     }
+    // The columns are the arguments, whether the dead-letter queue exists, and the expected warning.
     let unsafe_cases: [(Arguments<'_>, bool, &str); 4] = [
         (&[quorum(), exchange(), limit(4)], true, "drops a message after 4 returns"),
         (&[quorum(), limit(20)], true, "deletes the messages that are dropped by x-delivery-limit"),
@@ -142,7 +144,7 @@ async fn backed_up_message_that_is_not_redelivered_is_reported_and_reconnects_re
     }
     running.until_degraded_by("it has a backup").await.unwrap();
     proxy.down();
-    // To the worker, this is the same as a message that the broker drops.
+    // The test removes the message from the queue. To the worker, this looks as if the broker had dropped it.
     queue.until_count(&name, 1).await.unwrap();
     assert_eq!(queue.take(&name).await.unwrap().len(), 1);
     proxy.resume();

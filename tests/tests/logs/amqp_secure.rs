@@ -75,6 +75,7 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
     assert_consumes(&queue, config.clone()).await;
 
     // A message that the AMQP client can't decode is read over a separate connection, which must use TLS too.
+    // Property 8 is `message_id`, and its value here is not UTF-8.
     let mut raw = RawChannel::open(&queue.address).unwrap();
     raw.publish("", queue.name.as_bytes(), &properties(&[(8, short(b"\xff"))]), b"content").unwrap();
     let (worker, _) = worker(config);

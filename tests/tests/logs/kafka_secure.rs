@@ -154,7 +154,7 @@ async fn passwords_are_verified_and_never_logged() {
     let (running, shutdown) = (worker.clone(), CancellationToken::new());
     let stop = shutdown.clone();
     let work = tokio::spawn(async move { running.run(stop).await });
-    // Some IDs are duplicates, so there are fewer than ten new dead letters.
+    // The dead-letter topic started with ten records. It gets fewer than ten more, because some IDs are duplicates.
     let expected_end_offset = 10 + ids_of(0..10).len();
     until("the dead letters", || {
         Ok(dead_letters.bounds(0)?.1 == expected_end_offset && topic.committed()? == [10])

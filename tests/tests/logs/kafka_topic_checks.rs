@@ -44,7 +44,7 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
     let warnings = |topic: &Topic| logs.lines(&["WARN", RETENTION_WARNING, &topic.name]);
     let accepted = |topic: &Topic| logs.lines(&["DEBUG", "no longer than outcomes", &topic.name]);
 
-    // Wait until after the partition assignment, which reports the topics a second time.
+    // Wait until the partitions are assigned. The worker then checks the topics again, and must not warn twice.
     longer.produce(0..4).unwrap();
     worker.until_committed(longer, &[2, 2]).await.unwrap();
     until("a log line for each topic", || {
@@ -166,7 +166,7 @@ async fn retention_warning_covers_topics_subscribed_by_pattern() {
     worker.stop().await.unwrap();
 }
 
-/// The mock cluster does not support topic settings.
+/// Uses librdkafka's mock cluster, which does not support topic settings.
 #[tokio::test]
 async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
     let logs = Logs::capture();
@@ -197,6 +197,8 @@ async fn offset_reset_warns_about_skipped_or_reread_messages() {
     let warned = |part: &str| {
         logs.lines(&["WARN", "einmal_kafka::client::resets", &format!("{} [0]: ", topic.name), part])
     };
+    // Runs a worker with this `auto.offset.reset` until it logs `warning`. Unless `committed` is 0, it also waits
+    // until the worker has committed that offset.
     let run = async |reset: &str, warning: &str, committed: usize| {
         let mut client = topic.member();
         client.set("auto.offset.reset", reset);

@@ -1,4 +1,5 @@
-//! Tests that workers on real brokers report a scope that receives messages from two origins, also across processes.
+//! Tests that workers on real brokers report a scope that receives messages from two origins, such as a topic and a
+//! queue, whose IDs can collide. This also works across processes.
 
 use einmal::operator::{Actor, Operator};
 use einmal::{DedupStore, MemoryStore, Scope};

@@ -1,5 +1,5 @@
-//! A simulated broker: a partitioned log with a consumer group. Each partition reaches its owner through a test
-//! source.
+//! A simulated broker: a partitioned log with a consumer group. Each partition reaches its owner through its own
+//! `manual_source`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ impl Owner {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Revocation {
     Graceful,
-    /// The last commits are lost, and the old owner finds out only after this time.
+    /// The last offset commits are lost, and the old owner notices the revocation only after this time.
     Lost(Duration),
 }
 

@@ -1,11 +1,11 @@
 //! The invariants that every simulation run must satisfy.
 //!
 //! Safety:
-//! - A delivery is settled only after its outcome is durable, and a failed message has reached the dead-letter queue.
+//! - A delivery is settled only after its outcome is durable. A failed message must also be in the dead-letter queue.
 //! - A process does not run a finished handler again, unless the store has refused its outcome.
-//! - The handlers of a lane run in order, and the lane's durable outcomes are a prefix of it.
+//! - The handlers of a lane run in order, and the messages with durable outcomes form a prefix of the lane.
 //! - The outbox delivers the messages of completed operations only, in order, and each under one ID.
-//! - The counters add up.
+//! - The worker's counters add up: every received delivery has exactly one final result.
 //!
 //! Liveness:
 //! - After the faults end, all work completes and all health issues clear.
@@ -23,15 +23,16 @@ use crate::process::{Process, SCOPE};
 use crate::world::{SECOND, World};
 
 const STALL_LIMIT: Duration = Duration::from_secs(60);
-/// A relay that stands by can't deliver until the previous relay's lease has ended.
+/// The duration of a relay's lease. A standby relay can't deliver until the previous relay's lease has ended.
 const RELAY_LEASE: Duration = Duration::from_secs(30);
 
+/// The events of a run that the checks need to remember.
 #[derive(Default)]
 pub(crate) struct History {
     processes: usize,
     /// Every claim that the store granted, as the message ID and the process that received it.
     claims: Vec<(usize, Option<usize>)>,
-    /// For each process and message, the length of `claims` when the handler last started.
+    /// For each process and message, the index in `claims` of the claim under which the handler last started.
     started: BTreeMap<(usize, usize), usize>,
     /// For each process, the runs that finished, in order.
     finished: BTreeMap<usize, Vec<FinishedRun>>,
@@ -45,7 +46,7 @@ struct FinishedRun {
     id: usize,
     /// The index of its claim in `History::claims`.
     claim: usize,
-    /// Earlier runs in its lane whose outcomes were not durable yet, with their claims.
+    /// Earlier runs in its lane whose outcomes were not durable yet, as message IDs and indexes of their claims.
     unstored_predecessors: Vec<(usize, usize)>,
 }
 
@@ -104,7 +105,7 @@ pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batc
     let mut history = world.history.lock().unwrap();
     let finished = history.finished.get(&process.number).map_or(&[][..], Vec::as_slice);
     if let Some(run) = finished.iter().rfind(|run| run.id == id) {
-        // The store refuses an outcome after a takeover, and with it the outcomes behind it in the lane.
+        // After a takeover, the store refuses the outcome of that message and of all later messages in its lane.
         let mut claims = run.unstored_predecessors.iter().copied().chain([(id, run.claim)]);
         if !claims.any(|(id, claim)| history.is_taken_over(process.number, id, claim)) {
             world.violation(format!("{process} runs m{id} again, although it had finished it"));
@@ -228,14 +229,15 @@ pub(crate) fn at_end(world: &World) {
     }
 }
 
-/// Checks every second that no stall is silent. It never returns.
+/// Checks every second that each stalled worker or relay reports a health issue. It never returns.
 pub(crate) async fn monitor(world: &World) {
     loop {
         tokio::time::sleep(SECOND).await;
         let processes = world.live_processes();
         for process in &processes {
             let has_work = world.broker.lock().unwrap().has_work_for(process);
-            // A stall that was reported starts again when its issue clears, because recovery takes a moment.
+            // A reported issue counts as progress. So the stall timer restarts when the issue clears, which leaves
+            // the worker time to recover.
             if !has_work || process.state().running_handlers > 0 || !worker_issues(process).is_empty() {
                 process.made_progress(world);
             } else if world.now() > process.state().last_progress + STALL_LIMIT && process.sender().is_some()

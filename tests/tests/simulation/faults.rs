@@ -15,14 +15,14 @@ use crate::world::{Outages, World};
 /// Injects faults throughout the fault phase, and returns when the last fault has ended.
 pub(crate) async fn inject(world: &Arc<World>) {
     let mut faults = JoinSet::new();
-    // Some seeds are quiet, so that long outages are not always cut short by a crash.
+    // Some seeds have long gaps between faults, so that long outages are not always cut short by a crash.
     let longest_gap = [10_000, 25_000, 70_000][world.pick(0..3)];
     while world.now() < FAULT_PHASE {
         sleep(world.millis(0..longest_gap)).await;
         faults.spawn(one_fault(Arc::clone(world)));
     }
     faults.join_all().await;
-    // Requests that the network has delayed can still arrive, and the last of them ends the faults.
+    // Requests that the network has delayed can still arrive. The faults are over only after the last of them.
     sleep(crate::store::LONGEST_DELAY).await;
 }
 

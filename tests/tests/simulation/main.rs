@@ -1,12 +1,14 @@
-//! A seeded simulation of the real worker, flow and relay on Tokio's paused clock.
+//! A seeded simulation of the real worker and relay on Tokio's paused clock.
 //!
 //! Several simulated processes share one store and one consumer group. Store outages, lost responses, rebalances,
-//! shutdowns, crashes, and slow or failing handlers overlap at random. `checks` lists the rules that every run must meet.
+//! shutdowns, crashes, and slow or failing handlers overlap at random. The `checks` module lists the rules that every
+//! run must meet.
 //!
-//! `EINMAL_SIM_SEED` runs one seed and prints its trace. `EINMAL_SIM_SECONDS` sets the real time for a series of seeds,
-//! which starts at that seed or at 0.
+//! `EINMAL_SIM_SEED` runs one seed and prints its trace. `EINMAL_SIM_SECONDS` runs consecutive seeds for that many
+//! real seconds, starting at `EINMAL_SIM_SEED` or at 0.
 //!
-//! This is a test program of its own, because the lock that isolates a suspect message is shared by the whole process.
+//! This is a separate test program, because a message that was interrupted twice runs in isolation, under a lock that
+//! the whole process shares.
 
 #![allow(
     clippy::unwrap_used,
@@ -33,7 +35,7 @@ use world::World;
 const FAULT_PHASE: Duration = Duration::from_secs(240);
 /// After the last fault has ended, all work must be complete within this simulated time.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(300);
-/// After that, every health issue must clear within this simulated time.
+/// Once the work is complete, every health issue must clear within this simulated time.
 const HEALTH_LIMIT: Duration = Duration::from_secs(30);
 
 struct Report {
@@ -42,7 +44,7 @@ struct Report {
 }
 
 fn simulate(seed: u64) -> Report {
-    // Two runs in different threads would meet at the isolation lock.
+    // Two runs in different threads would block each other at the process-wide isolation lock.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _running = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let runtime =

@@ -43,7 +43,7 @@ pub(crate) struct ProcessState {
     sender: Option<DeliverySender>,
     pub(crate) running_handlers: usize,
     pub(crate) last_progress: Duration,
-    /// The number of faults of each kind that currently affect its connection to the store.
+    /// This and the next two fields count the active faults of each kind on the process's connection to the store.
     pub(crate) store_down: u32,
     pub(crate) writes_down: u32,
     pub(crate) lossy_network: u32,
@@ -185,6 +185,7 @@ impl fmt::Debug for App {
     }
 }
 
+/// A guard that counts a handler as running until it is dropped.
 struct HandlerRun<'a>(&'a App);
 
 impl Drop for HandlerRun<'_> {

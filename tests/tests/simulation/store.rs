@@ -17,6 +17,7 @@ use crate::checks;
 use crate::process::Process;
 use crate::world::World;
 
+/// The longest time for which the network delays a request.
 pub(crate) const LONGEST_DELAY: Duration = Duration::from_secs(50);
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -39,7 +40,8 @@ impl Connection {
         sleep(self.world.millis(0..15)).await;
     }
 
-    /// Occasionally delays `request` beyond the caller's timeout while the network is faulty. The server still applies it.
+    /// While the network is faulty, occasionally delays `request` and never returns, so that the caller times out.
+    /// The store still applies the request.
     async fn maybe_delay(&self, request: impl Future<Output = ()> + Send + 'static) {
         if self.process.upgrade().is_some_and(|process| process.has_lossy_network()) && self.world.chance(5) {
             let delay = self.world.millis(0..LONGEST_DELAY.as_millis() as usize);
@@ -62,7 +64,7 @@ async fn claim(
     for response in responses.iter().flatten() {
         match response {
             ClaimAnswer::Acquired(claim) => checks::on_claim(world, process, claim),
-            // The process waits for another process or for a back-off, as it should.
+            // Waiting for another process or for a backoff is correct, so it counts as progress.
             ClaimAnswer::InProgress { .. } | ClaimAnswer::NotYet { .. } => {
                 process.iter().for_each(|process| process.made_progress(world));
             }

@@ -50,7 +50,7 @@ pub(crate) struct World {
     outages: Mutex<Outages>,
     pub(crate) broker: Mutex<Broker>,
     pub(crate) history: Mutex<History>,
-    /// The live process in each slot.
+    /// The live process in each slot. A restarted process takes the slot of its predecessor.
     processes: Mutex<BTreeMap<usize, Arc<Process>>>,
     clock: Arc<SimClock>,
     trace: Mutex<Vec<String>>,

@@ -17,10 +17,10 @@ const STRUCTURED_MODE_PAYLOAD: &str = r#"{
     "datacontenttype": "application/json", "data": {"message":"Hello World!"}
 }"#;
 
-/// The `message_id` property, content type, headers and payload, and the expected ID, or `None` if the handler must
-/// not run.
+/// A message to publish: its `message_id` property, content type, headers and payload, and the ID that it must get.
 type Case =
     (Option<&'static str>, &'static str, &'static [(&'static str, &'static str)], &'static str, ExpectedId);
+/// The ID under which the handler must run, or `None` if it must not run.
 type ExpectedId = Option<&'static str>;
 
 /// The message ID and the `traceparent` that a handler received.
@@ -122,6 +122,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
     running.until_processed(MESSAGES.len()).await.unwrap();
     let summary = running.stop().await.unwrap();
 
+    // Field 4 of a case is its expected ID.
     let ran = MESSAGES.iter().enumerate().filter_map(|(number, sent)| Some((number, sent.4?)));
     let expected_runs: Vec<_> = ran
         .map(|(number, id)| (id.to_owned(), Some(traceparent(TRACE_ID, &parent_span_id(number)))))

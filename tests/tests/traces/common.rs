@@ -18,8 +18,9 @@ use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 use tracing_subscriber::layer::SubscriberExt;
 
-/// The producer's trace ID, followed by the ID of the span in which the producer sent its message.
+/// The ID of the producer's trace.
 pub const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+/// The ID of the span in which the producer sent its message.
 pub const PARENT_SPAN_ID: &str = "00f067aa0ba902b7";
 
 /// Returns the `traceparent` header of a message that was sent in the span `parent` of `trace`.

@@ -48,9 +48,10 @@ const MESSAGES: [(HeaderList, &str); 8] = [
         ],
         BINARY_MODE_PAYLOAD,
     ),
-    // The same ID as two different header converters write it.
+    // The same Debezium outbox ID, as two different header converters of Kafka Connect write it.
     (&[("id", "7b5d54ef")], "row"),
     (&[("id", r#""7b5d54ef""#)], "row"),
+    // The ID header of MassTransit.
     (&[("MessageId", "0c2a0000-5d6e")], "{}"),
     // An incomplete CloudEvent, which does not fall back to another ID source, and a message without any ID.
     (&[("ce_id", "1234"), ("message-id", "1234")], BINARY_MODE_PAYLOAD),

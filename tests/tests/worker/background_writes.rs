@@ -23,7 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a shared store that grants claims but fails all writes.
+    /// Creates a shared store that grants claims but fails all other writes.
     fn in_outage() -> Self {
         let clock = ManualClock::new();
         let store = FaultyStore::new(RecordingStore::shared(MemoryStore::new(
@@ -52,6 +52,7 @@ impl Fixture {
         run(Worker::new(&idempotent.unwrap(), config(lanes)).unwrap())
     }
 
+    /// Pushes `ids`, and waits until their handlers have run. It does not wait for the deliveries to be settled.
     async fn handle_all(&self, running: &mut RunningWorker, ids: &[&str]) {
         (0..).zip(ids).for_each(|(offset, id)| drop(running.source.push(delivery(offset, id))));
         drive(&self.clock, self.journal.wait_len(ids.len())).await;
@@ -72,6 +73,7 @@ impl Fixture {
     }
 }
 
+/// Returns each combination of a lane setting and whether the worker has a batch handler.
 fn worker_kinds() -> impl Iterator<Item = (Lanes, bool)> {
     [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)])
 }
@@ -179,6 +181,7 @@ async fn outcome_write_that_lacks_a_privilege_is_retried_without_running_the_han
 
 #[tokio::test]
 async fn full_backlog_refuses_new_work_and_drops_no_outcome() {
+    // With results of 1 MiB each, this many fill the backlog of unstored outcomes.
     const RESULTS: usize = 64;
     let fixture = Fixture::in_outage();
     let idempotent = fixture.idempotent();

@@ -1,4 +1,5 @@
-//! Tests of batch handlers and shared transactions, in which each message still succeeds or fails on its own.
+//! Tests of batch handlers and of transactions that several messages share. Each message still succeeds or fails on
+//! its own.
 
 #![allow(clippy::panic, reason = "the tests include a handler that panics")]
 
@@ -16,7 +17,8 @@ use crate::common::*;
 
 const LANES: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
-/// Logs each batch as its space-separated IDs, and waits at the gate of that name. Each ID selects its result.
+/// Logs each batch as its space-separated IDs, and waits at the gate of that name. The ID of each message determines
+/// whether it succeeds, and how it fails.
 #[derive(Clone, Default)]
 struct ScriptedBatchHandler {
     journal: Journal,

@@ -64,6 +64,7 @@ async fn hanging_claim_does_not_block_later_batches() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn handlers_that_block_their_threads_run_concurrently() {
     for (count, uses_block_in_place) in [(4, false), (40, true)] {
+        // The number of started handlers, and the condition variable that signals a change of it.
         let started = Arc::new((Mutex::new(0), Condvar::new()));
         let handler = move |_: Context| {
             let wait_for_all = || {

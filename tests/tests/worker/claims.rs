@@ -1,4 +1,5 @@
-//! Tests that a key has one live claim, through duplicates, takeovers, lease renewals, retries and poison messages.
+//! Tests that a key has at most one live claim, despite duplicates, takeovers, lease renewals, retries and handlers
+//! that keep failing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -322,7 +323,8 @@ async fn handler_error_after_a_lost_lease_does_not_count_as_a_failure() {
         start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(Lanes::None));
     let handle = running.source.push(delivery(0, "a"));
     journal.wait_len(1).await;
-    // Only the renewals before the cancellation fail, so the store would accept a wrongly counted failure afterwards.
+    // Only the nine renewals before the cancellation fail. So if the worker then wrongly recorded a failure, the
+    // store would accept it.
     (1..=9).for_each(|nth| store.faults().at(Method::SettleMany, nth, Fault::ErrorBefore));
     drive(&clock, yield_until(|| store.faults().calls(Method::SettleMany) >= 9)).await;
     assert_eq!(drive(&clock, handle.wait()).await, Settlement::Settled);

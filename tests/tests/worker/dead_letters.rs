@@ -1,4 +1,5 @@
-//! Tests that dead-lettering loses no message and never runs the handler again.
+//! Tests that dead-lettering loses no message and never runs the handler again, and of what becomes a dead letter:
+//! rejections, conflicts and missing IDs do, while an oversized result does not.
 
 use std::collections::HashSet;
 
@@ -41,7 +42,7 @@ async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun
         match crash_point {
             "before" => dead_letters.hang_before_publish(true),
             "after" => dead_letters.hang_after_publish(true),
-            // `Fail` is the first write, and `DeadLettered` is the second.
+            // The first write records the failure, and the second write records that the dead letter is published.
             "unrecorded" => store.faults().at(Method::SettleMany, 2, Fault::HangBefore),
             _ => dead_letters.fail_next(1),
         }

@@ -16,6 +16,7 @@ use einmal::{
 use einmal_testkit::{ManualClock, Settlement};
 use tokio_util::sync::CancellationToken;
 
+/// The expected text of an error together with its cause.
 const CHAIN: &str = "charging the card: connection refused";
 
 fn connection_refused() -> io::Error {

@@ -21,6 +21,7 @@ async fn failing_handler(context: Context) -> Result<(), Failure> {
 
 #[tokio::test]
 async fn dead_letter_contains_the_last_handler_error() {
+    // An error that is too long keeps its start and its end, and fits into `MAX_REASON_LEN` bytes.
     let truncated_error = format!("{} … {}", "ä".repeat(126), "ä".repeat(127));
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
@@ -70,6 +71,7 @@ async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane()
 #[tokio::test]
 async fn backoff_is_shortened_after_consecutive_failures_only_with_fail_fast() {
     let default_backoff = policy().backoff(Backoff::default());
+    // Each boolean tells whether the lane waits for a backoff at the corresponding message below.
     for (policy, expected) in [
         (default_backoff, [true, true, true, true, false, true]),
         (default_backoff.fail_fast(2, Duration::ZERO), [true, true, false, false, false, true]),

@@ -337,7 +337,8 @@ async fn run_claimed_commits_writes_and_result_atomically() {
     }
 }
 
-/// Covers single and shared transactions. Once the transaction has begun, the handler gets exactly `time_limit`.
+/// Covers transactions of one message and transactions that several messages share. Once the transaction has begun,
+/// the handler gets exactly `time_limit`.
 #[tokio::test]
 async fn waiting_for_a_transaction_does_not_count_against_time_limit() {
     for shared_tx in [1, 2] {

@@ -1,4 +1,5 @@
-//! Tests that an accepted job is durable, does not expire while it waits, and runs once.
+//! Tests that an accepted job is durable, does not expire while it waits, and runs once. They also cover delayed,
+//! dead-lettered, redriven and cancelled jobs.
 
 mod embedded_stores;
 mod limits;
@@ -155,6 +156,7 @@ async fn delayed_job_does_not_run_before_it_is_due() {
     ];
     fixture.jobs.enqueue_all(jobs).await.unwrap();
     let _job_worker = fixture.start_gated();
+    // Each step lets some seconds pass, and names the number of jobs that must have ended by then.
     for (seconds, ended) in [(48, 1), (5, 2), (44, 2), (6, 3)] {
         run_for(&fixture.clock, seconds * SECOND).await;
         assert_eq!(fixture.journal.lines().len(), 2 * ended, "{:?}", fixture.journal.lines());
@@ -205,8 +207,8 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     );
     assert_eq!(dead_letter.delivery.as_ref().unwrap().header("kind").flatten().next().unwrap(), "mail");
 
-    // A plain resend bypasses the redrive, so the claim finds the key failed. The job must become a dead letter
-    // again.
+    // `QueueStore::resend` only puts the entry back into the queue. Unlike a redrive, it leaves the key marked as
+    // failed, so the job must become a dead letter again.
     let (queue, name) = (fixture.store.queue().unwrap(), QueueName::new(fixture.jobs.name()).unwrap());
     let number = queue.list(&name, ListKind::Dead, None, 1).await.unwrap().entries[0].number;
     assert_eq!(queue.resend(&name, vec![number]).await.unwrap(), 1);

@@ -1,6 +1,7 @@
 //! Tests of the claims that an ordered lane acquires ahead of time, in one batch.
 //!
-//! The messages behind the head of the lane are claimed but not started, and are released if the head is delayed.
+//! The head of a lane is its first unfinished message. The messages behind it are claimed but not started, and their
+//! claims are released if the head is delayed.
 
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ fn is_started(record: &Record) -> Option<bool> {
     if let Phase::InProgress { started, .. } = record.phase { Some(started) } else { None }
 }
 
+/// What delays the head of the lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Blocker {
     Retry,
@@ -113,7 +115,8 @@ async fn each_claim_is_marked_as_started_only_when_its_handler_starts() {
     assert_eq!(store.faults().calls(Method::ClaimMany), 1, "all messages are claimed in one call");
 }
 
-/// Otherwise, duplicates in other lanes would have to wait until all earlier messages of this lane have run.
+/// If the claims were held, duplicates in other lanes would have to wait until all earlier messages of this lane have
+/// run.
 #[tokio::test]
 async fn claims_behind_a_slow_message_are_released_when_it_finishes() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());

@@ -1,4 +1,4 @@
-//! Tests of ordered lanes: durable outcomes form a prefix of their lane, no message is lost, and no lane blocks
+//! Tests of ordered lanes: outcomes become durable in the order of their lane, no message is lost, and no lane blocks
 //! another.
 
 use std::sync::{Arc, Mutex};

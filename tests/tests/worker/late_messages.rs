@@ -1,5 +1,5 @@
-//! Tests of the `OnLate` policy for messages that are older than the retention, whose earlier outcome may have
-//! expired.
+//! Tests of the `OnLate` policy for late messages. A message is late if it is older than the retention, so that the
+//! outcome of an earlier delivery may have expired.
 
 use std::time::Duration;
 
@@ -106,7 +106,7 @@ impl Fixture {
             .collect()
     }
 
-    /// Returns settings with a `recover` function whose result is selected by the message ID.
+    /// Returns settings with a `recover` function whose result depends on the message ID.
     fn settings(&self, shared_tx: usize) -> Settings {
         let (journal, policy) = (self.journal.clone(), self.policy.shared_tx(shared_tx).build().unwrap());
         settings(&self.clock, &self.dead_letters).policy(policy).mode(self.mode).recover(move |context| {

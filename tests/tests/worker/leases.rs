@@ -1,5 +1,5 @@
-//! Tests that a claim holder counts its lease from before its request, so the lease never ends later for it than for
-//! the store.
+//! Tests that a claim holder measures its lease from the moment before it sent its request. So the holder never
+//! relies on a lease that the store regards as expired.
 
 use std::time::Duration;
 

@@ -93,6 +93,7 @@ struct BusySource {
     clock: ManualClock,
     faults: Faults,
     remaining: i64,
+    /// The number of purge calls that the store had received when the last delivery was requested.
     purges: Arc<AtomicU64>,
 }
 

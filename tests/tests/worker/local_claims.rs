@@ -74,7 +74,7 @@ async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_proces
     assert!(journal.lines().is_empty(), "{:?}", journal.lines());
 }
 
-/// If both requests were in flight, the network could delay one until the lease of the other had expired.
+/// If both claim requests were in flight, the network could delay one until the lease of the other had expired.
 #[tokio::test]
 async fn second_claim_of_a_key_waits_for_the_response_to_the_first() {
     let (clock, journal) = (ManualClock::new(), Journal::default());

@@ -1,7 +1,8 @@
 //! Tests of the worker, jobs, relay and operator API without a real broker.
 //!
-//! Most tests push deliveries into a test source, advance a manual clock, and inject faults into an in-memory store.
-//! The fixtures are in `common`. A test that makes a key run in isolation belongs in `worker_isolation.rs`.
+//! Most tests push deliveries into a `manual_source`, advance a manual clock, and inject faults into an in-memory
+//! store. The fixtures are in the `common` module. A test that makes a key run in isolation belongs in
+//! `worker_isolation.rs`.
 
 #![allow(
     clippy::unwrap_used,

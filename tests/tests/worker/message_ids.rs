@@ -1,4 +1,5 @@
-//! Tests that a delivery is identified exactly once, before its claim, and of ID lookups that fail or hang.
+//! Tests of how a delivery gets its message ID: exactly once and before its claim, also if an ID lookup fails or
+//! hangs.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -135,7 +136,8 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
         let settings = settings(&clock, &dead_letters).identify(Identify::new([source]));
         let mut running =
             start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
-        // Each message arrives twice, the second time among later messages.
+        // Each even offset has a new message. Each odd offset repeats the message from 41 offsets earlier, or the
+        // first one.
         for offset in 0..2_000_i64 {
             let number = if offset % 2 == 0 { offset } else { (offset - 41).max(0) & !1 };
             running.source.push(delivery(offset, &number.to_string()));
@@ -156,8 +158,8 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
     }
 }
 
-/// An ID lookup in a remote system. It returns the payload, but fails or hangs for "awaiting" until `is_available` is
-/// set.
+/// An ID lookup in a remote system, which returns the payload as the ID. For the payload "awaiting", it fails or
+/// hangs until `is_available` is set.
 #[derive(Clone, Default)]
 struct RemoteLookup {
     is_available: Arc<AtomicBool>,
@@ -247,7 +249,7 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
     }
 }
 
-/// Lookups start before their message's turn to save time, which must not delay earlier messages.
+/// To save time, a lookup starts while earlier messages of its lane are still running. It must not delay them.
 #[tokio::test]
 async fn hanging_id_lookup_does_not_block_earlier_messages() {
     let (clock, journal, remote) = (ManualClock::new(), Journal::default(), RemoteLookup::default());

@@ -1,4 +1,5 @@
-//! Tests of switching the `Mode` while messages are in flight, and of the modes in `process` and `run`.
+//! Tests of switching the `Mode` while messages are in flight, and of the modes in `Idempotent::process` and
+//! `Idempotent::run`.
 
 use std::collections::BTreeMap;
 
@@ -127,8 +128,8 @@ async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
         fixture.gates.open("id 8");
         assert_eq!(drive(&fixture.clock, handles[8].wait()).await, Settlement::Settled, "{case}");
         assert!((0..9).all(|n| fixture.journal.count(&format!("run id {n}")) == 1), "{case}");
-        // The attempt that was claimed in `Enforce` mode relied on its lease until it expired, so the message runs
-        // again.
+        // The attempt that was claimed in `Enforce` mode could not store its outcome before its lease expired, so the
+        // message runs again.
         assert_eq!(fixture.journal.count("run done 0"), 2, "{case}");
         advance_time(&fixture.clock, 2 * SECOND).await;
         assert!(fixture.running.worker.health().read().ready, "{case}");

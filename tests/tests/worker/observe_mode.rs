@@ -74,8 +74,8 @@ async fn observe_runs_a_duplicate_concurrently_with_its_original() {
     }
 }
 
-/// The next handler waits only for an earlier outcome of its own key, because a duplicate would be miscounted
-/// otherwise.
+/// A handler waits for an earlier outcome only if that outcome has the same message ID. Without this wait, the
+/// duplicate would be counted as in progress.
 #[tokio::test]
 async fn observed_lane_continues_while_outcomes_are_being_stored() {
     for lanes in [Lanes::Partition, Lanes::Key] {

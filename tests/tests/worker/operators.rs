@@ -19,6 +19,7 @@ use einmal_testkit::{FaultyStore, ManualClock, Settlement};
 
 use crate::common::*;
 
+/// Returns the operator in whose name the tests act.
 fn ada() -> Actor {
     Actor::new("ada", "the bug is fixed")
 }
@@ -27,7 +28,15 @@ fn ids(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("m-{number}")).collect()
 }
 
-/// Returns the counts as `[done, already completed, failed, refused, gone, in flight, remaining]`.
+/// Returns the counts of a redrive as an array. The numbers are the messages that:
+///
+/// 0. ran and have an outcome,
+/// 1. were already completed,
+/// 2. failed again,
+/// 3. were refused,
+/// 4. had already been removed,
+/// 5. are in flight,
+/// 6. are not processed yet.
 const fn counts(redrive: &Redrive) -> [u32; 7] {
     let RedriveCounts { done, answered, failed, refused, gone, under_way, left, .. } = redrive.counts;
     [done, answered, failed, refused, gone, under_way, left]
@@ -37,7 +46,7 @@ const fn counts(redrive: &Redrive) -> [u32; 7] {
 struct Fixture {
     clock: ManualClock,
     store: FaultyStore<MemoryStore>,
-    /// Uses the inner store, so injected faults do not affect it.
+    /// The operator uses the inner store, so injected faults do not affect it.
     operator: Operator,
     broker_dlq: MemoryDeadLetters,
     /// The IDs whose handler has succeeded.
@@ -139,6 +148,7 @@ impl Fixture {
         self.operator.select(&Filter::default()).await.unwrap()
     }
 
+    /// Starts a redrive, and returns its ID.
     async fn start_redrive(&self, selection: &Selection, options: RedriveOptions) -> String {
         self.operator.redrive(selection, &options, &ada()).await.unwrap().redrives.remove(0)
     }
@@ -166,6 +176,7 @@ impl Fixture {
             .await
     }
 
+    /// Asserts that the handler has succeeded exactly once for each entry of `ids`, in any order.
     fn assert_effects(&self, ids: &[String]) {
         let (mut effects, mut ids) = (self.effects.lines(), ids.to_vec());
         effects.sort();

@@ -270,7 +270,8 @@ async fn run_sending_stores_messages_with_the_outcome() {
     assert_eq!(waiting_texts(&store).await, ["a"]);
 }
 
-/// Increments one shared row, so that concurrent transactions conflict. It rejects "bad" after writing and sending.
+/// A handler that increments one shared row, so that concurrent transactions conflict, and sends the new count. It
+/// rejects the payload "bad" after it has written and sent.
 struct CountingHandler;
 
 fn count(context: &Context, tx: &mut FjallTx) -> Result<Reply, Failure> {

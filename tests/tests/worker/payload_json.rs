@@ -1,6 +1,7 @@
 //! Tests of JSON payloads that an ID source can't read, for example because of a byte order mark.
 //!
-//! Such a message keeps the ID that released versions gave it, and a warning is logged, unless `strict_json` is set.
+//! Such a message gets the same ID as in earlier releases, and a warning is logged. With `strict_json`, the payload
+//! is either read correctly or refused.
 
 use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
@@ -66,6 +67,8 @@ async fn unreadable_json_keeps_its_id_with_a_warning_and_is_read_or_refused_in_s
     let redelivered = r#"{"messageId":"a","headers":{"MT-Redelivery-Count":2}}"#;
     let decoded = IdSource::decoded("/id", |_| async { Ok(serde_json::json!({"id": "unpacked"})) });
     let pointer_or_decoded = Identify::new([IdSource::json_pointer("/id"), decoded]);
+    // The columns are the ID sources, the delivery, the default result, a part of the warning, and the result with
+    // `strict_json`.
     let cases = [
         (pointer_or_key(), record(with_bom(PLAIN)), "key", Some("byte order mark"), "a"),
         (pointer_or_key(), record("payload=x").with_json(PLAIN.into()), "key", Some("form"), "a"),

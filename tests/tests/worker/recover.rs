@@ -1,5 +1,5 @@
-//! Tests of interrupted attempts. The `recover` function checks whether the effect happened, and `OnUnknown` decides
-//! if it can't tell.
+//! Tests of interrupted attempts. The `recover` function checks whether the effect happened. If that stays unknown,
+//! the `OnUnknown` policy decides whether the handler runs again.
 
 use std::sync::{Arc, Mutex};
 
@@ -107,6 +107,8 @@ impl Fixture {
 async fn recover_and_on_unknown_decide_after_each_kind_of_interruption() {
     const PARKED: &str = "parked: interrupted: outcome unknown";
     let done = || Some(Recovered::Done(Reply::bytes("recovered")));
+    // The columns are the script, the policy, the expected calls, and the expected result. Without expected calls,
+    // the handler must run once and `recover` at least five times.
     let cases: [(Script, OnUnknown, &[&str], &str); 8] = [
         (vec![], OnUnknown::RunAgain, &["run", "run"], "ran"),
         (vec![], OnUnknown::Park, &["run"], PARKED),

@@ -18,6 +18,7 @@ pub(crate) fn setup() -> (ManualClock, Store, ScriptedDestination) {
     (clock.clone(), store(&clock), ScriptedDestination::new(&clock))
 }
 
+/// Returns the reason, the number of failures and the last error of each dead letter.
 async fn list_dead_letters(store: &Store) -> Vec<(String, u32, String)> {
     let entries = list(store, ListKind::Dead).await.into_iter();
     entries

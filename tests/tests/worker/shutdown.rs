@@ -1,7 +1,7 @@
 //! Tests of graceful shutdown, revoked assignments and fatal store errors.
 //!
-//! Running handlers are drained, unstarted deliveries go back to the broker, and a shutdown never counts as an
-//! attempt.
+//! Running handlers may finish within the drain time, unstarted deliveries go back to the broker, and a shutdown
+//! never counts as an attempt.
 
 use crate::common::*;
 use einmal::worker::{Lanes, Limits, WorkerError};

@@ -1,5 +1,5 @@
-//! Tests that a component that has work and makes no progress reports a health issue within a minute, and that the
-//! issue clears with its cause.
+//! Tests that a worker or relay that has work and makes no progress reports a health issue within a minute, and that
+//! the issue clears when its cause is gone. They also cover a failing purge and a store that is about to be full.
 
 use std::time::Duration;
 
@@ -166,7 +166,7 @@ async fn failing_purge_is_counted_and_reported_until_it_works_again() {
 #[tokio::test]
 async fn store_that_will_be_full_within_hours_warns_ahead() {
     let (day, many) = (24 * 60 * MINUTE, 1_000_000);
-    // One new ID a second. With a retention of ten minutes, the store never holds more than 600.
+    // One new ID arrives per second. With a retention of ten minutes, the store never holds more than 600 keys.
     let cases = [
         (5000, many, day, true),
         (many, 5000, day, true),

@@ -130,7 +130,7 @@ async fn consumption_resumes_after_an_outage_while_a_duplicate_waits() {
     }
 }
 
-/// The issue must clear even if no further message arrives.
+/// The health issue must clear even if no further message arrives.
 #[tokio::test]
 async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
     for lanes in [Lanes::Partition, Lanes::None] {
@@ -151,7 +151,7 @@ async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
     }
 }
 
-/// Returns a handler whose result is selected by the ID: `ok`, `retry` (fails once), `reject` or `ignore`.
+/// Returns a handler whose result depends on the start of the ID: "ok", "retry" (fails once), "reject" or "ignore".
 fn logging_handler(
     journal: &Journal,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync + 'static {

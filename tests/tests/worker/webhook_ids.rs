@@ -36,6 +36,8 @@ async fn member_reads_behind_a_byte_order_mark_unless_that_changes_a_released_id
         })
     };
     let utf16: &[u8] = b"\xff\xfe{\0}\0";
+    // The length tells the IDs apart: 1 is the member "a", 64 is the hash of the body, and `None` is a refused
+    // webhook.
     for (case, provider, body, id_len, warnings) in [
         ("no fallback", provider_with_json_id(), WITH_BOM, Some(1), 0),
         ("a fallback", with_fallback(), WITH_BOM, Some("fallback".len()), 1),

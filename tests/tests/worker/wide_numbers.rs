@@ -1,5 +1,5 @@
-//! Tests that canonical JSON fingerprints compare numbers with all their digits on every store, even if an `f64`
-//! can't hold them.
+//! Tests of wide numbers: JSON numbers with more digits than an `f64` can hold. Canonical JSON fingerprints must
+//! compare all their digits, on every store.
 
 use crate::common::*;
 use bytes::Bytes;
@@ -21,9 +21,11 @@ use tower::ServiceExt;
 
 const ACCOUNT: &str = r#"{"account":1234567890123456789,"n":1}"#;
 const NEXT_ACCOUNT: &str = r#"{"account":1234567890123456790,"n":1}"#;
+/// The same content as `ACCOUNT`, with another member order and other spellings of its numbers.
 const RESPELLED: &str = r#"{"n": 1.0, "account": 12345678901234567890e-1}"#;
 const SMALL: &str = r#"{"account":7,"n":1}"#;
-/// This payload has the fingerprint version and digest that released versions computed for the first three payloads.
+/// `ACCOUNT` rounded to an `f64`. Its fingerprint is the one that earlier releases computed for `ACCOUNT`,
+/// `NEXT_ACCOUNT` and `RESPELLED`.
 const ROUNDED: &str = r#"{"account":1.2345678901234568e18,"n":1}"#;
 
 fn json(text: &str) -> Fingerprint {
@@ -84,7 +86,8 @@ async fn assert_compares_exactly(store: impl DedupStore + Clone) {
             };
             let _ = store.complete(&claim, None).await.unwrap();
         }
-        // A store can take a shortcut for a single key after it has seen duplicates, and another for a batch.
+        // A store can have separate fast paths for a single key that has had duplicates and for a batch, so both are
+        // tried.
         for batch in [&[("a", stored)][..], &[("a", duplicate)], &[("b", stored), ("a", duplicate)]] {
             let responses =
                 store.claim_many(batch.iter().map(|(id, text)| request(id, text)).collect()).await;

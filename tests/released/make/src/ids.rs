@@ -126,6 +126,7 @@ fn delivery(payload: &'static str, headers: &[(&str, &'static str)]) -> Delivery
         .with_headers(headers.collect())
 }
 
+/// Returns the broker messages, each as the case's name, the ID sources, the fingerprint policy and the delivery.
 fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
     let event =
         r#"{"specversion":"1.0","type":"paid","id":"42","source":"/orders","data":{"b":1.0,"a":"x"}}"#;
@@ -246,6 +247,7 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
     ]
 }
 
+/// The case's name, the provider, the Unix time of the signature in seconds, the URI, the headers and the body.
 type SignedWebhook =
     (&'static str, Provider, u64, &'static str, Vec<(&'static str, &'static str)>, &'static str);
 

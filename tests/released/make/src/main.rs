@@ -69,6 +69,7 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Fills a store on a new PostgreSQL server, and dumps it into `directory`.
 async fn postgres(directory: &Path) -> Result<()> {
     let folder = einmal_services::server_folder()?;
     let server = servers::start_postgres(folder.path())?;
@@ -96,6 +97,7 @@ async fn postgres(directory: &Path) -> Result<()> {
     servers::dump_postgres(&server, folder.path(), directory)
 }
 
+/// Fills a store on a new Redis server, and dumps it into `directory`.
 async fn redis(directory: &Path) -> Result<()> {
     let folder = einmal_services::server_folder()?;
     let server = servers::start_redis(folder.path())?;
@@ -109,6 +111,7 @@ async fn redis(directory: &Path) -> Result<()> {
     servers::dump_redis(&server, directory)
 }
 
+/// Calls each of the four entry points twice, and checks that only the first calls have an effect.
 async fn call_all_twice<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let (first, effects) = entry_points::call_all(store).await?;
     ensure!(effects == 4, "{effects} effects");
@@ -117,6 +120,7 @@ async fn call_all_twice<S: DedupStore + Clone>(store: &S) -> Result<()> {
     Ok(())
 }
 
+/// Claims a key, and commits its outcome in one transaction with what `write` writes to the user's own tables.
 async fn commit_user_writes<S: TransactionalStore>(store: &S, write: impl AsyncFnOnce(&mut S::Tx) -> Result<()>) -> Result<()> {
     let request = ClaimRequest {
         key: DedupKey::new(Scope::new("inbox")?, MessageId::new("1")?),
@@ -134,8 +138,10 @@ async fn commit_user_writes<S: TransactionalStore>(store: &S, write: impl AsyncF
 }
 
 /// Writes `records.jsonl`, with the scope, ID and current record of each key, and `other-keys.txt`, with the number
-/// of keys that belong to the unfinished work. An embedded store will drop the claims whose handlers have not
-/// started.
+/// of keys that belong to the unfinished work.
+///
+/// The records include claims whose handlers have not started, although an embedded store drops those when it is
+/// reopened.
 async fn write_record_files<S: DedupStore>(
     store: &S,
     keys: Vec<(DedupKey, Option<einmal::Fingerprint>)>,

@@ -47,7 +47,7 @@ pub fn delivery(topic: &str, offset: i64, id: &str) -> Delivery {
         .with_headers(vec![("message-id".into(), Some(id.to_owned().into())), ("empty".into(), None)])
 }
 
-/// Builds the consumer `payments`, which keeps its dead letters in the store.
+/// Builds the consumer `payments`, which stores its dead letters. `keep_letters` is the released name for that.
 pub fn payments<S: DedupStore, H: Handler>(store: S, handler: H) -> Result<Idempotent<S, H>> {
     let settings = Settings::new(Scope::new("payments")?).policy(policy()?).keep_letters();
     Ok(Idempotent::new(store, handler, settings)?)

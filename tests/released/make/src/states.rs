@@ -69,6 +69,7 @@ impl<S: DedupStore> StateWriter<'_, S> {
         Ok(())
     }
 
+    /// Records one failed attempt, whose retry is due after `delay`.
     async fn fail_attempt(&self, id: &str, delay: Duration) -> Result<()> {
         let claim = self.start_attempt(id).await?;
         ensure_applied(self.store.fail(&claim, Failing::Retry { delay }).await?)
@@ -101,6 +102,7 @@ impl<S: DedupStore> StateWriter<'_, S> {
         ensure_applied(self.store.complete(&claim, Some(Bytes::from_static(b"at last"))).await?)
     }
 
+    /// Writes keys that have failed permanently. The IDs that start with "owed" still have their dead letter pending.
     async fn write_failed_keys(&self) -> Result<()> {
         let reasons = [
             FailReason::Attempts,
@@ -128,6 +130,7 @@ impl<S: DedupStore> StateWriter<'_, S> {
         ensure_applied(self.store.release(&claim, Duration::ZERO).await?)
     }
 
+    /// Writes keys whose claim was released, so that they wait for their next attempt.
     async fn write_released_keys(&self) -> Result<()> {
         let claim = self.start_attempt("released: uncharged").await?;
         ensure_applied(self.store.release(&claim, Duration::ZERO).await?)?;

@@ -33,6 +33,7 @@ pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result
     Ok(std::fs::write(directory.join("queues.txt"), service::inspect(store).await?)?)
 }
 
+/// Confirms the payload "delivered", rejects the payload "rejected", and asks for a later retry of all others.
 struct FailingDestination;
 
 #[async_trait]

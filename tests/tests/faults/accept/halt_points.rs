@@ -1,6 +1,6 @@
 //! Halts one accepted request at a chosen step, so that a test can kill the server at exactly that point.
 //!
-//! All other requests continue, so the kill hits them at random points.
+//! All other requests continue, so the kill interrupts them at random points.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,13 +29,16 @@ use serde::{Deserialize, Serialize};
 /// Marks a response of which only the first half is sent.
 pub(super) const TRUNCATED_HEADER: &str = "x-half";
 
+/// A step in the life of an accepted request at which it can be halted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Step {
     /// The layer has read a part of the body.
     InBody,
+    /// The request has been read, but not stored.
     BeforeWrite,
     /// The request is stored, but the 202 has not been sent.
     AfterWrite,
+    /// A worker has taken the request from the queue, but has not claimed its key.
     BeforeClaim,
     /// The handler has written its row, but the transaction is not committed.
     InHandler,
@@ -69,7 +72,8 @@ impl Halt {
     }
 }
 
-/// Implements the halt points in request and response bodies. Clients send their key with every request.
+/// Implements the halt points in request and response bodies. It recognizes the request to halt by its idempotency
+/// key, which the clients also send when they poll.
 pub(super) async fn halt_middleware(State(halt): State<Arc<Halt>>, request: Request, next: Next) -> Response {
     let id = request.headers().get("idempotency-key").map_or("", |id| id.to_str().unwrap());
     let step = match *request.method() {
@@ -106,6 +110,7 @@ pub(super) async fn halt_middleware(State(halt): State<Arc<Halt>>, request: Requ
 pub(super) struct HaltingStore<S> {
     pub(super) store: S,
     pub(super) halt: Arc<Halt>,
+    /// If this is `false`, `sync_starts` does nothing, so a power loss can erase the record of a handler's start.
     pub(super) syncs_starts: bool,
 }
 

@@ -18,8 +18,8 @@ async fn start_and_halt_in_handler(config: &ServerConfig) -> (Server, OperationU
     (server, operation_urls)
 }
 
-/// Kills the server in the handler, and asserts the final status and response, also after a second kill. The handler
-/// must not run again.
+/// Kills the server in the handler, and asserts that the handler does not run again. The operation must have the
+/// final status `end`, and its response must have the status `code` and contain `text`, also after a second kill.
 async fn check_result_after_kill(
     kind: &str,
     on_interruption: OnInterruption,

@@ -18,8 +18,8 @@ use super::server::{PAUSING_BODY, RETENTION};
 const REQUESTS_VARIABLE: &str = "EINMAL_ACCEPT_REQUESTS";
 const CLIENTS: usize = 48;
 
-/// Each step, the behaviour of the client whose request halts there, and the phases that its key may have after the
-/// restart.
+/// One row per round: the step at which a request is halted, the behaviour of that request's client, and the phases
+/// that the request's record may have after the restart.
 const STEPS: [(Step, Behaviour, &[&str]); 8] = [
     (Step::InBody, Behaviour::Disconnects, &["absent"]),
     (Step::BeforeWrite, Behaviour::Disconnects, &["absent"]),
@@ -90,6 +90,7 @@ impl KillTest {
         number * STEPS.len() / self.requests
     }
 
+    /// Returns the number of the request that is halted in `round`. It is near the middle of the round.
     fn halted_request(&self, round: usize) -> usize {
         let middle = (2 * round + 1) * self.requests / (2 * STEPS.len());
         (middle..).find(|number| Behaviour::for_request(*number) == STEPS[round].1).unwrap()
@@ -216,6 +217,7 @@ impl Caller<'_> {
         response.status == 201
     }
 
+    /// Sends the request, and returns whether the response is the result rather than a 202.
     async fn post(&mut self) -> bool {
         let response = self.call_server("POST", "/orders", &request_body(self.number)).await;
         self.record(&response)
@@ -232,6 +234,7 @@ impl Caller<'_> {
         response.json()
     }
 
+    /// Polls the result URL, and returns whether the response is the result rather than a 202.
     async fn result(&mut self, address: &str) -> bool {
         let response = self.call_server("GET", address, "").await;
         self.record(&response)

@@ -63,6 +63,7 @@ pub(super) async fn connect(address: &str) -> tokio_postgres::Client {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum OnInterruption {
     RunAgain,
+    /// The operation ends as interrupted, and its handler does not run again.
     Park,
     /// The `recover` function reports that the effect has happened.
     Recover,
@@ -82,6 +83,7 @@ pub(super) struct ServerConfig {
     pub(super) handlers: usize,
     /// Whether the server runs accepted requests. If not, it only accepts them.
     pub(super) runs_worker: bool,
+    /// Whether the start of a handler is synced to disk before the handler runs.
     pub(super) syncs_starts: bool,
 }
 

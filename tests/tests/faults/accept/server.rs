@@ -1,5 +1,5 @@
-//! The test server. Its one route accepts requests, and its handler inserts a row in the store's transaction and
-//! responds with that row.
+//! The test server. Its route `/orders` accepts requests, and the handler inserts a row in the store's transaction
+//! and responds with that row. Further routes let a test inspect the store.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -30,6 +30,7 @@ use super::process::{CONFIG_VARIABLE, OnInterruption, ServerConfig, StoreLocatio
 
 /// The handler of a request with this body pauses until the test calls `ServerConfig::resume`.
 pub(super) const PAUSING_BODY: &str = "held";
+/// The body of the response that the `recover` function supplies.
 pub(super) const RECOVERED_BODY: &str = "found at the bank";
 pub(super) const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
@@ -57,6 +58,7 @@ async fn serves() {
     }
 }
 
+/// A store with the application table `ledger`, into which the handler inserts its rows.
 #[async_trait]
 trait Ledger: TransactionalStore + Clone {
     async fn insert_row(tx: &mut Self::Tx, config: &ServerConfig, row: &str) -> Result<(), StoreError>;

@@ -44,6 +44,7 @@ impl Fixture {
         self.push_to(0, id)
     }
 
+    /// Pushes a message, and waits until it is settled.
     pub async fn push_and_settle(&mut self, id: &str) {
         let handle = self.push(id);
         assert_eq!(drive(&self.clock, handle.wait()).await, Settlement::Settled, "{id}");
@@ -80,7 +81,8 @@ impl Fixture {
 
 /// Returns a handler that logs each run and waits at the gate named after the message ID.
 ///
-/// The ID selects a failure. Any other ID succeeds, with the number of its runs as the result.
+/// The IDs "fails", "waits", "rejects", "parks", "panics" and "ignores" end as their names say. Any other ID
+/// succeeds, with the number of its runs as the result.
 pub fn counting_handler(
     journal: &Journal,
     gates: &Gates,

@@ -19,7 +19,7 @@ use einmal_testkit::ManualClock;
 
 use super::{Gates, Journal, TestStore, store};
 
-/// How a commit fails. "Before" and "after" tell whether the transaction was applied.
+/// How a commit fails. A `Before` fault happens before the transaction is applied, and an `After` fault after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitFault {
     Conflict,
@@ -36,8 +36,9 @@ pub struct MemoryInbox {
     pub table: Arc<Mutex<BTreeMap<String, u32>>>,
     pub commit_faults: Arc<Mutex<VecDeque<CommitFault>>>,
     pub begin_errors: Arc<Mutex<VecDeque<StoreErrorKind>>>,
-    /// A new transaction waits at the gate "begin", after its `time_limit` is logged in `time_limits`.
+    /// A new transaction waits at the gate "begin".
     pub gates: Gates,
+    /// The time limit of each transaction, which is logged before the transaction waits at the gate.
     pub time_limits: Journal,
 }
 

@@ -93,7 +93,7 @@ pub fn with_limits(lanes: Lanes, limits: Limits) -> WorkerConfig {
     WorkerConfig { limits, ..config(lanes) }
 }
 
-/// A worker that runs in a background task and reads from a test source.
+/// A worker that runs in a background task and reads from a `manual_source`.
 pub struct RunningWorker {
     pub source: SourceController,
     pub shutdown: CancellationToken,
@@ -107,14 +107,15 @@ impl RunningWorker {
         self.task.await.unwrap()
     }
 
-    /// Aborts the worker, which releases no claim and settles nothing. Finished outcomes are still stored in the
-    /// background.
+    /// Aborts the worker's task, so that it settles nothing more. Unlike after a real crash, finished outcomes are
+    /// still stored in the background, and claims whose handlers have not started are released.
     pub async fn kill(self) {
         self.task.abort();
         let _ = self.task.await;
     }
 }
 
+/// Builds a worker for `handler`, and starts it in a background task.
 pub fn start<S: DedupStore, H: Handler>(
     store: S,
     handler: H,
@@ -125,6 +126,7 @@ pub fn start<S: DedupStore, H: Handler>(
     run(Worker::new(&idempotent, config).unwrap())
 }
 
+/// Starts an existing worker in a background task.
 pub fn run(worker: Worker) -> RunningWorker {
     let (controller, source) = manual_source();
     let (shutdown, worker) = (CancellationToken::new(), Arc::new(worker));
@@ -256,7 +258,8 @@ pub fn gated_handler(
     }
 }
 
-/// Returns a handler that waits at the gate named after the message ID, and then succeeds or fails as the ID selects.
+/// Returns a handler that waits at the gate named after the message ID. The ID, without trailing digits and non-ASCII
+/// characters, then determines whether the handler succeeds, and how it fails.
 pub fn scripted_handler(
     gates: &Gates,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<Reply, Failure>> + Send + Sync + 'static {

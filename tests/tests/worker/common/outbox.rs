@@ -1,5 +1,5 @@
-//! Fixtures for outbox and relay tests: a store with a queue, functions that inspect the queue, and a scripted
-//! destination.
+//! Fixtures for outbox and relay tests: a store with a queue, functions that inspect the queue, a scripted
+//! destination, a running relay, and helpers that advance the clock.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -78,7 +78,9 @@ pub struct ScriptedDestination {
 #[derive(Default)]
 struct DestinationState {
     script: Option<Box<Script>>,
+    /// The text and the start time of each attempted delivery.
     tried: Vec<(String, Duration)>,
+    /// The text and the message ID of each confirmed delivery.
     confirmed: Vec<(String, String)>,
 }
 
@@ -161,6 +163,7 @@ impl RunningRelay {
         Self { relay, shutdown, task: tokio::spawn(async move { running.run(stop).await }) }
     }
 
+    /// Returns the relay's health issues as one string.
     pub fn reasons(&self) -> String {
         self.relay.health().read().reasons.join("; ")
     }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 /// How the write of one outcome fails.
 #[derive(Clone, Copy, Debug)]
 pub enum WriteFault {
-    /// The write is not applied, and returns an error that is not retryable.
+    /// The write is not applied, and returns an error that is not retryable, so its caller can't know the result.
     Unknown,
     /// The write is applied, but returns an error that is not retryable.
     UnknownApplied,
@@ -66,7 +66,7 @@ impl<S: DedupStore> RecordingStore<S> {
         *self.max_batch.lock().unwrap() = max_batch;
     }
 
-    /// Makes the next completion of `id` fail. In an ordered batch, the requests behind it are refused too.
+    /// Makes the next completion of `id` fail. In an ordered batch, all later requests are refused too.
     pub fn fail_next_write(&self, id: &str, fault: WriteFault) {
         *self.write_fault.lock().unwrap() = Some((id.to_owned(), fault));
     }

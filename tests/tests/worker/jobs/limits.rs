@@ -4,6 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn full_queue_refuses_batches_with_new_jobs_but_still_recognizes_known_jobs() {
+    // With `reserve`, the queue accepts twice as many jobs as its limit.
     for (has_reserve, capacity) in [(false, 3), (true, 6)] {
         let fixture = Fixture::new();
         let builder =

@@ -1,4 +1,6 @@
 //! Tests of `Operator::collect`, which imports dead letters from a broker's dead-letter queue into the store.
+//!
+//! The arrays of seven numbers are explained at `counts` in the parent module.
 
 use einmal::operator::{Collected, Reading};
 use einmal::{Identify, MessageId, Position, Scope};
@@ -67,6 +69,7 @@ async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
     fixture.assert_effects(&["a", "c"].map(String::from));
 }
 
+/// Imports foreign dead letters: messages that the broker or another program dead-lettered, without Einmal's headers.
 async fn collect_foreign(fixture: &Fixture, dead_letters: &[Delivery]) {
     fixture.operator.collect(dead_letters, Some(&Scope::new(SCOPE).unwrap()), Reading::Moves).await.unwrap();
 }
@@ -109,7 +112,8 @@ async fn foreign_dead_letter_is_refused_if_its_id_depends_on_its_position() {
     assert_eq!(counts(&fixture.redrive_all().await), [0, 0, 0, 1, 0, 0, 0]);
 }
 
-/// A redrive uses this ID to check that the key is still marked as failed by a dead letter of version 0.1.0.
+/// A redrive recomputes the ID of a dead letter to check that its key is still marked as failed by the same attempt.
+/// That must also work for dead letters that version 0.1.0 wrote.
 #[test]
 fn dead_letter_id_is_the_same_as_in_version_0_1_0() {
     let (generation, at) = (einmal::claim::Fence::new(7), einmal::Timestamp::MIN);

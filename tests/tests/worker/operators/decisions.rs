@@ -1,4 +1,4 @@
-//! Tests of operator decisions on single keys, of the dead-letter archive, and of the audit log.
+//! Tests of operator decisions on single keys, of the audit log, and of storing and archiving dead letters.
 
 use einmal::operator::{Decided, Decision};
 use einmal::outbox::{Bound, Outbox};

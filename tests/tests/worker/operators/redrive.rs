@@ -1,4 +1,6 @@
 //! Tests that a redrive runs each dead letter once, through the claim of its key.
+//!
+//! The arrays of seven numbers are explained at `counts` in the parent module.
 
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{DeadLetterKind, RedriveState};
