@@ -174,7 +174,7 @@ fn fields(key: &Key) -> Vec<(&'static str, String)> {
         ("reason", reason(key)),
         ("owner", key.owner.clone()),
         ("lease expires", at(key.lease_until)),
-        ("may run", may_run(key)),
+        ("may run", format_next_run(key)),
         ("result", key.result_bytes.map(|bytes| format!("{bytes} bytes"))),
         ("failures", count(key.counters.failures)),
         ("interruptions", count(key.counters.interruptions)),
@@ -191,7 +191,7 @@ fn reason(key: &Key) -> Option<String> {
     key.reason.map(|code| key.detail.as_ref().map_or(code.to_owned(), |detail| format!("{code}: {detail}")))
 }
 
-fn may_run(key: &Key) -> Option<String> {
+fn format_next_run(key: &Key) -> Option<String> {
     key.not_before.map(|at| if at > key.now { relative_time(at, key.now) } else { "now".to_owned() })
 }
 
@@ -242,7 +242,7 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
                 Some(short_duration(key.now.since(key.first_at))),
                 worker.or_else(|| key.owner.clone()),
                 lease,
-                may_run(&key),
+                format_next_run(&key),
                 key.ended_at.map(|at| relative_time(at, key.now)),
                 Some(key.counters.failures.to_string()),
                 reason(&key),

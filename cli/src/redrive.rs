@@ -29,7 +29,7 @@ pub(crate) struct RedriveArgs {
     #[arg(long, value_name = "N", default_value_t = RedriveOptions::default().rate, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rate: u32,
     /// Halt when more than this percentage of the messages fails again.
-    #[arg(long, value_name = "PERCENT", default_value_t = RedriveOptions::default().max_failed, value_parser = percent)]
+    #[arg(long, value_name = "PERCENT", default_value_t = RedriveOptions::default().max_failed, value_parser = parse_percent)]
     max_failed: u8,
     /// The message ID to assign to a single dead letter that has none of its own (reason bad_id or conflict).
     #[arg(long = "as", value_name = "ID", allow_hyphen_values = true, value_parser = |id: &str| MessageId::new(id))]
@@ -62,8 +62,12 @@ enum Command {
     },
 }
 
-fn percent(text: &str) -> Result<u8, &'static str> {
-    text.trim_end_matches('%').parse().ok().filter(|percent| *percent <= 100).ok_or("must be from 0 to 100")
+fn parse_percent(text: &str) -> Result<u8, &'static str> {
+    text.trim_end_matches('%')
+        .parse()
+        .ok()
+        .filter(|parse_percent| *parse_percent <= 100)
+        .ok_or("must be from 0 to 100")
 }
 
 /// The JSON output of `einmal redrive`.
@@ -127,16 +131,19 @@ async fn redrive(
         "Store: {}\n{} selected:\n{}",
         store.name,
         text::count_dead_letters(selection.len()),
-        explain(&output.preview)
+        describe_preview(&output.preview)
     );
     match (args.dry_run, global.json) {
         (true, true) => {}
         (true, false) => outln!("{preview}"),
         (false, _) => errln!("{preview}"),
     }
-    for open in store.operator.redrives().await?.iter().filter(|redrive| !redrive.state.has_ended()) {
-        let (id, scope, who) =
-            (&open.id, text::sanitize(status::scope(open)), text::sanitize(&open.actor.who));
+    for unfinished in store.operator.redrives().await?.iter().filter(|redrive| !redrive.state.has_ended()) {
+        let (id, scope, who) = (
+            &unfinished.id,
+            text::sanitize(status::scope(unfinished)),
+            text::sanitize(&unfinished.actor.who),
+        );
         errln!(
             "Redrive {id} of \"{scope}\", started by {who}, has not ended. Dead letters that it also covers \
              will be counted as gone."
@@ -182,7 +189,7 @@ async fn redrive(
 
 /// Describes the preview with one line for each category of dead letters. Empty categories are omitted, except for
 /// the first.
-fn explain(preview: &Preview) -> String {
+fn describe_preview(preview: &Preview) -> String {
     let Preview { run, run_as_new, answered, refused, foreign, needs_id, unreadable, resent, gone, .. } =
         *preview;
     let meanings = [

@@ -13,7 +13,7 @@ use crate::exit::Exit;
 use crate::output::{errln, outln};
 use crate::store::{self, OpenMode};
 
-const TOKEN: &str = "EINMAL_ADMIN_TOKEN";
+const TOKEN_VARIABLE: &str = "EINMAL_ADMIN_TOKEN";
 
 // There is no flag for the token, because every user of the machine could read it in the process list.
 #[derive(clap::Args)]
@@ -71,14 +71,14 @@ pub(crate) async fn run(global: &GlobalArgs, serve: ServeArgs) -> Result<Exit> {
 }
 
 fn given_token(serve: &ServeArgs) -> Result<Option<String>> {
-    let token = match (&serve.token_file, env::var(TOKEN)) {
+    let token = match (&serve.token_file, env::var(TOKEN_VARIABLE)) {
         (Some(path), _) => {
             std::fs::read_to_string(path).with_context(|| format!("can't read {}", path.display()))?
         }
         (None, Ok(token)) => token,
         (None, Err(VarError::NotPresent)) => return Ok(None),
         // The error's own message would include the token.
-        (None, Err(VarError::NotUnicode(_))) => bail!("{TOKEN} is not valid UTF-8"),
+        (None, Err(VarError::NotUnicode(_))) => bail!("{TOKEN_VARIABLE} is not valid UTF-8"),
     };
     Ok(Some(token.trim().to_owned()))
 }

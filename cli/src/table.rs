@@ -59,11 +59,12 @@ impl<const N: usize> Table<N> {
                 *max_width = measure_text_width(cell).max(heading.len()).max(*max_width);
             }
         }
-        let before: usize =
+        let leading_width: usize =
             widths.iter().rev().skip(1).filter(|width| **width > 0).map(|width| width + 2).sum();
-        let (available, last) = (width.saturating_sub(before), widths.last().copied().unwrap_or_default());
-        if before.saturating_sub(2) > width || available < last.min(MIN_LAST_COLUMN_WIDTH) {
-            return self.stacked();
+        let (available, last) =
+            (width.saturating_sub(leading_width), widths.last().copied().unwrap_or_default());
+        if leading_width.saturating_sub(2) > width || available < last.min(MIN_LAST_COLUMN_WIDTH) {
+            return self.render_stacked();
         }
         let line = |cells: &[String; N], is_heading: bool| {
             let mut line = String::new();
@@ -90,7 +91,7 @@ impl<const N: usize> Table<N> {
 
     /// Renders each row as a block of `heading: value` lines. This is used when the columns don't fit, because a
     /// truncated ID would be useless.
-    fn stacked(&self) -> Vec<String> {
+    fn render_stacked(&self) -> Vec<String> {
         let block = |row: &[String; N]| {
             let cells = self.headings.iter().zip(row).filter(|(_, cell)| !cell.is_empty());
             cells.map(|(heading, cell)| format!("{}: {cell}", heading.to_lowercase())).collect::<Vec<_>>()

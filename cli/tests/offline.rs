@@ -17,13 +17,13 @@ fn key(id: &str) -> DedupKey {
 }
 
 fn request(id: &str) -> ClaimRequest {
-    let long = Duration::from_secs(3_600);
+    let hour = Duration::from_secs(3_600);
     let rules = Rules {
-        lease: long,
-        retention: long,
+        lease: hour,
+        retention: hour,
         max_failures: 5,
         max_crashes: 5,
-        max_delay: long,
+        max_delay: hour,
         max_result: 100,
     };
     ClaimRequest {
@@ -37,7 +37,7 @@ fn request(id: &str) -> ClaimRequest {
 }
 
 /// Creates a store in which `a` and `b` are completed with a secret result, and `c` is interrupted.
-async fn fill(directory: &Path) {
+async fn create_filled_store(directory: &Path) {
     let store = SledStore::open(SledConfig::new(directory).unwrap()).await.unwrap();
     for id in ["a", "b", "c"] {
         let ClaimAnswer::Acquired(claim) = store.claim(request(id)).await.unwrap() else { panic!() };
@@ -69,12 +69,12 @@ fn expect_exit(code: i32, arguments: &[&str]) -> String {
 async fn offline_commands_inspect_export_import_and_reset_a_store() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
-    let (store, file, other, back) = (path("store"), path("file"), path("other"), path("back"));
+    let (store, file, other, round_trip) = (path("store"), path("file"), path("other"), path("back"));
     for command in ["stats", "verify", "export"] {
         assert!(expect_exit(2, &[command, &store]).contains("there is no store"));
     }
     assert!(!Path::new(&store).exists(), "a command must not create a missing store");
-    fill(Path::new(&store)).await;
+    create_filled_store(Path::new(&store)).await;
 
     assert!(expect_exit(0, &["verify", &store]).contains("no problems found"));
     assert!(expect_exit(0, &["stats", &store]).contains("records        3"));
@@ -97,18 +97,20 @@ async fn offline_commands_inspect_export_import_and_reset_a_store() {
     assert!(expect_exit(0, &["verify", &other]).contains("interrupted     1"));
     std::fs::remove_file(&file).unwrap();
     expect_exit(0, &["export", &other, "--to", &file]);
-    expect_exit(0, &["import", &back, "--from", &file]);
-    assert!(expect_exit(2, &["import", &back, "--from", &file]).contains("its directory is not empty"));
-    assert!(expect_exit(0, &["show", &back, "orders", "b"]).contains("completed by attempt 1"));
+    expect_exit(0, &["import", &round_trip, "--from", &file]);
+    assert!(expect_exit(2, &["import", &round_trip, "--from", &file]).contains("its directory is not empty"));
+    assert!(expect_exit(0, &["show", &round_trip, "orders", "b"]).contains("completed by attempt 1"));
 
-    assert!(expect_exit(0, &["forget", &back, "orders", "a"]).contains("forgotten"));
-    assert!(expect_exit(0, &["forget", &back, "orders", "a"]).contains("there is no record"));
-    assert!(expect_exit(0, &["force", &back, "orders", "b"]).contains("runs, as generation"));
-    assert!(expect_exit(0, &["show", &back, "orders", "b"]).contains("released"));
+    assert!(expect_exit(0, &["forget", &round_trip, "orders", "a"]).contains("forgotten"));
+    assert!(expect_exit(0, &["forget", &round_trip, "orders", "a"]).contains("there is no record"));
+    assert!(expect_exit(0, &["force", &round_trip, "orders", "b"]).contains("runs, as generation"));
+    assert!(expect_exit(0, &["show", &round_trip, "orders", "b"]).contains("released"));
 
-    expect_exit(2, &["reset", &back]);
-    assert!(expect_exit(0, &["reset", &back, "--forget-all-outcomes"]).contains("the old files are in"));
-    assert!(expect_exit(0, &["stats", &back]).contains("records        0"));
+    expect_exit(2, &["reset", &round_trip]);
+    assert!(
+        expect_exit(0, &["reset", &round_trip, "--forget-all-outcomes"]).contains("the old files are in")
+    );
+    assert!(expect_exit(0, &["stats", &round_trip]).contains("records        0"));
 }
 
 #[tokio::test]
@@ -116,23 +118,23 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let directory = folder.path().join("store");
     let (store, file) = (directory.to_str().unwrap(), folder.path().join("file"));
-    fill(&directory).await;
-    let held = SledStore::open(SledConfig::new(&directory).unwrap()).await.unwrap();
+    create_filled_store(&directory).await;
+    let open_store = SledStore::open(SledConfig::new(&directory).unwrap()).await.unwrap();
     for command in ["verify", "stats", "export"] {
         assert!(expect_exit(2, &[command, store]).contains("is open elsewhere"));
     }
     expect_exit(2, &["export", store, "--to", file.to_str().unwrap()]);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "a failed export must leave no file");
-    held.close().await.unwrap();
+    open_store.close().await.unwrap();
 
     expect_exit(0, &["export", store, "--to", file.to_str().unwrap()]);
     let export = std::fs::read(&file).unwrap();
     std::fs::write(&file, &export[..export.len() - 1]).unwrap();
-    let half = folder.path().join("half");
-    let arguments = ["import", half.to_str().unwrap(), "--from", file.to_str().unwrap()];
+    let half_imported = folder.path().join("half");
+    let arguments = ["import", half_imported.to_str().unwrap(), "--from", file.to_str().unwrap()];
     assert!(expect_exit(2, &arguments).contains("the export ends too early"));
     assert!(expect_exit(2, &arguments).contains("was not finished there"));
-    assert!(expect_exit(2, &["stats", half.to_str().unwrap()]).contains("there is no store"));
+    assert!(expect_exit(2, &["stats", half_imported.to_str().unwrap()]).contains("there is no store"));
 
     std::fs::write(directory.join("einmal.started"), "not ours").unwrap();
     assert!(expect_exit(1, &["verify", store]).contains("problem: "));

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 /// The name of the store's tree that holds the accounts.
 pub const ACCOUNTS: &str = "accounts";
-const PAGE: usize = 1_000;
+const PAGE_SIZE: usize = 1_000;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -72,7 +72,7 @@ pub fn run(args: &Args) -> Result<()> {
     let view = store.view(ACCOUNTS)?;
     let mut after = None;
     loop {
-        let page = view.scan(after.as_deref(), PAGE)?;
+        let page = view.scan(after.as_deref(), PAGE_SIZE)?;
         for (key, value) in &page {
             let account =
                 u64::from_be_bytes(key.as_ref().try_into().context("an account's key must have 8 bytes")?);

@@ -19,7 +19,7 @@ pub struct Payment {
 }
 
 /// Parses a payment. An invalid payment is rejected and dead-lettered, because a retry would not help.
-fn read(context: &Context) -> Result<Payment, Failure> {
+fn parse_payment(context: &Context) -> Result<Payment, Failure> {
     let payment: Payment = context.json()?;
     if payment.cents <= 0 {
         return Err(Failure::reject("an amount must be above zero"));
@@ -51,7 +51,7 @@ pub struct Book {
 #[async_trait]
 impl Handler for Book {
     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
-        let payment = read(&context)?;
+        let payment = parse_payment(&context)?;
         self.faults.inject().await?;
         if let Some(ledger) = &self.ledger {
             let booking = Booking {
@@ -79,7 +79,7 @@ pub struct BookInTx {
 #[async_trait]
 impl TxHandler<SledStore> for BookInTx {
     async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
-        let payment = read(&context)?;
+        let payment = parse_payment(&context)?;
         self.faults.inject().await?;
         let key = payment.account.to_be_bytes();
         let mut account = match tx.get(ACCOUNTS, &key)? {

@@ -20,7 +20,7 @@ struct WriteRequest {
 /// Appends lines to a file from a dedicated thread.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    jobs: mpsc::Sender<WriteRequest>,
+    requests: mpsc::Sender<WriteRequest>,
     broken: CancellationToken,
 }
 
@@ -36,7 +36,7 @@ impl Ledger {
             Ok::<_, io::Error>(file)
         };
         let mut file = open().with_context(|| format!("could not open the ledger {}", path.display()))?;
-        let (jobs, mut waiting) = mpsc::channel(QUEUE_CAPACITY);
+        let (requests, mut waiting) = mpsc::channel(QUEUE_CAPACITY);
         let broken = CancellationToken::new();
         let on_failure = broken.clone();
         std::thread::Builder::new().name("ledger".to_owned()).spawn(move || {
@@ -45,7 +45,7 @@ impl Ledger {
                 on_failure.cancel();
             }
         })?;
-        Ok(Self { jobs, broken })
+        Ok(Self { requests, broken })
     }
 
     /// Appends a line, and waits until it is on the disk.
@@ -54,7 +54,7 @@ impl Ledger {
         line.push(b'\n');
         let (done, written) = oneshot::channel();
         let broken = |_| io::Error::other("the ledger can't be written");
-        self.jobs
+        self.requests
             .send(WriteRequest { line, done })
             .await
             .map_err(|_| io::Error::other("the ledger is closed"))?;
@@ -71,14 +71,14 @@ impl Ledger {
 /// Writes and syncs lines in batches. On an error, the dropped requests and channel signal the failure to the
 /// callers.
 fn write_all(file: &mut File, waiting: &mut mpsc::Receiver<WriteRequest>) -> io::Result<()> {
-    let mut jobs = Vec::new();
-    while waiting.blocking_recv_many(&mut jobs, QUEUE_CAPACITY) > 0 {
-        let lines = jobs.iter().map(|job| job.line.as_slice()).collect::<Vec<_>>().concat();
+    let mut requests = Vec::new();
+    while waiting.blocking_recv_many(&mut requests, QUEUE_CAPACITY) > 0 {
+        let lines = requests.iter().map(|request| request.line.as_slice()).collect::<Vec<_>>().concat();
         file.write_all(&lines)?;
         file.sync_data()?;
-        for job in jobs.drain(..) {
+        for request in requests.drain(..) {
             // The receiver is gone if its handler was cancelled. The line remains in the file.
-            let _ = job.done.send(());
+            let _ = request.done.send(());
         }
     }
     Ok(())
@@ -117,8 +117,8 @@ mod tests {
     async fn appends_fail_after_a_failed_write() {
         // Every write to `/dev/full` fails as if the disk were full.
         let mut file = OpenOptions::new().write(true).open("/dev/full").unwrap();
-        let (jobs, mut waiting) = mpsc::channel(QUEUE_CAPACITY);
-        let ledger = Ledger { jobs, broken: CancellationToken::new() };
+        let (requests, mut waiting) = mpsc::channel(QUEUE_CAPACITY);
+        let ledger = Ledger { requests, broken: CancellationToken::new() };
         let writer = std::thread::spawn(move || write_all(&mut file, &mut waiting));
         assert!(ledger.append(&1).await.is_err());
         assert!(writer.join().unwrap().is_err());

@@ -36,7 +36,7 @@ impl Endpoint {
         let seconds = Matcher::Suffix("_seconds".to_owned());
         let builder = PrometheusBuilder::new().set_buckets_for_metric(seconds, &BUCKETS)?;
         let recorder = builder.install_recorder()?;
-        describe();
+        describe_metrics();
         tracing::info!("metrics at http://{}/metrics", listener.local_addr()?);
         Ok(Self { recorder, listener })
     }
@@ -82,7 +82,7 @@ fn health_response(health: &Health, is_ok: bool) -> impl IntoResponse + use<> {
 }
 
 /// Registers the descriptions of Einmal's core metrics. Each adapter has additional metrics.
-fn describe() {
+fn describe_metrics() {
     for (name, description) in [
         (names::RECEIVED, "Deliveries received"),
         (names::ANSWERED, "Deliveries that reached their final result"),

@@ -28,36 +28,36 @@ fn worker_killed_twice_loses_and_duplicates_nothing() {
 
 #[test]
 fn invalid_arguments_are_refused_with_the_limit() {
-    let refused = |args: &[&str], text: &str| {
+    let assert_refused = |args: &[&str], text: &str| {
         let output = quickstart(args);
         let err = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success() && err.contains(text), "{args:?}: {err}");
     };
-    refused(&["--messages", "300000"], "at most about");
-    refused(&["--messages", "10000000"], "1..=1000000");
-    refused(&["--messages", "100"], "at least 6000");
-    refused(&["--duplicates", "91"], "0..=90");
+    assert_refused(&["--messages", "300000"], "at most about");
+    assert_refused(&["--messages", "10000000"], "1..=1000000");
+    assert_refused(&["--messages", "100"], "at least 6000");
+    assert_refused(&["--duplicates", "91"], "0..=90");
     let used = tempfile::tempdir().unwrap();
     std::fs::write(used.path().join("mine"), "").unwrap();
-    refused(&["--store", used.path().to_str().unwrap()], "is not empty");
+    assert_refused(&["--store", used.path().to_str().unwrap()], "is not empty");
     assert!(used.path().join("mine").exists());
 }
 
 #[test]
 fn ctrl_c_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
-    interrupted(dir.path(), &[]);
-    interrupted(dir.path(), &["--store", dir.path().to_str().unwrap()]);
+    assert_interrupt_cleans_up(dir.path(), &[]);
+    assert_interrupt_cleans_up(dir.path(), &["--store", dir.path().to_str().unwrap()]);
 }
 
 /// Starts a run, and waits until its store exists in `dir` or in a subdirectory.
-fn started(dir: &Path, args: &[&str]) -> Child {
-    let here = || std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+fn start_run(dir: &Path, args: &[&str]) -> Child {
+    let entries = || std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut command = Command::new(env!("CARGO_BIN_EXE_quickstart"));
     command.args(args).env("TMPDIR", dir).stdout(Stdio::null()).stderr(Stdio::null());
     // Use a separate process group, because a terminal sends Ctrl-C to the whole group.
     let mut child = command.process_group(0).spawn().unwrap();
-    while !dir.join("store").exists() && !here().any(|made| made.join("store").exists()) {
+    while !dir.join("store").exists() && !entries().any(|entry| entry.join("store").exists()) {
         assert!(child.try_wait().unwrap().is_none(), "the quickstart exited unexpectedly");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -65,8 +65,8 @@ fn started(dir: &Path, args: &[&str]) -> Child {
 }
 
 /// Interrupts a run, and checks that it leaves `dir` empty and no process running.
-fn interrupted(dir: &Path, args: &[&str]) {
-    let mut child = started(dir, args);
+fn assert_interrupt_cleans_up(dir: &Path, args: &[&str]) {
+    let mut child = start_run(dir, args);
     let group = Pid::from_child(&child);
     kill_process_group(group, Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130));
@@ -78,24 +78,24 @@ fn interrupted(dir: &Path, args: &[&str]) {
 fn killed_run_does_not_block_the_next_run() {
     let dir = tempfile::tempdir().unwrap();
     let store = ["--store", dir.path().to_str().unwrap()];
-    let short = |extra_args: &[&str]| {
+    let short_run = |extra_args: &[&str]| {
         quickstart(&[&store, extra_args, &["--messages", "100", "--kills", "0"]].concat())
     };
-    let mut child = started(dir.path(), &store);
-    assert!(String::from_utf8_lossy(&short(&[]).stderr).contains("another run"));
+    let mut child = start_run(dir.path(), &store);
+    assert!(String::from_utf8_lossy(&short_run(&[]).stderr).contains("another run"));
     kill_process_group(Pid::from_child(&child), Signal::KILL).unwrap();
     child.wait().unwrap();
     std::fs::write(dir.path().join("mine"), "").unwrap();
-    assert!(!short(&[]).status.success(), "a foreign file must not be deleted");
+    assert!(!short_run(&[]).status.success(), "a foreign file must not be deleted");
     std::fs::remove_file(dir.path().join("mine")).unwrap();
-    assert!(short(&["--keep"]).status.success());
-    assert!(!short(&[]).status.success(), "the files of a run with --keep must not be deleted");
+    assert!(short_run(&["--keep"]).status.success());
+    assert!(!short_run(&[]).status.success(), "the files of a run with --keep must not be deleted");
 }
 
 #[test]
 fn launcher_runs_the_example_from_its_own_package() {
-    let mut old = Command::new(env!("CARGO_BIN_EXE_amqp_worker"));
-    let output_text = old.env("CARGO", "echo").args(["consume", "--help"]).output().unwrap().stdout;
+    let mut launcher = Command::new(env!("CARGO_BIN_EXE_amqp_worker"));
+    let output_text = launcher.env("CARGO", "echo").args(["consume", "--help"]).output().unwrap().stdout;
     let output_text = String::from_utf8(output_text).unwrap();
     assert!(
         output_text.contains("-p einmal-amqp-worker") && output_text.ends_with("-- consume --help\n"),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use tempfile::TempDir;
 
-const MEMORY: &str = "/dev/shm";
+const RAM_DISK: &str = "/dev/shm";
 /// All tests together need about 1 GiB. In a container, `/dev/shm` has only 64 MiB.
 const MIN_FREE_BYTES: u64 = 4 << 30;
 
@@ -16,8 +16,8 @@ const MIN_FREE_BYTES: u64 = 4 << 30;
 /// this directory for Einmal's own files or for benchmarks.
 #[must_use]
 pub fn server_data_dir() -> PathBuf {
-    match rustix::fs::statvfs(MEMORY) {
-        Ok(memory) if memory.f_bavail.saturating_mul(memory.f_frsize) >= MIN_FREE_BYTES => MEMORY.into(),
+    match rustix::fs::statvfs(RAM_DISK) {
+        Ok(memory) if memory.f_bavail.saturating_mul(memory.f_frsize) >= MIN_FREE_BYTES => RAM_DISK.into(),
         _ => std::env::temp_dir(),
     }
 }

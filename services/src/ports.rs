@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Mutex, PoisonError};
 
 /// The range is below the ephemeral ports, so that no client socket takes a server's port while the server is down.
-const FIRST: u16 = 20_000;
-const COUNT: u16 = 6_000;
+const FIRST_PORT: u16 = 20_000;
+const PORT_COUNT: u16 = 6_000;
 
 /// Reserves an unused loopback port. As long as this process lives, no other call in any process returns the same
 /// port, even while nothing listens on it.
@@ -18,10 +18,10 @@ pub fn free_port() -> Result<u16> {
     static RESERVATIONS: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
     let listen = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
     let random = RandomState::new();
-    let ports = (0..COUNT).map(|nth| random.hash_one(nth) % u64::from(COUNT));
-    for port in ports.filter_map(|port| Some(FIRST + u16::try_from(port).ok()?)) {
-        // A process reserves a port by listening on the port that is `COUNT` higher.
-        let Some(reservation) = listen(port + COUNT) else { continue };
+    let ports = (0..PORT_COUNT).map(|nth| random.hash_one(nth) % u64::from(PORT_COUNT));
+    for port in ports.filter_map(|port| Some(FIRST_PORT + u16::try_from(port).ok()?)) {
+        // A process reserves a port by listening on the port that is `PORT_COUNT` higher.
+        let Some(reservation) = listen(port + PORT_COUNT) else { continue };
         if listen(port).is_some() {
             RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner).push(reservation);
             return Ok(port);

@@ -60,8 +60,8 @@ impl Programs {
             let output = Command::new("id").args([flag, USER]).output().ok()?;
             String::from_utf8(output.stdout).ok()?.trim().parse::<u32>().ok()
         };
-        let root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
-        let user = if root { Some((id("-u")?, id("-g")?)) } else { None };
+        let is_root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
+        let user = if is_root { Some((id("-u")?, id("-g")?)) } else { None };
         Some(Self { bin, user })
     }
 

@@ -10,7 +10,7 @@ use std::{env, fmt, fs};
 use crate::{Service, which};
 
 /// The location of RabbitMQ's scripts on Debian.
-const DEBIAN: &str = "/usr/lib/rabbitmq/bin";
+const DEBIAN_SCRIPT_DIR: &str = "/usr/lib/rabbitmq/bin";
 
 /// The environment variable that overrides the installation directory of RabbitMQ 4.
 const V4_DIR_VARIABLE: &str = "EINMAL_RABBITMQ_4";
@@ -49,7 +49,7 @@ impl Release {
     fn program(self, name: &str) -> Option<PathBuf> {
         let file = |folder: &Path| Some(folder.join(name)).filter(|path| path.is_file());
         match self {
-            Self::System => file(Path::new(DEBIAN)).or_else(|| which(name)),
+            Self::System => file(Path::new(DEBIAN_SCRIPT_DIR)).or_else(|| which(name)),
             Self::Four => file(&Self::v4_dir().join("lib/rabbitmq/sbin")),
         }
     }
@@ -67,8 +67,8 @@ impl Release {
         match self {
             Self::System => path,
             Self::Four => {
-                let own = Self::v4_dir().join("bin").into_os_string();
-                [own, path].join(OsStr::new(":"))
+                let release_bin = Self::v4_dir().join("bin").into_os_string();
+                [release_bin, path].join(OsStr::new(":"))
             }
         }
     }
@@ -84,7 +84,7 @@ impl fmt::Display for Release {
 }
 
 /// Restricts the Erlang distribution traffic between the node and its tools to loopback.
-const LOOPBACK: &str = "-kernel inet_dist_use_interface {127,0,0,1}";
+const LOOPBACK_ONLY_FLAG: &str = "-kernel inet_dist_use_interface {127,0,0,1}";
 
 /// The directory and ports of a node.
 #[derive(Clone, Copy, Debug)]
@@ -135,7 +135,7 @@ impl Node<'_> {
     pub fn command(&self, name: &str) -> Command {
         let dir = self.dir;
         // Turn off the schedulers' busy waiting, because the tests need the CPU.
-        let erlang = format!("{LOOPBACK} +sbwt none +sbwtdcpu none +sbwtdio none");
+        let erlang = format!("{LOOPBACK_ONLY_FLAG} +sbwt none +sbwtdcpu none +sbwtdio none");
         let mut command = Command::new(self.release.program(name).unwrap_or_else(|| name.into()));
         command
             // Erlang stores its cookie in the home directory.

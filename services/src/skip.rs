@@ -95,16 +95,16 @@ mod tests {
 
     #[test]
     fn only_listed_services_and_tests_are_exempt() {
-        let exempt = SkipAllowlist::parse(" kafka, some_test,,");
-        assert_eq!(exempt.names(), ["kafka", "some_test"]);
-        assert!(exempt.service(Service::Kafka));
-        assert!(!exempt.service(Service::Redis));
-        assert!(exempt.line("any: no kafka"));
-        assert!(exempt.line("any: no kafka (it did not start)"));
-        assert!(exempt.line("some_test: no redis"));
-        assert!(!exempt.line("any: no redis"));
-        assert!(!exempt.line("any: kafka is slow"));
-        assert!(!exempt.line("kafkaesque: no time"));
+        let allowlist = SkipAllowlist::parse(" kafka, some_test,,");
+        assert_eq!(allowlist.names(), ["kafka", "some_test"]);
+        assert!(allowlist.service(Service::Kafka));
+        assert!(!allowlist.service(Service::Redis));
+        assert!(allowlist.line("any: no kafka"));
+        assert!(allowlist.line("any: no kafka (it did not start)"));
+        assert!(allowlist.line("some_test: no redis"));
+        assert!(!allowlist.line("any: no redis"));
+        assert!(!allowlist.line("any: kafka is slow"));
+        assert!(!allowlist.line("kafkaesque: no time"));
         assert_eq!(SkipAllowlist::parse(""), SkipAllowlist::default());
     }
 }

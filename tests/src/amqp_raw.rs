@@ -7,8 +7,8 @@ use einmal_services::probe::amqp::Connection;
 pub use einmal_services::probe::amqp::short_string as short;
 
 const CHANNEL: u16 = 1;
-const HEADER: u8 = 2;
-const BODY: u8 = 3;
+const HEADER_FRAME: u8 = 2;
+const BODY_FRAME: u8 = 3;
 /// A frame size that every broker accepts.
 const MAX_FRAME_BODY: usize = 4_000;
 
@@ -63,9 +63,9 @@ impl RawChannel {
         let to = [vec![0, 0], short(exchange.as_bytes()), short(routing_key), vec![1]].concat();
         self.0.send_method(CHANNEL, (60, 40), &to)?;
         let header = [&[0, 60, 0, 0][..], &(body.len() as u64).to_be_bytes(), properties].concat();
-        self.0.send(CHANNEL, HEADER, &header)?;
+        self.0.send(CHANNEL, HEADER_FRAME, &header)?;
         for chunk in body.chunks(MAX_FRAME_BODY) {
-            self.0.send(CHANNEL, BODY, chunk)?;
+            self.0.send(CHANNEL, BODY_FRAME, chunk)?;
         }
         self.0.expect((60, 80))?;
         Ok(())

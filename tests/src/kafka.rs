@@ -365,10 +365,10 @@ where
     K: ToBytes + ?Sized,
     P: ToBytes + ?Sized,
 {
-    while let Err((error, back)) = producer.send(record) {
+    while let Err((error, returned)) = producer.send(record) {
         let full = error.rdkafka_error_code() == Some(RDKafkaErrorCode::QueueFull);
         ensure!(full, "the producer rejected a message: {error}");
-        record = back;
+        record = returned;
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())

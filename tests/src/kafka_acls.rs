@@ -15,14 +15,14 @@ pub enum Resource<'a> {
     Group(&'a str),
 }
 
-const CREATE: i16 = 30;
-const DELETE: i16 = 31;
+const CREATE_ACLS: i16 = 30;
+const DELETE_ACLS: i16 = 31;
 
 const EVERYBODY: &str = "User:*";
 const ANY_HOST: &str = "*";
-const LITERAL: u8 = 3;
-const DESCRIBE: u8 = 8;
-const ALLOWED: u8 = 3;
+const PATTERN_LITERAL: u8 = 3;
+const OPERATION_DESCRIBE: u8 = 8;
+const PERMISSION_ALLOW: u8 = 3;
 
 impl Resource<'_> {
     /// Adds an ACL that lets everyone describe the resource. This implicitly denies all other operations.
@@ -30,7 +30,7 @@ impl Resource<'_> {
     /// # Errors
     /// If the broker refuses.
     pub fn allow_only_describe(self, broker: SocketAddr) -> Result<()> {
-        self.send_request(broker, CREATE)
+        self.send_request(broker, CREATE_ACLS)
     }
 
     /// Deletes that ACL, which gives everyone full access again.
@@ -38,7 +38,7 @@ impl Resource<'_> {
     /// # Errors
     /// If the broker refuses.
     pub fn open(self, broker: SocketAddr) -> Result<()> {
-        self.send_request(broker, DELETE)
+        self.send_request(broker, DELETE_ACLS)
     }
 
     /// Sends `CreateAcls` or `DeleteAcls`. In version 1, the ACL to create and the filter for deletion have the same
@@ -54,10 +54,10 @@ impl Resource<'_> {
         // These are the correlation ID, a null client ID, the number of ACLs, and the resource type.
         body.extend([0, 0, 0, 7, 0xff, 0xff, 0, 0, 0, 1, kind]);
         text(&mut body, name)?;
-        body.push(LITERAL);
+        body.push(PATTERN_LITERAL);
         text(&mut body, EVERYBODY)?;
         text(&mut body, ANY_HOST)?;
-        body.extend([DESCRIBE, ALLOWED]);
+        body.extend([OPERATION_DESCRIBE, PERMISSION_ALLOW]);
         let mut stream = TcpStream::connect(broker)?;
         stream.write_all(&u32::try_from(body.len())?.to_be_bytes())?;
         stream.write_all(&body)?;

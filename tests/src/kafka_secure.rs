@@ -119,22 +119,22 @@ impl SecureListeners {
 
     /// Configures `client` for the TLS listener, and makes it trust the broker's certificate authority.
     pub fn over_tls(&self, client: &mut ClientConfig) {
-        self.over(client, self.tls, "ssl");
+        self.use_listener(client, self.tls, "ssl");
     }
 
     /// Configures `client` for the listener that requires a client certificate, without giving it one.
     pub fn over_mutual_tls(&self, client: &mut ClientConfig) {
-        self.over(client, self.mutual, "ssl");
+        self.use_listener(client, self.mutual, "ssl");
     }
 
     /// Configures `client` for the SASL listener, with the correct password.
     pub fn over_sasl(&self, client: &mut ClientConfig, mechanism: &str) {
-        self.over(client, self.sasl, "sasl_ssl");
+        self.use_listener(client, self.sasl, "sasl_ssl");
         client.set("sasl.mechanism", mechanism);
         client.set("sasl.username", USER).set("sasl.password", &self.password);
     }
 
-    fn over(&self, client: &mut ClientConfig, port: u16, protocol: &str) {
+    fn use_listener(&self, client: &mut ClientConfig, port: u16, protocol: &str) {
         client.set("bootstrap.servers", format!("127.0.0.1:{port}")).set("security.protocol", protocol);
         self.trusting(client, "authority");
     }

@@ -191,7 +191,7 @@ impl KillTest {
     pub fn after(&self, pid: u32) -> Result<usize> {
         let (rows, starts) = (self.rows()?, self.dir.read_starts()?);
         self.check_settled_have_rows(&rows)?;
-        self.no_settled_message_is_in(&starts)?;
+        self.check_no_restart_after_settle(&starts)?;
         Ok(started_by(&starts, pid).into_iter().filter(|id| !rows.contains_key(*id)).count())
     }
 
@@ -211,10 +211,10 @@ impl KillTest {
     /// # Errors
     /// If the check fails.
     pub fn no_settled_message_ran_again(&self) -> Result<()> {
-        self.no_settled_message_is_in(&self.dir.read_starts()?)
+        self.check_no_restart_after_settle(&self.dir.read_starts()?)
     }
 
-    fn no_settled_message_is_in(&self, starts: &[Start]) -> Result<()> {
+    fn check_no_restart_after_settle(&self, starts: &[Start]) -> Result<()> {
         // Find the process that first settled each ID.
         let mut settled: HashMap<String, u32> = HashMap::new();
         for line in lines(&self.dir.settled())? {
@@ -227,11 +227,12 @@ impl KillTest {
                 order.push(start.pid);
             }
         }
-        let turn = |pid: u32| order.iter().position(|other| *other == pid);
+        let start_order = |pid: u32| order.iter().position(|other| *other == pid);
         for start in starts {
-            let Some(by) = settled.get(&start.id) else { continue };
-            let again = turn(*by).is_some() && turn(start.pid) > turn(*by);
-            ensure!(!again, "{} was settled by {by} and run again by {}", start.id, start.pid);
+            let Some(settled_by) = settled.get(&start.id) else { continue };
+            let ran_again =
+                start_order(*settled_by).is_some() && start_order(start.pid) > start_order(*settled_by);
+            ensure!(!ran_again, "{} was settled by {settled_by} and run again by {}", start.id, start.pid);
         }
         Ok(())
     }
@@ -270,7 +271,7 @@ impl KillTest {
             "{runs} runs, but the kills explain {expected_runs}: {:?}",
             repeated(&starts)
         );
-        self.no_settled_message_is_in(&starts)
+        self.check_no_restart_after_settle(&starts)
     }
 }
 

@@ -39,8 +39,8 @@ impl Logs {
     pub fn lines(&self, parts: &[&str]) -> Vec<String> {
         let text =
             String::from_utf8_lossy(&self.0.lock().unwrap_or_else(PoisonError::into_inner)).into_owned();
-        let holds = |line: &&str| parts.iter().all(|part| line.contains(part));
-        text.lines().filter(holds).map(str::to_owned).collect()
+        let has_all_parts = |line: &&str| parts.iter().all(|part| line.contains(part));
+        text.lines().filter(has_all_parts).map(str::to_owned).collect()
     }
 }
 

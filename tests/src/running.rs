@@ -134,7 +134,7 @@ pub trait BrokerWorker: Debug + Send + Sync + 'static {
     fn summary(&self) -> Summary;
 }
 
-macro_rules! works {
+macro_rules! impl_broker_worker {
     ($worker:ty, $error:ty) => {
         #[async_trait]
         impl BrokerWorker for $worker {
@@ -155,8 +155,8 @@ macro_rules! works {
     };
 }
 
-works!(KafkaWorker, KafkaWorkerError);
-works!(AmqpWorker, AmqpWorkerError);
+impl_broker_worker!(KafkaWorker, KafkaWorkerError);
+impl_broker_worker!(AmqpWorker, AmqpWorkerError);
 
 /// A worker that runs in a background task.
 #[derive(Debug)]

@@ -154,8 +154,11 @@ impl SharedStoreWorkers {
             if !self.killed.contains(&u32::try_from(pid)?) {
                 // The fencing token is the server's time at the claim, in microseconds.
                 let since = last_fence_of_survivors.insert(id.clone(), fence).map(|before| fence - before);
-                let lapsed = since.is_none_or(|since| since >= MIN_CLAIM_MICROS);
-                ensure!(lapsed, "{id} has two effects, {since:?} µs apart, and no kill explains them");
+                let claim_had_expired = since.is_none_or(|since| since >= MIN_CLAIM_MICROS);
+                ensure!(
+                    claim_had_expired,
+                    "{id} has two effects, {since:?} µs apart, and no kill explains them"
+                );
             }
             doubled += usize::from(!found.insert(id));
         }

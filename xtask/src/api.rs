@@ -18,15 +18,15 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use crate::check::{DOC, DOCKER};
+use crate::check::{DOC_ARGS, DOCKER_FEATURE};
 use crate::command::{capture, cargo, run as run_command};
-use crate::test::SECURE;
+use crate::test::ALL_CLIENT_FEATURES;
 use listing::Listing;
 
-const LISTINGS: &str = "tests/released/api";
+const LISTINGS_DIR: &str = "tests/released/api";
 /// Lines of the release listings that have changed without breaking any program, each below a comment that explains
 /// why.
-const COMPATIBLE: &str = "tests/released/api-compatible.txt";
+const COMPATIBLE_CHANGES_FILE: &str = "tests/released/api-compatible.txt";
 const RUSTDOC_FLAGS: [&str; 3] = ["-Zunstable-options", "--output-format=json", "--document-hidden-items"];
 
 #[derive(clap::Args)]
@@ -64,7 +64,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let Some(version) = &args.record else { return check(root, cargo(root)) };
     let checkout = args.checkout.as_deref().unwrap_or(root);
     let lines = generate(root, checkout, cargo(checkout))?.lines;
-    let file = root.join(LISTINGS).join(format!("{version}.txt"));
+    let file = root.join(LISTINGS_DIR).join(format!("{version}.txt"));
     let text: String = lines.into_iter().map(|line| line + "\n").collect();
     fs::write(&file, text).with_context(|| file.display().to_string())
 }
@@ -72,10 +72,10 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
     let read = |file: &Path| fs::read_to_string(file).with_context(|| file.display().to_string());
     let mut current = generate(root, root, cargo)?;
-    current.lines.extend(read(&root.join(COMPATIBLE))?.lines().map(str::to_owned));
+    current.lines.extend(read(&root.join(COMPATIBLE_CHANGES_FILE))?.lines().map(str::to_owned));
 
     let mut files =
-        fs::read_dir(root.join(LISTINGS))?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
+        fs::read_dir(root.join(LISTINGS_DIR))?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
     files.sort();
     let mut count = 0;
     for file in files {
@@ -92,7 +92,7 @@ pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
     }
     ensure!(
         count == 0,
-        "the public API differs from a release's, as listed above. Restore it, or add the old line to {COMPATIBLE} if no \
+        "the public API differs from a release's, as listed above. Restore it, or add the old line to {COMPATIBLE_CHANGES_FILE} if no \
          program can notice the change"
     );
     Ok(())
@@ -127,9 +127,9 @@ fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<Listing> {
         let (name, feature) = feature.split_once('/').unwrap_or_default();
         packages.iter().any(|package| package.name == name && package.features.contains_key(feature))
     };
-    let features: Vec<_> = SECURE.split(',').chain([DOCKER]).filter(exists).collect();
+    let features: Vec<_> = ALL_CLIENT_FEATURES.split(',').chain([DOCKER_FEATURE]).filter(exists).collect();
     let names: Vec<_> = libraries.iter().map(|(package, _)| package.name.as_str()).collect();
-    doc.args(DOC).args(["--features", &features.join(",")]).env("EINMAL_API_PACKAGES", names.join(" "));
+    doc.args(DOC_ARGS).args(["--features", &features.join(",")]).env("EINMAL_API_PACKAGES", names.join(" "));
     doc.env("RUSTDOC", root.join("xtask/rustdoc-json.sh"));
     run_command(doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS.join(" ")))?;
 

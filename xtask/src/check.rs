@@ -15,11 +15,11 @@ use std::process::Command;
 use anyhow::{Result, bail};
 
 use crate::command::{capture, cargo, run as run_command, timed};
-use crate::test::SECURE;
+use crate::test::ALL_CLIENT_FEATURES;
 use crate::{api, bench};
 
 /// The feature that starts services in Docker. No test builds it, because the machine may have no Docker.
-pub(crate) const DOCKER: &str = "einmal-services/docker";
+pub(crate) const DOCKER_FEATURE: &str = "einmal-services/docker";
 
 type Step = (&'static str, fn(&Path) -> Result<()>);
 
@@ -78,30 +78,42 @@ fn lints_with_only_fjall(root: &Path) -> Result<()> {
 /// Lints the workspace with all client features. The docs and the tests in CI use the same features, so they share
 /// one build of librdkafka.
 fn lints(root: &Path) -> Result<()> {
-    let all = ["clippy", "--workspace", "--all-targets", "--features", SECURE, "--features", DOCKER];
+    let all = [
+        "clippy",
+        "--workspace",
+        "--all-targets",
+        "--features",
+        ALL_CLIENT_FEATURES,
+        "--features",
+        DOCKER_FEATURE,
+    ];
     run_command(cargo(root).args(all).args(["--", "-D", "warnings"]))
 }
 
 /// The arguments for `cargo doc`. The examples and the CLI are included so that the dependencies get the same
 /// features as in the lints, and are not checked again.
-pub(crate) const DOC: [&str; 6] =
+pub(crate) const DOC_ARGS: [&str; 6] =
     ["doc", "--no-deps", "--workspace", "--exclude=einmal-bench-smoke", "--lib", "--examples"];
 
 fn released_api(root: &Path) -> Result<()> {
-    api::check(root, as_linted(cargo(root))?)
+    api::check(root, with_clippy_env(cargo(root))?)
 }
 
 fn docs(root: &Path) -> Result<()> {
-    let features = ["--features", SECURE, "--features", DOCKER];
+    let features = ["--features", ALL_CLIENT_FEATURES, "--features", DOCKER_FEATURE];
     // Document every binary except `einmal`, whose pages would overwrite those of the library.
     let programs = ["--bin=[!e]*", "--bin=einmal?*"];
     run_command(
-        as_linted(cargo(root))?.env("RUSTDOCFLAGS", "-D warnings").args(DOC).args(features).args(programs),
+        with_clippy_env(cargo(root))?
+            .env("RUSTDOCFLAGS", "-D warnings")
+            .args(DOC_ARGS)
+            .args(features)
+            .args(programs),
     )
 }
 
 /// Sets the variables that `cargo clippy -- -D warnings` sets, so that the workspace's crates are not checked again.
-fn as_linted(mut cargo: Command) -> Result<Command> {
+fn with_clippy_env(mut cargo: Command) -> Result<Command> {
     let sysroot = capture(Command::new("rustc").args(["--print", "sysroot"]))?;
     cargo.env("RUSTC_WORKSPACE_WRAPPER", Path::new(sysroot.trim()).join("bin/clippy-driver"));
     cargo.env("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__");

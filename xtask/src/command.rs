@@ -54,7 +54,7 @@ fn run_without_echo(command: &mut Command) -> Result<()> {
             break status;
         }
         // A signal that was sent to this task did not reach the child, so pass it on.
-        if interrupt::raised() {
+        if interrupt::is_raised() {
             kill_process(Pid::from_child(&child), Signal::TERM)?;
             break child.wait()?;
         }

@@ -7,17 +7,17 @@ use anyhow::{Result, ensure};
 
 use crate::services::{interrupt, is_root};
 
-static ASSUMED: AtomicBool = AtomicBool::new(false);
+static ASSUME_YES: AtomicBool = AtomicBool::new(false);
 
 /// Records that the user passed `--yes`.
-pub(crate) fn assume() {
-    ASSUMED.store(true, Ordering::Relaxed);
+pub(crate) fn assume_yes() {
+    ASSUME_YES.store(true, Ordering::Relaxed);
 }
 
 /// Lists what would be installed, and fails unless the user agrees. There is no prompt for root or in CI.
 pub(crate) fn ask(installs: &[String]) -> Result<()> {
     let is_assumed =
-        ASSUMED.load(Ordering::Relaxed) || is_root() || is_ci(std::env::var("CI").ok().as_deref());
+        ASSUME_YES.load(Ordering::Relaxed) || is_root() || is_ci(std::env::var("CI").ok().as_deref());
     prompt(installs, is_assumed, io::stdin().lock(), io::stderr())?;
     interrupt::check()
 }

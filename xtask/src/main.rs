@@ -58,7 +58,7 @@ enum Task {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     if cli.yes {
-        consent::assume();
+        consent::assume_yes();
     }
     match run(&cli.task) {
         Ok(()) => ExitCode::SUCCESS,

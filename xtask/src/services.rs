@@ -25,7 +25,7 @@ use crate::consent;
 pub(crate) use install::is_root;
 use process::Process;
 pub(crate) use programs::{has_kafka_jars, missing as missing_packages};
-pub(crate) use report::{Availability, Report, RunningService, required};
+pub(crate) use report::{Availability, Report, RunningService, are_required};
 pub(crate) use session::Session;
 use state::{Entry, Host, Lock, ServiceRegistry};
 
@@ -85,18 +85,18 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     interrupt::catch()?;
     match task {
         Task::Up(up) => {
-            let services = chosen(&up.only);
+            let services = selected_or_all(&up.only);
             let UpArgs { from, no_install, in_memory, .. } = *up;
             let options =
                 StartOptions { services: &services, from, install: !no_install, in_memory, owner: None };
             let report = bring_up(root, &options)?;
             interrupt::check()?;
             report.print();
-            report.exports();
+            report.print_exports();
             report.ensure_available(&SkipAllowlist::from_env())
         }
         Task::Status => status(root),
-        Task::Down { only } => down(root, &chosen(only)),
+        Task::Down { only } => down(root, &selected_or_all(only)),
     }
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn fetch_kafka(root: &Path) -> Result<()> {
     programs::fetch_kafka(root)
 }
 
-fn chosen(only: &[Service]) -> Vec<Service> {
+fn selected_or_all(only: &[Service]) -> Vec<Service> {
     if only.is_empty() { Service::ALL.to_vec() } else { only.to_vec() }
 }
 
@@ -150,7 +150,7 @@ fn status(root: &Path) -> Result<()> {
     let state = ServiceRegistry::load(root)?;
     let mut report = Report::default();
     for service in Service::ALL {
-        let outcome = match (service.address(), state.get(service)) {
+        let availability = match (service.address(), state.get(service)) {
             (Some(address), _) => probe_given_address(service, address),
             (None, Some(entry)) => match check_alive(service, entry) {
                 Ok(()) => Availability::Available(describe(entry)),
@@ -158,10 +158,10 @@ fn status(root: &Path) -> Result<()> {
             },
             (None, None) => Availability::Missing("not started".to_owned()),
         };
-        report.add(service, outcome);
+        report.add(service, availability);
     }
     report.print();
-    report.exports();
+    report.print_exports();
     Ok(())
 }
 
@@ -180,7 +180,7 @@ fn bring_up(root: &Path, options: &StartOptions<'_>) -> Result<Report> {
             report.add(service, probe_given_address(service, address));
         } else if let Some(entry) = state.get_mut(service) {
             // Adopt a service whose owner was killed. `services up` adopts every service, so that it keeps running.
-            let is_orphaned = entry.owner.as_ref().is_some_and(|owner| !owner.alive());
+            let is_orphaned = entry.owner.as_ref().is_some_and(|owner| !owner.is_alive());
             if is_orphaned || options.owner.is_none() {
                 entry.owner.clone_from(&options.owner);
             }
@@ -223,7 +223,7 @@ fn check_alive(service: Service, entry: &Entry) -> Result<()> {
     if !entry.ready {
         bail!("the task that started the service ended before the service was ready");
     }
-    if let Some(ended) = entry.processes.iter().find(|process| !process.alive()) {
+    if let Some(ended) = entry.processes.iter().find(|process| !process.is_alive()) {
         bail!("{} (pid {}) has exited", ended.name, ended.pid);
     }
     probe::server_version(service, &entry.address).context("the service does not respond")?;
@@ -306,7 +306,7 @@ fn start_containers(
             }
         }
     }
-    if interrupt::raised() {
+    if interrupt::is_raised() {
         stop(state, services, |_| true)?;
     }
     Ok(())
@@ -392,7 +392,7 @@ fn start_programs(
             }
         }
     }
-    if interrupt::raised() {
+    if interrupt::is_raised() {
         stop(&mut state, &services, |_| true)?;
     }
     Ok(())

@@ -20,10 +20,10 @@ const NO_INSTALL_HINT: &str =
 
 /// Installs the missing programs. If `postgres_18` is given, PostgreSQL 18 is also installed into that directory.
 pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
-    let exempt = SkipAllowlist::from_env();
+    let allowlist = SkipAllowlist::from_env();
     let (available, unavailable): (Vec<_>, Vec<_>) =
         needs::missing(root, postgres_18).into_iter().partition(|need| need.source.is_available());
-    require(&unavailable, &exempt)
+    require(&unavailable, &allowlist)
         .context("the tests need programs that can't be installed on this machine")?;
     for need in &unavailable {
         eprintln!("warning: continuing without {} ({})", need.name, need.source);
@@ -34,12 +34,12 @@ pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
     consent::ask(&describe(&available)).map_err(|error| anyhow!("{error:#}. {NO_INSTALL_HINT}."))?;
     interrupt::catch()?;
     install(root, &available)?;
-    require(&needs::missing(root, postgres_18), &exempt).context("the installation left programs missing")
+    require(&needs::missing(root, postgres_18), &allowlist).context("the installation left programs missing")
 }
 
-fn require(missing: &[Need], exempt: &SkipAllowlist) -> Result<()> {
+fn require(missing: &[Need], allowlist: &SkipAllowlist) -> Result<()> {
     let is_required =
-        |need: &&Need| !need.is_optional && !exempt.names().iter().any(|name| name == need.name);
+        |need: &&Need| !need.is_optional && !allowlist.names().iter().any(|name| name == need.name);
     let required: Vec<_> = missing.iter().filter(is_required).cloned().collect();
     if !required.is_empty() {
         bail!("\n    {}\nInstall them by hand, or {NO_INSTALL_HINT}.", describe(&required).join("\n    "));

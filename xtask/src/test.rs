@@ -15,7 +15,7 @@ use einmal_services::postgres::{BIN, Cluster, Programs};
 use einmal_services::redis::Flavour;
 
 use crate::command::{CapturedRun, cargo, conda_forge, run as run_command, timed};
-use crate::services::{Session, interrupt, required};
+use crate::services::{Session, are_required, interrupt};
 use crate::{bench, setup};
 use runner::Runner;
 use skips::Skips;
@@ -44,14 +44,14 @@ pub(crate) struct Args {
 const NEEDED_SERVICES: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgres];
 
 /// All optional features of the clients. Some of them build C libraries.
-pub(crate) const SECURE: &str =
+pub(crate) const ALL_CLIENT_FEATURES: &str =
     "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka";
 
-/// `SECURE` without the features that change librdkafka, so that both builds share all other crates.
-const WITHOUT_C: &str = "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry,einmal-cli/kafka";
+/// `ALL_CLIENT_FEATURES` without the features that change librdkafka, so that both builds share all other crates.
+const FEATURES_WITHOUT_C_LIBRARIES: &str = "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry,einmal-cli/kafka";
 
 /// Changing this variable does not make cargo rebuild anything, so other commands share the build.
-const WRAPPER: &str = "RUSTC_WRAPPER";
+const WRAPPER_VARIABLE: &str = "RUSTC_WRAPPER";
 
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     // This is not under `target`, because PostgreSQL runs as its own user, who must be able to reach its programs.
@@ -59,11 +59,11 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let named_postgres = std::env::var_os("EINMAL_POSTGRES_18").map(PathBuf::from);
     let postgres_18 = scratch.path().join("postgres-18");
     if !args.no_install {
-        let is_wanted = args.is_secure() && args.filter.is_empty() && named_postgres.is_none();
+        let is_wanted = args.tests_all_features() && args.filter.is_empty() && named_postgres.is_none();
         setup::run(root, is_wanted.then_some(&postgres_18))?;
     }
     let postgres_18 = named_postgres.or_else(|| Some(postgres_18.join("bin")).filter(|bin| bin.is_dir()));
-    let skips = Skips::begin(root, setup::exemptions(), required() || !args.no_install)?;
+    let skips = Skips::begin(root, setup::exemptions(), are_required() || !args.no_install)?;
     let needed = if args.services { &Service::ALL } else { NEEDED_SERVICES };
     let mut session = Session::for_tests(root, needed, !args.no_install)?;
     interrupt::check()?;
@@ -87,8 +87,9 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     interrupt::check()?;
 
     // These two runs mostly compile, on one core. In the background they use the time in which the main tests wait.
-    let without_c =
-        args.is_secure().then(|| workspace_tests(&["--test", "features", "--features", WITHOUT_C]));
+    let without_c = args
+        .tests_all_features()
+        .then(|| workspace_tests(&["--test", "features", "--features", FEATURES_WITHOUT_C_LIBRARIES]));
     let (main, background) = thread::scope(|scope| {
         let background =
             scope.spawn(|| (CapturedRun::run(doc_tests(root, args)), without_c.map(CapturedRun::run)));
@@ -107,11 +108,11 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     session.report().print();
     skips.list()?;
     let doc_tests = doc_tests.show("doc tests");
-    let judged = session.report().ensure_available(skips.exempt());
+    let services_available = session.report().ensure_available(skips.allowlist());
     let ended = session.end();
 
     interrupt::check()?;
-    tests.and(doc_tests).and(judged).and(ended)?;
+    tests.and(doc_tests).and(services_available).and(ended)?;
     if let Some(incomplete) = skips.result()? {
         eprintln!("{incomplete}");
     }
@@ -128,12 +129,12 @@ pub(crate) fn fetch_redis_servers() -> Result<()> {
 }
 
 impl Args {
-    fn is_secure(&self) -> bool {
-        self.services || required()
+    fn tests_all_features(&self) -> bool {
+        self.services || are_required()
     }
 
     fn features(&self) -> &'static [&'static str] {
-        if self.is_secure() { &["--features", SECURE] } else { &[] }
+        if self.tests_all_features() { &["--features", ALL_CLIENT_FEATURES] } else { &[] }
     }
 
     fn add_to(&self, mut command: Command) -> Command {
@@ -148,8 +149,8 @@ pub(crate) fn cargo_test(root: &Path, args: &Args) -> Command {
     command.args(["test", "--workspace"]).args(args.features());
     if args.release {
         command.arg("--release");
-    } else if std::env::var_os(WRAPPER).is_none() {
-        command.env(WRAPPER, root.join("xtask/rustc.sh"));
+    } else if std::env::var_os(WRAPPER_VARIABLE).is_none() {
+        command.env(WRAPPER_VARIABLE, root.join("xtask/rustc.sh"));
     }
     command
 }
@@ -194,7 +195,7 @@ mod tests {
                 "--no-fail-fast",
                 "--quiet",
                 "--features",
-                SECURE,
+                ALL_CLIENT_FEATURES,
                 "--release",
                 "--",
                 "one",

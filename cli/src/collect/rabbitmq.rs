@@ -16,17 +16,17 @@ use crate::store;
 use crate::text::{count_dead_letters, sanitize};
 
 pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit> {
-    let RabbitmqArgs { url, queue, scope: given, order_header, any_queue, confirmation } = args;
+    let RabbitmqArgs { url, queue, scope: given_scope, order_header, any_queue, confirmation } = args;
     check_name(&queue, "queue")?;
     let url = url.or_else(|| from_environment("EINMAL_AMQP_URL"));
     let url = url.context("no broker was given: name it before the queue, or set EINMAL_AMQP_URL")?;
     let order_key = order_header.map(OrderKey::Header).unwrap_or_default();
     let (config, scope) =
-        (AmqpConfig::builder(url, &queue).order_key(order_key).build()?, scope(given.as_deref())?);
+        (AmqpConfig::builder(url, &queue).order_key(order_key).build()?, scope(given_scope.as_deref())?);
     store::with_store(global, async |store| {
         let collector = AmqpCollector::open(config).await?;
         if collector.count() == 0 {
-            return report(global, Moved::default());
+            return print_result(global, Moved::default());
         }
         if !any_queue && (collector.consumers() > 0 || !looks_like_dead_letter_queue(&queue)) {
             let reason = if collector.consumers() > 0 {
@@ -75,7 +75,7 @@ pub(super) async fn run(global: &GlobalArgs, args: RabbitmqArgs) -> Result<Exit>
             Err(error) => Err(error.into()),
             Ok(moved) => {
                 remove_copies(store).await?;
-                report(global, moved)
+                print_result(global, moved)
             }
         }
     })
@@ -96,7 +96,7 @@ fn report_if_changed(last_message: &Mutex<String>, error: &OperatorError) {
     }
 }
 
-fn report(global: &GlobalArgs, Moved { stored, missed, .. }: Moved) -> Result<Exit> {
+fn print_result(global: &GlobalArgs, Moved { stored, missed, .. }: Moved) -> Result<Exit> {
     if global.json {
         output::json(&json!({ "stored": stored, "missed": missed }))?;
     } else {

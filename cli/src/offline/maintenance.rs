@@ -57,9 +57,9 @@ pub(super) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
     Ok(report_missing(&exported.missing))
 }
 
-pub(super) fn import<E: Engine>(directory: &Path, from: &Path, accept: bool) -> Result<ExitCode> {
+pub(super) fn import<E: Engine>(directory: &Path, from: &Path, accept_incomplete: bool) -> Result<ExitCode> {
     let config = EmbeddedConfig::<E>::new(directory)?;
-    let incomplete = if accept { Incomplete::Accept } else { Incomplete::Refuse };
+    let incomplete = if accept_incomplete { Incomplete::Accept } else { Incomplete::Refuse };
     let source: Box<dyn Read> = if from.as_os_str() == STANDARD_STREAM {
         Box::new(io::stdin().lock())
     } else {

@@ -69,7 +69,7 @@ pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
 }
 
 /// Returns the redrive with `id`, or all redrives. Prints a message if there is none.
-async fn find(store: &Store, id: Option<&str>) -> Result<Vec<Redrive>> {
+async fn find_redrives(store: &Store, id: Option<&str>) -> Result<Vec<Redrive>> {
     let mut redrives = store.operator.redrives().await?;
     redrives.retain(|redrive| id.is_none_or(|id| id == redrive.id));
     match id {
@@ -90,17 +90,17 @@ pub(super) async fn status(
     id: Option<&str>,
     wait: bool,
 ) -> Result<Exit> {
-    let mut redrives = find(store, id).await?;
-    let open = redrives.iter().filter(|redrive| !redrive.state.has_ended());
-    let open: Vec<_> = open.map(|redrive| redrive.id.clone()).collect();
+    let mut redrives = find_redrives(store, id).await?;
+    let unfinished = redrives.iter().filter(|redrive| !redrive.state.has_ended());
+    let unfinished: Vec<_> = unfinished.map(|redrive| redrive.id.clone()).collect();
     let exit = match redrives.first() {
         None => Exit::NotDone,
         Some(_) if !wait => Exit::Success,
         // The redrive may have ended just before this call. A script must get the same exit code as if it had waited.
-        Some(newest) if open.is_empty() => report_results(std::slice::from_ref(newest)),
+        Some(newest) if unfinished.is_empty() => report_results(std::slice::from_ref(newest)),
         Some(_) => {
-            redrives.retain(|redrive| open.contains(&redrive.id));
-            follow(global, store, &open, &mut redrives).await?
+            redrives.retain(|redrive| unfinished.contains(&redrive.id));
+            follow(global, store, &unfinished, &mut redrives).await?
         }
     };
     print(global, store, &redrives).map(|()| exit)
@@ -112,16 +112,16 @@ pub(super) async fn stop(
     id: Option<&str>,
     confirmation: &ConfirmArgs,
 ) -> Result<Exit> {
-    let found = find(store, id).await?;
-    let open: Vec<_> = found.iter().filter(|redrive| !redrive.state.has_ended()).collect();
-    if open.is_empty() {
+    let found = find_redrives(store, id).await?;
+    let unfinished: Vec<_> = found.iter().filter(|redrive| !redrive.state.has_ended()).collect();
+    if unfinished.is_empty() {
         if !found.is_empty() {
             errln!("There is nothing to stop in {}: the redrive has already ended.", store.name);
         }
         return print(global, store, &[]).map(|()| Exit::NotDone);
     }
     errln!("Store: {}", store.name);
-    for redrive in &open {
+    for redrive in &unfinished {
         errln!(
             "About to stop redrive {} of \"{}\", with {} left.",
             redrive.id,
@@ -133,10 +133,10 @@ pub(super) async fn stop(
     if !store.confirm(global, confirmation, "Continue?").await? {
         return Ok(Exit::NotDone);
     }
-    for redrive in &open {
+    for redrive in &unfinished {
         store.operator.stop_redrive(redrive, &confirmation.audit.actor()).await?;
     }
     let mut updated = store.operator.redrives().await?;
-    updated.retain(|redrive| open.iter().any(|stopped| stopped.id == redrive.id));
+    updated.retain(|redrive| unfinished.iter().any(|stopped| stopped.id == redrive.id));
     print(global, store, &updated).map(|()| Exit::Success)
 }

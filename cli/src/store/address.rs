@@ -39,13 +39,14 @@ impl Address {
         if let Some(resolved) = RESOLVED.get() {
             return Ok(resolved);
         }
-        let address = Self::read(&given(global)?)?;
+        let address = Self::read(&raw_address(global)?)?;
         Ok(RESOLVED.get_or_init(|| address))
     }
 
-    fn read(given: &OsStr) -> Result<Self> {
-        let Some(text) = given.to_str().filter(|_| !Path::new(given).is_dir()).map(unquoted) else {
-            return Ok(Self::Directory(given.into()));
+    fn read(raw_address: &OsStr) -> Result<Self> {
+        let Some(text) = raw_address.to_str().filter(|_| !Path::new(raw_address).is_dir()).map(unquoted)
+        else {
+            return Ok(Self::Directory(raw_address.into()));
         };
         let is_path = text.starts_with(['/', '.']) && !may_contain_password(text) || Path::new(text).is_dir();
         let has_port =
@@ -83,7 +84,7 @@ impl Address {
     }
 }
 
-fn given(global: &GlobalArgs) -> Result<OsString> {
+fn raw_address(global: &GlobalArgs) -> Result<OsString> {
     match (&global.store, &global.store_file) {
         (Some(_), Some(_)) => bail!("pass either --store or --store-file, not both"),
         (Some(store), None) => Ok(store.clone()),

@@ -8,7 +8,7 @@ use fantoccini::key::Key;
 
 use self::browser::Browser;
 use self::server::{Server, TOKEN};
-use crate::harness::{Deployment, Kind, dead_letter_count, until};
+use crate::harness::{Deployment, StoreKind, dead_letter_count, until};
 
 /// Formats `count` with thousands separators, as the admin UI does.
 fn with_separators(count: usize) -> String {
@@ -22,7 +22,7 @@ fn with_separators(count: usize) -> String {
 #[tokio::test]
 async fn redrive_started_in_browser_survives_killed_workers() {
     let Some(browser) = Browser::start("admin_ui::redrive").await else { return };
-    let (mut deployment, half) = (Deployment::new(Kind::Sled).unwrap(), dead_letter_count() / 2);
+    let (mut deployment, half) = (Deployment::new(StoreKind::Sled).unwrap(), dead_letter_count() / 2);
     deployment.create_dead_letters(dead_letter_count());
     deployment.start_worker();
     let server = Server::start(&deployment, &[], Some(TOKEN));
@@ -72,7 +72,7 @@ async fn redrive_started_in_browser_survives_killed_workers() {
 #[tokio::test]
 async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
     let Some(browser) = Browser::start("admin_ui::keyboard").await else { return };
-    let mut deployment = Deployment::new(Kind::Sled).unwrap();
+    let mut deployment = Deployment::new(StoreKind::Sled).unwrap();
     deployment.create_dead_letters(4);
     deployment.start_worker();
     let server = Server::start(&deployment, &[], None);
@@ -119,7 +119,7 @@ async fn ui_works_by_keyboard_and_keeps_focus_on_refresh() {
 
 #[test]
 fn serve_refuses_short_token_and_public_address_without_host() {
-    let mut deployment = Deployment::new(Kind::Sled).unwrap();
+    let mut deployment = Deployment::new(StoreKind::Sled).unwrap();
     deployment.start_worker();
     let refusal = |arguments: &[&str]| {
         let output = deployment.einmal(arguments).env("EINMAL_ADMIN_TOKEN", "hush").output().unwrap();

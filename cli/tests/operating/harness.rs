@@ -15,7 +15,7 @@ use tempfile::TempDir;
 pub(crate) const SCOPE: &str = "orders";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum StoreKind {
     Sled,
     Fjall,
     Postgres,
@@ -24,7 +24,7 @@ pub(crate) enum Kind {
 
 /// A store, its server if it needs one, and the worker processes that use it.
 pub(crate) struct Deployment {
-    pub(crate) kind: Kind,
+    pub(crate) kind: StoreKind,
     /// The value for `--store`.
     pub(crate) address: String,
     workers: Vec<Child>,
@@ -52,14 +52,14 @@ pub(crate) fn id(number: usize) -> String {
 impl Deployment {
     /// Creates a deployment with an empty store. Returns `None`, which skips the test, if the server is not
     /// installed.
-    pub(crate) fn new(kind: Kind) -> Option<Self> {
+    pub(crate) fn new(kind: StoreKind) -> Option<Self> {
         worker::run_if_child_process();
         let folder = tempfile::tempdir().unwrap();
         let address = folder.path().join("store").to_str().unwrap().to_owned();
         let mut deployment = Self { kind, address, workers: Vec::new(), postgres: None, redis: None, folder };
         match kind {
-            Kind::Sled | Kind::Fjall => {}
-            Kind::Postgres => {
+            StoreKind::Sled | StoreKind::Fjall => {}
+            StoreKind::Postgres => {
                 let Some(server) = Cluster::make(deployment.folder.path()).unwrap() else {
                     einmal_services::skip("operating", "PostgreSQL's programs", "install postgresql");
                     return None;
@@ -67,7 +67,7 @@ impl Deployment {
                 server.start(&[]).unwrap();
                 (deployment.address, deployment.postgres) = (server.address(), Some(server));
             }
-            Kind::Redis => {
+            StoreKind::Redis => {
                 let mut server =
                     Server::new(&Flavour::ALL[0].program_or_skip()?, deployment.folder.path(), &[]).unwrap();
                 server.start().unwrap();
@@ -135,7 +135,7 @@ impl Deployment {
         for (id, was_interrupted) in runs.lines().map(|line| line.split_once(' ').unwrap()) {
             let is_rerun = !ids.insert(id.to_owned());
             // A PostgreSQL crash can lose the record that an attempt started, together with the attempt's effect.
-            let is_explained = was_interrupted == "true" || self.kind == Kind::Postgres;
+            let is_explained = was_interrupted == "true" || self.kind == StoreKind::Postgres;
             assert!(
                 !is_rerun || is_explained,
                 "{id} ran again although its previous attempt was not interrupted"
@@ -144,7 +144,7 @@ impl Deployment {
         let mut all: Vec<_> = (0..count).map(id).collect();
         all.sort();
         assert!(ids.iter().eq(&all), "{} of {count} messages ran", ids.len());
-        if self.kind != Kind::Redis {
+        if self.kind != StoreKind::Redis {
             assert!(self.command("effects").status().unwrap().success());
             let effects = std::fs::read_to_string(self.path("effects")).unwrap();
             let mut effects: Vec<_> = effects.lines().collect();
@@ -170,7 +170,7 @@ impl Deployment {
         command
             .args(["--exact", "redrive_with_crashes::redrive_survives_crashes_on_sled", "--nocapture"])
             .stdout(Stdio::null());
-        command.env(worker::TASK, format!("{:?}\n{}\n{folder}\n{task}", self.kind, self.address));
+        command.env(worker::TASK_VARIABLE, format!("{:?}\n{}\n{folder}\n{task}", self.kind, self.address));
         command
     }
 }

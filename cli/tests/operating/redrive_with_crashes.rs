@@ -5,16 +5,16 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Deployment, Kind, dead_letter_count, until};
+use crate::harness::{Deployment, StoreKind, dead_letter_count, until};
 
 fn run_json(deployment: &Deployment, arguments: &[&str]) -> Value {
     let output = deployment.einmal(arguments).arg("--json").output().unwrap();
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{arguments:?}: {output:?}"))
 }
 
-fn assert_redrive_survives_crashes(kind: Kind) {
+fn assert_redrive_survives_crashes(kind: StoreKind) {
     let Some(mut deployment) = Deployment::new(kind) else { return };
-    let workers = if matches!(kind, Kind::Sled | Kind::Fjall) { 1 } else { 2 };
+    let workers = if matches!(kind, StoreKind::Sled | StoreKind::Fjall) { 1 } else { 2 };
     let (total, half, rate) =
         (dead_letter_count(), dead_letter_count() / 2, (dead_letter_count() / 10).to_string());
     deployment.create_dead_letters(total);
@@ -52,20 +52,20 @@ fn assert_redrive_survives_crashes(kind: Kind) {
 
 #[test]
 fn redrive_survives_crashes_on_sled() {
-    assert_redrive_survives_crashes(Kind::Sled);
+    assert_redrive_survives_crashes(StoreKind::Sled);
 }
 
 #[test]
 fn redrive_survives_crashes_on_fjall() {
-    assert_redrive_survives_crashes(Kind::Fjall);
+    assert_redrive_survives_crashes(StoreKind::Fjall);
 }
 
 #[test]
 fn redrive_survives_crashes_on_postgres() {
-    assert_redrive_survives_crashes(Kind::Postgres);
+    assert_redrive_survives_crashes(StoreKind::Postgres);
 }
 
 #[test]
 fn redrive_survives_crashes_on_redis() {
-    assert_redrive_survives_crashes(Kind::Redis);
+    assert_redrive_survives_crashes(StoreKind::Redis);
 }

@@ -95,14 +95,14 @@ impl TestWorker {
         let settings = Settings::new(Scope::new("orders").unwrap()).store_dead_letters();
         let config = WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() };
         let worker = Worker::new(&Idempotent::new(store, handler, settings).unwrap(), config).unwrap();
-        let ((hand, source), stop) = (manual_source(), CancellationToken::new());
+        let ((controller, source), stop) = (manual_source(), CancellationToken::new());
         let stopped = stop.clone();
         let task = self.runtime.spawn(async move { drop(worker.run(source, stopped).await) });
-        self.running = Some((hand, stop, task));
+        self.running = Some((controller, stop, task));
     }
 
     fn stop(&mut self) {
-        let (_hand, stop, task) = self.running.take().unwrap();
+        let (_controller, stop, task) = self.running.take().unwrap();
         stop.cancel();
         self.runtime.block_on(task).unwrap();
         self.runtime.block_on(self.sled.take().unwrap().close()).unwrap();

@@ -9,7 +9,7 @@ use crate::settings::Args;
 
 pub(crate) async fn run(args: &Args) -> Result<()> {
     let session = Session::begin(&args.common).await?;
-    describe();
+    describe_metrics();
     let config = args.amqp()?;
     let storage = args.common.open().await?;
     let worker = args.worker(config, storage.clone())?;
@@ -18,7 +18,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
 }
 
 /// Registers the descriptions of the RabbitMQ adapter's metrics.
-fn describe() {
+fn describe_metrics() {
     for (name, description) in [
         (names::RECONNECTS, "Times that the consumer lost its channel and reconnected"),
         (names::ACKS, "Acknowledgements written, each for one or more messages"),

@@ -60,11 +60,11 @@ async fn main() -> ExitCode {
 
 /// Returns whether a restart with the same settings would fail again, so that a supervisor should not restart.
 fn is_configuration_error(error: &anyhow::Error) -> bool {
-    let queues = match error.downcast_ref() {
+    let amqp_error = match error.downcast_ref() {
         Some(AmqpWorkerError::Amqp(error)) => Some(error),
         _ => error.downcast_ref::<AmqpError>(),
     };
-    error.is::<InvalidSetting>() || queues.is_some_and(|error| error.kind() == AmqpErrorKind::Queues)
+    error.is::<InvalidSetting>() || amqp_error.is_some_and(|error| error.kind() == AmqpErrorKind::Queues)
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use crate::broker::BrokerArgs;
 
 /// The header by which the worker can process each account's payments in order.
-pub(crate) const ACCOUNT: &str = "account";
-const PERSISTENT: u8 = 2;
+pub(crate) const ACCOUNT_HEADER: &str = "account";
+const PERSISTENT_DELIVERY_MODE: u8 = 2;
 const BROKER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of unconfirmed messages. At the limit, the producer waits for the oldest confirmation.
 const MAX_UNCONFIRMED: usize = 1_000;
@@ -36,16 +36,16 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     let channel = connection.create_channel().await?;
     channel.confirm_select(ConfirmSelectOptions::default()).await?;
 
-    let mut sent = PendingConfirms::default();
+    let mut pending = PendingConfirms::default();
     let produced = args.payments.each(async |payment| {
-        sent.push(publish(&channel, config.queue(), &payment).await?);
-        if sent.unconfirmed.len() > MAX_UNCONFIRMED { sent.confirm_one().await } else { Ok(()) }
+        pending.push(publish(&channel, config.queue(), &payment).await?);
+        if pending.unconfirmed.len() > MAX_UNCONFIRMED { pending.confirm_one().await } else { Ok(()) }
     });
     let produced = produced.await?;
-    while !sent.unconfirmed.is_empty() {
-        sent.confirm_one().await?;
+    while !pending.unconfirmed.is_empty() {
+        pending.confirm_one().await?;
     }
-    let PendingConfirms { lost, .. } = sent;
+    let PendingConfirms { lost, .. } = pending;
     let queue = config.queue();
     ensure!(
         lost == 0,
@@ -59,11 +59,11 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
 async fn publish(channel: &Channel, queue: &str, payment: &Payment) -> Result<PublisherConfirm> {
     let payload = serde_json::to_vec(payment)?;
     let mut headers = FieldTable::default();
-    headers.insert(ACCOUNT.into(), AMQPValue::LongString(payment.account.to_string().into()));
+    headers.insert(ACCOUNT_HEADER.into(), AMQPValue::LongString(payment.account.to_string().into()));
     let properties = BasicProperties::default()
         .with_message_id(payment.id.as_str().into())
         .with_content_type("application/json".into())
-        .with_delivery_mode(PERSISTENT)
+        .with_delivery_mode(PERSISTENT_DELIVERY_MODE)
         .with_headers(headers);
     // Without `mandatory`, the broker would drop and still confirm a message for a queue that does not exist.
     let options = BasicPublishOptions { mandatory: true, immediate: false };

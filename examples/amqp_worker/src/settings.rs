@@ -9,7 +9,7 @@ use einmal_amqp::{AmqpConfig, AmqpWorker, OrderKey};
 use einmal_examples::settings::{Storage, WorkerArgs};
 
 use crate::broker::BrokerArgs;
-use crate::produce::ACCOUNT;
+use crate::produce::ACCOUNT_HEADER;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -40,7 +40,7 @@ enum LanesArg {
 impl Args {
     pub(crate) fn amqp(&self) -> Result<AmqpConfig> {
         let config = self.broker.config()?.prefetch(self.prefetch);
-        let config = config.order_key(OrderKey::Header(ACCOUNT.to_owned())).build()?;
+        let config = config.order_key(OrderKey::Header(ACCOUNT_HEADER.to_owned())).build()?;
         // The `Debug` output hides the password.
         tracing::debug!(?config, "the consumer's settings");
         Ok(config)

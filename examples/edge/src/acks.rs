@@ -21,7 +21,7 @@ struct AckState {
     /// Whether each line from the watermark on is settled.
     settled: VecDeque<bool>,
     /// Whether any line was counted as an event, in this run or as a duplicate of an earlier run.
-    any_counted: bool,
+    has_usable_event: bool,
 }
 
 impl Acks {
@@ -38,14 +38,14 @@ impl Acks {
         LineAck { number, acks: Arc::clone(self) }
     }
 
-    pub(crate) fn any_counted(&self) -> bool {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).any_counted
+    pub(crate) fn has_usable_event(&self) -> bool {
+        self.lines.lock().unwrap_or_else(PoisonError::into_inner).has_usable_event
     }
 
-    fn settle(&self, number: u64, is_counted: bool) {
+    fn settle(&self, number: u64, is_usable_event: bool) {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let AckState { watermark, settled, any_counted } = &mut *lines;
-        *any_counted |= is_counted;
+        let AckState { watermark, settled, has_usable_event } = &mut *lines;
+        *has_usable_event |= is_usable_event;
         let index = number.checked_sub(*watermark).and_then(|index| usize::try_from(index).ok());
         if let Some(line) = index.and_then(|index| settled.get_mut(index)) {
             *line = true;

@@ -19,19 +19,19 @@ use crate::lines::MAX_LINE;
 pub(crate) struct DeadLetterFile {
     path: PathBuf,
     /// The size limit for both files together, in bytes.
-    max: u64,
+    max_bytes: u64,
     write_lock: Mutex<()>,
 }
 
 impl DeadLetterFile {
-    pub(crate) fn new(path: PathBuf, max: u64) -> Self {
-        Self { path, max, write_lock: Mutex::default() }
+    pub(crate) fn new(path: PathBuf, max_bytes: u64) -> Self {
+        Self { path, max_bytes, write_lock: Mutex::default() }
     }
 
     fn append(&self, line: &str) -> io::Result<()> {
         let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut len = fs::metadata(&self.path).map_or(0, |file| file.len());
-        if len > 0 && len + line.len() as u64 > self.max / 2 {
+        if len > 0 && len + line.len() as u64 > self.max_bytes / 2 {
             let older = older(&self.path);
             tracing::warn!(older = %older.display(), "the dead-letter file is full and is rotated; the previous rotated file is deleted");
             fs::rename(&self.path, older)?;

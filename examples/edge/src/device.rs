@@ -55,39 +55,39 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 type Intake = mpsc::Sender<Incoming<LineAck>>;
 
 impl Device {
-    /// Sends lines to `to` until the input ends, which a socket never does. For a file or standard input, returns the
+    /// Sends lines to `intake` until the input ends, which a socket never does. For a file or standard input, returns the
     /// settlement state of its lines.
     ///
     /// Dropping the future loses nothing, because unsettled lines are sent again.
-    pub(crate) async fn read(&self, to: &Intake) -> Result<Option<Arc<Acks>>> {
+    pub(crate) async fn read(&self, intake: &Intake) -> Result<Option<Arc<Acks>>> {
         match self {
-            Self::Stdin => read_to_end(tokio::io::stdin(), to).await.map(Some),
+            Self::Stdin => read_to_end(tokio::io::stdin(), intake).await.map(Some),
             Self::File(path) => {
-                let read = async { read_to_end(tokio::fs::File::open(path).await?, to).await };
+                let read = async { read_to_end(tokio::fs::File::open(path).await?, intake).await };
                 read.await.map(Some).with_context(|| format!("could not read the file {}", path.display()))
             }
             Self::Tcp(_) | Self::Unix(_) => {
-                self.read_with_reconnect(to).await;
+                self.read_with_reconnect(intake).await;
                 Ok(None)
             }
         }
     }
 
-    async fn read_with_reconnect(&self, to: &Intake) {
-        let mut pause = INITIAL_BACKOFF;
-        while !to.is_closed() {
+    async fn read_with_reconnect(&self, intake: &Intake) {
+        let mut backoff = INITIAL_BACKOFF;
+        while !intake.is_closed() {
             let ended = match self.connect().await {
                 Ok(stream) => {
                     tracing::info!(device = ?self, "connected");
-                    pause = INITIAL_BACKOFF;
-                    serve_connection(stream, to).await
+                    backoff = INITIAL_BACKOFF;
+                    serve_connection(stream, intake).await
                 }
                 Err(error) => Err(error),
             };
             let problem = ended.err().map(|error| format!("{error:#}"));
-            tracing::warn!(problem, "the device is disconnected; reconnecting in {pause:?}");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_BACKOFF);
+            tracing::warn!(problem, "the device is disconnected; reconnecting in {backoff:?}");
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -101,23 +101,27 @@ impl Device {
 }
 
 /// Reads a file or standard input, where no acknowledgements can be sent.
-async fn read_to_end(reader: impl AsyncRead + Unpin, to: &Intake) -> Result<Arc<Acks>> {
+async fn read_to_end(reader: impl AsyncRead + Unpin, intake: &Intake) -> Result<Arc<Acks>> {
     let (acks, _) = Acks::new();
-    read_lines(Lines::from_file(reader).await?, &acks, to).await?;
+    read_lines(Lines::from_file(reader).await?, &acks, intake).await?;
     Ok(acks)
 }
 
 /// Reads lines and sends acknowledgements until the device disconnects.
-async fn serve_connection(stream: Box<dyn Duplex>, to: &Intake) -> Result<()> {
+async fn serve_connection(stream: Box<dyn Duplex>, intake: &Intake) -> Result<()> {
     let (reader, writer) = tokio::io::split(stream);
     let (acks, settled_count) = Acks::new();
     tokio::select! {
-        ended = read_lines(Lines::from_socket(reader), &acks, to) => ended,
+        ended = read_lines(Lines::from_socket(reader), &acks, intake) => ended,
         ended = send_acks(writer, settled_count) => ended,
     }
 }
 
-async fn read_lines(mut lines: Lines<impl AsyncRead + Unpin>, acks: &Arc<Acks>, to: &Intake) -> Result<()> {
+async fn read_lines(
+    mut lines: Lines<impl AsyncRead + Unpin>,
+    acks: &Arc<Acks>,
+    intake: &Intake,
+) -> Result<()> {
     while let Some(line) = lines.next().await? {
         if line.is_blank() {
             acks.line().settle();
@@ -126,7 +130,7 @@ async fn read_lines(mut lines: Lines<impl AsyncRead + Unpin>, acks: &Arc<Acks>, 
         // `send` waits while the worker is at a limit, which applies backpressure to the device.
         let incoming =
             Incoming { delivery: delivery(line), assignment: Assignment::default(), ack: acks.line() };
-        to.send(incoming).await.context("the worker has stopped")?;
+        intake.send(incoming).await.context("the worker has stopped")?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// The maximum length of a sensor's name in bytes. The name is a key in the totals.
-const MAX_SENSOR: usize = 64;
+const MAX_SENSOR_NAME_BYTES: usize = 64;
 
 /// A measurement. The event's `id` is not a field here, because only Einmal reads it.
 #[derive(Debug, Deserialize)]
@@ -25,8 +25,10 @@ impl Event {
     /// Rejects an invalid line, because a retry would not help. The reason does not include the line's content.
     pub(crate) fn read(context: &Context) -> Result<Self, Failure> {
         let event: Self = context.json()?;
-        if !is_name(&event.sensor) {
-            return Err(Failure::reject(format!("a sensor's name must have 1 to {MAX_SENSOR} bytes")));
+        if !is_valid_sensor_name(&event.sensor) {
+            return Err(Failure::reject(format!(
+                "a sensor's name must have 1 to {MAX_SENSOR_NAME_BYTES} bytes"
+            )));
         }
         Ok(event)
     }
@@ -39,9 +41,9 @@ pub(crate) fn sensor_of(line: &[u8]) -> Option<String> {
         sensor: String,
     }
     let SensorField { sensor } = serde_json::from_slice(line).ok()?;
-    is_name(&sensor).then_some(sensor)
+    is_valid_sensor_name(&sensor).then_some(sensor)
 }
 
-const fn is_name(sensor: &str) -> bool {
-    !sensor.is_empty() && sensor.len() <= MAX_SENSOR
+const fn is_valid_sensor_name(sensor: &str) -> bool {
+    !sensor.is_empty() && sensor.len() <= MAX_SENSOR_NAME_BYTES
 }

@@ -21,7 +21,7 @@ use crate::event::Event;
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 /// The maximum number of lines per fsync, or of unconfirmed lines on a connection.
-const BATCH: usize = 256;
+const MAX_BATCH: usize = 256;
 
 /// The destination of forwarded events.
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ pub(crate) struct Forward(mpsc::Sender<Outgoing>);
 impl Forward {
     /// Starts the writer task. If a file would grow beyond `max_file` bytes, forwarding waits until it is moved away.
     pub(crate) fn start(to: Downstream, max_file: u64) -> Self {
-        let (sender, outgoing) = mpsc::channel(BATCH);
+        let (sender, outgoing) = mpsc::channel(MAX_BATCH);
         match to {
             Downstream::File(path) => drop(tokio::spawn(append(path, max_file, outgoing))),
             Downstream::Tcp(address) => drop(tokio::spawn(deliver(address, outgoing))),
@@ -81,13 +81,14 @@ impl Forward {
 }
 
 /// Appends events to the file in batches, with one fsync per batch.
-async fn append(path: PathBuf, max: u64, mut outgoing: mpsc::Receiver<Outgoing>) {
+async fn append(path: PathBuf, max_bytes: u64, mut outgoing: mpsc::Receiver<Outgoing>) {
     let mut batch = Vec::new();
-    while outgoing.recv_many(&mut batch, BATCH).await > 0 {
+    while outgoing.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let text: String = batch.iter().map(|outgoing| outgoing.line.as_str()).collect();
         loop {
             let (path, text) = (path.clone(), text.clone());
-            match tokio::task::spawn_blocking(move || append_synced(&path, text.as_bytes(), max)).await {
+            match tokio::task::spawn_blocking(move || append_synced(&path, text.as_bytes(), max_bytes)).await
+            {
                 Ok(Ok(())) => break,
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "could not forward events; retrying in {INITIAL_BACKOFF:?}")
@@ -106,11 +107,11 @@ async fn append(path: PathBuf, max: u64, mut outgoing: mpsc::Receiver<Outgoing>)
 }
 
 /// Appends and syncs `text`. The file is reopened each time, so that it can be moved away while the gateway runs.
-fn append_synced(path: &Path, text: &[u8], max: u64) -> io::Result<()> {
+fn append_synced(path: &Path, text: &[u8], max_bytes: u64) -> io::Result<()> {
     use std::io::Write;
     let mut file = std::fs::OpenOptions::new().create(true).append(true).open(path)?;
     let len = file.metadata()?.len();
-    if len > 0 && len + text.len() as u64 > max {
+    if len > 0 && len + text.len() as u64 > max_bytes {
         return Err(io::Error::other("the output file has reached --max-file: move it away to continue"));
     }
     // A line that a crash left incomplete must not merge with the next line.
@@ -143,46 +144,46 @@ pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
 /// Sends events to a TCP peer, which confirms each event by echoing its key. Unconfirmed events are resent after a
 /// reconnect, and the peer deduplicates them by key.
 async fn deliver(address: String, mut outgoing: mpsc::Receiver<Outgoing>) {
-    let (mut waiting, mut pause) = (VecDeque::new(), INITIAL_BACKOFF);
+    let (mut unconfirmed, mut backoff) = (VecDeque::new(), INITIAL_BACKOFF);
     loop {
         let problem = match TcpStream::connect(&address).await {
             Ok(stream) => {
-                pause = INITIAL_BACKOFF;
-                exchange(stream, &mut waiting, &mut outgoing).await.err()
+                backoff = INITIAL_BACKOFF;
+                exchange(stream, &mut unconfirmed, &mut outgoing).await.err()
             }
             Err(error) => Some(error),
         };
         let Some(problem) = problem else { return };
-        tracing::warn!(%problem, "the downstream is disconnected; reconnecting in {pause:?}");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(MAX_BACKOFF);
+        tracing::warn!(%problem, "the downstream is disconnected; reconnecting in {backoff:?}");
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
 /// Sends events and reads confirmations on one connection. Returns `Ok` when there are no more events to send.
 async fn exchange(
     stream: TcpStream,
-    waiting: &mut VecDeque<Outgoing>,
+    unconfirmed: &mut VecDeque<Outgoing>,
     outgoing: &mut mpsc::Receiver<Outgoing>,
 ) -> io::Result<()> {
     let (reader, mut writer): (OwnedReadHalf, OwnedWriteHalf) = stream.into_split();
-    for old in &*waiting {
+    for old in &*unconfirmed {
         writer.write_all(old.line.as_bytes()).await?;
     }
     let mut confirmations = BufReader::new(reader).lines();
     loop {
         tokio::select! {
-            new = outgoing.recv(), if waiting.len() < BATCH => {
+            new = outgoing.recv(), if unconfirmed.len() < MAX_BATCH => {
                 let Some(new) = new else { return Ok(()) };
                 // Record the event before sending it, so that a broken connection cannot lose it.
                 let line = new.line.clone();
-                waiting.push_back(new);
+                unconfirmed.push_back(new);
                 writer.write_all(line.as_bytes()).await?;
             }
             key = confirmations.next_line() => {
                 let Some(key) = key? else { return Err(io::ErrorKind::UnexpectedEof.into()) };
-                if let Some(index) = waiting.iter().position(|outgoing| outgoing.key == key)
-                    && let Some(Outgoing { confirm, .. }) = waiting.remove(index)
+                if let Some(index) = unconfirmed.iter().position(|outgoing| outgoing.key == key)
+                    && let Some(Outgoing { confirm, .. }) = unconfirmed.remove(index)
                 {
                     let _ = confirm.send(());
                 }

@@ -54,9 +54,9 @@ impl TxHandler<SledStore> for Gateway {
         if !self.sensors.admit(&event.sensor) {
             return Err(Failure::reject("the number of sensors has reached --max-sensors"));
         }
-        let known = tx.get(TOTALS, sensor)?;
+        let stored = tx.get(TOTALS, sensor)?;
         let totals =
-            known.map_or(Ok(Totals::NONE), |known| serde_json::from_slice(&known))?.with(event.value);
+            stored.map_or(Ok(Totals::NONE), |stored| serde_json::from_slice(&stored))?.with(event.value);
         if !totals.sum.is_finite() {
             return Err(Failure::reject("the sum of this sensor's values would overflow"));
         }
@@ -77,10 +77,10 @@ struct Sensors {
 
 impl Sensors {
     fn read(store: &SledStore, max_sensors: usize) -> Result<Self, StoreError> {
-        const PAGE: usize = 1000;
+        const PAGE_SIZE: usize = 1000;
         let (view, mut names, mut after) = (store.view(TOTALS)?, HashSet::new(), None);
         loop {
-            let page = view.scan(after.as_deref(), PAGE)?;
+            let page = view.scan(after.as_deref(), PAGE_SIZE)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             names.extend(page.iter().map(|(name, _)| String::from_utf8_lossy(name).into_owned()));

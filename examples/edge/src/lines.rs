@@ -76,8 +76,8 @@ impl<R: AsyncRead + Unpin> Lines<R> {
     pub(crate) async fn from_file(reader: R) -> io::Result<Self> {
         let mut file = Self::from_socket(reader);
         while file.text.len() < BYTE_ORDER_MARK.len() && file.read().await? {}
-        let begin: Vec<u8> = file.text.drain(..).collect();
-        file.utf16 = match begin[..] {
+        let first_bytes: Vec<u8> = file.text.drain(..).collect();
+        file.utf16 = match first_bytes[..] {
             [0xff, 0xfe, ..] | [b'{' | b'[', 0, ..] => Some(UTF_16LE.new_decoder()),
             [0xfe, 0xff, ..] | [0, b'{' | b'[', ..] => Some(UTF_16BE.new_decoder()),
             [0x1f, 0x8b, 8, ..] | [b'P', b'K', 3, ..] | [0x28, 0xb5, 0x2f, ..] => {
@@ -85,7 +85,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
             }
             _ => None,
         };
-        file.decode(begin.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&begin));
+        file.decode(first_bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&first_bytes));
         while file.text.make_contiguous().trim_ascii().len() < 2
             && file.text.len() < MAX_LINE
             && file.read().await?
@@ -110,7 +110,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         let mut line = Line::default();
         loop {
             while let Some(byte) = self.text.pop_front() {
-                if self.ends(&mut line, byte) {
+                if self.consume_byte(&mut line, byte) {
                     return Ok(Some(line));
                 }
             }
@@ -121,7 +121,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
     }
 
     /// Consumes one byte, and returns whether the line is complete.
-    fn ends(&mut self, line: &mut Line, byte: u8) -> bool {
+    fn consume_byte(&mut self, line: &mut Line, byte: u8) -> bool {
         let after_cr = std::mem::take(&mut self.after_cr);
         let is_json = |line: &Line| serde_json::from_slice::<serde_json::Map<_, _>>(&line.bytes).is_ok();
         match (&mut self.framing, byte) {

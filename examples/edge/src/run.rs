@@ -17,7 +17,7 @@ use crate::signals;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// A small cache is enough, because most events are new, and each reads only its sensor's totals.
-const CACHE: u64 = 2 << 20;
+const CACHE_BYTES: u64 = 2 << 20;
 /// Limits the messages in flight and the concurrent handlers, to keep memory usage low.
 const LIMITS: Limits = Limits { deliveries: 256, bytes: 2 << 20, handlers: 32, waiting: 192 };
 
@@ -33,8 +33,11 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     dead_letters::check(&dead_letters)
         .with_context(|| format!("could not open the dead-letter file {}", dead_letters.display()))?;
     let keys = usize::try_from(args.max_ids)?;
-    let config =
-        SledConfig::builder(store).cache_bytes(CACHE).max_keys(keys).max_keys_per_scope(keys).build()?;
+    let config = SledConfig::builder(store)
+        .cache_bytes(CACHE_BYTES)
+        .max_keys(keys)
+        .max_keys_per_scope(keys)
+        .build()?;
     let store = SledStore::open(config).await?;
 
     let policy = Policy::builder()
@@ -75,7 +78,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     {
         ensure!(summary.received > 0, "the input contains no events");
         ensure!(
-            file.any_counted(),
+            file.has_usable_event(),
             "the input contains no usable events: {} has the reason for each of its {} lines",
             dead_letters.display(),
             summary.received

@@ -10,7 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// The exit code that shells report for a program that Ctrl-C has ended.
-const INTERRUPTED: i32 = 130;
+const INTERRUPTED_EXIT_CODE: i32 = 130;
 
 /// Signals within this time count as one. Tools such as `timeout` signal a process and then its process group.
 const DEBOUNCE: Duration = Duration::from_millis(500);
@@ -23,24 +23,24 @@ pub fn watch(shutdown: CancellationToken) -> Result<()> {
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     tokio::spawn(async move {
-        next(&mut interrupt, &mut terminate).await;
+        next_signal(&mut interrupt, &mut terminate).await;
         tracing::info!("shutting down: running handlers may finish, and their messages are settled");
         shutdown.cancel();
         let ignore_signals = async {
             loop {
-                next(&mut interrupt, &mut terminate).await;
+                next_signal(&mut interrupt, &mut terminate).await;
             }
         };
         let _: Result<(), _> = tokio::time::timeout(DEBOUNCE, ignore_signals).await;
         tracing::info!("send another signal to exit immediately");
-        next(&mut interrupt, &mut terminate).await;
+        next_signal(&mut interrupt, &mut terminate).await;
         tracing::warn!("exiting immediately: the messages in flight will be redelivered");
-        std::process::exit(INTERRUPTED)
+        std::process::exit(INTERRUPTED_EXIT_CODE)
     });
     Ok(())
 }
 
-async fn next(interrupt: &mut Signal, terminate: &mut Signal) {
+async fn next_signal(interrupt: &mut Signal, terminate: &mut Signal) {
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}

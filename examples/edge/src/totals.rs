@@ -18,13 +18,13 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<()> {
-    const PAGE: usize = 100;
+    const PAGE_SIZE: usize = 100;
     let path = args.data.join("store");
     ensure!(path.is_dir(), "there is no store in {}", args.data.display());
     let store = SledStore::open(SledConfig::builder(path).cache_bytes(2 << 20).build()?).await?;
     let (view, mut after) = (store.view(TOTALS)?, None);
     loop {
-        let page = view.scan(after.as_deref(), PAGE)?;
+        let page = view.scan(after.as_deref(), PAGE_SIZE)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(last.clone());
         for (sensor, totals) in page {

@@ -33,7 +33,7 @@ fn event(number: usize) -> String {
 }
 
 /// Returns the expected totals of the first `events` events, keyed by sensor.
-fn expected(events: usize) -> BTreeMap<String, Value> {
+fn expected_totals(events: usize) -> BTreeMap<String, Value> {
     let mut totals = BTreeMap::new();
     for sensor in 0..SENSORS.min(events) {
         let values: Vec<f64> =
@@ -74,17 +74,17 @@ fn dead_letters(data: &Path) -> Vec<Value> {
 
 /// Returns a process's peak resident memory in KiB.
 #[cfg(target_os = "linux")]
-fn peak(child: &Gateway) -> u64 {
+fn peak_memory(child: &Gateway) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-fn size(path: &Path) -> u64 {
+fn directory_size(path: &Path) -> u64 {
     let entry = |entry: std::io::Result<std::fs::DirEntry>| {
         let entry = entry.unwrap();
         if entry.file_type().unwrap().is_dir() {
-            size(&entry.path())
+            directory_size(&entry.path())
         } else {
             entry.metadata().unwrap().len()
         }
@@ -118,13 +118,13 @@ fn repeatedly_killed_gateway_counts_each_event_once_and_forwards_it_under_one_ke
     until("all events to be settled", || device.settled() == EVENTS);
     #[cfg(target_os = "linux")]
     {
-        let peak = peak(&child);
-        println!("{peak} KiB at the peak");
-        assert!(peak <= 64 << 10, "{peak} KiB");
+        let peak_memory = peak_memory(&child);
+        println!("{peak_memory} KiB at the peak");
+        assert!(peak_memory <= 64 << 10, "{peak_memory} KiB");
     }
     child.terminate();
 
-    assert_eq!(totals(dir.path()), expected(EVENTS));
+    assert_eq!(totals(dir.path()), expected_totals(EVENTS));
     let mut keys: HashMap<usize, Vec<String>> = HashMap::new();
     for (key, event) in downstream.seen() {
         let number = usize::try_from(event["at"].as_u64().unwrap()).unwrap();
@@ -135,7 +135,7 @@ fn repeatedly_killed_gateway_counts_each_event_once_and_forwards_it_under_one_ke
         (0..EVENTS).all(|number| keys.get(&number).is_some_and(|keys| keys.len() == 1)),
         "every event must have exactly one key"
     );
-    let on_disk = size(dir.path());
+    let on_disk = directory_size(dir.path());
     assert!(on_disk <= 32 << 20, "{on_disk} bytes");
     assert!(dead_letters(dir.path()).is_empty(), "a kill must not dead-letter an event");
     assert!(device.repeated() > 0);
@@ -154,7 +154,7 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
         br#"{"id":"no name","sensor":"","at":1,"value":1}"#.to_vec(),
         vec![b'x'; 100_000],
     ];
-    let garbage = lines.len();
+    let invalid_lines = lines.len();
     lines.push(Vec::new());
     lines.extend((0..10).map(|number| event(number).into_bytes()));
     let input = dir.path().join("input");
@@ -162,8 +162,8 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
     let (data, out) = (dir.path().join("data"), dir.path().join("out"));
     let (from, to) = (format!("file:{}", input.display()), format!("file:{}", out.display()));
     for run in 1..=2 {
-        gateway(&data, &from, &to).end();
-        assert_eq!(totals(&data), expected(10), "run {run}");
+        gateway(&data, &from, &to).wait_for_success();
+        assert_eq!(totals(&data), expected_totals(10), "run {run}");
         assert_eq!(std::fs::read_to_string(&out).unwrap().lines().count(), 10);
     }
     let dead_letters = dead_letters(&data);
@@ -171,7 +171,7 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
     let with_payload = |bytes: &[u8]| {
         dead_letters.iter().filter(|dead_letter| dead_letter["hex"] == hex(bytes)).collect::<Vec<_>>()
     };
-    for line in &lines[..garbage - 1] {
+    for line in &lines[..invalid_lines - 1] {
         assert!(!with_payload(line).is_empty(), "{line:?}");
     }
     // A rejected event has an ID, so its second delivery is a duplicate. A line without an ID is dead-lettered again.
@@ -186,7 +186,7 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
         .map(|number| format!("{{\"id\":\"n{number}\",\"sensor\":\"new{number}\",\"at\":0,\"value\":1}}\n"))
         .collect();
     std::fs::write(&input, names).unwrap();
-    gateway(&data, &from, &to).end();
+    gateway(&data, &from, &to).wait_for_success();
     assert_eq!(totals(&data).len(), MAX_SENSORS);
 
     // A faulty device sends megabytes of invalid lines.
@@ -206,33 +206,33 @@ fn invalid_lines_are_dead_lettered_with_their_bytes_within_the_size_limit() {
 fn full_output_file_applies_backpressure_and_loses_nothing() {
     const EVENTS: usize = 2_000;
     let dir = tempfile::tempdir().unwrap();
-    let long =
+    let long_event =
         |number: usize| event(number).replace("\"at\":", &format!("\"at\":\"{}\",\"nr\":", "x".repeat(900)));
-    let device = Device::start((0..EVENTS).map(long).collect());
+    let device = Device::start((0..EVENTS).map(long_event).collect());
     let (data, out) = (dir.path().join("data"), dir.path().join("out"));
     let (from, to) = (format!("tcp:{}", device.address()), format!("file:{}", out.display()));
     let mut child = gateway(&data, &from, &to);
-    let (mut taken, mut last, mut quiet) = (0, 0, 0);
+    let (mut moved_files, mut last, mut idle_polls) = (0, 0, 0);
     until("all events to be settled", || {
         let len = std::fs::metadata(&out).map_or(0, |file| file.len());
         assert!(len <= 1 << 20, "{len} bytes");
-        quiet = if len == last { quiet + 1 } else { 0 };
+        idle_polls = if len == last { idle_polls + 1 } else { 0 };
         last = len;
         // Move the file away only when it has stopped growing for a while.
-        if len > 0 && quiet > 40 {
-            std::fs::rename(&out, dir.path().join(format!("taken {taken}"))).unwrap();
-            taken += 1;
+        if len > 0 && idle_polls > 40 {
+            std::fs::rename(&out, dir.path().join(format!("taken {moved_files}"))).unwrap();
+            moved_files += 1;
         }
         device.settled() == EVENTS
     });
     child.terminate();
-    assert!(taken > 0);
+    assert!(moved_files > 0);
     // Read the files only now, because the gateway may still write to a file that it opened before the move.
-    let files = (0..taken).map(|number| dir.path().join(format!("taken {number}"))).chain([out]);
+    let files = (0..moved_files).map(|number| dir.path().join(format!("taken {number}"))).chain([out]);
     let forwarded: String = files.map(|file| std::fs::read_to_string(file).unwrap_or_default()).collect();
     let forwarded: Vec<_> = forwarded.lines().collect();
     assert_eq!(forwarded.len(), EVENTS, "without kills, each event is forwarded once");
-    assert_eq!(totals(&data), expected(EVENTS));
+    assert_eq!(totals(&data), expected_totals(EVENTS));
 }
 
 #[test]

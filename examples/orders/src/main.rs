@@ -97,7 +97,7 @@ async fn run(cli: &Cli) -> Result<()> {
     let (client, connection) =
         tokio_postgres::connect(&cli.database, NoTls).await.context("could not connect to PostgreSQL")?;
     tokio::spawn(connection);
-    client.batch_execute(TABLES).await.context("could not create the tables")?;
+    client.batch_execute(CREATE_TABLES).await.context("could not create the tables")?;
     // This names the topic and the queue between the workers. It includes the database's name, so that shops on
     // different databases can share the brokers.
     let name = "SELECT 'orders.' || regexp_replace(current_database(), '[^A-Za-z0-9_-]', '-', 'g')";
@@ -112,7 +112,7 @@ async fn run(cli: &Cli) -> Result<()> {
 
 /// The tables have no unique constraints on purpose, so that a duplicate effect would be visible. The lock prevents
 /// two workers that start concurrently from both creating the tables.
-const TABLES: &str = "BEGIN;
+const CREATE_TABLES: &str = "BEGIN;
     SELECT pg_advisory_xact_lock(hashtext('orders of einmal'));
     CREATE SCHEMA IF NOT EXISTS shop;
     CREATE TABLE IF NOT EXISTS shop.orders (id text NOT NULL, account bigint NOT NULL, cents bigint NOT NULL);

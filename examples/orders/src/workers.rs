@@ -33,10 +33,10 @@ pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) ->
     drop(admin);
 
     let store = postgres(cli).await?;
-    let worker = in_order(cli, kafka(cli, payments, group)?, "orders")?
+    let worker = order_by_account(cli, kafka(cli, payments, group)?, "orders")?
         .identify(Identify::new([IdSource::json_pointer("/id")]))
         .build_batch_in_tx(store.clone(), Book)?;
-    let orders = KafkaDestination::builder(client(cli), topic).policy(delivery(cli)).build()?;
+    let orders = KafkaDestination::builder(client(cli), topic).policy(delivery_policy(cli)).build()?;
     let relay = Relay::builder(store).destination("orders", orders).build()?;
     let summary = run_with_relay(relay, |stop| worker.run(stop)).await?;
     println!("{} booked, {} duplicates", summary.ran_ok, summary.duplicate);
@@ -45,9 +45,9 @@ pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) ->
 
 pub(crate) async fn ship(cli: &Cli, name: &str) -> Result<()> {
     let store = postgres(cli).await?;
-    let worker =
-        in_order(cli, kafka(cli, name, name)?, "shipments")?.build_batch_in_tx(store.clone(), Ship)?;
-    let shipments = AmqpDestination::queue(&cli.amqp, name).policy(delivery(cli)).build()?;
+    let worker = order_by_account(cli, kafka(cli, name, name)?, "shipments")?
+        .build_batch_in_tx(store.clone(), Ship)?;
+    let shipments = AmqpDestination::queue(&cli.amqp, name).policy(delivery_policy(cli)).build()?;
     let relay = Relay::builder(store).destination("shipments", shipments).build()?;
     println!("{} shipped", run_with_relay(relay, |stop| worker.run(stop)).await?.ran_ok);
     Ok(())
@@ -57,14 +57,19 @@ pub(crate) async fn notify(cli: &Cli, folder: &Path, queue: &str) -> Result<()> 
     let store = SledStore::open(SledConfig::new(folder)?).await?;
     let config = AmqpConfig::builder(&cli.amqp, queue).declare(Queues::quorum());
     let config = config.order_key(OrderKey::Header("account".to_owned())).build()?;
-    let worker = in_order(cli, AmqpWorker::builder(config), "notices")?.build_in_tx(store.clone(), Notify)?;
+    let worker =
+        order_by_account(cli, AmqpWorker::builder(config), "notices")?.build_in_tx(store.clone(), Notify)?;
     let relay = Relay::builder(store).destination("notices", Print).build()?;
     println!("{} notified", run_with_relay(relay, |stop| worker.run(stop)).await?.ran_ok);
     Ok(())
 }
 
 /// Configures a worker to handle each account's messages in order, and different accounts concurrently.
-fn in_order<A: Adapter>(cli: &Cli, builder: WorkerBuilder<A>, sends_to: &str) -> Result<WorkerBuilder<A>> {
+fn order_by_account<A: Adapter>(
+    cli: &Cli,
+    builder: WorkerBuilder<A>,
+    sends_to: &str,
+) -> Result<WorkerBuilder<A>> {
     // The retention must exceed that of the topic, which is 7 days by default.
     let policy = Policy::builder().lease(cli.lease).retention(8 * 86_400 * SECOND).build()?;
     let worker = WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() };
@@ -84,7 +89,7 @@ where
 }
 
 /// Returns a delivery policy that makes the relay's lease match `--lease`. That lease is three times the time limit.
-fn delivery(cli: &Cli) -> DeliveryPolicy {
+fn delivery_policy(cli: &Cli) -> DeliveryPolicy {
     DeliveryPolicy { time_limit: (cli.lease / 3).clamp(2 * SECOND, 60 * SECOND), ..DeliveryPolicy::default() }
 }
 

@@ -91,7 +91,7 @@ impl Shop {
     }
 
     /// Returns the numbers of orders and shipments that `verify` prints.
-    fn verified(&self) -> (u64, u64) {
+    fn verified_counts(&self) -> (u64, u64) {
         let output = self.orders("verify").output().unwrap();
         let stdout = String::from_utf8(output.stdout).unwrap();
         assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
@@ -122,16 +122,16 @@ async fn workers_that_are_killed_book_ship_and_notify_once_and_in_order() {
     let mut workers =
         ["book", "ship", "notify", "book", "ship"].map(|command| (command, shop.start(command)));
     // Kill one worker of each kind while it has work.
-    let done = |command| match command {
-        "book" => shop.verified().0,
-        "ship" => shop.verified().1,
+    let processed_count = |command| match command {
+        "book" => shop.verified_counts().0,
+        "ship" => shop.verified_counts().1,
         _ => shop.notices(),
     };
     for (command, worker) in &mut workers[..3] {
-        until(command, || done(*command) >= 500);
+        until(command, || processed_count(*command) >= 500);
         worker.0.kill().unwrap();
         worker.0.wait().unwrap();
-        assert!(done(*command) < bookings, "`{command}` finished before it was killed");
+        assert!(processed_count(*command) < bookings, "`{command}` finished before it was killed");
         *worker = shop.start(command);
     }
     until("all notices", || {
@@ -142,6 +142,6 @@ async fn workers_that_are_killed_book_ship_and_notify_once_and_in_order() {
     for (_, worker) in &mut workers {
         assert!(worker.0.wait().unwrap().success());
     }
-    assert_eq!((shop.verified(), shop.notices()), ((bookings, bookings), bookings));
+    assert_eq!((shop.verified_counts(), shop.notices()), ((bookings, bookings), bookings));
     client.batch_execute(&format!("DROP DATABASE {name}")).await.unwrap();
 }

@@ -15,9 +15,9 @@ use rdkafka::ClientConfig;
 use sqlx::{PgPool, PgTransaction};
 use tokio_util::sync::CancellationToken;
 
-const TABLE: &str =
+const CREATE_TABLE: &str =
     "CREATE TABLE IF NOT EXISTS public.balances (account int8 PRIMARY KEY, cents int8, payments int8)";
-const ADD: &str = "INSERT INTO public.balances AS b VALUES ($1, $2, 1)
+const ADD_PAYMENT: &str = "INSERT INTO public.balances AS b VALUES ($1, $2, 1)
     ON CONFLICT (account) DO UPDATE SET cents = b.cents + $2, payments = b.payments + 1";
 
 #[derive(serde::Deserialize)]
@@ -32,7 +32,7 @@ struct Add;
 impl TxHandler<Inbox<PgPool>> for Add {
     async fn handle(&self, context: Context, tx: &mut PgTransaction<'static>) -> Result<Reply, Failure> {
         let payment: Payment = context.json()?;
-        sqlx::query(ADD).bind(payment.account).bind(payment.cents).execute(&mut **tx).await?;
+        sqlx::query(ADD_PAYMENT).bind(payment.account).bind(payment.cents).execute(&mut **tx).await?;
         Ok(Reply::none())
     }
 }
@@ -47,7 +47,7 @@ async fn main() -> Result<()> {
     let config = PostgresConfig::new(&database)?;
     migrate(&config).await?;
     let pool = PgPool::connect(&database).await?;
-    sqlx::query(TABLE).execute(&pool).await?;
+    sqlx::query(CREATE_TABLE).execute(&pool).await?;
     let inbox = Inbox::new(PostgresStore::connect(config).await?, pool).await?;
 
     let mut client = ClientConfig::new();

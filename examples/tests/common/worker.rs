@@ -60,7 +60,7 @@ impl Worker {
         Self { child, log, reading: Some(reading) }
     }
 
-    pub(crate) fn logged(&self, text: &str) -> bool {
+    pub(crate) fn has_logged(&self, text: &str) -> bool {
         self.log.lock().unwrap().contains(text)
     }
 
@@ -79,7 +79,7 @@ impl Worker {
 
     /// Waits for the process to exit. Returns its exit code, which is `None` after a fatal signal, and its standard
     /// output.
-    pub(crate) fn end(mut self) -> (Option<i32>, String) {
+    pub(crate) fn wait_for_exit(mut self) -> (Option<i32>, String) {
         until("the worker to exit", || self.child.try_wait().unwrap().is_some());
         let mut out = String::new();
         self.child.stdout.take().unwrap().read_to_string(&mut out).unwrap();
@@ -88,10 +88,10 @@ impl Worker {
     }
 
     /// Shuts the worker down gracefully with a signal, and returns the counts from its last line.
-    pub(crate) fn drain(self, signal: Signal) -> Value {
+    pub(crate) fn shut_down(self, signal: Signal) -> Value {
         let log = Arc::clone(&self.log);
         self.signal(signal);
-        let (code, out) = self.end();
+        let (code, out) = self.wait_for_exit();
         assert_eq!(code, Some(0), "{out}");
         assert!(!log.lock().unwrap().contains(" ERROR "), "the worker logged an error");
         serde_json::from_str(out.lines().last().unwrap()).unwrap()
@@ -137,22 +137,27 @@ impl Metrics {
         self.sum("einmal_received_total", "")
     }
 
-    pub(crate) fn answered(&self) -> u64 {
+    pub(crate) fn finished_deliveries(&self) -> u64 {
         self.sum("einmal_answered_total", "")
     }
 
     /// Asserts that nothing is in flight, that every delivery has exactly one result, and that the metrics match the
     /// worker's final counts.
     pub(crate) fn assert_matches_counts(&self, counts: &Value) {
-        assert_eq!((self.received(), self.sum("einmal_in_flight", "")), (self.answered(), 0), "{}", self.0);
+        assert_eq!(
+            (self.received(), self.sum("einmal_in_flight", "")),
+            (self.finished_deliveries(), 0),
+            "{}",
+            self.0
+        );
         assert_eq!(counts["in_flight"], 0, "{counts}");
         for (name, count) in counts.as_object().unwrap() {
-            let here = match name.as_str() {
+            let metric_value = match name.as_str() {
                 "received" => self.received(),
                 "in_flight" => continue,
                 result => self.sum("einmal_answered_total", &format!("answer=\"{result}\"")),
             };
-            assert_eq!(*count, here, "{name}: {counts}\n{}", self.0);
+            assert_eq!(*count, metric_value, "{name}: {counts}\n{}", self.0);
         }
     }
 }

@@ -53,13 +53,13 @@ fn each_payment_is_booked_once_and_rejections_are_counted() {
     fixture.until_committed(&mut worker, 2000);
     worker
         .until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
-    worker.until("a progress line with all messages", |worker| worker.logged("received 2000 | "));
+    worker.until("a progress line with all messages", |worker| worker.has_logged("received 2000 | "));
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
     assert!(page.sum("einmal_runs_total", "") > 1400, "no attempt failed:\n{}", page.0);
     assert_eq!(page.sum("einmal_dead_lettered_total", "reason=\"rejected\""), 1400 - bookings);
 
-    let counts = worker.drain(Signal::TERM);
+    let counts = worker.shut_down(Signal::TERM);
     page.assert_matches_counts(&counts);
     assert_eq!((&counts["received"], &counts["ran_ok"]), (&2000.into(), &bookings.into()), "{counts}");
     let (ids, cents) = ledger(ledger_file.as_ref());
@@ -74,10 +74,10 @@ fn killed_inbox_worker_books_each_payment_once() {
     let mut worker = fixture.start(&["--inbox", "--slow", "5ms"]);
     worker.until("work in flight", |worker| {
         let page = worker.metrics();
-        page.answered() > 200 && page.received() > page.answered()
+        page.finished_deliveries() > 200 && page.received() > page.finished_deliveries()
     });
     worker.signal(Signal::KILL);
-    assert_eq!(worker.end().0, None);
+    assert_eq!(worker.wait_for_exit().0, None);
 
     let mut worker = fixture.start(&["--inbox"]);
     fixture.until_committed(&mut worker, 2000);
@@ -86,7 +86,7 @@ fn killed_inbox_worker_books_each_payment_once() {
     assert_eq!(running.status.code(), Some(1), "only one process can open the store");
     let stderr = String::from_utf8(running.stderr).unwrap();
     assert!(stderr.contains("is open elsewhere; stop the other process first\n"), "{stderr}");
-    worker.drain(Signal::INT);
+    worker.shut_down(Signal::INT);
     // A closed pipe, as after `| head`, is not an error.
     let (unread, stdout) = std::io::pipe().unwrap();
     drop(unread);
@@ -109,10 +109,10 @@ fn second_signal_exits_immediately() {
     // `timeout` sends its signal twice: to the process, and to its process group. That counts as one signal.
     worker.signal(Signal::INT);
     worker.until("the first signal to be logged", |worker| {
-        worker.logged("send another signal to exit immediately")
+        worker.has_logged("send another signal to exit immediately")
     });
     worker.signal(Signal::TERM);
-    assert_eq!(worker.end().0, Some(130));
+    assert_eq!(worker.wait_for_exit().0, Some(130));
 }
 
 /// Nothing listens at the address. The worker is not ready, but it is live, because the client keeps retrying.
@@ -127,7 +127,7 @@ fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     command.args(["--report-every", "1s", "--set", "sasl.username=hunter2"]);
     command.arg("--store").arg(folder.path().join("store")).arg("--properties").arg(&properties);
     let mut worker = Worker::spawn(command.env("RUST_LOG", "debug"));
-    worker.until("the settings in the log", |worker| worker.logged("sasl.password"));
+    worker.until("the settings in the log", |worker| worker.has_logged("sasl.password"));
     let mut last = String::new();
     worker.until("the readiness check to fail", |worker| {
         last = format!("{:?}", worker.get("/health"));
@@ -142,7 +142,7 @@ fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     });
     let log = worker.log.clone();
     worker.signal(Signal::TERM);
-    let (code, out) = worker.end();
+    let (code, out) = worker.wait_for_exit();
     let log = log.lock().unwrap();
     assert!(log.contains("sasl.password") && !log.contains("hunter2") && !out.contains("hunter2"));
     assert_eq!(code, Some(0), "{out}");

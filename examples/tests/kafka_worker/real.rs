@@ -31,16 +31,16 @@ fn repeated_graceful_shutdowns_book_each_payment_once() {
         handled += counts["ran_ok"].as_u64().unwrap();
         handled
     };
-    for (signal, slow, enough) in
+    for (signal, slow, min_bookings) in
         [(Signal::TERM, "20ms", 500), (Signal::INT, "50ms", 2_000), (Signal::TERM, "50ms", 4_000)]
     {
         let mut worker = start(&["--slow", slow]);
         worker.until("work in flight", |worker| {
             let page = worker.metrics();
-            lines(&file) >= enough && page.received() > page.answered()
+            lines(&file) >= min_bookings && page.received() > page.finished_deliveries()
         });
         let before = group.committed();
-        let counts = worker.drain(signal);
+        let counts = worker.shut_down(signal);
         assert!(lines(&file) < 7_000, "the worker finished before it was stopped: {counts}");
         // Every payment in the ledger has a stored outcome, and the committed offsets never go backwards.
         assert_eq!(add(&counts), lines(&file) as u64, "{counts}");
@@ -51,14 +51,14 @@ fn repeated_graceful_shutdowns_book_each_payment_once() {
     let mut worker = start(&[]);
     worker.until("all offsets to be committed", |_| group.committed() == MESSAGES);
     assert!(
-        !worker.logged("WARN einmal_kafka::client::topics"),
+        !worker.has_logged("WARN einmal_kafka::client::topics"),
         "`produce --create` must create the topics that `consume` expects"
     );
     worker
         .until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
-    let counts = worker.drain(Signal::TERM);
+    let counts = worker.shut_down(Signal::TERM);
     page.assert_matches_counts(&counts);
     assert_eq!(add(&counts), bookings, "a handler ran again");
     let (ids, cents) = ledger(&file);

@@ -62,7 +62,7 @@ enum Step {
 }
 
 /// The delivery at which the relay crashes. Its ordering key has other messages before and after it.
-const NTH: usize = 150;
+const CRASH_AT_DELIVERY: usize = 150;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<()> {
@@ -144,11 +144,11 @@ impl Destination for CrashingDestination {
         let count = self.deliveries.fetch_add(1, Ordering::Relaxed) + 1;
         let mut delivery = self.to.deliver(message);
         match self.step {
-            _ if count < NTH => return delivery.await,
-            Step::Removed | Step::Stops if count > NTH => {
+            _ if count < CRASH_AT_DELIVERY => return delivery.await,
+            Step::Removed | Step::Stops if count > CRASH_AT_DELIVERY => {
                 return Err(Undelivered::down("this relay has stopped delivering"));
             }
-            _ if count > NTH => return delivery.await,
+            _ if count > CRASH_AT_DELIVERY => return delivery.await,
             Step::Removed => return delivery.await,
             Step::Taken => {}
             Step::Published => {

@@ -88,9 +88,9 @@ mod linux {
             let is_durable = subject.is_durable();
             let settings = Settings { subject, cycles, seed, during_creation, program: program.clone() };
             let report = run(&sandbox, &settings).with_context(|| format!("{name} with seed {seed}"))?;
-            let lost = (report.acknowledged, report.lost, report.not_opened);
-            let when = if during_creation { ", during its creation" } else { "" };
-            eprintln!("{name}{when}: {cycles} power losses; acknowledged, lost, not opened: {lost:?}");
+            let counts = (report.acknowledged, report.lost, report.not_opened);
+            let suffix = if during_creation { ", during its creation" } else { "" };
+            eprintln!("{name}{suffix}: {cycles} power losses; acknowledged, lost, not opened: {counts:?}");
             ok &= if is_durable { report.is_whole() } else { report.losing > 0 };
             reports.push(report);
         }

@@ -98,13 +98,13 @@ struct LedgerHandler {
 const HANDLER_TIME: Duration = Duration::from_millis(20);
 
 impl LedgerHandler {
-    fn insert(&self, table: &str, context: &Context) -> String {
+    fn insert_sql(&self, table: &str, context: &Context) -> String {
         let (process, fence) = (std::process::id(), context.fence());
         format!("INSERT INTO {}.{table} VALUES ($1, {process}, {fence})", self.schema)
     }
 
     async fn start(&self, context: &Context) -> Result<(), Failure> {
-        self.client.execute(&self.insert("starts", context), &[&context.key().id().as_str()]).await?;
+        self.client.execute(&self.insert_sql("starts", context), &[&context.key().id().as_str()]).await?;
         tokio::time::sleep(HANDLER_TIME).await;
         Ok(())
     }
@@ -115,11 +115,11 @@ impl Handler for LedgerHandler {
     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
         self.start(&context).await?;
         let id = context.key().id().as_str().to_owned();
-        self.client.execute(&self.insert("ledger", &context), &[&id]).await?;
-        let (client, insert) = (Arc::clone(&self.client), self.insert("done", &context));
+        self.client.execute(&self.insert_sql("ledger", &context), &[&id]).await?;
+        let (client, insert_sql) = (Arc::clone(&self.client), self.insert_sql("done", &context));
         context.after_completion(async move {
             // A missing row only weakens the check. It can't cause a false failure.
-            let _ = client.execute(&insert, &[&id]).await;
+            let _ = client.execute(&insert_sql, &[&id]).await;
         });
         Ok(Reply::none())
     }
@@ -129,7 +129,7 @@ impl Handler for LedgerHandler {
 impl TxHandler<PostgresStore> for LedgerHandler {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         self.start(&context).await?;
-        tx.execute(&self.insert("ledger", &context), &[&context.key().id().as_str()]).await?;
+        tx.execute(&self.insert_sql("ledger", &context), &[&context.key().id().as_str()]).await?;
         Ok(Reply::none())
     }
 }

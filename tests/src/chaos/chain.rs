@@ -34,7 +34,7 @@ use einmal_services::proxy::{Direction, Flow, Proxy};
 
 const STAGES: [&str; 3] = ["first", "second", "third"];
 /// The number of inputs per fault. A short run uses smaller slices, so that each kind of fault occurs once.
-const SLICE: i64 = 2000;
+const SLICE_SIZE: i64 = 2000;
 
 /// Returns the ordering key of a number. There are so few keys that each has several messages in flight.
 #[must_use]
@@ -193,7 +193,7 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
     let producer: FutureProducer =
         from.client().set("enable.idempotence", "true").set("message.timeout.ms", "0").create()?;
 
-    let reached = async |table: &str, count: i64| {
+    let wait_for_rows = async |table: &str, count: i64| {
         let (sql, mut progress) =
             (format!("SELECT count(*) FROM public.{table}"), Progress::new(table, usize::try_from(count)?));
         while !progress.has_reached_target(number(&server, &sql).await?.min(count).try_into()?)? {
@@ -202,17 +202,17 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
         anyhow::Ok(())
     };
     let (mut random, mut faults) = (StdRng::seed_from_u64(seed), BTreeMap::new());
-    let slices = (inputs / SLICE).max(FAULTS.len().try_into()?);
+    let slices = (inputs / SLICE_SIZE).max(FAULTS.len().try_into()?);
     for (slice, fault) in (0..slices).zip(FAULTS.into_iter().cycle()) {
         let numbers = inputs * slice / slices..inputs * (slice + 1) / slices;
         // Without this wait, the first stage would finish all inputs while the last stage has hardly begun.
-        reached("third", numbers.start).await.with_context(|| format!("after {faults:?}"))?;
+        wait_for_rows("third", numbers.start).await.with_context(|| format!("after {faults:?}"))?;
         feed(&producer, &from.name, numbers.clone()).await?;
         let is_early = matches!(
             fault,
             Fault::KillFirst | Fault::CutRabbitMq | Fault::KillPostgres | Fault::KillRabbitMq
         );
-        reached(if is_early { "first" } else { "third" }, numbers.start + 1).await?;
+        wait_for_rows(if is_early { "first" } else { "third" }, numbers.start + 1).await?;
         let duration = Duration::from_millis(random.random_range(200..2000));
         let [first, second, third] = &mut workers;
         match fault {
@@ -234,7 +234,7 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
         }
         *faults.entry(fault).or_default() += 1;
     }
-    reached("third", inputs).await.with_context(|| format!("after {faults:?}"))?;
+    wait_for_rows("third", inputs).await.with_context(|| format!("after {faults:?}"))?;
 
     // Wait for the remaining duplicates, because they could still duplicate an effect.
     let records = || (0..3).map(|partition| Ok(to.bounds(partition)?.1)).sum::<Result<usize>>();
@@ -248,8 +248,10 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
         ensure!(worker.0.try_wait()?.is_none(), "a worker exited unexpectedly");
     }
     drop(workers);
-    let mut links =
-        BTreeMap::from([("second", Effects::count(&appended(fjall.path().to_owned()).await?, inputs)?)]);
+    let mut links = BTreeMap::from([(
+        "second",
+        Effects::count(&second_stage_effects(fjall.path().to_owned()).await?, inputs)?,
+    )]);
     for table in ["first", "third"] {
         let rows = query(&server, &format!("SELECT number FROM public.{table} ORDER BY at")).await?;
         links.insert(table, Effects::count(&rows.iter().map(|row| row.get(0)).collect::<Vec<_>>(), inputs)?);
@@ -260,7 +262,7 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
 }
 
 /// Reads the effects of the second stage from its fjall store.
-async fn appended(folder: PathBuf) -> Result<Vec<i64>> {
+async fn second_stage_effects(folder: PathBuf) -> Result<Vec<i64>> {
     let store = FjallStore::open(FjallConfig::new(folder)?).await?;
     let (view, mut numbers, mut after) = (store.view("second")?, Vec::new(), None);
     while let page = view.scan(after.as_deref(), 10_000)?

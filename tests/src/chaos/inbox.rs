@@ -127,15 +127,15 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
     let mut workers = (0..3).map(|index| spawn(index, &mut random)).collect::<Result<Vec<_>>>()?;
     let producer = produce(&topic, settings.rate)?;
 
-    let (until, mut faults, mut first) =
+    let (deadline, mut faults, mut first) =
         (SystemClock.monotonic() + settings.time, BTreeMap::new(), FAULTS.iter());
-    let booked = || number(&server, "SELECT count(*) FROM public.ledger");
+    let row_count = || number(&server, "SELECT count(*) FROM public.ledger");
     while let Some(&fault) =
-        first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < until))
+        first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < deadline))
     {
-        let (before, mut progress) = (booked().await?, Progress::new("progress since the last fault", 1));
+        let (before, mut progress) = (row_count().await?, Progress::new("progress since the last fault", 1));
         while !progress
-            .has_reached_target((booked().await? > before).into())
+            .has_reached_target((row_count().await? > before).into())
             .with_context(|| format!("{faults:?}"))?
         {
             sleep(10 * POLL_INTERVAL).await;

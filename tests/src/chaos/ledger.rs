@@ -38,7 +38,7 @@ pub struct Ledger {
     settled_in: HashMap<String, usize>,
     settled_numbers: HashSet<usize>,
     /// For each partition, the offset below which all messages are settled.
-    prefix: Vec<usize>,
+    settled_up_to: Vec<usize>,
     /// For each partition, the committed offset at the last check.
     committed: Vec<usize>,
     incarnation: usize,
@@ -68,7 +68,7 @@ impl Ledger {
             interrupted_by_kills: 0,
             settled_in: HashMap::new(),
             settled_numbers: HashSet::new(),
-            prefix: vec![0; partitions],
+            settled_up_to: vec![0; partitions],
             committed: vec![0; partitions],
             incarnation: 0,
             started_now: HashMap::new(),
@@ -142,7 +142,7 @@ impl Ledger {
             }
         }
         store.close().await?;
-        self.summary(exit)?;
+        self.check_summary(exit)?;
         self.interrupted_by_kills += interrupted;
         self.settles_now = 0;
         self.incarnation += 1;
@@ -150,7 +150,7 @@ impl Ledger {
     }
 
     /// After a graceful shutdown, checks that the worker's counters add up and match the settled messages in its log.
-    fn summary(&mut self, exit: Exit) -> Result<()> {
+    fn check_summary(&mut self, exit: Exit) -> Result<()> {
         let lines = self.summaries.read_new()?;
         if exit == Exit::Killed {
             return Ok(());
@@ -174,16 +174,17 @@ impl Ledger {
     /// Checks that no committed offset passes an unsettled message or moves backwards.
     pub fn commits(&mut self, committed: &[usize]) {
         for (partition, end) in committed.iter().copied().enumerate() {
-            let (Some(prefix), Some(before)) =
-                (self.prefix.get_mut(partition), self.committed.get_mut(partition))
+            let (Some(settled_up_to), Some(before)) =
+                (self.settled_up_to.get_mut(partition), self.committed.get_mut(partition))
             else {
                 continue;
             };
-            while self.settled_numbers.contains(&(*prefix * self.partitions + partition)) {
-                *prefix += 1;
+            while self.settled_numbers.contains(&(*settled_up_to * self.partitions + partition)) {
+                *settled_up_to += 1;
             }
-            if end > *prefix {
-                self.violations.push(format!("partition {partition}: {end} committed, {prefix} settled"));
+            if end > *settled_up_to {
+                self.violations
+                    .push(format!("partition {partition}: {end} committed, {settled_up_to} settled"));
             }
             if end < *before {
                 self.violations.push(format!("partition {partition} went back from {before} to {end}"));

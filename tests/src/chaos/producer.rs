@@ -43,8 +43,8 @@ impl Producer {
     #[must_use]
     pub fn start(send: impl FnOnce(&Pace) -> Result<()> + Send + 'static) -> Self {
         let pace = Pace::default();
-        let given = pace.clone();
-        Self { pace, thread: std::thread::spawn(move || send(&given)) }
+        let thread_pace = pace.clone();
+        Self { pace, thread: std::thread::spawn(move || send(&thread_pace)) }
     }
 
     /// Returns how many message numbers have been handed out.

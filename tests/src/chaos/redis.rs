@@ -180,11 +180,13 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     } else {
         Feed::Kafka(Topic::create(broker, "chaos", PARTITIONS, &[]).await?)
     });
-    let (fed, runtime) = (Arc::clone(&feed), tokio::runtime::Handle::current());
+    let (producer_feed, runtime) = (Arc::clone(&feed), tokio::runtime::Handle::current());
     let producer = match &*feed {
         Feed::Kafka(topic) => produce(topic, settings.rate)?,
         Feed::Amqp(_) => Producer::start(move |pace| {
-            while let (Feed::Amqp(queue), Some(numbers)) = (&*fed, pace.next(settings.rate, POLL_INTERVAL)) {
+            while let (Feed::Amqp(queue), Some(numbers)) =
+                (&*producer_feed, pace.next(settings.rate, POLL_INTERVAL))
+            {
                 runtime.block_on(queue.publish(numbers))?;
             }
             Ok(())
@@ -212,17 +214,17 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     };
 
     let mut random = StdRng::seed_from_u64(settings.seed);
-    let (end, mut first) = (SystemClock.monotonic() + settings.time, FAULTS.iter());
+    let (end, mut initial_faults) = (SystemClock.monotonic() + settings.time, FAULTS.iter());
     while let Some(&fault) =
-        first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < end))
+        initial_faults.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < end))
     {
         // An outcome for a new ID also proves that the replica has caught up.
         let sent = producer.sent();
         let is_new = |number| id_of(number) == format!("m{number}");
-        let works = |events: &EventLog| {
+        let has_new_outcome = |events: &EventLog| {
             (sent..producer.sent()).any(|number| events.settled.contains(&number) && is_new(number))
         };
-        wait(&mut events, &mut workers, &works).await?;
+        wait(&mut events, &mut workers, &has_new_outcome).await?;
         sleep(Duration::from_millis(random.random_range(0..1_000))).await;
         *events.report.faults.entry(fault).or_default() += 1;
         match fault {

@@ -22,10 +22,10 @@ use crate::running::WAIT_TIMEOUT;
 use crate::worker_files::WorkerDir;
 use einmal_services::proxy::{Direction, Flow};
 
-const LANES: [&str; 3] = ["partition", "key", "none"];
+const LANE_MODES: [&str; 3] = ["partition", "key", "none"];
 
 /// The log file of the current worker process.
-const LOG: &str = "worker.log";
+const LOG_FILE: &str = "worker.log";
 
 /// The settings of a chaos run.
 #[derive(Clone, Debug)]
@@ -133,7 +133,7 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
     };
     let ended = async {
         while chaos.elapsed() < chaos.settings.time && chaos.ledger.violations.is_empty() {
-            chaos.work().await?;
+            chaos.wait_for_progress().await?;
             // The first fault is a kill, so that even a short run has one.
             let fault =
                 if chaos.faults.is_empty() { Fault::KillWorker } else { Fault::draw(&mut chaos.random) };
@@ -142,14 +142,14 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
         chaos.end().await
     };
     ended.await.with_context(|| {
-        let log = fs::read_to_string(directory.path().join(LOG)).unwrap_or_default();
+        let log = fs::read_to_string(directory.path().join(LOG_FILE)).unwrap_or_default();
         let last: Vec<_> = log.lines().skip(log.lines().count().saturating_sub(40)).collect();
         format!("the end of the worker's log:\n{}", last.join("\n"))
     })
 }
 
 fn spawn(settings: &Settings, broker: &impl Broker, dir: &WorkerDir, random: &mut StdRng) -> Result<Worker> {
-    let lanes = LANES.get(random.random_range(0..LANES.len())).copied().unwrap_or("partition");
+    let lanes = LANE_MODES.get(random.random_range(0..LANE_MODES.len())).copied().unwrap_or("partition");
     let child = Command::new(&settings.worker)
         .arg(&dir.0)
         .arg(broker.source())
@@ -157,7 +157,7 @@ fn spawn(settings: &Settings, broker: &impl Broker, dir: &WorkerDir, random: &mu
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .env("RUST_LOG", std::env::var("RUST_LOG").as_deref().unwrap_or("warn,einmal_kafka=info"))
-        .stderr(fs::File::create(dir.0.join(LOG))?)
+        .stderr(fs::File::create(dir.0.join(LOG_FILE))?)
         .spawn()?;
     Ok(Worker { child, lanes })
 }
@@ -168,9 +168,9 @@ impl<B: Broker> Chaos<B> {
     }
 
     /// Waits until the worker has settled a message since the last fault, and then for a random extra time.
-    async fn work(&mut self) -> Result<()> {
+    async fn wait_for_progress(&mut self) -> Result<()> {
         let before = self.ledger.settled();
-        let until = self.elapsed() + WAIT_TIMEOUT;
+        let deadline = self.elapsed() + WAIT_TIMEOUT;
         let mut resume_at = None;
         loop {
             self.poll()?;
@@ -180,7 +180,7 @@ impl<B: Broker> Chaos<B> {
             }
             match resume_at {
                 Some(resume_at) if now >= resume_at => return Ok(()),
-                None if now >= until => {
+                None if now >= deadline => {
                     let (sent, lanes) = (self.producer.as_ref().map_or(0, Producer::sent), self.worker.lanes);
                     bail!(
                         "no progress for {WAIT_TIMEOUT:?}: {before} of {sent} settled, faults {:?}, lanes {lanes}",
@@ -301,13 +301,13 @@ impl<B: Broker> Chaos<B> {
             ids_by_message.entry(id.clone()).or_default().insert(dead_letter.clone());
         }
         let dead_letters = ids_by_message.values().map(HashSet::len).sum();
-        let as_expected = ids_by_message.keys().cloned().collect::<HashSet<_>>() == rows.rejected
+        let dead_letters_match = ids_by_message.keys().cloned().collect::<HashSet<_>>() == rows.rejected
             && dead_letters == rows.rejected.len();
         let (doubled_outside, doubled_outside_unexplained) = self.ledger.reruns();
         let settled = self.ledger.settled();
         let ok = self.ledger.violations.is_empty()
             && (rows.lost, rows.doubled, rows.made_up, doubled_outside_unexplained) == (0, 0, 0, 0)
-            && as_expected
+            && dead_letters_match
             && settled == produced;
         Ok(Report {
             seed: self.settings.seed,

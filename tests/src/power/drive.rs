@@ -18,8 +18,8 @@ use super::sandbox::run;
 use super::volume::Volume;
 
 /// The size of the inner volume, in MiB. Its image must fit into the outer volume.
-const INNER: u64 = 160;
-const OUTER: u64 = 224;
+const INNER_MIB: u64 = 160;
+const OUTER_MIB: u64 = 224;
 
 /// Which writes survive the power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -47,14 +47,14 @@ impl Drive {
     /// If the drive can't be created.
     pub fn make(dir: &Path, from: Option<&Path>) -> Result<Self> {
         fs::create_dir_all(dir)?;
-        let outer = Volume::make(&dir.join("outer.img"), OUTER, &dir.join("outer"))?;
+        let outer = Volume::make(&dir.join("outer.img"), OUTER_MIB, &dir.join("outer"))?;
         let (image, path) = (outer.path().join("inner.img"), dir.join("inner"));
         let inner = match from {
             Some(from) => {
                 copy(from, &image)?;
                 Volume::open(&image, &path)?
             }
-            None => Volume::make(&image, INNER, &path)?,
+            None => Volume::make(&image, INNER_MIB, &path)?,
         };
         // Make the initial contents durable.
         run(Command::new("sync").arg("--file-system").arg(inner.path()))?;
@@ -75,7 +75,7 @@ impl Drive {
     /// If a command fails, or the writer has already exited.
     pub fn cut(
         self,
-        keeps: SurvivingWrites,
+        surviving: SurvivingWrites,
         writer: &mut Child,
         acks: &Path,
         dir: &Path,
@@ -83,19 +83,19 @@ impl Drive {
         fs::create_dir_all(dir)?;
         let ended = writer.try_wait()?;
         ensure!(ended.is_none(), "the writer exited unexpectedly: {ended:?}");
-        let (image, acknowledged) = match keeps {
+        let (image, acknowledged) = match surviving {
             SurvivingWrites::Received => {
                 // Read the log before copying. Operations that are acknowledged later need not be in the copy.
                 let acknowledged = acks::length(acks)?;
                 let image = dir.join("inner.img");
-                frozen_copy(&self.outer, self.inner.image(), &image)?;
+                copy_while_frozen(&self.outer, self.inner.image(), &image)?;
                 (image, acknowledged)
             }
             SurvivingWrites::Flushed => {
                 stop(writer)?;
                 let acknowledged = acks::length(acks)?;
                 let image = dir.join("outer.img");
-                quiet_copy(&self.outer, &image)?;
+                copy_while_idle(&self.outer, &image)?;
                 (image, acknowledged)
             }
         };
@@ -103,7 +103,7 @@ impl Drive {
         writer.wait()?;
         acks::truncate(acks, acknowledged)?;
         drop(self);
-        let outer = match keeps {
+        let outer = match surviving {
             SurvivingWrites::Received => None,
             SurvivingWrites::Flushed => Some(Volume::open(&image, &dir.join("outer"))?),
         };
@@ -148,7 +148,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// Copies the inner image atomically. While the outer file system is frozen, no write reaches the image, even if the
 /// writer is in the middle of an operation.
-fn frozen_copy(outer: &Volume, image: &Path, to: &Path) -> Result<()> {
+fn copy_while_frozen(outer: &Volume, image: &Path, to: &Path) -> Result<()> {
     // The shell survives if this process is killed, so the file system is always thawed.
     const SCRIPT: &str =
         r#"fsfreeze -f "$0" && { cp --sparse=always "$1" "$2"; copied=$?; fsfreeze -u "$0"; exit $copied; }"#;
@@ -157,7 +157,7 @@ fn frozen_copy(outer: &Volume, image: &Path, to: &Path) -> Result<()> {
 
 /// Copies the outer image, and retries until the device's counters show that nothing was written during the copy. A
 /// copy with half of one write and all of a later one would not match any real power loss.
-fn quiet_copy(outer: &Volume, to: &Path) -> Result<()> {
+fn copy_while_idle(outer: &Volume, to: &Path) -> Result<()> {
     const TRIES: usize = 200;
     for _ in 0..TRIES {
         let before = outer.received()?;

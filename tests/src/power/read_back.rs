@@ -86,15 +86,15 @@ impl<S: Embedded> Verifier<S> {
             }
         };
         found.opened = true;
-        let counted = store.stats().await?.keys;
+        let reported_keys = store.stats().await?.keys;
         let mut verifier = Self { store, found, records: 0, effects: Vec::new() };
         for task in tasks() {
             let count = acknowledged.get(&task).copied().unwrap_or_default();
             verifier.task(&task, count).await?;
         }
-        if counted != verifier.records {
+        if reported_keys != verifier.records {
             let records = verifier.records;
-            verifier.violation(format!("the store counts {counted} keys, but has {records}"));
+            verifier.violation(format!("the store counts {reported_keys} keys, but has {records}"));
         }
         if let Err(error) = verifier.inbox() {
             verifier.violation(format!("could not check the inbox: {error:#}"));
@@ -128,7 +128,7 @@ impl<S: Embedded> Verifier<S> {
             true => (0..GROUP).map(|index| member(task, number, index)).collect(),
             false => vec![format!("{task}-{number}")],
         };
-        let (mut any, mut ended) = (false, false);
+        let (mut any, mut has_gap) = (false, false);
         for id in ids {
             let key_state = self.key_state(&id, acknowledged).await?;
             any |= key_state != KeyState::Absent;
@@ -141,10 +141,10 @@ impl<S: Embedded> Verifier<S> {
                 (KeyState::Absent, false) => {}
             }
             let completed = key_state == KeyState::Completed;
-            if completed && ended {
+            if completed && has_gap {
                 self.violation(format!("{id} is completed, but an earlier key of its group is not"));
             }
-            ended |= !completed;
+            has_gap |= !completed;
             if completed && task.starts_with('i') {
                 self.effects.push(id);
             }

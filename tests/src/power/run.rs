@@ -116,8 +116,8 @@ pub fn run(sandbox: &Sandbox, settings: &Settings) -> Result<Report> {
     for number in 0..settings.cycles {
         let dir = sandbox.path().join(format!("{number}"));
         let (drive, age, acknowledged) = match before.take() {
-            Some((left, age, acknowledged)) if age < MAX_AGE && !settings.during_creation => {
-                (left.into_drive(&dir.join("drive"))?, age, acknowledged)
+            Some((recovered, age, acknowledged)) if age < MAX_AGE && !settings.during_creation => {
+                (recovered.into_drive(&dir.join("drive"))?, age, acknowledged)
             }
             _ => {
                 acks::truncate(&acks, 0)?;
@@ -133,11 +133,11 @@ pub fn run(sandbox: &Sandbox, settings: &Settings) -> Result<Report> {
             writer.0.kill()?;
         }
         let mut writer = launcher.start(&mut random, age == 0 && kills == 0)?;
-        let left = drive.cut(keeps, &mut writer.0, &acks, &dir.join("left"))?;
-        let found = read_back(settings, left.path(), &acks)?;
+        let recovered = drive.cut(keeps, &mut writer.0, &acks, &dir.join("left"))?;
+        let found = read_back(settings, recovered.path(), &acks)?;
         let intact = found.opened && found.lost == 0 && found.wrong.is_empty();
         let new_acks = found.acknowledged.saturating_sub(acknowledged);
-        before = intact.then_some((left, age + 1, found.acknowledged));
+        before = intact.then_some((recovered, age + 1, found.acknowledged));
         report.add_cycle(Cycle { keeps, age, kills, found }, new_acks);
     }
     Ok(report)
@@ -163,7 +163,7 @@ impl WriterLauncher<'_> {
     /// database it can be during the creation.
     fn start(&self, random: &mut StdRng, is_new: bool) -> Result<Writer> {
         const CREATION_TIME: Duration = Duration::from_millis(50);
-        const OPERATION: Duration = Duration::from_millis(3);
+        const OPERATION_TIME: Duration = Duration::from_millis(3);
         let before = acks::length(self.acks)?;
         let mut writer = Writer(program(self.settings, "write", self.drive.path(), self.acks).spawn()?);
         let is_store = matches!(self.settings.subject, Subject::Store(..));
@@ -171,17 +171,18 @@ impl WriterLauncher<'_> {
             // Return either while the files are being created, or just after the store has marked them as complete.
             let during_creation = random.random();
             let store = self.drive.path().join("store");
-            let made = || store.join("einmal.started").exists() && !store.join("einmal.creating").exists();
+            let is_created =
+                || store.join("einmal.started").exists() && !store.join("einmal.creating").exists();
             wait_while(&mut writer.0, "the creation of the store", || {
-                Ok(if during_creation { store.exists() } else { made() })
+                Ok(if during_creation { store.exists() } else { is_created() })
             })?;
-            let max_delay = if during_creation { CREATION_TIME } else { OPERATION };
+            let max_delay = if during_creation { CREATION_TIME } else { OPERATION_TIME };
             std::thread::sleep(random.random_range(Duration::ZERO..max_delay));
         } else {
             // A line of the log has about seven bytes.
             let until = before + random.random_range(1..8_000);
             wait_while(&mut writer.0, "enough acknowledgements", || Ok(acks::length(self.acks)? >= until))?;
-            std::thread::sleep(random.random_range(Duration::ZERO..OPERATION));
+            std::thread::sleep(random.random_range(Duration::ZERO..OPERATION_TIME));
         }
         Ok(writer)
     }

@@ -14,7 +14,7 @@ use einmal_services::skip;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// The environment variable that is set inside the sandbox.
-const INSIDE: &str = "EINMAL_CELL";
+const INSIDE_VARIABLE: &str = "EINMAL_CELL";
 
 /// The name of the missing capability in the list of skipped tests, and in `EINMAL_ALLOW_SKIP`.
 pub const NEEDED: &str = "loop-devices";
@@ -60,14 +60,14 @@ impl Drop for Sandbox {
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("unshare");
     // `unshare` executes the program without forking, so the program is a direct child of this process.
-    command.args(["--mount", "--propagation", "private", "--"]).arg(program).env(INSIDE, "1");
+    command.args(["--mount", "--propagation", "private", "--"]).arg(program).env(INSIDE_VARIABLE, "1");
     command
 }
 
 /// Returns whether this process was started with [`command`].
 #[must_use]
 pub fn is_inside() -> bool {
-    std::env::var_os(INSIDE).is_some()
+    std::env::var_os(INSIDE_VARIABLE).is_some()
 }
 
 /// Runs the test named `test` again, in a sandboxed child process.
@@ -102,7 +102,8 @@ pub fn enter(test: &str) -> Option<Sandbox> {
 /// Tries to create a sandbox with a volume, and returns the error if this machine can't.
 #[must_use]
 pub fn missing() -> Option<String> {
-    const TRY: &str = "set -e; directory=$(mktemp -d); trap 'umount -l $directory; rmdir $directory' EXIT
+    const PROBE_SCRIPT: &str =
+        "set -e; directory=$(mktemp -d); trap 'umount -l $directory; rmdir $directory' EXIT
         mount -t tmpfs -o size=64m einmal-cell $directory; cd $directory; mkdir inside
         truncate -s 16M image; mkfs.ext4 -q -F image
         device=$(losetup --find --show image); mount $device inside; losetup -d $device
@@ -110,7 +111,7 @@ pub fn missing() -> Option<String> {
     static MISSING: OnceLock<Option<String>> = OnceLock::new();
     let check = || {
         let mut command = command("sh");
-        command.args(["-c", TRY]);
+        command.args(["-c", PROBE_SCRIPT]);
         run(&mut command).err().map(|error| format!("{error:#}").replace('\n', "; "))
     };
     MISSING.get_or_init(check).clone()

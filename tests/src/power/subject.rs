@@ -179,14 +179,14 @@ pub fn key(id: &str) -> Result<DedupKey> {
 /// # Errors
 /// If the ID is invalid.
 pub fn request(id: &str, group: Option<u32>) -> Result<ClaimRequest> {
-    const LONG: std::time::Duration = std::time::Duration::from_secs(3_600);
+    const HOUR: std::time::Duration = std::time::Duration::from_secs(3_600);
     let rules = Rules {
-        lease: LONG,
-        retention: LONG,
+        lease: HOUR,
+        retention: HOUR,
         max_failures: u32::MAX,
         // A message must run again however often its process is killed.
         max_crashes: u32::MAX,
-        max_delay: LONG,
+        max_delay: HOUR,
         max_result: usize::MAX,
     };
     Ok(ClaimRequest { key: key(id)?, token: Token::random(), fingerprint: None, rules, started: true, group })

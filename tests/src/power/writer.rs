@@ -18,8 +18,10 @@ use crate::worker_files::Lines;
 /// Returns the names of the writer's tasks. The first character selects the workload: `s` for single outcomes, `i`
 /// for outcomes with inbox effects, and `g` for ordered groups.
 pub fn tasks() -> impl Iterator<Item = String> {
-    const EACH: usize = 5;
-    ['s', 'i', 'g'].into_iter().flat_map(|kind| (0..EACH).map(move |number| format!("{kind}{number}")))
+    const TASKS_PER_WORKLOAD: usize = 5;
+    ['s', 'i', 'g']
+        .into_iter()
+        .flat_map(|kind| (0..TASKS_PER_WORKLOAD).map(move |number| format!("{kind}{number}")))
 }
 
 /// The number of keys in an ordered group.

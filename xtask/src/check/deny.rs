@@ -8,7 +8,7 @@ use anyhow::{Result, bail};
 use crate::command::{cargo, run as run_command};
 
 pub(super) fn run(root: &Path) -> Result<()> {
-    if !installed(root) {
+    if !is_installed(root) {
         bail!("cargo-deny is not installed; install it with `cargo install cargo-deny --locked`");
     }
     run_command(cargo(root).args(["deny", "--locked", "check", "bans", "licenses", "sources"]))?;
@@ -24,7 +24,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
     run_command(cargo(root).args(["deny", "--locked", "check", "advisories"]))
 }
 
-fn installed(root: &Path) -> bool {
+fn is_installed(root: &Path) -> bool {
     cargo(root)
         .args(["deny", "--version"])
         .stdout(Stdio::null())

@@ -18,7 +18,7 @@ const C_LIBRARIES: [&str; 7] =
 
 /// Each row has a package, a crate that the package always depends on, a list of features, and the C libraries that
 /// those features must pull in.
-const EXPECTED: [(&str, &str, &str, &[&str]); 13] = [
+const EXPECTED_C_LIBRARIES: [(&str, &str, &str, &[&str]); 13] = [
     ("einmal-kafka", "rdkafka-sys", "", &[]),
     ("einmal-kafka", "rdkafka-sys", "tls", &["openssl-sys"]),
     ("einmal-kafka", "rdkafka-sys", "sasl", &["openssl-sys"]),
@@ -35,7 +35,7 @@ const EXPECTED: [(&str, &str, &str, &[&str]); 13] = [
 ];
 
 pub(super) fn run(root: &Path) -> Result<()> {
-    for (package, base_crate, features, expected) in EXPECTED {
+    for (package, base_crate, features, expected) in EXPECTED_C_LIBRARIES {
         let tree = capture(cargo(root).args([
             "tree",
             "-p",

@@ -18,12 +18,12 @@ const PROGRAMS: [&str; 3] = ["--package=einmal-cli", "--package=einmal-edge", "-
 pub(super) fn run(root: &Path) -> Result<()> {
     for profile in ["release", "production"] {
         let arguments = ["build", "--unit-graph", "--locked", "--profile", profile];
-        let slow = not_optimised(&unstable(root, &[&arguments[..], &PROGRAMS].concat())?)?;
-        let slow = Vec::from_iter(slow).join(", ");
-        ensure!(slow.is_empty(), "the profile `{profile}` does not fully optimise {slow}");
+        let unoptimised = not_optimised(&unstable_cargo(root, &[&arguments[..], &PROGRAMS].concat())?)?;
+        let unoptimised = Vec::from_iter(unoptimised).join(", ");
+        ensure!(unoptimised.is_empty(), "the profile `{profile}` does not fully optimise {unoptimised}");
     }
 
-    let config = unstable(root, &["config", "get", "--format=json"])?;
+    let config = unstable_cargo(root, &["config", "get", "--format=json"])?;
     let variables = config.get("env").and_then(Value::as_object).into_iter().flat_map(Map::keys);
     let flags: Vec<_> = variables.filter(|name| name.contains("FLAGS")).collect();
     ensure!(flags.is_empty(), "cargo's configuration sets {flags:?} for every profile");
@@ -38,7 +38,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
 }
 
 /// Runs an unstable cargo command, and parses its JSON output.
-fn unstable(root: &Path, arguments: &[&str]) -> Result<Value> {
+fn unstable_cargo(root: &Path, arguments: &[&str]) -> Result<Value> {
     let json = capture(cargo(root).env("RUSTC_BOOTSTRAP", "1").arg("-Zunstable-options").args(arguments))?;
     Ok(serde_json::from_str(&json)?)
 }
@@ -47,7 +47,7 @@ fn unstable(root: &Path, arguments: &[&str]) -> Result<Value> {
 fn not_optimised(graph: &Value) -> Result<BTreeSet<String>> {
     let units = graph.get("units").and_then(Value::as_array).context("the unit graph has no units")?;
     let roots = graph.get("roots").and_then(Value::as_array).context("the unit graph has no roots")?;
-    let (mut next, mut seen, mut slow) = (Vec::from_iter(roots), BTreeSet::new(), BTreeSet::new());
+    let (mut next, mut seen, mut unoptimised) = (Vec::from_iter(roots), BTreeSet::new(), BTreeSet::new());
     while let Some(index) = next.pop() {
         let unit = index.as_u64().and_then(|index| units.get(usize::try_from(index).ok()?));
         let unit = unit.context("the unit graph refers to a unit that it does not contain")?;
@@ -57,12 +57,12 @@ fn not_optimised(graph: &Value) -> Result<BTreeSet<String>> {
             continue;
         }
         if text("/profile/opt_level") != "3" || text("/profile/lto") == "off" {
-            slow.insert(text("/target/name").to_owned());
+            unoptimised.insert(text("/target/name").to_owned());
         }
         let dependencies = unit.get("dependencies").and_then(Value::as_array).into_iter().flatten();
         next.extend(dependencies.filter_map(|dependency| dependency.get("index")));
     }
-    Ok(slow)
+    Ok(unoptimised)
 }
 
 /// Returns the compiler flags that `.cargo/librdkafka.mk` adds at this opt-level.

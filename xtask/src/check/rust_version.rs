@@ -47,7 +47,7 @@ fn newer_than_declared(metadata: &Metadata) -> Result<Vec<String>> {
     let mut declared = None;
     for member in members {
         let version =
-            required(member)?.with_context(|| format!("{} declares no rust-version", member.name))?;
+            required_version(member)?.with_context(|| format!("{} declares no rust-version", member.name))?;
         // The lowest `rust-version` of any member is the one that must hold.
         declared = Some(declared.map_or(version, |lowest: Version| lowest.min(version)));
     }
@@ -59,7 +59,7 @@ fn newer_than_declared(metadata: &Metadata) -> Result<Vec<String>> {
         .into_iter()
         .filter(|package| !(package.name.starts_with("sqlx") && package.version.starts_with("0.9.")))
     {
-        if required(package)?.is_some_and(|version| version > declared) {
+        if required_version(package)?.is_some_and(|version| version > declared) {
             let requirement = package.rust_version.as_deref().unwrap_or_default();
             newer.push(format!("{} {} ({requirement})", package.name, package.version));
         }
@@ -67,7 +67,7 @@ fn newer_than_declared(metadata: &Metadata) -> Result<Vec<String>> {
     Ok(newer)
 }
 
-fn required(package: &Package) -> Result<Option<Version>> {
+fn required_version(package: &Package) -> Result<Option<Version>> {
     package
         .rust_version
         .as_deref()

@@ -88,7 +88,7 @@ fn apt(state: &mut ServiceRegistry, log: &Path, arguments: &[&str], fresh_log: b
 /// Cleans up after a task that was killed during an installation: waits for its apt-get, and restores the policy.
 pub(super) fn recover(state: &mut ServiceRegistry) -> Result<()> {
     if let Some(installer) = &state.installer {
-        if installer.alive() {
+        if installer.is_alive() {
             eprintln!("waiting for the apt-get of an earlier task");
             process::wait(installer);
             super::interrupt::check()?;
@@ -101,7 +101,7 @@ pub(super) fn recover(state: &mut ServiceRegistry) -> Result<()> {
 
 /// Keeps daemons from starting until it is restored or dropped.
 struct PolicyGuard {
-    done: bool,
+    is_restored: bool,
 }
 
 impl PolicyGuard {
@@ -114,18 +114,18 @@ impl PolicyGuard {
         }
         run(as_root("install").args(["-m", "755"]).arg(&staged).arg(POLICY))?;
         fs::remove_file(&staged).with_context(|| staged.display().to_string())?;
-        Ok(Self { done: false })
+        Ok(Self { is_restored: false })
     }
 
     fn restore(mut self) -> Result<()> {
-        self.done = true;
+        self.is_restored = true;
         restore_policy()
     }
 }
 
 impl Drop for PolicyGuard {
     fn drop(&mut self) {
-        if !self.done {
+        if !self.is_restored {
             let _ = restore_policy();
         }
     }

@@ -22,12 +22,12 @@ pub(crate) fn catch() -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn raised() -> bool {
+pub(crate) fn is_raised() -> bool {
     flag().load(Ordering::SeqCst)
 }
 
 pub(crate) fn check() -> Result<()> {
-    if raised() {
+    if is_raised() {
         bail!("interrupted");
     }
     Ok(())

@@ -39,13 +39,13 @@ impl Process {
         Self::from_pid("xtask", std::process::id())
     }
 
-    pub(super) fn alive(&self) -> bool {
+    pub(super) fn is_alive(&self) -> bool {
         start_time(self.pid).is_some_and(|start| start == self.start)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
         // In theory the PID could be reused between the check and the signal. Signalling by PID cannot rule that out.
-        if !self.alive() {
+        if !self.is_alive() {
             return Ok(());
         }
         let pid = Pid::from_raw(self.pid).context("the PID is invalid")?;
@@ -68,15 +68,15 @@ pub(super) fn stop(processes: &[Process], marker: &Path) -> Result<()> {
             process.signal(Signal::KILL)?;
         }
     }
-    let left = marked(marker);
-    for process in &left {
+    let leftovers = marked(marker);
+    for process in &leftovers {
         process.signal(Signal::KILL)?;
     }
-    let all: Vec<_> = processes.iter().cloned().chain(left).collect();
+    let all: Vec<_> = processes.iter().cloned().chain(leftovers).collect();
     if !wait_for_exit(&all) {
         let names: Vec<_> = all
             .iter()
-            .filter(|process| process.alive())
+            .filter(|process| process.is_alive())
             .map(|process| format!("{} (pid {})", process.name, process.pid))
             .collect();
         bail!("still running: {}", names.join(", "));
@@ -86,7 +86,7 @@ pub(super) fn stop(processes: &[Process], marker: &Path) -> Result<()> {
 
 fn wait_for_exit(processes: &[Process]) -> bool {
     for _ in 0..MAX_POLLS {
-        if !processes.iter().any(Process::alive) {
+        if !processes.iter().any(Process::is_alive) {
             return true;
         }
         sleep(POLL_INTERVAL);
@@ -96,7 +96,7 @@ fn wait_for_exit(processes: &[Process]) -> bool {
 
 /// Waits until a process of an earlier task has exited.
 pub(super) fn wait(process: &Process) {
-    while process.alive() && !super::interrupt::raised() {
+    while process.is_alive() && !super::interrupt::is_raised() {
         sleep(POLL_INTERVAL);
     }
 }
@@ -192,9 +192,9 @@ mod tests {
     #[test]
     fn process_that_reuses_a_pid_is_not_stopped() {
         let current = Process::current().unwrap();
-        assert!(current.alive());
+        assert!(current.is_alive());
         let earlier = Process { start: "an earlier boot/1".to_owned(), ..current };
-        assert!(!earlier.alive());
+        assert!(!earlier.is_alive());
         // If the PID alone were compared, this call would kill the test.
         stop(&[earlier], Path::new("/nowhere")).unwrap();
     }
@@ -205,7 +205,7 @@ mod tests {
         let mut child = sleeper(marker);
         let process = Process::from_pid("sleep", child.id()).unwrap();
         stop(std::slice::from_ref(&process), marker).unwrap();
-        assert!(!process.alive());
+        assert!(!process.is_alive());
         child.wait().unwrap();
     }
 
@@ -217,9 +217,9 @@ mod tests {
         let survivor = Process::from_pid("sleep", two.id()).unwrap();
         stop(&[], mine).unwrap();
         assert!(Process::from_pid("sleep", one.id()).is_none());
-        assert!(survivor.alive());
+        assert!(survivor.is_alive());
         stop(&[], other).unwrap();
-        assert!(!survivor.alive());
+        assert!(!survivor.is_alive());
         one.wait().unwrap();
         two.wait().unwrap();
     }

@@ -32,7 +32,7 @@ struct Launcher<'a> {
     dir: PathBuf,
     log: PathBuf,
     /// Whether missing programs may be downloaded.
-    fetch: bool,
+    may_download: bool,
     is_for_tests: bool,
 }
 
@@ -63,7 +63,7 @@ pub(super) fn fetch_kafka(root: &Path) -> Result<()> {
     let log = folder(root).join("logs").join("maven.log");
     File::create(&log).with_context(|| log.display().to_string())?;
     let dir = tempfile::tempdir()?;
-    let launcher = Launcher { root, dir: dir.path().to_owned(), log, fetch: true, is_for_tests: true };
+    let launcher = Launcher { root, dir: dir.path().to_owned(), log, may_download: true, is_for_tests: true };
     kafka::resolve(&launcher)
         .map(drop)
         .with_context(|| format!("Maven did not fetch Kafka{}", tail(&launcher.log)))
@@ -82,7 +82,8 @@ pub(super) fn start(
     fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
     let log = folder(root).join("logs").join(format!("{service}.log"));
     File::create(&log).with_context(|| log.display().to_string())?;
-    let launcher = Launcher { root, dir, log, fetch: options.install, is_for_tests: options.in_memory };
+    let launcher =
+        Launcher { root, dir, log, may_download: options.install, is_for_tests: options.in_memory };
 
     let mut started = match service {
         Service::Kafka => kafka::start(&launcher),
@@ -158,7 +159,7 @@ impl Launcher<'_> {
                 }
                 return Ok(());
             }
-            if interrupt::raised() {
+            if interrupt::is_raised() {
                 child.kill()?;
             }
             sleep(POLL_INTERVAL);

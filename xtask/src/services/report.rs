@@ -26,29 +26,29 @@ pub(crate) enum Availability {
 pub(crate) struct Report(BTreeMap<Service, Availability>);
 
 impl Report {
-    pub(super) fn add(&mut self, service: Service, outcome: Availability) {
-        self.0.insert(service, outcome);
+    pub(super) fn add(&mut self, service: Service, availability: Availability) {
+        self.0.insert(service, availability);
     }
 
     /// Prints the report to standard error. Standard output is reserved for the `export` lines.
     pub(crate) fn print(&self) {
-        let exempt = SkipAllowlist::from_env();
-        if self.0.is_empty() && exempt.names().is_empty() {
+        let allowlist = SkipAllowlist::from_env();
+        if self.0.is_empty() && allowlist.names().is_empty() {
             return;
         }
         eprintln!("\nservices:");
         for line in self.lines() {
             eprintln!("    {line}");
         }
-        if !exempt.names().is_empty() {
-            eprintln!("    may be missing (EINMAL_ALLOW_SKIP): {}", exempt.names().join(", "));
+        if !allowlist.names().is_empty() {
+            eprintln!("    may be missing (EINMAL_ALLOW_SKIP): {}", allowlist.names().join(", "));
         }
     }
 
     fn lines(&self) -> Vec<String> {
         self.0
             .iter()
-            .map(|(service, outcome)| match outcome {
+            .map(|(service, availability)| match availability {
                 Availability::Available(RunningService { address, version, origin }) => {
                     format!("{service:<9} real, {version}, from {origin}, at {}", redact_url(address))
                 }
@@ -62,7 +62,7 @@ impl Report {
     pub(crate) fn addresses(&self) -> Vec<(&'static str, &str)> {
         self.0
             .iter()
-            .filter_map(|(service, outcome)| match outcome {
+            .filter_map(|(service, availability)| match availability {
                 Availability::Available(found) => Some((service.variable(), found.address.as_str())),
                 _ => None,
             })
@@ -70,7 +70,7 @@ impl Report {
     }
 
     /// Prints `export` lines for `eval "$(cargo xtask services up)"`. Addresses that are already set are left out.
-    pub(super) fn exports(&self) {
+    pub(super) fn print_exports(&self) {
         for (variable, address) in self.addresses() {
             if std::env::var(variable).as_deref() != Ok(address) {
                 println!("export {variable}='{address}'");
@@ -79,8 +79,8 @@ impl Report {
     }
 
     /// Fails if a service has failed, or if a service is missing while services are required.
-    pub(crate) fn ensure_available(&self, exempt: &SkipAllowlist) -> Result<()> {
-        let failures = self.failures(exempt, required());
+    pub(crate) fn ensure_available(&self, allowlist: &SkipAllowlist) -> Result<()> {
+        let failures = self.failures(allowlist, are_required());
         if !failures.is_empty() {
             let names: Vec<_> = failures.iter().map(|service| service.name()).collect();
             bail!("these services are unavailable: {}", names.join(", "));
@@ -88,13 +88,13 @@ impl Report {
         Ok(())
     }
 
-    fn failures(&self, exempt: &SkipAllowlist, required: bool) -> Vec<Service> {
+    fn failures(&self, allowlist: &SkipAllowlist, are_required: bool) -> Vec<Service> {
         self.0
             .iter()
-            .filter(|(service, outcome)| match outcome {
+            .filter(|(service, availability)| match availability {
                 Availability::Available(_) => false,
-                Availability::Missing(_) => required && !exempt.service(**service),
-                Availability::Failed(_) => !exempt.service(**service),
+                Availability::Missing(_) => are_required && !allowlist.service(**service),
+                Availability::Failed(_) => !allowlist.service(**service),
             })
             .map(|(service, _)| *service)
             .collect()
@@ -102,13 +102,13 @@ impl Report {
 }
 
 /// Returns whether a missing service or a skipped test counts as a failure.
-pub(crate) fn required() -> bool {
+pub(crate) fn are_required() -> bool {
     let ci = std::env::var("CI").ok();
     let require = std::env::var("EINMAL_REQUIRE_SERVICES").ok();
-    required_by(ci.as_deref(), require.as_deref())
+    are_required_by(ci.as_deref(), require.as_deref())
 }
 
-fn required_by(ci: Option<&str>, require_services: Option<&str>) -> bool {
+fn are_required_by(ci: Option<&str>, require_services: Option<&str>) -> bool {
     ci == Some("true") || require_services == Some("1")
 }
 
@@ -155,10 +155,10 @@ mod tests {
 
     #[test]
     fn services_are_required_in_ci_or_on_request() {
-        assert!(!required_by(None, None));
-        assert!(!required_by(Some("false"), Some("0")));
-        assert!(!required_by(Some(""), Some("")));
-        assert!(required_by(Some("true"), None));
-        assert!(required_by(None, Some("1")));
+        assert!(!are_required_by(None, None));
+        assert!(!are_required_by(Some("false"), Some("0")));
+        assert!(!are_required_by(Some(""), Some("")));
+        assert!(are_required_by(Some("true"), None));
+        assert!(are_required_by(None, Some("1")));
     }
 }

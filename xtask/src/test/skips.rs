@@ -15,30 +15,32 @@ use einmal_services::SkipAllowlist;
 /// The skipped tests of one run.
 pub(super) struct Skips {
     file: PathBuf,
-    exempt: SkipAllowlist,
+    allowlist: SkipAllowlist,
     /// Whether a test that is not exempt fails instead of returning early.
     is_strict: bool,
 }
 
 impl Skips {
     /// Starts a run, and removes the lines of the previous run.
-    pub(super) fn begin(root: &Path, exempt: SkipAllowlist, is_strict: bool) -> Result<Self> {
+    pub(super) fn begin(root: &Path, allowlist: SkipAllowlist, is_strict: bool) -> Result<Self> {
         // The file is always under the workspace root, so that tests find it even if cargo builds elsewhere.
         let folder = root.join("target");
         let file = folder.join("skipped-tests.txt");
         fs::create_dir_all(&folder)
             .and_then(|()| fs::write(&file, ""))
             .with_context(|| file.display().to_string())?;
-        Ok(Self { file, exempt, is_strict })
+        Ok(Self { file, allowlist, is_strict })
     }
 
-    pub(super) const fn exempt(&self) -> &SkipAllowlist {
-        &self.exempt
+    pub(super) const fn allowlist(&self) -> &SkipAllowlist {
+        &self.allowlist
     }
 
     /// Sets the variables that `einmal_services::skip` reads.
     pub(super) fn set_env<'c>(&self, tests: &'c mut Command) -> &'c mut Command {
-        tests.env("EINMAL_SKIPPED_TESTS", &self.file).env("EINMAL_ALLOW_SKIP", self.exempt.names().join(","));
+        tests
+            .env("EINMAL_SKIPPED_TESTS", &self.file)
+            .env("EINMAL_ALLOW_SKIP", self.allowlist.names().join(","));
         tests.envs(self.is_strict.then_some(("EINMAL_REQUIRE_SERVICES", "1")))
     }
 
@@ -65,7 +67,7 @@ impl Skips {
     /// Returns the summary line of a run with skipped tests. Fails if a skipped test was required to run.
     pub(super) fn result(&self) -> Result<Option<String>> {
         let lines = self.lines()?;
-        let forbidden = lines.iter().filter(|line| self.is_strict && !self.exempt.line(line)).count();
+        let forbidden = lines.iter().filter(|line| self.is_strict && !self.allowlist.line(line)).count();
         ensure!(forbidden == 0, "{forbidden} tests were skipped that must run here; they are listed above");
         let reasons: BTreeSet<_> = lines.iter().filter_map(|line| Some(line.rsplit_once(": ")?.1)).collect();
         let (count, reasons) = (lines.len(), Vec::from_iter(reasons).join(", "));
@@ -78,9 +80,9 @@ impl Skips {
 mod tests {
     use super::*;
 
-    fn result_of(lines: &str, exempt: &str, is_strict: bool) -> Result<Option<String>> {
+    fn result_of(lines: &str, allowlist: &str, is_strict: bool) -> Result<Option<String>> {
         let folder = tempfile::tempdir().unwrap();
-        let skips = Skips::begin(folder.path(), SkipAllowlist::parse(exempt), is_strict).unwrap();
+        let skips = Skips::begin(folder.path(), SkipAllowlist::parse(allowlist), is_strict).unwrap();
         fs::write(&skips.file, lines).unwrap();
         skips.result()
     }

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use crate::harness::until;
 
 /// These flags keep Chromium from contacting any host other than 127.0.0.1.
-const FLAGS: [&str; 11] = [
+const CHROMIUM_FLAGS: [&str; 11] = [
     "--headless",
     "--hide-scrollbars",
     "--disable-gpu",
@@ -65,7 +65,7 @@ impl Browser {
         let driver = Driver { process: command.spawn().unwrap(), folder };
         until("chromedriver to listen", || TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok());
 
-        let mut flags = FLAGS.map(str::to_owned).to_vec();
+        let mut flags = CHROMIUM_FLAGS.map(str::to_owned).to_vec();
         flags.push(format!("--user-data-dir={}", driver.folder.path().join("profile").display()));
         // Chromium refuses to start as root with its sandbox enabled.
         flags.extend(geteuid().is_root().then(|| "--no-sandbox".to_owned()));

@@ -6,12 +6,12 @@ use einmal::{DedupKey, DedupStoreExt, Delivery, MessageId, Policy, Position, Sco
 
 use super::browser::Browser;
 use super::server::{Server, TOKEN};
-use crate::harness::{Deployment, Kind};
+use crate::harness::{Deployment, StoreKind};
 
 /// If it were not escaped, this text would close an attribute, create an element, run a script and reverse the text
 /// direction.
 const MARKUP: &str = "\"'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}";
-const SHOWN: &str = r#""'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}"#;
+const DISPLAYED_MARKUP: &str = r#""'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}"#;
 
 async fn fill_store(deployment: &Deployment) {
     let message = format!("{MARKUP}\x1b[31m\r\n");
@@ -52,14 +52,14 @@ async fn assert_escaped(browser: &Browser, selector: &str) {
     );
     let text = browser.evaluate("document.body.textContent").await;
     let text = text.as_str().unwrap();
-    assert!(text.contains(SHOWN) && text.len() < 100_000, "{selector}: {text}");
+    assert!(text.contains(DISPLAYED_MARKUP) && text.len() < 100_000, "{selector}: {text}");
     assert!(!text.contains(['\u{202e}', '\x1b', '\r', '\0', '\u{fffd}']), "{selector}: {text:?}");
 }
 
 #[tokio::test]
 async fn untrusted_text_is_escaped_on_every_page() {
     let Some(browser) = Browser::start("admin_ui::escaping").await else { return };
-    let mut deployment = Deployment::new(Kind::Sled).unwrap();
+    let mut deployment = Deployment::new(StoreKind::Sled).unwrap();
     fill_store(&deployment).await;
     deployment.start_worker();
     let server = Server::start(&deployment, &["--show-payloads"], Some(TOKEN));
@@ -68,23 +68,28 @@ async fn untrusted_text_is_escaped_on_every_page() {
     assert_escaped(&browser, "#workers .badge").await;
 
     // Following each link checks that its URL preserves the text.
-    for (link, then) in [
+    for (link, next_selector) in [
         ("nav [href=letters]", "#groups"),
         ("#groups tbody a", "#letters"),
         ("#letters a", "#look"),
         ("#look", "pre"),
     ] {
         browser.click(link).await;
-        assert_escaped(&browser, then).await;
+        assert_escaped(&browser, next_selector).await;
     }
     let payload = browser.evaluate("document.querySelector('pre').textContent").await;
-    assert!(payload.as_str().unwrap().starts_with(&format!("{SHOWN}\\u{{1b}}[31m\\r\n\\xff\\u{{0}}xxx")));
+    assert!(
+        payload
+            .as_str()
+            .unwrap()
+            .starts_with(&format!("{DISPLAYED_MARKUP}\\u{{1b}}[31m\\r\n\\xff\\u{{0}}xxx"))
+    );
     browser.take_screenshots("dead-letter").await;
 
     browser.click("#redrive").await;
     assert_escaped(&browser, "#confirm").await;
     browser.fill("[name=why]", MARKUP).await;
-    for (link, then) in [
+    for (link, next_selector) in [
         ("#confirm", ".redrive"),
         (".redrive .button", "#confirm"),
         ("nav [href=audit]", "[data-label=Why]"),
@@ -92,7 +97,7 @@ async fn untrusted_text_is_escaped_on_every_page() {
         ("#forget", "#confirm"),
     ] {
         browser.click(link).await;
-        assert_escaped(&browser, then).await;
+        assert_escaped(&browser, next_selector).await;
     }
     let query = [("state", "completed"), ("scope", MARKUP)];
     browser.open(url::Url::parse_with_params(&format!("{}keys", server.url), query).unwrap().as_str()).await;

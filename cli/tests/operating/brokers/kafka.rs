@@ -85,11 +85,11 @@ impl Kafka {
         worker
     }
 
-    /// Runs `einmal collect kafka` with `more` arguments, and returns its counts `[stored, known, without_scope]`.
-    fn collect(&self, more: &[&str], code: i32) -> [u64; 3] {
+    /// Runs `einmal collect kafka` with `extra_args` arguments, and returns its counts `[stored, known, without_scope]`.
+    fn collect(&self, extra_args: &[&str], code: i32) -> [u64; 3] {
         let topic = self.fixture.dead_letter_queue();
         let output =
-            self.fixture.run_json(&[&["collect", "kafka", &self.hosts, &topic], more].concat(), code);
+            self.fixture.run_json(&[&["collect", "kafka", &self.hosts, &topic], extra_args].concat(), code);
         ["stored", "known", "without_scope"].map(|name| output[name].as_u64().unwrap())
     }
 }
@@ -146,12 +146,12 @@ async fn redrive_reaches_only_the_failed_group_and_second_failure_stays_in_store
     assert_eq!(kafka.collect(&[], 0), [0, 1, 0], "the second failure must not be published to the topic");
     fixture.handler.fix();
     fixture.redrive().await;
-    let (again, first) = (fixture.handler.only_delivery(0), other.only_delivery(0));
+    let (redriven, first) = (fixture.handler.only_delivery(0), other.only_delivery(0));
     assert_eq!(
-        (again.payload(), again.key(), again.position()),
+        (redriven.payload(), redriven.key(), redriven.position()),
         (first.payload(), first.key(), first.position())
     );
-    assert_eq!((&*original_headers(&again), again.sent_at()), (first.headers(), first.sent_at()));
+    assert_eq!((&*original_headers(&redriven), redriven.sent_at()), (first.headers(), first.sent_at()));
     assert_eq!(bystander.summary().received, 1);
 }
 

@@ -92,7 +92,7 @@ impl Rabbit {
 
     /// Waits until the dead-letter queue has no consumers and holds `count` messages, or any number if `count` is
     /// `None`.
-    async fn until_waiting(&self, count: Option<u32>) {
+    async fn until_dead_letter_queue_is_idle(&self, count: Option<u32>) {
         let (queue, passive) = (self.fixture.dead_letter_queue(), QueueDeclareOptions::default().passive());
         let queue_stats =
             || tokio::runtime::Handle::current().block_on(self.declare(&queue, passive, table([])));
@@ -125,7 +125,7 @@ async fn interrupted_collect_from_queue_and_redrive_apply_each_effect_once() {
         &["collect", "rabbitmq", &rabbit.url, &fixture.dead_letter_queue(), "--yes"],
         count,
     );
-    rabbit.until_waiting(None).await;
+    rabbit.until_dead_letter_queue_is_idle(None).await;
     eprintln!("dead letters that the killed command had not collected: {}", rabbit.collect());
     // The broker can be late in requeueing the killed command's unacknowledged messages.
     rabbit.collect();
@@ -174,24 +174,24 @@ async fn redrive_restores_original_message_and_second_failure_stays_in_store() {
             [1]
         );
         if has_queue {
-            rabbit.until_waiting(Some(stores_dead_letters.into())).await;
+            rabbit.until_dead_letter_queue_is_idle(Some(stores_dead_letters.into())).await;
         }
         fixture.handler.fix();
         fixture.redrive().await;
         rabbit.send("amq.direct", &key, sent.clone().with_message_id(id(1).into())).await;
         until("the reference message to run", || fixture.handler.effects() == 2);
-        let (again, reference) = (fixture.handler.only_delivery(0), fixture.handler.only_delivery(1));
-        let message = again.original::<AmqpMessage>().unwrap();
+        let (redriven, reference) = (fixture.handler.only_delivery(0), fixture.handler.only_delivery(1));
+        let message = redriven.original::<AmqpMessage>().unwrap();
         assert_eq!(
             (&*message.exchange, &message.routing_key, &message.properties),
             ("amq.direct", &key, &sent)
         );
         assert_eq!(
-            (again.key(), again.sent_at(), again.position()),
+            (redriven.key(), redriven.sent_at(), redriven.position()),
             (reference.key(), reference.sent_at(), reference.position())
         );
         assert_eq!(
-            original_headers(&again)[1..],
+            original_headers(&redriven)[1..],
             reference.headers()[1..],
             "all headers except the ID must match"
         );
@@ -221,9 +221,9 @@ async fn version_0_1_0_dead_letter_is_redriven_and_refused_collect_removes_nothi
     rabbit.send("", &live, properties(1)).await;
     fails(&[&live, "--yes"], "--any-queue");
     fails(&[&queue], "--yes");
-    let wrong = format!("amqp://nobody:hunter2@{}", rabbit.url.rsplit('@').next().unwrap());
-    fails(&[&wrong, &queue, "--yes"], "check user, password");
-    fails(&[&wrong], "the dead-letter queue is missing");
+    let wrong_url = format!("amqp://nobody:hunter2@{}", rabbit.url.rsplit('@').next().unwrap());
+    fails(&[&wrong_url, &queue, "--yes"], "check user, password");
+    fails(&[&wrong_url], "the dead-letter queue is missing");
     assert_eq!(rabbit.collect(), 1);
     let delivery = fixture.redrive_version_0_1_0_dead_letter().await;
     let message = delivery.original::<AmqpMessage>().unwrap();
@@ -246,7 +246,7 @@ async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     let expires = dead_letter_arguments.into_iter().chain([("x-message-ttl", AMQPValue::LongInt(0))]);
     rabbit.declare(&source, durable, table(expires)).await;
     rabbit.send_all(&source, 0..5).await;
-    rabbit.until_waiting(Some(5)).await;
+    rabbit.until_dead_letter_queue_is_idle(Some(5)).await;
 
     let store = FaultyStore::new(MemoryStore::default());
     let (faults, operator) = (store.faults(), Operator::new(store));
@@ -271,14 +271,14 @@ async fn store_outage_during_collect_loses_no_dead_letter_of_a_quorum_queue() {
     assert!(
         failed.run_until_cancelled(collector.collect(&operator, None, |_| failed.cancel())).await.is_none()
     );
-    rabbit.until_waiting(Some(5)).await;
+    rabbit.until_dead_letter_queue_is_idle(Some(5)).await;
 
     // A collector that waits for the store moves the messages that it counted when it opened, and no later ones.
     let collector = open().await.unwrap();
     rabbit.send_all(&queue, 5..6).await;
     let moved = collector.collect(&operator, None, |_| faults.clear()).await.unwrap();
     assert_eq!((moved.stored, moved.missed), (5, 0));
-    rabbit.until_waiting(Some(1)).await;
+    rabbit.until_dead_letter_queue_is_idle(Some(1)).await;
     let groups = operator.groups(&Filter::default()).await.unwrap();
     let groups: Vec<_> = groups.iter().map(|group| json!([group.scope, group.reason, group.count])).collect();
     assert_eq!(groups, [json!([source, "foreign", 5])]);

@@ -28,11 +28,11 @@ use super::{SCOPE, id};
 
 /// The environment variable that configures a child: the store's kind, its address, the folder and the task, one per
 /// line.
-pub(super) const TASK: &str = "EINMAL_TEST_WORKER";
+pub(super) const TASK_VARIABLE: &str = "EINMAL_TEST_WORKER";
 
 /// In a child process, performs the task and exits. In any other process, returns immediately.
 pub(super) fn run_if_child_process() {
-    let Ok(task_spec) = std::env::var(TASK) else { return };
+    let Ok(task_spec) = std::env::var(TASK_VARIABLE) else { return };
     let [kind, address, folder, task] = task_spec.lines().collect::<Vec<_>>()[..] else {
         panic!("{task_spec}")
     };
@@ -46,7 +46,7 @@ pub(super) fn run_if_child_process() {
             "Postgres" => postgres(address, folder, task, handler).await,
             _ => {
                 let store = RedisStore::connect(RedisConfig::new(address).unwrap()).await.unwrap();
-                let handler = move |context: Context| std::future::ready(handler.begin(&context).map(drop));
+                let handler = move |context: Context| std::future::ready(handler.log_run(&context).map(drop));
                 let fixed = Idempotent::new(store.clone(), handler, settings()).unwrap();
                 run_task(store, Worker::new(&fixed, config(task)).unwrap(), folder, task).await;
             }
@@ -118,11 +118,14 @@ fn delivery(offset: usize, id: &str) -> Delivery {
 
 async fn run_task(store: impl DedupStore + Clone, fixed: Worker, folder: &Path, task: &str) {
     let Some(count) = task.strip_prefix("fail ").map(|count| count.parse().unwrap()) else {
-        let (mut hand, source) = manual_source();
+        let (mut controller, source) = manual_source();
         std::fs::write(folder.join(format!("ready-{}", std::process::id())), "").unwrap();
         let broker = async {
             for offset in 0.. {
-                hand.push(delivery(offset, &format!("new-{}-{offset}", std::process::id()))).wait().await;
+                controller
+                    .push(delivery(offset, &format!("new-{}-{offset}", std::process::id())))
+                    .wait()
+                    .await;
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
@@ -147,11 +150,11 @@ async fn run_task(store: impl DedupStore + Clone, fixed: Worker, folder: &Path, 
 }
 
 async fn deliver(worker: &Worker, numbers: impl Iterator<Item = usize>) {
-    let (mut hand, source) = manual_source();
-    numbers.for_each(|number| drop(hand.push(delivery(number, &id(number)))));
-    hand.end();
+    let (mut controller, source) = manual_source();
+    numbers.for_each(|number| drop(controller.push(delivery(number, &id(number)))));
+    controller.end();
     worker.run(source, CancellationToken::new()).await.unwrap();
-    assert!(hand.wait_all().await.iter().all(|fate| *fate == Settlement::Settled));
+    assert!(controller.wait_all().await.iter().all(|settlement| *settlement == Settlement::Settled));
 }
 
 /// The handler without the bug. It logs each run of a dead-lettered message to a file, and writes its effect in the
@@ -162,7 +165,7 @@ struct FixedHandler(Arc<File>);
 impl FixedHandler {
     /// Logs the run and returns the message ID. Returns `None` for the new messages that only provide background
     /// traffic.
-    fn begin<'a>(&self, context: &'a Context) -> Result<Option<&'a str>, Failure> {
+    fn log_run<'a>(&self, context: &'a Context) -> Result<Option<&'a str>, Failure> {
         let id = context.key().id().as_str();
         if context.json::<serde_json::Value>()?["id"] != id {
             return Err(Failure::reject("the payload belongs to another message"));
@@ -178,7 +181,7 @@ impl FixedHandler {
 #[async_trait]
 impl<E: Engine> TxHandler<EmbeddedStore<E>> for FixedHandler {
     async fn handle(&self, context: Context, tx: &mut EmbeddedTx) -> Result<Reply, Failure> {
-        if let Some(id) = self.begin(&context)? {
+        if let Some(id) = self.log_run(&context)? {
             tx.append("effects", id.to_owned())?;
         }
         Ok(Reply::none())
@@ -188,7 +191,7 @@ impl<E: Engine> TxHandler<EmbeddedStore<E>> for FixedHandler {
 #[async_trait]
 impl TxHandler<PostgresStore> for FixedHandler {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
-        if let Some(id) = self.begin(&context)? {
+        if let Some(id) = self.log_run(&context)? {
             tx.execute("INSERT INTO effects VALUES ($1)", &[&id]).await?;
         }
         Ok(Reply::none())

@@ -53,13 +53,13 @@ fn redrive_waits_for_a_worker_and_outlives_its_command() {
     let mut worker = TestWorker::with_dead_letters(&["a-1", "a-2"]);
     worker.stop();
     worker.fix();
-    let waiting = |line: &str| {
+    let spawn_until_waiting = |line: &str| {
         let mut child = worker.command(line).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
         assert!(lines.any(|line| line.contains("Waiting for a worker")));
         (child, lines)
     };
-    let (mut interrupted, mut lines) = waiting("redrive --id a-1 --yes");
+    let (mut interrupted, mut lines) = spawn_until_waiting("redrive --id a-1 --yes");
     kill_process(Pid::from_child(&interrupted), Signal::INT).unwrap();
     assert!(lines.any(|line| line.contains("The redrive continues")));
     assert_eq!(interrupted.wait().unwrap().code(), Some(130));
@@ -68,7 +68,7 @@ fn redrive_waits_for_a_worker_and_outlives_its_command() {
     let id = id.as_str().unwrap();
     worker.expect_exit(2, "redrive --dry-run stop --yes");
     assert_eq!(worker.json(0, &format!("redrive stop {id} --yes"))[0]["state"], "stopped");
-    let (mut follower, _lines) = waiting("redrive status --wait");
+    let (mut follower, _lines) = spawn_until_waiting("redrive status --wait");
     worker.start();
     assert_eq!(follower.wait().unwrap().code(), Some(0));
     worker.expect_exit(3, &format!("redrive status {id} --wait"));

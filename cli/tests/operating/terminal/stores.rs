@@ -5,7 +5,7 @@ use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::redis::{Flavour, Server};
 
 use super::{TestWorker, assert_contains, expect_exit};
-use crate::harness::{Deployment, Kind};
+use crate::harness::{Deployment, StoreKind};
 
 fn list_redrive_and_forget(worker: &mut TestWorker, options: &str) {
     worker.deliver("a-1");
@@ -19,7 +19,7 @@ fn list_redrive_and_forget(worker: &mut TestWorker, options: &str) {
 
 #[test]
 fn commands_work_on_postgres_with_custom_schema_and_read_only_role() {
-    let Some(deployment) = Deployment::new(Kind::Postgres) else { return };
+    let Some(deployment) = Deployment::new(StoreKind::Postgres) else { return };
     let mut worker = TestWorker::empty();
     let config = PostgresConfig::builder(&deployment.address).schema("shop").build().unwrap();
     let connect = tokio_postgres::connect(&deployment.address, tokio_postgres::NoTls);

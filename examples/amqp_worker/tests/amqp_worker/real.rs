@@ -6,45 +6,45 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope, SledConfig, SledStore};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Fixture, TYPES, program};
+use crate::support::{Fixture, QUEUE_TYPES, program};
 use crate::worker::{ledger, lines};
 
 #[test]
 fn each_payment_is_booked_once_even_if_all_are_produced_again() {
-    for queue_type in TYPES {
+    for queue_type in QUEUE_TYPES {
         let test = "each_payment_is_booked_once_even_if_all_are_produced_again";
         let Some(fixture) = Fixture::new(test, queue_type) else { return };
         let stream = ["--count", "3000", "--bad", "2", "--seed", "5"];
         let produced = fixture.produce(&stream);
         let bookings = produced["bookings"].as_u64().unwrap();
-        let refused = 2100 - bookings;
-        assert!(refused > 0, "no payment is invalid: {produced}");
+        let rejected = 2100 - bookings;
+        assert!(rejected > 0, "no payment is invalid: {produced}");
         let mut worker = fixture.start(&["--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"]);
-        fixture.until_done(&mut worker);
+        fixture.until_queue_is_consumed(&mut worker);
         assert_eq!(worker.get("/health").unwrap().0, 200);
         let page = worker.metrics();
         assert!(page.sum("einmal_runs_total", "") > 2100, "no attempt failed:\n{}", page.0);
-        assert_eq!(page.sum("einmal_dead_lettered_total", "reason=\"rejected\""), refused);
-        let counts = worker.drain(Signal::TERM);
+        assert_eq!(page.sum("einmal_dead_lettered_total", "reason=\"rejected\""), rejected);
+        let counts = worker.shut_down(Signal::TERM);
         page.assert_matches_counts(&counts);
         assert_eq!((&counts["received"], &counts["ran_ok"]), (&3000.into(), &bookings.into()), "{counts}");
         let dead_letter_queue = format!("{}.dead-letter", fixture.queue);
         assert_eq!(
-            (fixture.waiting(&fixture.queue).0, u64::from(fixture.waiting(&dead_letter_queue).0)),
-            (0, refused)
+            (fixture.queue_counts(&fixture.queue).0, u64::from(fixture.queue_counts(&dead_letter_queue).0)),
+            (0, rejected)
         );
-        booked_once(&fixture, &produced);
+        assert_booked_once(&fixture, &produced);
 
         assert_eq!(fixture.produce(&stream), produced);
         let mut worker = fixture.start(&[]);
-        fixture.until_done(&mut worker);
-        let counts = worker.drain(Signal::TERM);
+        fixture.until_queue_is_consumed(&mut worker);
+        let counts = worker.shut_down(Signal::TERM);
         assert_eq!((&counts["received"], &counts["duplicate"]), (&3000.into(), &3000.into()), "{counts}");
-        booked_once(&fixture, &produced);
+        assert_booked_once(&fixture, &produced);
     }
 }
 
-fn booked_once(fixture: &Fixture, produced: &Value) {
+fn assert_booked_once(fixture: &Fixture, produced: &Value) {
     let (ids, cents) = ledger(fixture.path("ledger").as_ref());
     assert_eq!((&produced["bookings"], &produced["cents"]), (&ids.len().into(), &cents.into()));
     assert!(ids.values().all(|times| *times == 1), "{ids:?}");
@@ -53,7 +53,7 @@ fn booked_once(fixture: &Fixture, produced: &Value) {
 #[test]
 fn killed_worker_loses_nothing_and_repeats_only_messages_in_flight() {
     const PREFETCH: usize = 64;
-    for queue_type in TYPES {
+    for queue_type in QUEUE_TYPES {
         let test = "killed_worker_loses_nothing_and_repeats_only_messages_in_flight";
         let Some(fixture) = Fixture::new(test, queue_type) else { return };
         let produced = fixture.produce(&["--count", "3000"]);
@@ -61,22 +61,25 @@ fn killed_worker_loses_nothing_and_repeats_only_messages_in_flight() {
         let mut worker = fixture.start(&["--slow", "100ms", "--prefetch", &PREFETCH.to_string()]);
         worker.until("work in flight", |worker| {
             let page = worker.metrics();
-            lines(file.as_ref()) > 500 && page.received() > page.answered()
+            lines(file.as_ref()) > 500 && page.received() > page.finished_deliveries()
         });
         worker.signal(Signal::KILL);
-        assert_eq!(worker.end().0, None);
+        assert_eq!(worker.wait_for_exit().0, None);
         let before = ledger(file.as_ref()).0;
         assert!(before.len() < 2100, "the worker finished before it was stopped");
         let completed = completed(&fixture, &before);
 
         let mut worker = fixture.start(&[]);
-        fixture.until_done(&mut worker);
-        worker.drain(Signal::TERM);
+        fixture.until_queue_is_consumed(&mut worker);
+        worker.shut_down(Signal::TERM);
         let (ids, _) = ledger(file.as_ref());
         assert_eq!(produced["bookings"], ids.len(), "a payment was lost");
-        let again: Vec<_> = ids.iter().filter(|(_, times)| **times > 1).map(|(id, _)| id).collect();
-        assert!(again.len() <= PREFETCH, "{again:?}");
-        assert!(again.iter().all(|id| completed.get(*id) == Some(&false)), "{again:?} of {completed:?}");
+        let rebooked: Vec<_> = ids.iter().filter(|(_, times)| **times > 1).map(|(id, _)| id).collect();
+        assert!(rebooked.len() <= PREFETCH, "{rebooked:?}");
+        assert!(
+            rebooked.iter().all(|id| completed.get(*id) == Some(&false)),
+            "{rebooked:?} of {completed:?}"
+        );
     }
 }
 
@@ -103,24 +106,24 @@ fn repeated_ctrl_c_books_each_payment_once() {
     let produced = fixture.produce(&["--count", "5000"]);
     let file = fixture.path("ledger");
     let mut handled = 0;
-    for enough in [300, 1_000, 2_000] {
+    for min_bookings in [300, 1_000, 2_000] {
         let mut worker = fixture.start(&["--slow", "100ms", "--lanes", "key"]);
         worker.until("work in flight", |worker| {
             let page = worker.metrics();
-            lines(file.as_ref()) >= enough && page.received() > page.answered()
+            lines(file.as_ref()) >= min_bookings && page.received() > page.finished_deliveries()
         });
-        let counts = worker.drain(Signal::INT);
+        let counts = worker.shut_down(Signal::INT);
         assert!(lines(file.as_ref()) < 3_500, "the worker finished before it was stopped: {counts}");
         // Every payment in the ledger has a stored outcome.
         handled += counts["ran_ok"].as_u64().unwrap();
         assert_eq!((handled, &counts["in_flight"]), (lines(file.as_ref()) as u64, &0.into()), "{counts}");
     }
     let mut worker = fixture.start(&["--lanes", "key"]);
-    fixture.until_done(&mut worker);
-    let counts = worker.drain(Signal::INT);
+    fixture.until_queue_is_consumed(&mut worker);
+    let counts = worker.shut_down(Signal::INT);
     handled += counts["ran_ok"].as_u64().unwrap();
     assert_eq!(produced["bookings"], handled, "a handler ran again");
-    booked_once(&fixture, &produced);
+    assert_booked_once(&fixture, &produced);
 }
 
 #[test]
@@ -130,14 +133,14 @@ fn killed_inbox_worker_books_each_payment_once() {
     let mut worker = fixture.start(&["--inbox", "--slow", "100ms"]);
     worker.until("work in flight", |worker| {
         let page = worker.metrics();
-        page.answered() > 200 && page.received() > page.answered()
+        page.finished_deliveries() > 200 && page.received() > page.finished_deliveries()
     });
     worker.signal(Signal::KILL);
-    assert_eq!(worker.end().0, None);
+    assert_eq!(worker.wait_for_exit().0, None);
 
     let mut worker = fixture.start(&["--inbox"]);
-    fixture.until_done(&mut worker);
-    worker.drain(Signal::INT);
+    fixture.until_queue_is_consumed(&mut worker);
+    worker.shut_down(Signal::INT);
     let output = program().args(["accounts", "--store", &fixture.path("store")]).output().unwrap();
     let lines = String::from_utf8(output.stdout).unwrap();
     let lines: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 
 use crate::worker::{Worker, produced, until};
 
-pub(crate) const TYPES: [&str; 2] = ["quorum", "classic"];
+pub(crate) const QUEUE_TYPES: [&str; 2] = ["quorum", "classic"];
 
 pub(crate) fn program() -> Command {
     crate::worker::program(env!("CARGO_BIN_EXE_einmal-amqp-worker"))
@@ -60,7 +60,7 @@ impl Fixture {
     /// Starts `consume`. It writes a ledger unless `--inbox` is passed.
     pub(crate) fn start(&self, extra_args: &[&str]) -> Worker {
         self.until_no_consumer();
-        self.expected_messages.set(self.waiting(&self.queue).0.into());
+        self.expected_messages.set(self.queue_counts(&self.queue).0.into());
         let mut command = self.command("consume");
         command.args(["--metrics", "127.0.0.1:0", "--report-every", "1s", "--store", &self.path("store")]);
         if !extra_args.contains(&"--inbox") {
@@ -71,23 +71,23 @@ impl Fixture {
 
     /// Waits until the queue is empty and the worker has nothing in flight. A message in transit is visible in
     /// neither, so the worker must also have finished as many messages as the queue had.
-    pub(crate) fn until_done(&self, worker: &mut Worker) {
+    pub(crate) fn until_queue_is_consumed(&self, worker: &mut Worker) {
         worker.until("the queue to be consumed", |worker| {
             let page = worker.metrics();
-            page.answered() >= self.expected_messages.get()
-                && self.waiting(&self.queue).0 == 0
+            page.finished_deliveries() >= self.expected_messages.get()
+                && self.queue_counts(&self.queue).0 == 0
                 && page.sum("einmal_in_flight", "") == 0
-                && page.received() == page.answered()
+                && page.received() == page.finished_deliveries()
         });
     }
 
     /// Waits until the broker has noticed that a killed worker is gone, and has requeued its messages.
     fn until_no_consumer(&self) {
-        until("the broker to drop the previous consumer", || self.waiting(&self.queue).1 == 0);
+        until("the broker to drop the previous consumer", || self.queue_counts(&self.queue).1 == 0);
     }
 
     /// Returns a queue's numbers of ready messages and of consumers.
-    pub(crate) fn waiting(&self, queue: &str) -> (u32, u32) {
+    pub(crate) fn queue_counts(&self, queue: &str) -> (u32, u32) {
         let inspect = async {
             let channel = self.connection.create_channel().await?;
             let options = QueueDeclareOptions::default().passive();

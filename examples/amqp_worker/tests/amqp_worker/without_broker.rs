@@ -15,7 +15,7 @@ fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     command.args(["consume", "--json", "--metrics", "127.0.0.1:0", "--report-every", "1s"]);
     command.arg("--store").arg(folder.path().join("store")).arg("--url-file").arg(&url);
     let mut worker = Worker::spawn(command.env("RUST_LOG", "debug"));
-    worker.until("the settings in the log", |worker| worker.logged("amqp://127.0.0.1:1"));
+    worker.until("the settings in the log", |worker| worker.has_logged("amqp://127.0.0.1:1"));
     let mut last = String::new();
     worker.until("the health check to report the refused connection", |worker| {
         last = format!("{:?}", worker.get("/health"));
@@ -23,11 +23,12 @@ fn unreachable_broker_fails_only_readiness_and_logs_no_secrets() {
     });
     assert!(last.starts_with("Some((503"), "{last}");
     assert_eq!(worker.get("/live").unwrap().0, 200);
-    worker
-        .until("the progress line to report the issue", |worker| worker.logged("not consuming \"payments\""));
+    worker.until("the progress line to report the issue", |worker| {
+        worker.has_logged("not consuming \"payments\"")
+    });
     let log = worker.log.clone();
     worker.signal(Signal::TERM);
-    let (code, out) = worker.end();
+    let (code, out) = worker.wait_for_exit();
     assert!(!log.lock().unwrap().contains("hunter2") && !out.contains("hunter2"));
     assert_eq!(code, Some(0), "{out}");
 }

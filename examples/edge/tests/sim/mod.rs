@@ -39,10 +39,10 @@ impl Gateway {
     pub(crate) fn terminate(&mut self) {
         let status = Command::new("kill").arg(self.id().to_string()).status().unwrap();
         assert!(status.success());
-        self.end();
+        self.wait_for_success();
     }
 
-    pub(crate) fn end(&mut self) {
+    pub(crate) fn wait_for_success(&mut self) {
         assert_eq!(self.exit_code(), Some(0));
     }
 

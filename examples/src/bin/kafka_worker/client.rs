@@ -77,7 +77,7 @@ impl ClientArgs {
     pub(crate) fn config(&self) -> Result<ClientConfig> {
         let mut client = ClientConfig::new();
         if let Some(path) = &self.properties {
-            read(path, &mut client)?;
+            read_properties(path, &mut client)?;
         }
         for (number, property) in self.set.iter().enumerate() {
             property.apply(&mut client, &format!("--set number {}", number + 1))?;
@@ -88,7 +88,7 @@ impl ClientArgs {
     }
 }
 
-fn read(path: &Path, client: &mut ClientConfig) -> Result<()> {
+fn read_properties(path: &Path, client: &mut ClientConfig) -> Result<()> {
     let shown = path.display();
     let text =
         std::fs::read_to_string(path).with_context(|| format!("could not read the properties in {shown}"))?;
@@ -151,8 +151,8 @@ mod tests {
         assert!(refused(&args(&[], Some(file.path()))).starts_with("line 2 of "));
 
         let client = args(&["sasl.pasword=hunter2"], None).config().unwrap();
-        let made = client.create::<rdkafka::producer::BaseProducer>();
-        let error = without_values(made.map(drop).unwrap_err());
+        let created = client.create::<rdkafka::producer::BaseProducer>();
+        let error = without_values(created.map(drop).unwrap_err());
         assert_eq!(format!("{error:#}"), "librdkafka refuses the setting `sasl.pasword` or its value");
     }
 }

@@ -9,7 +9,7 @@ use crate::settings::Args;
 
 pub(crate) async fn run(args: &Args) -> Result<()> {
     let session = Session::begin(&args.common).await?;
-    describe();
+    describe_metrics();
     let config = args.kafka()?;
     let storage = args.common.open().await?;
     let worker = args.worker(config, storage.clone())?;
@@ -18,7 +18,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
 }
 
 /// Registers the descriptions of the Kafka adapter's metrics.
-fn describe() {
+fn describe_metrics() {
     for (name, description) in [
         (names::COMMITS, "Commits of a partition's offset"),
         (names::REBALANCES, "Rebalances of the group"),

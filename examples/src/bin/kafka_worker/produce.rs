@@ -19,7 +19,7 @@ use crate::client::{ClientArgs, without_values};
 
 const BROKER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const BROKERS_DEFAULT: i32 = -1;
+const DEFAULT_REPLICATION_FACTOR: i32 = -1;
 /// The dead-letter topic's size limit. It exceeds Kafka's default, because a dead letter has additional headers.
 const DEAD_LETTER_MAX_BYTES: &str = "2097152";
 const QUEUE_FULL_BACKOFF: Duration = Duration::from_millis(10);
@@ -99,7 +99,8 @@ async fn create(config: &ClientConfig, args: &Args) -> Result<()> {
     let admin: AdminClient<DefaultClientContext> =
         config.create().map_err(without_values).context("could not create the admin client")?;
     let dead_letters = format!("{}.dead-letter", args.topic);
-    let new = |name| NewTopic::new(name, args.partitions, TopicReplication::Fixed(BROKERS_DEFAULT));
+    let new =
+        |name| NewTopic::new(name, args.partitions, TopicReplication::Fixed(DEFAULT_REPLICATION_FACTOR));
     let topics = [new(&args.topic), new(&dead_letters).set("max.message.bytes", DEAD_LETTER_MAX_BYTES)];
     let options =
         AdminOptions::new().request_timeout(Some(BROKER_TIMEOUT)).operation_timeout(Some(BROKER_TIMEOUT));

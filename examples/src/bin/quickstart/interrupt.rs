@@ -10,7 +10,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
 
 /// The exit code that shells report for a program that Ctrl-C has ended.
-pub(crate) const CODE: u8 = 130;
+pub(crate) const EXIT_CODE: u8 = 130;
 
 /// A flag that the first signal sets. A second signal exits immediately, without cleaning up.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ impl Interrupt {
         for signal in [SIGINT, SIGTERM, SIGHUP] {
             // The order matters: the exit handler must run first, so that it finds the flag unset on the first
             // signal.
-            flag::register_conditional_shutdown(signal, i32::from(CODE), Arc::clone(&raised))
+            flag::register_conditional_shutdown(signal, i32::from(EXIT_CODE), Arc::clone(&raised))
                 .and_then(|_| flag::register(signal, Arc::clone(&raised)))
                 .context("could not install the signal handlers")?;
         }

@@ -64,9 +64,9 @@ impl JournalCounts {
         let mut journal_counts = Self::default();
         let mut claims: HashSet<String> = HashSet::new();
         for line in lines(&directory.join(STARTS))? {
-            let mut message = line.split(' ');
+            let mut fields = line.split(' ');
             let (Some(id), Some(_attempt), Some(pid), Some(fence)) =
-                (message.next(), message.next(), message.next(), message.next())
+                (fields.next(), fields.next(), fields.next(), fields.next())
             else {
                 continue;
             };

@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) if error.is::<interrupt::Interrupted>() => {
             eprintln!("quickstart: {error}");
-            ExitCode::from(interrupt::CODE)
+            ExitCode::from(interrupt::EXIT_CODE)
         }
         Err(error) => {
             eprintln!("quickstart: {error:#}");

@@ -100,7 +100,7 @@ fn produce(brokers: &str, plan: &Plan) -> Result<()> {
     }
     producer.flush(Duration::from_secs(60)).context("the mock cluster did not accept all events")?;
     let reader = observer(brokers)?;
-    for (partition, end) in (0..).zip(plan.ends()) {
+    for (partition, end) in (0..).zip(plan.end_offsets()) {
         let (low, high) = reader.fetch_watermarks(TOPIC, partition, BROKER_TIMEOUT)?;
         ensure!((low, high) == (0, end), "partition {partition} holds {low}..{high} instead of 0..{end}");
     }
@@ -114,7 +114,7 @@ fn observer(brokers: &str) -> Result<BaseConsumer> {
     config.create().context("could not start the observer")
 }
 
-fn committed(observer: &BaseConsumer) -> Result<u64> {
+fn committed_messages(observer: &BaseConsumer) -> Result<u64> {
     let mut partitions = TopicPartitionList::new();
     partitions.add_partition_range(TOPIC, 0, PARTITIONS - 1);
     let offsets = observer.committed_offsets(partitions, BROKER_TIMEOUT)?;
@@ -179,10 +179,11 @@ impl RunTotals {
         let mut totals = Self::default();
         let mut kill_at = total / (args.kills as u64 + 1);
         loop {
-            let before = committed(&observer)?;
+            let committed_at_start = committed_messages(&observer)?;
             let kill_at_now = (totals.kills < args.kills).then_some(kill_at);
             let mut worker = WorkerProcess::start(store, brokers)?;
-            let killed = worker.watch(&observer, before, total, kill_at_now, interrupt, progress)?;
+            let killed =
+                worker.watch(&observer, committed_at_start, total, kill_at_now, interrupt, progress)?;
             totals.add(worker.latest.get());
             if !killed {
                 return Ok(totals);
@@ -196,7 +197,7 @@ impl RunTotals {
             } else {
                 kill_at += total / 50;
             }
-            let settled = committed(&observer)?;
+            let settled = committed_messages(&observer)?;
             progress.update(settled, &format!("worker killed in the middle of {interrupted} handlers"));
         }
     }
@@ -212,8 +213,8 @@ impl RunTotals {
 fn count_interrupted(store: &Path, pid: u32) -> Result<usize> {
     let journal_counts = JournalCounts::read(store)?;
     let ledger = Ledger::read(store)?;
-    let done: HashSet<&str> = ledger.rows.iter().map(|row| row.id.as_str()).collect();
-    Ok(journal_counts.started_by(pid).iter().filter(|id| !done.contains(id.as_str())).count())
+    let booked_ids: HashSet<&str> = ledger.rows.iter().map(|row| row.id.as_str()).collect();
+    Ok(journal_counts.started_by(pid).iter().filter(|id| !booked_ids.contains(id.as_str())).count())
 }
 
 struct WorkerProcess {
@@ -238,7 +239,7 @@ impl WorkerProcess {
     fn watch(
         &mut self,
         observer: &BaseConsumer,
-        before: u64,
+        committed_at_start: u64,
         total: u64,
         kill_at: Option<u64>,
         interrupt: &Interrupt,
@@ -249,7 +250,7 @@ impl WorkerProcess {
             std::thread::sleep(POLL_INTERVAL);
             interrupt.check()?;
             let status = self.latest.get();
-            let settled = before + status.settled;
+            let settled = committed_at_start + status.settled;
             if let Some(ended) = self.child.try_wait()? {
                 // Ctrl-C in a terminal also ends the worker.
                 interrupt.check()?;
@@ -262,7 +263,7 @@ impl WorkerProcess {
                 return self.kill().map(|()| true);
             }
             // The settled count includes redeliveries, so only the committed offsets prove that the worker is done.
-            if settled >= total && committed(observer)? == total {
+            if settled >= total && committed_messages(observer)? == total {
                 return self.stop().map(|()| false);
             }
             stall_detector.check(status)?;
@@ -314,7 +315,7 @@ fn count(args: &Args, store: &Path, plan: &Plan, totals: &RunTotals) -> Result<R
     let rows: HashSet<&str> = ledger.rows.iter().map(|row| row.id.as_str()).collect();
     let unknown_ids = rows.iter().filter(|id| !plan.ids.contains(**id)).count();
     ensure!(unknown_ids == 0, "the ledger has {unknown_ids} IDs that were never produced");
-    let seconds = totals.active_ms.max(1);
+    let active_ms = totals.active_ms.max(1);
     Ok(Report {
         deliveries: journal_counts.deliveries,
         distinct: plan.ids.len(),
@@ -325,7 +326,7 @@ fn count(args: &Args, store: &Path, plan: &Plan, totals: &RunTotals) -> Result<R
         kills: totals.kills,
         lost: plan.ids.len() - rows.len(),
         doubled: ledger.rows.len() - rows.len(),
-        msgs_per_s: totals.settled * 1000 / seconds,
+        msgs_per_s: totals.settled * 1000 / active_ms,
         mismatch_reruns: journal_counts.mismatch_reruns,
         in_flight_at_kills: totals.in_flight_at_kills,
         wrong_balances: ledger.wrong_balances(),

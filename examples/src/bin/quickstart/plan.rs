@@ -51,17 +51,17 @@ impl Plan {
         let distinct = messages - duplicates;
         ensure!(distinct > 0, "--messages and --duplicates leave no original message");
         let mut records: Vec<Record> = Vec::with_capacity(messages);
-        let (mut fresh, mut repeated) = (0, 0);
+        let (mut originals_added, mut duplicates_added) = (0, 0);
         while records.len() < messages {
-            let is_duplicate = fresh > 0
-                && repeated < duplicates
-                && (fresh == distinct || random.random_range(0..messages) < duplicates);
+            let is_duplicate = originals_added > 0
+                && duplicates_added < duplicates
+                && (originals_added == distinct || random.random_range(0..messages) < duplicates);
             if !is_duplicate {
-                records.push(new_record(&mut random, seed, fresh));
-                fresh += 1;
+                records.push(new_record(&mut random, seed, originals_added));
+                originals_added += 1;
                 continue;
             }
-            repeated += 1;
+            duplicates_added += 1;
             let behind = match random.random_range(0..3) {
                 0 | 1 => 1,
                 _ => random.random_range(1..=records.len()),
@@ -94,14 +94,16 @@ impl Plan {
     }
 
     /// Returns the number of records in each partition.
-    pub(crate) fn ends(&self) -> Vec<i64> {
-        let mut ends = vec![0; usize::try_from(PARTITIONS).unwrap_or_default()];
+    pub(crate) fn end_offsets(&self) -> Vec<i64> {
+        let mut end_offsets = vec![0; usize::try_from(PARTITIONS).unwrap_or_default()];
         for record in &self.records {
-            if let Some(end) = usize::try_from(record.partition).ok().and_then(|index| ends.get_mut(index)) {
+            if let Some(end) =
+                usize::try_from(record.partition).ok().and_then(|index| end_offsets.get_mut(index))
+            {
                 *end += 1;
             }
         }
-        ends
+        end_offsets
     }
 }
 
@@ -122,7 +124,7 @@ mod tests {
     fn plan_is_deterministic_and_has_the_exact_duplicate_share() {
         let plan = Plan::new(20_000, 30, 7).unwrap();
         assert_eq!((plan.records.len(), plan.ids.len()), (20_000, 14_000));
-        assert_eq!(plan.ends().iter().sum::<i64>(), 20_000);
+        assert_eq!(plan.end_offsets().iter().sum::<i64>(), 20_000);
         let again = Plan::new(20_000, 30, 7).unwrap();
         assert!(plan.records.iter().zip(&again.records).all(|(a, b)| a.id == b.id));
         assert_eq!(Plan::new(10, 0, 1).unwrap().ids.len(), 10);

@@ -23,7 +23,7 @@ pub(super) fn missing(root: &Path) -> Vec<&'static str> {
         // Debian 12 has Java 17. Later releases have a newer Java as their default.
         let seventeen = Command::new("apt-cache").args(["show", "openjdk-17-jre-headless"]).output();
         let is_known = seventeen.is_ok_and(|output| output.status.success());
-        missing.push(if is_known || debian_12() {
+        missing.push(if is_known || is_debian_12() {
             "openjdk-17-jre-headless"
         } else {
             "default-jre-headless"
@@ -36,7 +36,7 @@ pub(super) fn missing(root: &Path) -> Vec<&'static str> {
 }
 
 /// Returns whether this is Debian 12. `apt-cache` is not enough, as it knows no packages before the first update.
-fn debian_12() -> bool {
+fn is_debian_12() -> bool {
     fs::read_to_string("/etc/os-release").is_ok_and(|text| text.contains("VERSION_ID=\"12\""))
 }
 
@@ -83,7 +83,7 @@ pub(super) fn resolve(launcher: &Launcher<'_>) -> Result<String> {
     // Write to a temporary file and rename it, so that a partial classpath is never read.
     let next = cache.join("classpath.next");
     let mut command = Command::new(maven);
-    if !launcher.fetch {
+    if !launcher.may_download {
         // Maven's local repository may already have all the jars.
         command.arg("--offline");
     }

@@ -20,7 +20,7 @@ pub(super) fn missing() -> Vec<&'static str> {
 fn fetch_rabbitmq_4(launcher: &Launcher<'_>) {
     let folder = Release::v4_dir();
     let install = crate::command::conda_forge(PACKAGE, &folder);
-    let Some(mut install) = install.filter(|_| launcher.fetch && !Release::Four.is_installed()) else {
+    let Some(mut install) = install.filter(|_| launcher.may_download && !Release::Four.is_installed()) else {
         return;
     };
     eprintln!("fetching {PACKAGE} with micromamba");
@@ -40,7 +40,7 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
 
     let mut children = vec![("epmd", launcher.spawn(&mut node.epmd())?)];
     let (_, process) = children.first_mut().context("epmd was not started")?;
-    wait_for(process, epmd)?;
+    wait_for_epmd(process, epmd)?;
     children.push(("rabbitmq", launcher.spawn(&mut node.server("")?)?));
     // Stop the broker first, because it unregisters from epmd when it shuts down.
     children.reverse();
@@ -48,7 +48,7 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
 }
 
 /// Waits until epmd listens. A broker that finds no epmd would start another one.
-fn wait_for(epmd: &mut Child, port: u16) -> Result<()> {
+fn wait_for_epmd(epmd: &mut Child, port: u16) -> Result<()> {
     for _ in 0..MAX_POLLS {
         interrupt::check()?;
         if let Some(status) = epmd.try_wait()? {

@@ -17,7 +17,8 @@ pub(super) fn missing() -> Vec<&'static str> {
 
 pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
     let install = conda_forge(Flavour::Redis.names().2, &Flavour::Redis.folder());
-    if let Some(mut install) = install.filter(|_| launcher.fetch && Flavour::Redis.program().is_none()) {
+    if let Some(mut install) = install.filter(|_| launcher.may_download && Flavour::Redis.program().is_none())
+    {
         launcher.run(&mut install)?;
     }
     let program = Flavour::Redis
