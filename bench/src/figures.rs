@@ -1,4 +1,5 @@
-//! Passes results from a benchmark to `quick`. Each figure is one line in a file whose path `quick` provides.
+//! Passes named results ("figures") from a benchmark to the `quick` benchmark, which runs it as a child process. Each
+//! figure is one line in a file whose path `quick` provides.
 
 use std::collections::HashMap;
 use std::io::Write;

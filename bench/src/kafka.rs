@@ -50,7 +50,8 @@ pub fn consumer_config(brokers: &str, topic: &str) -> ClientConfig {
     config
         .set("group.id", format!("{topic}-{:016x}", rand::random::<u64>()))
         .set("auto.offset.reset", "earliest");
-    // Use the adapter's defaults. With librdkafka's defaults, a bare consumer mostly waits for its fetch backoff.
+    // Use the fetch settings of Einmal's Kafka adapter. With librdkafka's defaults, a consumer without Einmal would
+    // mostly wait for its fetch backoff.
     config.set("check.crcs", "true").set("fetch.queue.backoff.ms", "10");
     config.set("queued.min.messages", "1000").set("queued.max.messages.kbytes", "16384");
     config

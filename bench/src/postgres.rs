@@ -10,7 +10,7 @@ use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use einmal_services::postgres::Cluster;
 use tempfile::TempDir;
 
-/// Settings that suit a machine of this size. All other settings have PostgreSQL's defaults.
+/// The server settings that the benchmarks override. All other settings have PostgreSQL's defaults.
 const SETTINGS: [&str; 3] = ["shared_buffers=1GB", "max_wal_size=8GB", "autovacuum_naptime=10s"];
 
 /// A PostgreSQL server that is stopped on drop.
@@ -58,6 +58,7 @@ impl Server {
             })?;
             Some(times.iter().flat_map(|time| time.parse::<f64>()).sum::<f64>())
         };
+        // The times are in clock ticks, of which there are 100 per second.
         Ok(std::fs::read_dir("/proc")?.flatten().filter_map(ticks).sum::<f64>() / 100.0)
     }
 

@@ -1,4 +1,4 @@
-//! Tracks which messages a benchmark has handled, so that it can detect lost and repeated messages.
+//! Tracks which messages a benchmark has handled, so that it can detect messages that were lost or handled twice.
 
 use std::hint::black_box;
 use std::sync::OnceLock;
@@ -25,6 +25,7 @@ pub struct Tracker {
     seen: Vec<AtomicU64>,
     handled: AtomicU64,
     unique: AtomicU64,
+    /// The instant and the process's CPU seconds when the first message was handled.
     began: OnceLock<(Instant, f64)>,
 }
 
@@ -54,7 +55,7 @@ impl Tracker {
         self.handled.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the number of handled messages, including repeats.
+    /// Returns the number of handled messages, including those that were handled again.
     #[must_use]
     pub fn handled(&self) -> u64 {
         self.handled.load(Ordering::Relaxed)

@@ -1,5 +1,5 @@
-//! The command line's definition. Doc comments on clap items are the `--help` text, and the names of their fields and
-//! variants are the released flags and subcommands.
+//! The command line's definition. Doc comments on clap items are the `--help` text. The names of their fields and
+//! variants become flags and subcommands, so renaming them breaks users' scripts.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -160,7 +160,8 @@ pub(crate) enum OfflineCommand {
         #[command(flatten)]
         key: KeyArgs,
     },
-    // These three share their names with commands that work on every store. `Command::resolve_offline` creates them.
+    // `stats`, `forget` and `force` also work through `--store`, so clap parses them as variants of `Command`.
+    // `Command::resolve_offline` converts them to the variants below if they have a directory argument.
     #[command(skip)]
     Stats { directory: PathBuf },
     #[command(skip)]
@@ -195,6 +196,7 @@ pub(crate) struct KeyArgs {
     pub(crate) id: String,
 }
 
+/// Parses a number of hours, up to ten years.
 fn hours(text: &str) -> Result<Duration, String> {
     let hours = text.parse().ok().filter(|hours| (1..=87_600).contains(hours));
     hours
@@ -232,7 +234,7 @@ impl GlobalArgs {
     }
 }
 
-/// Detects the engine from the entry `db`, which is a file for sled and a directory for fjall.
+/// Detects the engine from `directory/db`, which is a file for sled and a directory for fjall.
 fn detect_engine(directory: &Path) -> EngineArg {
     #[cfg(feature = "fjall")]
     if directory.join("db").is_dir() {

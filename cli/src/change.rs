@@ -143,6 +143,7 @@ pub(crate) async fn move_dead_letters(
     };
     let (filter, actor) =
         (args.filter.filter(archive_action != ArchiveAction::Archive)?, args.confirmation.audit.actor());
+    // Returns how many dead letters were selected, and how many of those were changed.
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
         let selection = store.operator.select(&filter).await?;

@@ -94,7 +94,7 @@ pub(crate) async fn run(global: &GlobalArgs, broker: Broker) -> Result<Exit> {
     }
 }
 
-/// Removes the duplicates that arise when a worker has already stored a dead letter that is imported.
+/// Removes imported dead letters that duplicate those that a worker has stored itself.
 async fn remove_copies(store: &Store) -> Result<()> {
     let copies = store.operator.remove_copies().await?;
     if copies > 0 {

@@ -35,7 +35,8 @@ pub(crate) struct DeadLettersArgs {
     filter: FilterArgs,
 }
 
-/// Fails if the store has no queue, because such a store would otherwise appear to have no dead letters.
+/// Fails if the store has no queue, which is the part of a store that holds dead letters and the audit log. Such a
+/// store would otherwise appear to have no dead letters.
 pub(crate) fn check_queue(store: &Store) -> Result<()> {
     if !store.operator.has_queue() {
         bail!(

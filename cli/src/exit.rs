@@ -14,6 +14,7 @@ Exit codes:
   4    the store is unavailable (2 for commands that take a directory argument)
   130  interrupted by Ctrl-C; a redrive continues";
 
+/// The command's exit code. [`HELP`] describes each value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     Success = 0,

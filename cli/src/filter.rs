@@ -57,6 +57,7 @@ fn not_empty(text: &str) -> Result<String, &'static str> {
 }
 
 impl FilterArgs {
+    /// Builds the filter. If `archived` is set, it matches the dead letters in the archive instead of the others.
     pub(crate) fn filter(&self, archived: bool) -> Result<Filter> {
         if self.since.zip(self.until).is_some_and(|(since, until)| since > until) {
             bail!("--since is later than --until");

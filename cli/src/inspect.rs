@@ -166,6 +166,7 @@ pub(crate) async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     Ok(Exit::NotDone)
 }
 
+/// Returns the labelled values that `get` prints for a key.
 fn fields(key: &Key) -> Vec<(&'static str, String)> {
     let at = |at: Option<Timestamp>| at.map(|at| relative_time(at, key.now));
     let count = |count: u32| (count > 0).then(|| count.to_string());
@@ -191,6 +192,7 @@ fn reason(key: &Key) -> Option<String> {
     key.reason.map(|code| key.detail.as_ref().map_or(code.to_owned(), |detail| format!("{code}: {detail}")))
 }
 
+/// Formats the time from which the key may run again, if it has such a time.
 fn format_next_run(key: &Key) -> Option<String> {
     key.not_before.map(|at| if at > key.now { relative_time(at, key.now) } else { "now".to_owned() })
 }
@@ -200,7 +202,7 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
     struct Row {
         #[serde(flatten)]
         key: Key,
-        /// The `host:pid` of the claim's owner, if that worker is reporting.
+        /// The `host:pid` of the claim's owner, if that worker has sent a status report.
         worker: Option<String>,
     }
     let state = match args.state {

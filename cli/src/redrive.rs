@@ -188,7 +188,7 @@ async fn redrive(
 }
 
 /// Describes the preview with one line for each category of dead letters. Empty categories are omitted, except for
-/// the first.
+/// "will run".
 fn describe_preview(preview: &Preview) -> String {
     let Preview { run, run_as_new, answered, refused, foreign, needs_id, unreadable, resent, gone, .. } =
         *preview;

@@ -1,4 +1,5 @@
-//! `einmal stats` and `einmal watch`: show the store's size, queues, workers and open redrives.
+//! `einmal stats` and `einmal watch`: show the store's size, queues and workers, and the redrives that have not
+//! ended.
 
 use std::io::{self, ErrorKind, Write};
 use std::time::Duration;
@@ -23,15 +24,15 @@ struct Stats {
     at: Timestamp,
     #[serde(flatten)]
     overview: Overview,
-    /// `None` if the reports can't be requested. `workers_error` then has the reason.
+    /// The workers' status reports, or `None` if they can't be requested. `workers_error` then has the reason.
     workers: Option<Vec<Report>>,
     workers_error: Option<String>,
     /// The redrives that have not ended.
     redrives: Vec<Redrive>,
 }
 
-/// Returns the workers' reports, or a message that explains why they are unavailable. Requesting reports needs write
-/// access, and the read-only commands must work without it.
+/// Returns the workers' status reports, or a message that explains why they are unavailable. That must not fail the
+/// command: requesting reports needs write access, and the read-only commands must work without it.
 pub(crate) async fn workers(store: &Store) -> Result<Vec<Report>, String> {
     if store.holds_files() {
         return Ok(Vec::new());

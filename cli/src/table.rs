@@ -59,6 +59,7 @@ impl<const N: usize> Table<N> {
                 *max_width = measure_text_width(cell).max(heading.len()).max(*max_width);
             }
         }
+        // The width of all columns but the last, with a gap of two spaces after each.
         let leading_width: usize =
             widths.iter().rev().skip(1).filter(|width| **width > 0).map(|width| width + 2).sum();
         let (available, last) =

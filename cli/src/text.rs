@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::operator::is_unseen;
 
-/// The number of bytes that are shown of one value. It must exceed 255, so that an ID is never truncated.
+/// The maximum number of bytes that are shown of one value. It must exceed 255, so that an ID is never truncated.
 const MAX_SHOWN_BYTES: usize = 600;
 
 fn push_escaped(to: &mut String, c: char) {
@@ -16,8 +16,8 @@ pub(crate) fn sanitize(text: impl AsRef<[u8]>) -> String {
     sanitize_with_limit(text.as_ref(), MAX_SHOWN_BYTES)
 }
 
-/// Works like [`sanitize`], but truncates at the first character boundary from `limit` bytes on. Invalid UTF-8 is
-/// shown as `\xff`.
+/// Works like [`sanitize`], but truncates at the first character boundary at or after `limit` bytes. Invalid UTF-8 is
+/// shown as escapes such as `\xff`.
 pub(crate) fn sanitize_with_limit(bytes: &[u8], limit: usize) -> String {
     let is_continuation_byte = |index: usize| bytes.get(index).is_some_and(|byte| byte & 0xc0 == 0x80);
     let end = (limit..limit.saturating_add(3))

@@ -37,6 +37,7 @@ struct Booking<'a> {
     account: u64,
     cents: i64,
     attempt: u32,
+    /// The worker's process ID.
     worker: u32,
 }
 

@@ -1,9 +1,11 @@
 //! The broker-independent code that the example workers share. The programs are in `src/bin`, `amqp_worker` and
 //! `orders`.
 //!
-//! - `handler` books payments, in a `ledger` file or in the `accounts` of the store. Start reading there.
-//! - `settings` and `session` configure and run a worker, with `metrics`, `signals`, `progress` and `report`.
-//! - `produce` and `stream` generate the payments.
+//! - Booking payments: start reading at `handler`, which writes to a file (`ledger`) or to the store (`accounts`).
+//! - Configuring and running a worker: `settings` and `session`.
+//! - Signals, monitoring and output: `signals`, `metrics`, `progress` and `report`.
+//! - Generating payments: `produce` and `stream`.
+//! - Starting the examples that live in other packages: `launch`.
 //!
 //! The code in the README and in the pages under `docs` is compiled here too, as doc tests.
 #![allow(

@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 
 /// Histogram buckets in seconds, from a handler that does a quick look-up to one that runs for `time_limit`.
 const BUCKETS: [f64; 12] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0, 300.0];
-/// The recorder retains every histogram sample until its upkeep runs.
+/// How often the recorder's upkeep runs. Until then, the recorder retains every histogram sample in memory.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An endpoint that is bound to its address, but does not serve requests yet.

@@ -1,5 +1,5 @@
 //! Shows the worker's counters in one line, which is updated in place on a terminal and printed periodically
-//! otherwise.
+//! otherwise. Also sets up logging, so that log lines do not garble that line.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal, Write};
@@ -16,6 +16,7 @@ const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct ProgressLine {
     bar: ProgressBar,
+    /// Whether standard error is not a terminal.
     plain: bool,
     interval: Duration,
 }

@@ -21,6 +21,7 @@ fn worker_killed_twice_loses_and_duplicates_nothing() {
     let report: serde_json::Value = serde_json::from_str(out.lines().last().unwrap()).unwrap();
     let number = |name: &str| report[name].as_u64().unwrap();
     assert_eq!((number("lost"), number("doubled"), number("kills")), (0, 0, 2), "{report}");
+    // By default, 30 % of the messages are duplicates, so 4,200 of the 6,000 are distinct.
     assert_eq!((number("distinct"), number("effects")), (4200, 4200), "{report}");
     assert!(number("redelivered") > 0 && number("duplicates") > 0, "{report}");
     assert!(number("deliveries") >= 6000 + number("redelivered"), "{report}");

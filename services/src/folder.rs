@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 const RAM_DISK: &str = "/dev/shm";
-/// All tests together need about 1 GiB. In a container, `/dev/shm` has only 64 MiB.
+/// The free space that the RAM disk must have. All tests together need about 1 GiB, and in a container `/dev/shm` has
+/// only 64 MiB.
 const MIN_FREE_BYTES: u64 = 4 << 30;
 
 /// Returns the parent directory for server data: `/dev/shm` if it has enough free space, otherwise the temporary

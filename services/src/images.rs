@@ -1,4 +1,5 @@
-//! The container image and version of each service. A test checks that `compose.yaml` uses the same ones.
+//! The container image and version of each service, and the settings of test Kafka brokers. A test checks that
+//! `compose.yaml` uses the same ones.
 
 use crate::Service;
 

@@ -1,7 +1,7 @@
 //! Support for tests that need Kafka, RabbitMQ, PostgreSQL or Redis.
 //!
 //! `cargo xtask services` finds or starts the shared servers, and tests read their addresses from the environment
-//! with [`address_or_skip`]. A test that needs to stop or kill a server starts its own with [`postgres`],
+//! with [`address_or_skip`]. A test that needs to stop or kill a server starts its own, with the module [`postgres`],
 //! [`rabbitmq`] or [`redis`]. The crate also has readiness [probes](probe), helpers that [`wait`] for a condition,
 //! and a TCP proxy that injects network faults.
 
@@ -47,7 +47,7 @@ pub enum Service {
 }
 
 impl Service {
-    /// All services, in the order in which the summary lists them.
+    /// All services, in the order in which `cargo xtask services` lists them.
     pub const ALL: [Self; 4] = [Self::Kafka, Self::RabbitMq, Self::Postgres, Self::Redis];
 
     /// Returns the name that is used on the command line and in files.

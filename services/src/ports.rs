@@ -5,7 +5,8 @@ use std::io::{Error, Result};
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Mutex, PoisonError};
 
-/// The range is below the ephemeral ports, so that no client socket takes a server's port while the server is down.
+/// The start of the port range. The range is below the ephemeral ports, so that no client socket takes a server's
+/// port while the server is down.
 const FIRST_PORT: u16 = 20_000;
 const PORT_COUNT: u16 = 6_000;
 

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use crate::{Service, free_port, which};
 
-/// PostgreSQL refuses to run as root, so root runs it as the user that its package created.
+/// The user that runs PostgreSQL if this process is root, because PostgreSQL refuses to run as root.
 const USER: &str = "postgres";
 
 /// The environment variable that names the directory of the binaries, to override the system's installation.

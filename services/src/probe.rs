@@ -14,7 +14,7 @@ use crate::{Service, Url};
 
 /// The timeout for connecting, and for each read and write. A broker that is still starting responds slowly.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// A longer message means that the server speaks another protocol.
+/// The size limit for a response. A longer response means that the server speaks another protocol.
 const MAX_MESSAGE_LEN: usize = 1 << 20;
 
 /// Probes `service` once, and returns its version as text for people to read.
@@ -86,7 +86,7 @@ fn postgres(url: &Url) -> Result<String> {
         let body = read_bytes(&mut stream, len.saturating_sub(4))?;
         match kind.as_slice() {
             b"E" => return Err(invalid(&postgres_error(&body))),
-            // The server asks for a password, which is a job for a real client.
+            // The server asks for a password. Leave that authentication to `psql`.
             b"R" if body != [0; 4] => return psql(url, user, database),
             b"S" if body.starts_with(b"server_version\0") => {
                 version = first_word(body.strip_prefix(b"server_version\0").unwrap_or_default());
@@ -115,7 +115,7 @@ fn psql(url: &Url, user: &str, database: &str) -> Result<String> {
         .args(["--host", &url.host, "--port", &url.port.unwrap_or(5432).to_string()])
         .args(["--username", user, "--dbname", database, "--command", "SHOW server_version"])
         .env("PGCONNECT_TIMEOUT", "3")
-        // Not an argument, because other users can read those.
+        // The password is not passed as an argument, because other users can read a process's arguments.
         .envs(url.password.iter().map(|password| ("PGPASSWORD", password)))
         .stdin(Stdio::null());
     match command.output() {

@@ -163,7 +163,7 @@ impl Proxy {
         self.state.upstream.send_replace(upstream.into());
     }
 
-    /// Resets every open connection on both sides. New connections are still accepted.
+    /// Resets ("cuts") every open connection on both sides. New connections are still accepted.
     pub fn cut(&self) {
         self.state.cut.send_replace(CancellationToken::new()).cancel();
     }

@@ -97,7 +97,7 @@ impl Server {
             .args(is_sentinel.then_some("--sentinel"))
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        // This setting is meant for the compiler, but Redis's jemalloc would read it too.
+        // CI sets this variable for rustc's allocator, but Redis's jemalloc would read it too.
         command.env_remove("MALLOC_CONF");
         Ok(Self { port, command, log, child: None })
     }
@@ -126,6 +126,7 @@ impl Server {
     pub fn start(&mut self) -> Result<()> {
         self.kill();
         let child = self.child.insert(self.command.spawn()?);
+        // Wait for up to a minute.
         for _ in 0..6000 {
             if child.try_wait()?.is_some() {
                 break;

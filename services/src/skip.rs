@@ -50,7 +50,7 @@ impl SkipAllowlist {
 /// should return.
 ///
 /// # Panics
-/// If the service is missing, required, and not exempt.
+/// If the service is missing, services are required, and the [`SkipAllowlist`] names neither the service nor `test`.
 #[must_use]
 pub fn address_or_skip(service: Service, test: &str) -> Option<String> {
     let address = service.address();
@@ -64,7 +64,8 @@ pub fn address_or_skip(service: Service, test: &str) -> Option<String> {
 /// return. `missing` must be a single word.
 ///
 /// # Panics
-/// If services are required, as under `cargo xtask test`, and neither `test` nor `missing` is exempt.
+/// If services are required, as under `cargo xtask test`, and the [`SkipAllowlist`] names neither `test` nor
+/// `missing`.
 pub fn skip(test: &str, missing: impl fmt::Display, hint: &str) {
     let line = format!("{test}: no {missing}");
     let required = env::var("EINMAL_REQUIRE_SERVICES").is_ok_and(|value| value == "1");

@@ -1,4 +1,4 @@
-//! A RabbitMQ queue for one test, with helpers to publish messages to it and to inspect it.
+//! A RabbitMQ queue for one test, with helpers to publish messages to it, to inspect it, and to wait for its worker.
 
 use std::ops::Range;
 
@@ -177,7 +177,8 @@ impl Queue {
         Ok(channel.queue_declare(queue.into(), options, FieldTable::default()).await?)
     }
 
-    /// Waits until the queue exists and has a consumer. A new quorum queue is visible before it accepts messages.
+    /// Waits until the queue exists and has a consumer. Its existence is not enough, because a new quorum queue is
+    /// visible before it accepts messages.
     ///
     /// # Errors
     /// If that does not happen in time.
@@ -220,7 +221,7 @@ impl Queue {
         self.until_count(&self.name, 0).await
     }
 
-    /// Returns the queue as a `SOURCE` argument for the worker programs.
+    /// Returns the queue as a `SOURCE` argument for `kill-worker` or `shared-worker`.
     #[must_use]
     pub fn source(&self) -> String {
         format!("{}#{}", self.address, self.name)

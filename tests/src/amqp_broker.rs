@@ -25,6 +25,7 @@ pub struct DedicatedBroker {
     pub proxy: Proxy,
     release: Release,
     directory: tempfile::TempDir,
+    /// The ports for AMQP, Erlang distribution and epmd.
     ports: [u16; 3],
     settings: String,
     epmd: Child,

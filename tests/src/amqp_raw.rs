@@ -9,7 +9,7 @@ pub use einmal_services::probe::amqp::short_string as short;
 const CHANNEL: u16 = 1;
 const HEADER_FRAME: u8 = 2;
 const BODY_FRAME: u8 = 3;
-/// A frame size that every broker accepts.
+/// The maximum payload of a body frame. Every broker accepts frames of this size.
 const MAX_FRAME_BODY: usize = 4_000;
 
 /// Encodes message properties. Each is given as its index in the AMQP property list and its encoded value, in
@@ -44,6 +44,7 @@ impl RawChannel {
     /// If the broker does not respond.
     pub fn open(address: &str) -> Result<Self> {
         let (mut connection, _) = Connection::open(&Url::parse(address).context("invalid AMQP URL")?)?;
+        // Send `channel.open` and `confirm.select`. Each pair of numbers is an AMQP class ID and method ID.
         connection.call(CHANNEL, (20, 10), &[0], (20, 11))?;
         connection.call(CHANNEL, (85, 10), &[0], (85, 11))?;
         Ok(Self(connection))
@@ -60,6 +61,7 @@ impl RawChannel {
         properties: &[u8],
         body: &[u8],
     ) -> Result<()> {
+        // Send `basic.publish` with the flag `mandatory`, then the content header and the body.
         let to = [vec![0, 0], short(exchange.as_bytes()), short(routing_key), vec![1]].concat();
         self.0.send_method(CHANNEL, (60, 40), &to)?;
         let header = [&[0, 60, 0, 0][..], &(body.len() as u64).to_be_bytes(), properties].concat();
@@ -67,6 +69,7 @@ impl RawChannel {
         for chunk in body.chunks(MAX_FRAME_BODY) {
             self.0.send(CHANNEL, BODY_FRAME, chunk)?;
         }
+        // Wait for `basic.ack`.
         self.0.expect((60, 80))?;
         Ok(())
     }
@@ -77,6 +80,7 @@ impl RawChannel {
     /// If the broker refuses.
     pub fn bind(&mut self, queue: &str, exchange: &str) -> Result<()> {
         let names = [short(queue.as_bytes()), short(exchange.as_bytes()), short(b"#")].concat();
+        // Send `queue.bind`.
         self.0.call(CHANNEL, (50, 20), &[&[0, 0], &names[..], &[0; 5]].concat(), (50, 21))?;
         Ok(())
     }
@@ -86,6 +90,7 @@ impl RawChannel {
     /// # Errors
     /// If the queue is empty.
     pub fn take(&mut self, queue: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+        // Send `basic.get` with the flag `no-ack`.
         let from = [vec![0, 0], short(queue.as_bytes()), vec![1]].concat();
         self.0.call(CHANNEL, (60, 70), &from, (60, 71)).context("the queue has no message")?;
         let header = self.0.receive()?;

@@ -45,7 +45,7 @@ impl SecureBroker {
         Ok(Some(Self { broker, secure, port }))
     }
 
-    /// Returns TLS settings that trust the certificate authority `authority` or `stranger`.
+    /// Returns TLS settings that trust one certificate authority, which is named `"authority"` or `"stranger"`.
     ///
     /// # Errors
     /// If there is no certificate with that name.
@@ -53,7 +53,7 @@ impl SecureBroker {
         Ok(Tls::default().trust(self.pem(&format!("{authority}.pem"))?))
     }
 
-    /// Adds the client certificate `client` or `stranger-client` to `tls`.
+    /// Makes `tls` present a client certificate, which is named `"client"` or `"stranger-client"`.
     ///
     /// # Errors
     /// If there is no certificate with that name.

@@ -1,11 +1,11 @@
-//! Chaos tests: random faults against workers on real servers, for any length of time.
+//! Chaos tests, which inject random faults into workers and real servers for a configurable time.
 //!
-//! In [`run`], a producer sends continuously while a worker process with a sled store consumes through a proxy. The
-//! broker and the worker are paused, killed and disconnected. The worker logs what it does outside the store, and
-//! these logs are compared with the store after each exit of the worker and at the end.
+//! In the module [`run`], a producer sends continuously while a worker process with a sled store consumes through a
+//! proxy. The broker and the worker are paused, killed and disconnected. The worker logs its activity to files
+//! outside the store, and these logs are compared with the store after each exit of the worker and at the end.
 //!
-//! [`inbox`] and [`redis`] do the same for workers that share a PostgreSQL or Redis store, and [`chain`] does it for
-//! a pipeline of workers with outboxes.
+//! The modules [`inbox`] and [`redis`] do the same for workers that share a PostgreSQL or Redis store, and [`chain`]
+//! does it for a pipeline of workers with outboxes.
 
 pub mod amqp;
 pub mod broker;

@@ -61,9 +61,9 @@ impl<'a> CrashLoop<'a> {
 
     /// Checks the state after a final worker has processed everything.
     ///
-    /// The poison message must have started exactly [`EXPECTED_CRASHES`] times, first next to other handlers and then in
-    /// isolation, and must have failed as a crash loop. Every other message must have been processed once, with no
-    /// failure or crash counted against it.
+    /// The poison message must have started exactly [`EXPECTED_CRASHES`] times, first concurrently with other
+    /// handlers and then in isolation, and must have failed as a crash loop. Every other message must have been
+    /// processed once, with no failure or crash counted against it.
     ///
     /// # Errors
     /// If a check fails.
@@ -91,6 +91,7 @@ impl<'a> CrashLoop<'a> {
                 let dead_lettered =
                     matches!(&record.phase, Phase::Failed(failed) if failed.reason == FailReason::CrashLoop);
                 ensure!(dead_lettered, "the poison message: {}", record.phase_name());
+                // Every crash is an interruption, but only the five in isolation count as crashes.
                 let expected = Counters { failures: 0, interruptions: 7, crashes: 5 };
                 ensure!(record.counters == expected, "the poison message: {:?}", record.counters);
                 continue;

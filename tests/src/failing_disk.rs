@@ -72,6 +72,7 @@ impl FaultyDisk {
         self.dir.join("disk")
     }
 
+    /// Returns the path of the file that fills the disk.
     fn ballast(&self) -> PathBuf {
         self.path().join("ballast")
     }

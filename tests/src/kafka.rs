@@ -157,9 +157,9 @@ impl Topic {
     pub fn member(&self) -> ClientConfig {
         let mut client = self.client();
         client.set("group.id", &self.name);
-        // Learn quickly about rebalances.
+        // Short heartbeats let the member notice rebalances quickly.
         client.set("heartbeat.interval.ms", "500");
-        // Learn quickly about new and deleted topics and partitions.
+        // Frequent refreshes let it notice new and deleted topics and partitions quickly.
         client.set("topic.metadata.refresh.interval.ms", "500");
         client
     }

@@ -15,6 +15,7 @@ pub enum Resource<'a> {
     Group(&'a str),
 }
 
+// The API keys of the two requests.
 const CREATE_ACLS: i16 = 30;
 const DELETE_ACLS: i16 = 31;
 
@@ -33,7 +34,8 @@ impl Resource<'_> {
         self.send_request(broker, CREATE_ACLS)
     }
 
-    /// Deletes that ACL, which gives everyone full access again.
+    /// Deletes the ACL that [`allow_only_describe`](Self::allow_only_describe) added, which gives everyone full
+    /// access again.
     ///
     /// # Errors
     /// If the broker refuses.
@@ -50,6 +52,7 @@ impl Resource<'_> {
         };
         let mut body = Vec::new();
         body.extend(request.to_be_bytes());
+        // The API version.
         body.extend(1_i16.to_be_bytes());
         // These are the correlation ID, a null client ID, the number of ACLs, and the resource type.
         body.extend([0, 0, 0, 7, 0xff, 0xff, 0, 0, 0, 1, kind]);
@@ -72,6 +75,7 @@ impl Resource<'_> {
     }
 }
 
+/// Appends a string with a two-byte length prefix.
 fn text(body: &mut Vec<u8>, text: &str) -> Result<()> {
     body.extend(u16::try_from(text.len())?.to_be_bytes());
     body.extend(text.as_bytes());

@@ -107,8 +107,8 @@ impl DedicatedBroker {
         ensure!(self.process.is_none(), "the broker must be stopped first");
         let segment = self.directory.path().join(format!("data/{topic}-0/00000000000000000000.log"));
         let mut bytes = fs::read(&segment)?;
-        // A batch starts with its base offset and its length. Byte 23 starts the delta from the base offset to the
-        // last offset.
+        // A batch starts with its base offset (8 bytes) and its length (4 bytes). The 4 bytes at position 23 are the
+        // difference between its last offset and its base offset.
         let number = |bytes: &[u8], from: usize, len: usize| {
             let field = bytes.get(from..from + len).context("no such batch")?;
             anyhow::Ok(field.iter().fold(0_u64, |number, byte| number << 8 | u64::from(*byte)))

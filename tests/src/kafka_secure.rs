@@ -1,4 +1,5 @@
-//! Certificates and settings for a dedicated broker's secure listeners: TLS, mutual TLS, and SASL.
+//! Certificates and settings for a dedicated Kafka broker's secure listeners: TLS, mutual TLS, and SASL. The RabbitMQ
+//! tests use the certificates too.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -139,12 +140,12 @@ impl SecureListeners {
         self.trusting(client, "authority");
     }
 
-    /// Makes `client` trust the certificate authority `authority` or `stranger`.
+    /// Makes `client` trust one certificate authority, which is named `"authority"` or `"stranger"`.
     pub fn trusting(&self, client: &mut ClientConfig, authority: &str) {
         client.set("ssl.ca.location", path_string(&self.file(&format!("{authority}.pem"))));
     }
 
-    /// Gives `client` the certificate `client` or `stranger-client`.
+    /// Makes `client` present a client certificate, which is named `"client"` or `"stranger-client"`.
     pub fn as_client(&self, client: &mut ClientConfig, name: &str) {
         client.set("ssl.certificate.location", path_string(&self.file(&format!("{name}.pem"))));
         client.set("ssl.key.location", path_string(&self.file(&format!("{name}.key"))));

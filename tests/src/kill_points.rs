@@ -26,7 +26,7 @@ pub enum KillPoint {
     BeforeSettle,
     /// The message is settled.
     AfterSettle,
-    /// A pending dead letter is durable, but has not been published.
+    /// The store has durably recorded that a dead letter is pending; it has not been published.
     BeforePublish,
     /// The dead letter is confirmed, but the store has not recorded that.
     AfterPublish,

@@ -285,7 +285,7 @@ fn repeated(starts: &[Start]) -> BTreeMap<&str, Vec<(u32, u64)>> {
     runs
 }
 
-/// Blocks until `condition` returns `true`, and checks that the worker stays alive. Kills the worker if the wait
+/// Blocks while `condition` returns `false`, and checks that the worker stays alive. Kills the worker if the wait
 /// fails.
 ///
 /// # Errors

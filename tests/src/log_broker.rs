@@ -1,5 +1,6 @@
-//! A file-based at-least-once broker, which redelivers every unsettled message after a restart. This module also
-//! defines the numbered messages that most tests use.
+//! A file-based at-least-once broker, which redelivers every unsettled message after a restart. This module also has
+//! the numbered messages that most tests use, a source wrapper that logs settled deliveries, and a file-based
+//! dead-letter queue.
 //!
 //! The broker records each settled delivery individually and immediately. With a committed offset instead, a settled
 //! message that runs again could go unnoticed.
@@ -44,7 +45,7 @@ pub fn has_duplicate(id: &str) -> bool {
     number.is_some_and(|number| (number + 1..=2 * number + 1).any(|later| id_of(later) == id))
 }
 
-/// Returns whether the `strict` handler rejects this ID. Each rejected message has duplicates.
+/// Returns whether `kill-worker` rejects this ID when its effect is `strict`. Each rejected message has duplicates.
 #[must_use]
 pub fn is_rejected(id: &str) -> bool {
     id.strip_prefix('m')

@@ -12,8 +12,8 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use crate::log_broker::has_duplicate;
 use crate::worker_files::{Lines, WorkerDir};
 
-/// How often the poison message crashes a worker: twice next to other handlers, and then in isolation up to the
-/// policy's limit.
+/// How often the poison message crashes a worker: twice while other handlers run, and then five times in isolation,
+/// which is the default `max_crashes`.
 pub const EXPECTED_CRASHES: usize = 2 + 5;
 
 /// How a handler crashes its process.

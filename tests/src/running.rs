@@ -29,8 +29,8 @@ pub async fn until(description: &str, condition: impl FnMut() -> Result<bool>) -
 /// The pause between two checks of a condition that is expensive to check.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Watches a count that approaches a target. It may take any time on a busy machine, but it must change at least once
-/// per [`WAIT_TIMEOUT`].
+/// Watches a count that approaches a target. Reaching the target may take arbitrarily long on a busy machine, but the
+/// count must change at least once per [`WAIT_TIMEOUT`].
 #[derive(Debug)]
 pub struct Progress<'a> {
     description: &'a str,

@@ -60,6 +60,7 @@ impl SharedStoreWorkers {
         Ok(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?)
     }
 
+    /// Runs a query that returns a single integer. Each `@` in `sql` is replaced with the schema.
     async fn count(&self, sql: &str) -> Result<i64> {
         Ok(self.client.query_one(&sql.replace('@', &self.schema), &[]).await?.get(0))
     }
@@ -171,7 +172,7 @@ impl SharedStoreWorkers {
 
 /// The workers' lease, which is how long the keys of a killed worker stay claimed.
 pub const LEASE: Duration = Duration::from_secs(2);
-/// Half the lease, in microseconds. No worker gives up a claim earlier than that.
+/// Half the lease, in microseconds. No worker treats a claim as lost earlier than that.
 const MIN_CLAIM_MICROS: i64 = 1_000_000;
 const TICK: Duration = Duration::from_millis(5);
 /// The path of libfaketime, from Debian's package `faketime`.

@@ -1,9 +1,9 @@
 //! `cargo xtask api`: checks that the current public API still has everything that each release had.
 //!
-//! rustdoc's JSON output is turned into a listing with one promise per line. The listings of the releases are in the
-//! repository, so no old commit is built. A change is compatible if every line of those listings is still in the
-//! current listing. `#[doc(hidden)]` items are listed like all others, so hiding an item is compatible, and removing
-//! a hidden item is not.
+//! rustdoc's JSON output is turned into a listing. Each line is one "promise": a fact that a program may rely on,
+//! such as a function's signature. The listings of the releases are in the repository, so no old commit is built. A
+//! change is compatible if every line of those listings is still in the current listing. `#[doc(hidden)]` items are
+//! listed like all others, so hiding an item is compatible, and removing a hidden item is not.
 
 mod listing;
 mod render;
@@ -24,8 +24,8 @@ use crate::test::ALL_CLIENT_FEATURES;
 use listing::Listing;
 
 const LISTINGS_DIR: &str = "tests/released/api";
-/// Lines of the release listings that have changed without breaking any program, each below a comment that explains
-/// why.
+/// The file with the lines of the release listings that have changed without breaking any program. A comment above
+/// each line explains why.
 const COMPATIBLE_CHANGES_FILE: &str = "tests/released/api-compatible.txt";
 const RUSTDOC_FLAGS: [&str; 3] = ["-Zunstable-options", "--output-format=json", "--document-hidden-items"];
 
@@ -121,8 +121,8 @@ fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<Listing> {
         .filter_map(|package| Some((package, package.targets.iter().find(|target| target.kind == ["lib"])?)))
         .collect();
 
-    // Use the same features as `check`, so that the dependencies are checked only once. An old release lacks some of
-    // them.
+    // Use the same features as `cargo xtask check`, so that the dependencies are checked only once. An old release
+    // lacks some of those features.
     let exists = |feature: &&str| {
         let (name, feature) = feature.split_once('/').unwrap_or_default();
         packages.iter().any(|package| package.name == name && package.features.contains_key(feature))

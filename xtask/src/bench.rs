@@ -41,7 +41,7 @@ pub(crate) struct BenchArgs {
 /// The programs that `quick` starts.
 const QUICK_PROGRAMS: [&str; 4] = ["worker", "kafka_throughput", "amqp_throughput", "http"];
 const RELEASE: [&str; 2] = ["--release", "--locked"];
-/// Saves building librdkafka for a benchmark that needs no broker.
+/// The flag for benchmarks that need no broker, which avoids building librdkafka.
 const NO_DEFAULT_FEATURES: &str = "--no-default-features";
 
 pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {

@@ -62,7 +62,8 @@ fn format(root: &Path) -> Result<()> {
     run_command(cargo(root).args(["fmt", "--all", "--check"]))
 }
 
-/// Lints the crates without an embedded database or TLS. A plain build would not fail on code that is left unused.
+/// Lints the crates with no features, so without an embedded database or TLS. A plain build would not fail on
+/// code that this leaves unused.
 fn lints_without_features(root: &Path) -> Result<()> {
     let arguments =
         ["clippy", "-p", "einmal", "-p", "einmal-postgres", "-p", "einmal-redis", "--no-default-features"];

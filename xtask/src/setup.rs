@@ -85,7 +85,7 @@ fn install_from_conda_forge(package: &str, folder: &Path) -> Result<()> {
     let is_new = !folder.exists();
     let installed = run_command(&mut conda_forge(package, folder).context("micromamba is missing")?);
     if installed.is_err() && is_new {
-        // The next run would take a partial installation for a complete one.
+        // The next run would mistake a partial installation for a complete one.
         let _ = fs::remove_dir_all(folder);
     }
     installed

@@ -50,7 +50,8 @@ pub(crate) const ALL_CLIENT_FEATURES: &str =
 /// `ALL_CLIENT_FEATURES` without the features that change librdkafka, so that both builds share all other crates.
 const FEATURES_WITHOUT_C_LIBRARIES: &str = "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry,einmal-cli/kafka";
 
-/// Changing this variable does not make cargo rebuild anything, so other commands share the build.
+/// The variable through which cargo runs `xtask/rustc.sh`. Changing it does not make cargo rebuild anything, so other
+/// commands share the build.
 const WRAPPER_VARIABLE: &str = "RUSTC_WRAPPER";
 
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
@@ -86,7 +87,8 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     }
     interrupt::check()?;
 
-    // These two runs mostly compile, on one core. In the background they use the time in which the main tests wait.
+    // The doc tests and the tests without C libraries mostly compile, on one core. Run them in the background, while
+    // the main tests mostly wait.
     let without_c = args
         .tests_all_features()
         .then(|| workspace_tests(&["--test", "features", "--features", FEATURES_WITHOUT_C_LIBRARIES]));

@@ -1,8 +1,8 @@
 //! Measures Einmal's throughput on a real RabbitMQ broker, compared with lapin loops that acknowledge every message
 //! or batches of 100.
 //!
-//! - Each measurement consumes a new, pre-filled queue in a child process, with a new store. The subjects alternate
-//!   for each queue type and prefetch count, and are compared within each round.
+//! - Each measurement consumes a new, pre-filled queue in a child process, with a new store. The consumers under test
+//!   ("subjects") alternate for each queue type and prefetch count, and are compared within each round.
 //! - All subjects do the same work for a message: they parse the number in its `message_id`, mark that number as
 //!   seen, and sum the payload's bytes. Einmal also hashes the payload, and claims and stores the ID.
 //! - Time is measured from the first handled message until the last acknowledgement is written.

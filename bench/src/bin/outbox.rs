@@ -69,6 +69,7 @@ fn main() -> Result<()> {
     let brokers =
         Service::Kafka.address().context("no Kafka broker is set: run `cargo xtask bench outbox`")?;
     let server = Server::start(&args.dir)?;
+    // The topic only has to exist, but `create_topic` requires at least one message.
     let spec = kafka::TopicSpec {
         messages: 1,
         size: 100,

@@ -93,7 +93,7 @@ async fn consume(store: impl DedupStore, args: &Args) -> Result<Summary> {
     let (count, (sender, source)) = (args.messages, mpsc::channel(4096));
     tokio::spawn(async move {
         for number in 0..count {
-            // The multiplication scatters the IDs over the key space, as random UUIDs are scattered.
+            // The multiplication scatters the IDs over the key space, like random UUIDs.
             let id = format!("{:016x}{number:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
             let delivery = Delivery::new(Position::in_queue("bench"), Some(Bytes::from_static(&[7; 64])))
                 .with_headers(vec![(ID_HEADER.into(), Some(id.into()))]);

@@ -1,5 +1,5 @@
-//! Takes one measurement of the worker with an in-memory source, or of its store without a worker. `quick` compares
-//! these measurements.
+//! Takes one measurement of the worker with an in-memory source, or of its store without a worker. The `quick`
+//! benchmark runs this program several times, and compares the measurements.
 //!
 //! The handler does nothing. Messages have 100 bytes and come from six partitions. The measured time includes
 //! creating them.
@@ -186,7 +186,7 @@ fn source(count: u64) -> mpsc::Receiver<Incoming<NotifyingAck>> {
     source
 }
 
-/// Runs eight tasks with batches of up to 128, which is as many messages in flight as a worker has.
+/// Measures [`Subject::Loop`]. Eight tasks with batches of up to 128 have as many messages in flight as a worker has.
 async fn loop_rate(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
     let (source, began) = (Arc::new(Mutex::new(source(count))), now());
     let mut tasks = JoinSet::new();
@@ -232,6 +232,7 @@ async fn latency(worker: Worker, count: u64) -> Result<f64> {
     Ok(Spread::new(times).context("no messages")?.median)
 }
 
+/// Returns the resident bytes per message, once `count` messages are in flight in a handler that never returns.
 async fn bytes(worker: Worker, count: u64) -> Result<f64> {
     let resident = || resident_kib().context("this system does not report a process's memory usage");
     let (before, worker) = (resident()?, Arc::new(worker));
@@ -240,5 +241,6 @@ async fn bytes(worker: Worker, count: u64) -> Result<f64> {
     while worker.summary().in_flight < count {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    // `rate` serves as a plain division here.
     Ok(rate(resident()?.saturating_sub(before) * 1024, rate(count, 1.0)))
 }

@@ -1,5 +1,5 @@
-//! The offline `stats`, `show`, `forget` and `force`. They open an embedded store and use its [`DedupStore`] methods
-//! directly, without a prompt or an audit entry.
+//! The offline forms of `stats`, `show`, `forget` and `force`. They open an embedded store and use its [`DedupStore`]
+//! methods directly, without a prompt or an audit entry.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -88,8 +88,8 @@ fn describe_reason(reason: &FailReason) -> String {
         .collect()
 }
 
-/// Formats a time of the store's clock. That clock lags behind the wall clock if the machine was off for an unknown
-/// time.
+/// Formats a timestamp from the store's own clock. That clock can lag behind the wall clock if the store could not
+/// determine how long the machine was off.
 fn format_time(time: Timestamp) -> String {
     const END_OF_9999: Duration = Duration::from_secs(253_402_300_799);
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_micros(time.as_micros()).min(END_OF_9999))

@@ -20,9 +20,9 @@ pub(super) const DETACHED_HINT: &str = "Workers execute it in the background. Fo
     status --wait`, or stop it with `einmal redrive stop`.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A running worker picks up a new redrive within this time.
+/// The time within which a running worker picks up a new redrive. After it, the command explains the wait.
 const PICKUP_TIME: Duration = Duration::from_secs(3);
-/// The command stops following if the store is unavailable for this long.
+/// How long the store may be unavailable before the command stops following.
 const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time between progress lines when standard error is not a terminal that can redraw a line.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);

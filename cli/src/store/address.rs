@@ -12,7 +12,7 @@ use einmal::connect::unquoted;
 
 use crate::args::GlobalArgs;
 
-/// The most bytes that are read from `--store-file`. A larger file is not an address file.
+/// The maximum number of bytes that are read from `--store-file`. No address is that long.
 const MAX_FILE_SIZE: u64 = 64 * 1024;
 
 pub(super) enum Address {
@@ -43,6 +43,7 @@ impl Address {
         Ok(RESOLVED.get_or_init(|| address))
     }
 
+    /// Detects the backend from the form of the address.
     fn read(raw_address: &OsStr) -> Result<Self> {
         let Some(text) = raw_address.to_str().filter(|_| !Path::new(raw_address).is_dir()).map(unquoted)
         else {
@@ -84,6 +85,7 @@ impl Address {
     }
 }
 
+/// Returns the unparsed address from `--store`, `--store-file` or `EINMAL_STORE`.
 fn raw_address(global: &GlobalArgs) -> Result<OsString> {
     match (&global.store, &global.store_file) {
         (Some(_), Some(_)) => bail!("pass either --store or --store-file, not both"),

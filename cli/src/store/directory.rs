@@ -19,12 +19,12 @@ use crate::text::sanitize;
 pub(super) type CloseFuture = Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>>;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Retries are needed because a starting worker locks the files before it listens on the socket, and because another
-/// command can lock them briefly.
+/// How often opening a locked store is retried. A starting worker locks the files before it listens on the socket,
+/// and another command can lock them briefly.
 const MAX_RETRIES: u32 = 10;
 
-/// Returns whether `directory` contains any file of a store, even a damaged one. This keeps a mistyped path from
-/// being reported as damage, and from having files created in it.
+/// Returns whether `directory` contains any file of a store, even a damaged one. Without this check, a mistyped path
+/// would be reported as a damaged store, or files would be created there.
 pub(crate) fn has_store(directory: &Path) -> bool {
     let is_ours = |name: &OsStr| name == "db" || name.to_string_lossy().starts_with("einmal.");
     fs::read_dir(directory).is_ok_and(|entries| entries.flatten().any(|entry| is_ours(&entry.file_name())))

@@ -7,7 +7,8 @@ use super::Store;
 use crate::args::GlobalArgs;
 
 pub(super) async fn open(address: &str, global: &GlobalArgs) -> Result<Store> {
-    // Each process sets its own key limit. The workers' limit is unknown here, and can exceed the default.
+    // The key limit is a setting of each process, and is not stored. Use a very high one, because the workers' limit
+    // can exceed the default.
     let mut config = PostgresConfig::builder(address).max_keys(1_000_000_000_000).allow_read_only(true);
     if let Some(schema) = &global.schema {
         config = config.schema(schema);

@@ -1,5 +1,5 @@
-//! Connects to an existing Redis store. The workers' placement and durability settings are unknown, so each option is
-//! tried in turn.
+//! Connects to an existing Redis store. The workers' `placement` and `wait_for_disk` settings are unknown here, so
+//! their possible values are tried in turn.
 
 use anyhow::{Context, Result, bail};
 use einmal_redis::{Placement, RedisConfig, RedisStore};

@@ -39,12 +39,12 @@ pub(crate) fn until(description: &str, condition: impl FnMut() -> bool) {
     wait::until_blocking(description, Duration::from_secs(240), condition);
 }
 
-/// Returns the number of dead letters in the large tests.
+/// Returns the number of dead letters for the tests that redrive many of them.
 pub(crate) fn dead_letter_count() -> usize {
     std::env::var("EINMAL_TEST_LETTERS").map_or(1_000, |count| count.parse().unwrap())
 }
 
-/// Returns the ID of message `number`. The large tests complete the even-numbered messages before the redrive.
+/// Returns the ID of message `number`.
 pub(crate) fn id(number: usize) -> String {
     format!("order-{number}")
 }
@@ -125,10 +125,12 @@ impl Deployment {
         std::fs::read_to_string(self.path("runs")).unwrap_or_default().lines().count()
     }
 
-    /// Kills the workers, and asserts that each of `count` messages had its effect exactly once.
+    /// Kills the workers, and asserts that each of `count` messages had its effect exactly once, subject to the
+    /// exceptions below.
     ///
-    /// On every store, a message may run again only after an interrupted attempt, and the handler must be told so.
-    /// The effects themselves are not checked on Redis, which has no transaction for them.
+    /// A message may run again only after an interrupted attempt, and the handler must be told so. On PostgreSQL, a
+    /// server crash can lose that information. On Redis, the effects are not checked, because there is no transaction
+    /// for them.
     pub(crate) fn assert_each_once(&mut self, count: usize) {
         self.kill_workers();
         let (runs, mut ids) = (std::fs::read_to_string(self.path("runs")).unwrap(), BTreeSet::new());
@@ -162,8 +164,8 @@ impl Deployment {
         self.folder.path().join(name)
     }
 
-    /// Returns a command that runs this test binary as a worker process. Any test that starts with `Deployment::new`
-    /// would serve as the entry point.
+    /// Returns a command that runs this test binary as a child process that performs `task`. The child runs one test,
+    /// whose call of `Deployment::new` performs the task and exits. Any test that starts with that call would do.
     fn command(&self, task: &str) -> Command {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let folder = self.folder.path().display();

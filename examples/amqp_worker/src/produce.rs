@@ -85,7 +85,7 @@ impl PendingConfirms {
     async fn confirm_one(&mut self) -> Result<()> {
         let Some(confirm) = self.unconfirmed.pop_front() else { return Ok(()) };
         let confirmed = timeout(BROKER_TIMEOUT, confirm).await;
-        // The client can attach a returned message to the confirmation of another message, but the count is correct.
+        // lapin can attach a returned message to the confirmation of another message, but the total count is correct.
         if confirmed.context("timed out waiting for the broker's confirmation")?? != Confirmation::Ack(None) {
             self.lost += 1;
         }

@@ -1,4 +1,5 @@
-//! Tracks how many of a connection's lines are settled without a gap. That count is the device's acknowledgement.
+//! Tracks how many of a connection's lines are settled without a gap. That count is sent to the device as the
+//! acknowledgement.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,7 +21,7 @@ struct AckState {
     watermark: u64,
     /// Whether each line from the watermark on is settled.
     settled: VecDeque<bool>,
-    /// Whether any line was counted as an event, in this run or as a duplicate of an earlier run.
+    /// Whether any line was a usable event, which the handler processed now or had processed before.
     has_usable_event: bool,
 }
 

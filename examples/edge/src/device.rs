@@ -1,4 +1,4 @@
-//! Reads lines from the input, and passes them to the worker.
+//! Reads lines from the input, passes them to the worker, and sends acknowledgements back on a socket.
 //!
 //! A file or standard input is read once. A socket is reconnected whenever it closes. The device then resends its
 //! unacknowledged lines, or simply its most recent lines.
@@ -52,13 +52,14 @@ impl FromStr for Device {
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
+/// The channel that feeds the worker.
 type Intake = mpsc::Sender<Incoming<LineAck>>;
 
 impl Device {
-    /// Sends lines to `intake` until the input ends, which a socket never does. For a file or standard input, returns the
-    /// settlement state of its lines.
+    /// Sends lines to `intake` until the input ends. A socket never ends, because it is reconnected. For a file or
+    /// standard input, returns the settlement state of its lines.
     ///
-    /// Dropping the future loses nothing, because unsettled lines are sent again.
+    /// Dropping the future loses nothing, because the device resends unsettled lines.
     pub(crate) async fn read(&self, intake: &Intake) -> Result<Option<Arc<Acks>>> {
         match self {
             Self::Stdin => read_to_end(tokio::io::stdin(), intake).await.map(Some),

@@ -53,7 +53,8 @@ struct Outgoing {
 pub(crate) struct Forward(mpsc::Sender<Outgoing>);
 
 impl Forward {
-    /// Starts the writer task. If a file would grow beyond `max_file` bytes, forwarding waits until it is moved away.
+    /// Starts the writer task. If the output file would grow beyond `max_file` bytes, forwarding waits until someone
+    /// moves that file away.
     pub(crate) fn start(to: Downstream, max_file: u64) -> Self {
         let (sender, outgoing) = mpsc::channel(MAX_BATCH);
         match to {

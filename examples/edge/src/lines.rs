@@ -67,12 +67,12 @@ pub(crate) struct Lines<R> {
 }
 
 impl<R: AsyncRead + Unpin> Lines<R> {
-    /// Creates a reader that drops an incomplete last line, because the device sends that line again.
+    /// Creates a reader for a socket. It drops an incomplete last line, because the device sends that line again.
     pub(crate) const fn from_socket(reader: R) -> Self {
         Self { reader, utf16: None, text: VecDeque::new(), framing: Framing::Socket, after_cr: false }
     }
 
-    /// Creates a reader, and detects the encoding and the framing from the start of the file.
+    /// Creates a reader for a file, and detects the encoding and the framing from the file's first bytes.
     pub(crate) async fn from_file(reader: R) -> io::Result<Self> {
         let mut file = Self::from_socket(reader);
         while file.text.len() < BYTE_ORDER_MARK.len() && file.read().await? {}

@@ -16,7 +16,8 @@ use crate::settings::Args;
 use crate::signals;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// A small cache is enough, because most events are new, and each reads only its sensor's totals.
+/// The size of the store's cache. It can be small, because most events are new, and each reads only its sensor's
+/// totals.
 const CACHE_BYTES: u64 = 2 << 20;
 /// Limits the messages in flight and the concurrent handlers, to keep memory usage low.
 const LIMITS: Limits = Limits { deliveries: 256, bytes: 2 << 20, handlers: 32, waiting: 192 };

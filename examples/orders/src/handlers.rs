@@ -1,4 +1,5 @@
-//! The handlers of the three workers. Each writes its data and sends the next message in the outcome's transaction.
+//! The handlers of the three workers, and the destination that prints notices. Each handler writes its data and sends
+//! the next message in the transaction that stores the outcome.
 
 use std::io::Write;
 
@@ -13,15 +14,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 struct Order {
     payment: Payment,
-    /// The payment's Kafka offset. It increases within an account, so the notices show whether the order was
-    /// preserved.
+    /// The payment's Kafka offset. It increases within an account, so the notices show whether the account's messages
+    /// stayed in sequence.
     offset: Option<i64>,
 }
 
 impl Order {
+    /// Returns the outbox message that sends this order to `destination`.
     fn to(&self, destination: &'static str) -> Result<Message, Failure> {
         let account = self.payment.account.to_string();
-        // RabbitMQ messages have no key, so that worker orders them by this header.
+        // RabbitMQ messages have no key, so the `notify` worker takes its ordering key from this header.
         Ok(Message::to(destination).in_order_of(&account).header("account", &account).json(self)?)
     }
 }
@@ -69,7 +71,7 @@ impl BatchTxHandler<PostgresStore> for Ship {
     }
 }
 
-/// Numbers each account's parcels, and sends a notice for each parcel.
+/// Assigns consecutive numbers to each account's parcels, and sends a notice for each parcel.
 pub(crate) struct Notify;
 
 #[async_trait]

@@ -4,8 +4,8 @@
 //! Kafka -> book (PostgreSQL) -> Kafka -> ship (PostgreSQL) -> RabbitMQ -> notify (sled) -> a line of output
 //! ```
 //!
-//! Start any number of `book` and `ship` workers, and one `notify`. You can kill them at any time: each effect still
-//! happens once, in the order of its account.
+//! Start any number of `book` and `ship` workers, and one `notify` worker. You can kill them at any time: each effect
+//! still happens once, and each account's messages stay in sequence.
 //!
 //! ```text
 //! eval "$(cargo xtask services up --only kafka,rabbitmq,postgres)"
@@ -16,7 +16,8 @@
 //! cargo run -p einmal-orders -- verify
 //! ```
 //!
-//! `handlers` has the business logic, `workers` builds the workers and relays, and `verify` audits the tables.
+//! The module `handlers` has the business logic, `workers` builds the workers and relays, and `verify` audits the
+//! tables.
 
 mod handlers;
 mod verify;
@@ -98,7 +99,7 @@ async fn run(cli: &Cli) -> Result<()> {
         tokio_postgres::connect(&cli.database, NoTls).await.context("could not connect to PostgreSQL")?;
     tokio::spawn(connection);
     client.batch_execute(CREATE_TABLES).await.context("could not create the tables")?;
-    // This names the topic and the queue between the workers. It includes the database's name, so that shops on
+    // Derive the name of the topic and the queue between the workers from the database's name, so that deployments on
     // different databases can share the brokers.
     let name = "SELECT 'orders.' || regexp_replace(current_database(), '[^A-Za-z0-9_-]', '-', 'g')";
     let name: String = client.query_one(name, &[]).await?.get(0);
@@ -110,8 +111,8 @@ async fn run(cli: &Cli) -> Result<()> {
     }
 }
 
-/// The tables have no unique constraints on purpose, so that a duplicate effect would be visible. The lock prevents
-/// two workers that start concurrently from both creating the tables.
+/// Creates the tables. They have no unique constraints on purpose, so that a duplicate effect would be visible. The
+/// lock prevents two workers that start concurrently from both creating them.
 const CREATE_TABLES: &str = "BEGIN;
     SELECT pg_advisory_xact_lock(hashtext('orders of einmal'));
     CREATE SCHEMA IF NOT EXISTS shop;

@@ -26,6 +26,7 @@ pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) ->
     let admin: AdminClient<_> = client(cli).create()?;
     // The result is ignored, because the topics usually exist already. A missing topic is reported in the log.
     let dead_letters = format!("{topic}.dead-letter");
+    // A replication factor of -1 selects the broker's default.
     let [orders, dead_letters] =
         [topic, &dead_letters].map(|name| NewTopic::new(name, 6, TopicReplication::Fixed(-1)));
     let new = [orders, dead_letters.set("max.message.bytes", "2097152")];
@@ -70,7 +71,7 @@ fn order_by_account<A: Adapter>(
     builder: WorkerBuilder<A>,
     sends_to: &str,
 ) -> Result<WorkerBuilder<A>> {
-    // The retention must exceed that of the topic, which is 7 days by default.
+    // The store must retain outcomes for longer than the topic retains messages, which is 7 days by default.
     let policy = Policy::builder().lease(cli.lease).retention(8 * 86_400 * SECOND).build()?;
     let worker = WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() };
     Ok(builder.policy(policy).worker(worker).outbox(Outbox::new([sends_to])))
@@ -88,7 +89,8 @@ where
     Ok(tokio::try_join!(worker.err_into::<Error>(), relay.err_into())?.0)
 }
 
-/// Returns a delivery policy that makes the relay's lease match `--lease`. That lease is three times the time limit.
+/// Returns a delivery policy that makes the relay's lease match `--lease`. A relay's lease is three times its time
+/// limit.
 fn delivery_policy(cli: &Cli) -> DeliveryPolicy {
     DeliveryPolicy { time_limit: (cli.lease / 3).clamp(2 * SECOND, 60 * SECOND), ..DeliveryPolicy::default() }
 }

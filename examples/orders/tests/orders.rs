@@ -23,8 +23,8 @@ use worker::{produced, program, until};
 
 const TEST: &str = "workers_that_are_killed_book_ship_and_notify_once_and_in_order";
 
-/// Returns a command for a program of `einmal-examples`. Its `orders` launches this package's program, so both are
-/// tested.
+/// Returns a command for a program of the package `einmal-examples`. That package's `orders` program launches
+/// `einmal-orders`, so both are tested.
 fn example(name: &str) -> Command {
     let path = std::path::Path::new(env!("CARGO_BIN_EXE_einmal-orders")).with_file_name(name);
     assert!(path.is_file(), "{name} is not built: test with --workspace");
@@ -79,6 +79,7 @@ impl Shop {
             let Some((id, notice)) = line.split_once(" account ").filter(|(id, _)| ids.insert(*id)) else {
                 continue;
             };
+            // The numbers in a notice are the account, the parcel number and the offset.
             let numbers: Vec<i64> =
                 notice.split([' ', ',', ':', '\n']).filter_map(|word| word.parse().ok()).collect();
             let (parcel, offset) = last.insert(numbers[0], (numbers[1], numbers[2])).unwrap_or((0, -1));

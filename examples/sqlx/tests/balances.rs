@@ -38,6 +38,7 @@ fn each_payment_is_added_once() {
     let settings = [("EINMAL_KAFKA_BROKERS", &brokers), ("EINMAL_POSTGRES_URL", &database)];
     let mut example = program(EXAMPLE).arg(&name).envs(settings).spawn().unwrap();
     until("all outcomes", || {
+        // State 4 means completed.
         query(&database, "SELECT count(*) FROM einmal.records WHERE state = 4").ok() == Some(bookings)
     });
     kill_process(Pid::from_child(&example), Signal::INT).unwrap();

@@ -137,6 +137,7 @@ impl Metrics {
         self.sum("einmal_received_total", "")
     }
 
+    /// Returns the number of deliveries that have reached their final result.
     pub(crate) fn finished_deliveries(&self) -> u64 {
         self.sum("einmal_answered_total", "")
     }

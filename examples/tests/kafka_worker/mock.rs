@@ -46,6 +46,7 @@ fn each_payment_is_booked_once_and_rejections_are_counted() {
     let fixture = Fixture::new();
     let produced = produce(&fixture.brokers, TOPIC, &["--count", "2000", "--bad", "2", "--seed", "5"]);
     let bookings = produced["bookings"].as_u64().unwrap();
+    // By default, 30 % of the messages are duplicates, so 1,400 of the 2,000 are distinct payments.
     assert!(bookings < 1400, "no payment is invalid: {produced}");
     let ledger_file = fixture.path("ledger");
     let extra_args = ["--ledger", &ledger_file, "--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"];
@@ -77,6 +78,7 @@ fn killed_inbox_worker_books_each_payment_once() {
         page.finished_deliveries() > 200 && page.received() > page.finished_deliveries()
     });
     worker.signal(Signal::KILL);
+    // A process that a signal has killed has no exit code.
     assert_eq!(worker.wait_for_exit().0, None);
 
     let mut worker = fixture.start(&["--inbox"]);

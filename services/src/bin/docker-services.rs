@@ -15,7 +15,7 @@ use testcontainers::core::{IntoContainerPort, WaitFor};
 use testcontainers::runners::AsyncRunner;
 use testcontainers::{ContainerRequest, GenericImage, ImageExt};
 
-/// This does not include the time to pull the image.
+/// How long a container may take to become ready, excluding the time to pull its image.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn main() -> ExitCode {

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use super::{connect, invalid, length_prefixed, read_bytes, read_length};
 use crate::Url;
 
-/// An AMQP method, given as class ID and method ID.
+/// An AMQP method, given as its class ID and its method ID.
 pub type Method = (u16, u16);
 
 const START: Method = (10, 10);

@@ -18,6 +18,8 @@ use tracing_subscriber::EnvFilter;
 
 struct LedgerHandler {
     kind: String,
+    /// Whether this worker has its own consumer group, and competes with the others for keys. It ignores all
+    /// partitions except 0 and 1.
     is_rival: bool,
 }
 

@@ -134,6 +134,7 @@ fn queue(source: &str) -> Result<Option<AmqpConfig>> {
     Ok(Some(AmqpConfig::builder(address, queue).build()?))
 }
 
+/// Returns the client settings and the topic for a Kafka `source`.
 fn client(source: &str) -> Result<(ClientConfig, &str)> {
     let (address, topic) = source.split_once('/').context("a Kafka source must be ADDRESS/TOPIC")?;
     let mut client = ClientConfig::new();
@@ -235,7 +236,9 @@ impl Drop for CancellationGuard {
 /// A handler that logs its start, and then performs its effect.
 struct EffectHandler {
     poison: Poison,
+    /// Whether some messages are rejected.
     strict: bool,
+    /// The ID of a message whose handler hangs forever.
     stalled: Option<String>,
     /// How long each handler call takes, in milliseconds.
     pause: Option<u64>,

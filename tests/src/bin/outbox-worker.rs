@@ -51,6 +51,8 @@ struct Chain {
     queue: String,
 }
 
+// The step of a delivery after which the relay kills itself: when it has taken the message from the outbox, published
+// it, received Kafka's confirmation, or removed it from the outbox.
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 enum Step {
     Taken,

@@ -94,7 +94,7 @@ struct LedgerHandler {
     client: Arc<Client>,
 }
 
-/// This gives a kill the chance to interrupt the handler.
+/// How long each handler call takes. The delay gives a kill the chance to interrupt the handler.
 const HANDLER_TIME: Duration = Duration::from_millis(20);
 
 impl LedgerHandler {

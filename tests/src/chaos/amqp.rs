@@ -99,7 +99,7 @@ impl Broker for RabbitMq {
         ledger.read()
     }
 
-    /// Counts the settled messages, but reports all as done only when the queue is empty too.
+    /// Returns the number of settled messages, but keeps it below `produced` until the queue is empty too.
     async fn done(&self, produced: usize, ledger: &Ledger) -> usize {
         let left = async { self.connect().await?.count(&self.queue).await };
         match left.await {

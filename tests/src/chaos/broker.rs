@@ -48,7 +48,8 @@ pub trait Broker: Send {
     /// If the worker's logs can't be read.
     async fn check(&self, ledger: &mut Ledger) -> Result<()>;
 
-    /// Returns how many of the `produced` messages are done. The count can be too low while the broker is restarting.
+    /// Returns how many of the `produced` messages are settled on the broker. The count can be too low while the
+    /// broker is restarting.
     async fn done(&self, produced: usize, ledger: &Ledger) -> usize;
 
     /// Returns the message ID and the dead-letter ID of each dead letter.

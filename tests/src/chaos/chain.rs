@@ -33,7 +33,7 @@ use crate::{amqp_broker, kafka_broker};
 use einmal_services::proxy::{Direction, Flow, Proxy};
 
 const STAGES: [&str; 3] = ["first", "second", "third"];
-/// The number of inputs per fault. A short run uses smaller slices, so that each kind of fault occurs once.
+/// The number of inputs per fault. A short run uses smaller slices, so that each kind of fault still occurs once.
 const SLICE_SIZE: i64 = 2000;
 
 /// Returns the ordering key of a number. There are so few keys that each has several messages in flight.
@@ -80,7 +80,8 @@ enum Fault {
     KillFirst,
     KillSecond,
     KillThird,
-    /// The server's responses are discarded for a while, and then the connections are reset.
+    /// For this and the next two faults, the server's responses are discarded for a while, and then the connections
+    /// are reset.
     CutKafka,
     CutRabbitMq,
     CutPostgres,
@@ -110,6 +111,7 @@ pub struct Report {
     seed: u64,
     inputs: i64,
     faults: BTreeMap<Fault, usize>,
+    /// The anomalies of each stage.
     links: BTreeMap<&'static str, Effects>,
     /// The number of duplicate records in the last topic.
     delivered_again: i64,

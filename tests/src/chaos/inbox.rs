@@ -33,7 +33,7 @@ use einmal_services::proxy::{Direction, Flow, Proxy};
 enum Fault {
     KillWorker,
     KillServer,
-    /// The pause is sometimes longer than the worker's leases.
+    /// The worker is paused with SIGSTOP, sometimes for longer than its leases.
     StopWorker,
     StopServer,
     /// The database's responses are discarded for a while, and then the connections are reset.
@@ -93,6 +93,7 @@ pub(super) async fn query(server: &Cluster, sql: &str) -> Result<Vec<Row>> {
     Ok(client.query(sql, &[]).await?)
 }
 
+/// Runs a query that returns a single integer.
 pub(super) async fn number(server: &Cluster, sql: &str) -> Result<i64> {
     Ok(query(server, sql).await?.first().context("no row")?.get(0))
 }
@@ -105,7 +106,7 @@ pub(super) async fn number(server: &Cluster, sql: &str) -> Result<i64> {
 pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> {
     let folder = einmal_services::server_folder()?;
     let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
-    // Outcomes must be durable even with this server default.
+    // Outcomes must be durable even if the server's default is asynchronous commit.
     let start = || server.start(&["synchronous_commit=off"]);
     start()?;
     migrate(&PostgresConfig::new(server.address())?).await?;

@@ -160,6 +160,7 @@ impl Ledger {
         let count = |name| counts.get(name).and_then(serde_json::Value::as_u64).context("no such counter");
         // A dead letter whose first publication was not confirmed is published again without another run.
         let without_run = count("dead_lettered_without_run")?;
+        // This sum covers all ways in which these workers settle a delivery.
         let settled = count("ran_ok")? + count("ran_failed")? + count("duplicate")? + without_run;
         let settles = self.settles_now as u64;
         let adds_up = count("in_flight")? == 0

@@ -1,8 +1,8 @@
 //! A chaos run on the Redis store. Two workers share a Redis that has a replica and a Sentinel. The primary is
 //! killed, failed over and paused, and the workers' tasks are aborted.
 //!
-//! A handler may run again if a fault kept its outcome from being stored. No handler may start after a delivery with
-//! the same message ID has been settled.
+//! A handler may run again if a fault prevented its outcome from being stored. No handler may start after a delivery
+//! with the same message ID has been settled.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::{Read, Write};
@@ -37,7 +37,8 @@ use crate::log_broker::{ObservedSource, id_of};
 use crate::running::{POLL_INTERVAL, Progress, WAIT_TIMEOUT, until};
 use crate::worker_files::{Lines, Tail, WorkerDir};
 
-/// A store call may take a third of the lease, and has to wait for two servers' fsyncs on a busy machine.
+/// The workers' lease. It is long, because a store call may take only a third of it, and has to wait for two servers'
+/// fsyncs on a busy machine.
 const LEASE: Duration = Duration::from_secs(6);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -45,7 +46,7 @@ const LEASE: Duration = Duration::from_secs(6);
 enum Fault {
     KillPrimary,
     FailOver,
-    /// The pause is sometimes longer than the store's timeout.
+    /// The primary is paused with SIGSTOP, sometimes for longer than the store's timeout.
     StopPrimary,
     DropWorker,
 }
@@ -100,6 +101,7 @@ impl EventLog {
     }
 }
 
+/// The topic or queue that the workers consume.
 enum Feed {
     Kafka(Topic),
     Amqp(Box<Queue>),
@@ -228,6 +230,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
         sleep(Duration::from_millis(random.random_range(0..1_000))).await;
         *events.report.faults.entry(fault).or_default() += 1;
         match fault {
+            // `start` first kills the running server.
             Fault::KillPrimary => primary.start()?,
             Fault::FailOver => {
                 primary.kill();

@@ -65,10 +65,13 @@ pub struct Report {
     /// The number of message IDs without a row in the inbox.
     lost: usize,
     doubled_in_the_inbox: usize,
+    /// The number of IDs that have a row although they were never sent, or were rejected.
     made_up: usize,
     /// The number of repeated handler runs. Each of them would repeat an effect outside the store.
     doubled_outside: usize,
+    /// The number of repeated runs that no kill or cancellation explains.
     doubled_outside_unexplained: usize,
+    /// The number of handler runs that a kill interrupted.
     cut_off_by_kills: usize,
     dead_letters_expected: usize,
     dead_letters: usize,

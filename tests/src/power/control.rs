@@ -1,5 +1,5 @@
-//! The controls of the power-loss test: plain files that are either synced before each acknowledgement, or never.
-//! They prove that the simulation loses unsynced data and keeps synced data.
+//! The experimental controls of the power-loss test: plain files that are either synced before each acknowledgement,
+//! or never. They prove that the simulation loses unsynced data and preserves synced data.
 
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -14,7 +14,7 @@ use super::acks::{self, Acks};
 use super::read_back::Findings;
 use crate::worker_files::Lines;
 
-/// Each task has its own thread and its own file.
+/// The number of writer tasks. Each has its own thread and its own file.
 const TASKS: u32 = 4;
 
 /// Appends numbered lines until the process is killed.

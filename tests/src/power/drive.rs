@@ -1,8 +1,8 @@
 //! Simulates a power loss by copying the contents of a block device at one instant.
 //!
-//! The image of the volume under test is stored in another volume. The two devices model the two extremes of what a
-//! drive keeps of writes that were not flushed: everything, or only what happened to be written back. Real drives are
-//! in between.
+//! The image of the volume under test (the inner volume) is stored in another, outer volume. Copying one image or the
+//! other models the two extremes of which unflushed writes a drive preserves: all of them, or only those that
+//! happened to be written back. Real drives are in between.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -162,6 +162,7 @@ fn copy_while_idle(outer: &Volume, to: &Path) -> Result<()> {
     for _ in 0..TRIES {
         let before = outer.received()?;
         copy(outer.image(), to)?;
+        // The second field is the number of requests in flight.
         if before.1 == 0 && outer.received()? == before {
             return Ok(());
         }

@@ -51,6 +51,7 @@ pub fn read_back(subject: &Subject, directory: &Path, acks: &Path) -> Result<Fin
     }
 }
 
+/// Returns the number of keys in the acknowledged operations. An operation of a `g` task has a whole group of keys.
 fn keys(acknowledged: &Acks) -> u64 {
     let keys = |(task, count): (&String, &u64)| if task.starts_with('g') { count * GROUP } else { *count };
     acknowledged.iter().map(keys).sum()

@@ -35,7 +35,7 @@ pub struct Settings {
 /// One power loss.
 #[derive(Clone, Debug, Serialize)]
 pub struct Cycle {
-    /// Which writes the drive kept.
+    /// Which writes survived.
     pub keeps: SurvivingWrites,
     /// The number of earlier power losses of the same database.
     pub age: usize,
@@ -111,6 +111,7 @@ pub fn run(sandbox: &Sandbox, settings: &Settings) -> Result<Report> {
         wrong: Vec::new(),
         cycles: Vec::new(),
     };
+    // The drive from the previous cycle, its number of power losses, and its number of acknowledged keys.
     let mut before: Option<(RecoveredDrive, usize, u64)> = None;
     let acks = sandbox.path().join("acks");
     for number in 0..settings.cycles {

@@ -1,6 +1,6 @@
 //! A sandbox for tests that mount file systems.
 //!
-//! The process runs in a private mount namespace, and keeps all its files in a tmpfs that only this namespace sees.
+//! The process runs in a private mount namespace, and stores all its files in a tmpfs that only this namespace sees.
 //! However the process exits, even by SIGKILL, the kernel releases its mounts, loop devices and files. So no cleanup
 //! code is needed that could affect other processes.
 

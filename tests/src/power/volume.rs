@@ -110,7 +110,8 @@ impl Volume {
     pub fn received(&self) -> Result<(Vec<u64>, u64)> {
         let text = fs::read_to_string(format!("/sys/block/{}/stat", name(&self.disk)?))?;
         let numbers: Vec<u64> = text.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
-        // Documentation/block/stat.rst: writes, sectors written, requests in flight, flushes.
+        // These fields are the writes (4), sectors written (6), flushes (15) and requests in flight (8). See Linux's
+        // Documentation/block/stat.rst.
         let field = |index: usize| numbers.get(index).copied().unwrap_or_default();
         Ok((vec![field(4), field(6), field(15)], field(8)))
     }

@@ -16,7 +16,7 @@ use super::subject::{Embedded, Subject, request, result_of, with_store};
 use crate::worker_files::Lines;
 
 /// Returns the names of the writer's tasks. The first character selects the workload: `s` for single outcomes, `i`
-/// for outcomes with inbox effects, and `g` for ordered groups.
+/// for outcomes with inbox effects, and `g` for ordered groups, which are keys that must be completed in sequence.
 pub fn tasks() -> impl Iterator<Item = String> {
     const TASKS_PER_WORKLOAD: usize = 5;
     ['s', 'i', 'g']

@@ -1,5 +1,5 @@
-//! Checks that each optional feature pulls in exactly the C libraries that it needs, and that the default features
-//! pull in none.
+//! Checks that each optional feature pulls in exactly the optional C libraries that it needs, and that the default
+//! features pull in none of them.
 //!
 //! Building librdkafka takes a minute or more, so it is built only twice: with none and with all of einmal-kafka's
 //! features. The tests use the same two builds. Single features are checked here, from the dependency graph.

@@ -1,5 +1,5 @@
-//! Checks that the settings that speed up the builds of the tests and the quickstart do not affect the profiles
-//! `release` and `production`.
+//! Checks that the profiles `release` and `production` are fully optimised. The settings that speed up the builds of
+//! the tests and the quickstart must not affect them.
 //!
 //! The check asks cargo and make what they would do. Nothing is compiled.
 

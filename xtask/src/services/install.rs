@@ -99,7 +99,7 @@ pub(super) fn recover(state: &mut ServiceRegistry) -> Result<()> {
     restore_policy()
 }
 
-/// Keeps daemons from starting until it is restored or dropped.
+/// Prevents daemons from starting, until the guard restores the previous `policy-rc.d` or is dropped.
 struct PolicyGuard {
     is_restored: bool,
 }

@@ -11,12 +11,13 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-/// An environment variable that every started service and its children inherit. Its value is the service's directory.
-/// It identifies processes that a killed task had no time to record.
+/// The marker: an environment variable that every started service and its children inherit. Its value is the
+/// service's directory. It identifies processes that a killed task had no time to record.
 pub(super) const MARKER_VARIABLE: &str = "EINMAL_SERVICES_RUN";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Limits the wait for a graceful shutdown. Remaining processes are killed, since their data is discarded anyway.
+/// How often to poll for a graceful shutdown. Remaining processes are then killed, since their data is discarded
+/// anyway.
 const MAX_POLLS: usize = 200;
 
 /// A process. Its start time distinguishes it from a later process with the same PID.

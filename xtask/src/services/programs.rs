@@ -22,7 +22,8 @@ use super::process::{MARKER_VARIABLE, Process};
 use super::state::{ServiceRegistry, folder};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Limits the wait for a service. A broker starts slowly while the machine is busy with a build.
+/// How often a starting service is probed. The limit is high, because a broker starts slowly while the machine is
+/// busy with a build.
 const MAX_POLLS: usize = 1200;
 
 /// Runs the programs of one service in its directory, with their output in its log.

@@ -1,4 +1,5 @@
-//! Reports which services are available, with their version and origin.
+//! Reports which services are available, with their version and origin, and decides whether a missing service is a
+//! failure.
 
 use std::collections::BTreeMap;
 

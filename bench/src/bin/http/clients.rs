@@ -1,4 +1,4 @@
-//! A minimal HTTP load generator. It runs on one thread, and does the same work for every subject.
+//! A minimal HTTP load generator. It runs on one thread, and does the same work for every server under test.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -24,7 +24,8 @@ pub(crate) struct LoadResult {
 pub(crate) struct Keys {
     next: Cell<u64>,
     count: u64,
-    /// `None` if every key is sent once. Otherwise the keys repeat, and this says whether responses must be replays.
+    /// `None` if every key is sent once. Otherwise the keys repeat, and the value is whether the server must replay
+    /// stored responses.
     expects_replay: Option<bool>,
 }
 

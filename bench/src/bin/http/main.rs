@@ -1,9 +1,9 @@
-//! Measures the cost of the `Idempotency-Key` layer: the same axum handler, bare and behind the layer.
+//! Measures the cost of the `Idempotency-Key` layer, by running the same axum handler with and without the layer.
 //!
 //! - Each measurement starts a server with a new store in a child process. The clients run in this process, on one
 //!   thread. Both share the machine's cores, so a rate reflects their combined cost. The server's CPU time is shown
 //!   separately.
-//! - The subjects alternate, and are compared within each round.
+//! - The server configurations ("subjects") alternate, and are compared within each round.
 //! - The benchmark fails unless every response is the expected one, and the handler ran once for each key.
 
 mod clients;

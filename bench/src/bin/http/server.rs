@@ -1,4 +1,5 @@
-//! The server under test, which runs in a child process: a payment handler, bare or behind the layer.
+//! The server under test, which runs in a child process: a payment handler with or without the `Idempotency-Key`
+//! layer.
 
 use std::path::Path;
 use std::sync::Arc;

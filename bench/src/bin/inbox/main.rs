@@ -1,4 +1,4 @@
-//! Measures the inbox from Kafka to one PostgreSQL row per message, compared with hand-written loops.
+//! Measures Einmal's inbox, which writes one PostgreSQL row per Kafka message here, compared with hand-written loops.
 //!
 //! Three of ten messages are duplicates: two follow their original closely, and one comes much later. Each variant
 //! reads the whole topic with a new consumer group, into new tables. The variants alternate. Time and CPU are
@@ -20,7 +20,9 @@ use einmal_services::Service;
 use rdkafka::ClientConfig;
 
 const PARTITIONS: i32 = 6;
+/// The maximum number of messages that share a transaction in the `shared_tx` variants.
 const SHARED: usize = 32;
+/// The maximum number of messages per transaction in the batch variants.
 const BATCH: usize = 100;
 const BOOK: &str = "INSERT INTO public.booked VALUES ($1, $2)";
 const BOOK_MANY: &str = "INSERT INTO public.booked SELECT * FROM unnest($1::text[], $2::bytea[])";
@@ -184,6 +186,7 @@ impl Run<'_> {
 
     /// Measures a running consumer. `progress` returns whether a message has arrived, and how many are settled.
     async fn measure(&self, progress: impl Fn() -> (bool, u64)) -> Result<Measurement> {
+        // Waits for `is_reached`, and returns the instant, this process's CPU seconds and the server's CPU seconds.
         let until = async |is_reached: &dyn Fn((bool, u64)) -> bool| {
             let (mut last, mut since) = (progress(), now());
             while !is_reached(last) {

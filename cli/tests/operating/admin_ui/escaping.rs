@@ -11,6 +11,7 @@ use crate::harness::{Deployment, StoreKind};
 /// If it were not escaped, this text would close an attribute, create an element, run a script and reverse the text
 /// direction.
 const MARKUP: &str = "\"'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}";
+/// [`MARKUP`] as a page must display it, with the direction override escaped.
 const DISPLAYED_MARKUP: &str = r#""'><i id=mine>&amp;</i><script>ran=1</script>\u{202e}"#;
 
 async fn fill_store(deployment: &Deployment) {

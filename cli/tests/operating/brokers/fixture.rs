@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 
 use crate::harness::{id, until};
 
+/// The warnings that the workers of this process have logged.
 static WARNINGS: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
 /// A log writer that appends to [`WARNINGS`].
@@ -35,7 +36,7 @@ impl Write for Warnings {
     }
 }
 
-/// A handler that rejects every message until it is fixed, and then records the delivery of each effect.
+/// A handler that rejects every message until it is fixed. From then on, its effect is to record each delivery.
 #[derive(Clone, Default)]
 pub(super) struct BuggyHandler {
     is_fixed: Arc<AtomicBool>,
@@ -139,7 +140,8 @@ impl Fixture {
         until("the redrive to end", || redrives().iter().all(|redrive| redrive.state.has_ended()));
     }
 
-    /// Forces the even-numbered messages among `count` failed ones, so that they run on their next delivery.
+    /// Applies `force` to the even-numbered IDs among `count` failed messages, so that they run on their next
+    /// delivery.
     pub(super) async fn force_half(&self, count: usize) {
         let force = async |number| {
             let key = DedupKey::new(Scope::new(&self.name).unwrap(), MessageId::new(id(number)).unwrap());
@@ -205,7 +207,8 @@ impl Fixture {
         delivery
     }
 
-    /// Asserts that the log reports this fixture's dead letters as published, and has no other warning about them.
+    /// Asserts that the log reports this fixture's dead letters as published, and has no unexpected warning about
+    /// them.
     pub(super) fn assert_no_false_warning(&self) {
         let log = String::from_utf8_lossy(&WARNINGS.lock().unwrap()).into_owned();
         let (published, others): (Vec<_>, Vec<_>) = log
@@ -213,7 +216,8 @@ impl Fixture {
             .filter(|line| line.contains(&self.name))
             .filter(|line| line.contains("dead letter") || line.contains("dead-lettered"))
             .partition(|line| line.contains("dead letter published"));
-        // The warning that a dead letter near the topic's size limit would not fit is correct.
+        // One warning is expected: a message near the topic's size limit would not fit once it has dead-letter
+        // headers.
         let is_expected = |line: &&str| line.contains("max.message.bytes");
         assert!(!published.is_empty() && others.iter().all(is_expected), "{others:?}");
     }

@@ -85,7 +85,7 @@ impl Kafka {
         worker
     }
 
-    /// Runs `einmal collect kafka` with `extra_args` arguments, and returns its counts `[stored, known, without_scope]`.
+    /// Runs `einmal collect kafka` with `extra_args`, and returns its counts `[stored, known, without_scope]`.
     fn collect(&self, extra_args: &[&str], code: i32) -> [u64; 3] {
         let topic = self.fixture.dead_letter_queue();
         let output =
@@ -212,6 +212,7 @@ async fn collect_finds_version_0_1_0_dead_letter_among_transaction_markers() {
             .unwrap();
     }
     let end = |partition| kafka.producer.client().fetch_watermarks(&topic, partition, TIMEOUT).unwrap().1;
+    // Each transaction takes two offsets: one for its record, and one for its commit or abort marker.
     until("the transaction markers to be written", || [0, 1, 2].map(end) == [4, 2, 2]);
     assert_eq!(kafka.collect(&[], 3), [1, 0, 1]);
 

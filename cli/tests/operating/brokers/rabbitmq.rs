@@ -85,6 +85,7 @@ impl Rabbit {
         futures_util::stream::iter(numbers).for_each_concurrent(500, send).await;
     }
 
+    /// Declares a queue, and returns its numbers of ready messages and of consumers.
     async fn declare(&self, queue: &str, options: QueueDeclareOptions, arguments: FieldTable) -> (u32, u32) {
         let queue = self.channel.queue_declare(queue.into(), options, arguments).await.unwrap();
         (queue.message_count(), queue.consumer_count())

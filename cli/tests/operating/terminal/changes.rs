@@ -14,8 +14,8 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     worker.fix();
     worker.expect_exit(0, "force orders a-2 --yes");
     worker.deliver("a-2");
-    // The store's writer records a batch after it responds, but before it takes the next call. This call waits for
-    // that.
+    // The store's writer updates the file below after it has responded to a write, but before it takes the next call.
+    // This call therefore waits for the previous update.
     worker.expect_exit(0, "dead-letters");
     // The header of this file counts the written batches, so any write changes the file.
     let log = || std::fs::read(format!("{}/einmal.started", worker.address)).unwrap();

@@ -17,6 +17,7 @@ fn each_payment_is_booked_once_even_if_all_are_produced_again() {
         let stream = ["--count", "3000", "--bad", "2", "--seed", "5"];
         let produced = fixture.produce(&stream);
         let bookings = produced["bookings"].as_u64().unwrap();
+        // By default, 30 % of the messages are duplicates, so 2,100 of the 3,000 are distinct payments.
         let rejected = 2100 - bookings;
         assert!(rejected > 0, "no payment is invalid: {produced}");
         let mut worker = fixture.start(&["--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"]);
@@ -64,8 +65,10 @@ fn killed_worker_loses_nothing_and_repeats_only_messages_in_flight() {
             lines(file.as_ref()) > 500 && page.received() > page.finished_deliveries()
         });
         worker.signal(Signal::KILL);
+        // A process that a signal has killed has no exit code.
         assert_eq!(worker.wait_for_exit().0, None);
         let before = ledger(file.as_ref()).0;
+        // 2,100 of the 3,000 messages are distinct payments.
         assert!(before.len() < 2100, "the worker finished before it was stopped");
         let completed = completed(&fixture, &before);
 
@@ -113,6 +116,7 @@ fn repeated_ctrl_c_books_each_payment_once() {
             lines(file.as_ref()) >= min_bookings && page.received() > page.finished_deliveries()
         });
         let counts = worker.shut_down(Signal::INT);
+        // 3,500 of the 5,000 messages are distinct payments.
         assert!(lines(file.as_ref()) < 3_500, "the worker finished before it was stopped: {counts}");
         // Every payment in the ledger has a stored outcome.
         handled += counts["ran_ok"].as_u64().unwrap();

@@ -69,8 +69,8 @@ impl Fixture {
         Worker::spawn(command.args(extra_args))
     }
 
-    /// Waits until the queue is empty and the worker has nothing in flight. A message in transit is visible in
-    /// neither, so the worker must also have finished as many messages as the queue had.
+    /// Waits until the queue is empty and the worker has nothing in flight. Neither shows a message that is on its
+    /// way from the broker, so the worker must also have finished as many messages as the queue initially had.
     pub(crate) fn until_queue_is_consumed(&self, worker: &mut Worker) {
         worker.until("the queue to be consumed", |worker| {
             let page = worker.metrics();

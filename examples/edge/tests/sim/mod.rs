@@ -104,6 +104,7 @@ impl Device {
         self.shared.settled.load(Ordering::SeqCst)
     }
 
+    /// Returns the number of lines that the device has resent.
     pub(crate) fn repeated(&self) -> usize {
         self.shared.repeated.load(Ordering::SeqCst)
     }
@@ -190,6 +191,7 @@ impl Downstream {
         self.seen.lock().unwrap().len()
     }
 
+    /// Returns how often an event arrived with a key that was already known.
     pub(crate) fn repeated(&self) -> usize {
         self.repeated.load(Ordering::SeqCst)
     }

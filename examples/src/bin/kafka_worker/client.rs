@@ -34,8 +34,8 @@ impl fmt::Display for BadProperty {
 
 impl std::error::Error for BadProperty {}
 
-/// A name and a value, or `None` if the text is malformed. That error is reported later, because clap would echo the
-/// text, which can be a password.
+/// A setting's name and value, or `None` if the text is malformed. Parsing does not fail, because clap would echo the
+/// text, which can be a password. [`Property::apply`] reports the error instead.
 #[derive(Clone, PartialEq, Eq)]
 struct Property(Option<(String, String)>);
 

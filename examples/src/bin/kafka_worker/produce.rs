@@ -19,6 +19,7 @@ use crate::client::{ClientArgs, without_values};
 
 const BROKER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The value that selects the broker's default replication factor.
 const DEFAULT_REPLICATION_FACTOR: i32 = -1;
 /// The dead-letter topic's size limit. It exceeds Kafka's default, because a dead letter has additional headers.
 const DEAD_LETTER_MAX_BYTES: &str = "2097152";

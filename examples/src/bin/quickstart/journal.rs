@@ -41,7 +41,9 @@ impl Journal {
     }
 }
 
+/// The file with one line per handler start.
 pub(crate) const STARTS: &str = "starts.log";
+/// The file with one line per delivery.
 pub(crate) const DELIVERIES: &str = "deliveries.log";
 
 /// The counts that are derived from the two files.

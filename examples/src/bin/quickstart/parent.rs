@@ -114,6 +114,7 @@ fn observer(brokers: &str) -> Result<BaseConsumer> {
     config.create().context("could not start the observer")
 }
 
+/// Returns the sum of the group's committed offsets.
 fn committed_messages(observer: &BaseConsumer) -> Result<u64> {
     let mut partitions = TopicPartitionList::new();
     partitions.add_partition_range(TOPIC, 0, PARTITIONS - 1);
@@ -128,6 +129,7 @@ fn committed_messages(observer: &BaseConsumer) -> Result<u64> {
 /// Shows a progress bar on a terminal, and plain lines otherwise.
 struct Progress {
     bar: ProgressBar,
+    /// Whether standard error is not a terminal.
     plain: bool,
     last: String,
 }
@@ -166,6 +168,7 @@ struct RunTotals {
 }
 
 impl RunTotals {
+    /// Starts worker processes one after another, and kills them as requested, until all messages are settled.
     fn run(
         args: &Args,
         store: &Path,
@@ -195,6 +198,7 @@ impl RunTotals {
                 totals.in_flight_at_kills += interrupted;
                 kill_at = total * (totals.kills as u64 + 1) / (args.kills as u64 + 1);
             } else {
+                // The kill interrupted no handler, so it does not count. Try again a little later.
                 kill_at += total / 50;
             }
             let settled = committed_messages(&observer)?;
@@ -209,7 +213,7 @@ impl RunTotals {
     }
 }
 
-/// Returns the number of handlers that started in this process but wrote no ledger row.
+/// Returns the number of handlers that started in the process `pid` but wrote no ledger row.
 fn count_interrupted(store: &Path, pid: u32) -> Result<usize> {
     let journal_counts = JournalCounts::read(store)?;
     let ledger = Ledger::read(store)?;
@@ -309,6 +313,7 @@ impl StallDetector {
     }
 }
 
+/// Builds the report from the journal and the ledger.
 fn count(args: &Args, store: &Path, plan: &Plan, totals: &RunTotals) -> Result<Report> {
     let journal_counts = JournalCounts::read(store)?;
     let ledger = Ledger::read(store)?;

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const PARTITIONS: i32 = 6;
-/// The mock cluster silently drops data once a partition exceeds 5 MiB.
+/// The size limit for a partition. The mock cluster silently drops data once a partition exceeds 5 MiB.
 const MAX_PARTITION_BYTES: usize = 4 * 1024 * 1024;
 /// A generous estimate of a record's size in the log, excluding its payload.
 const RECORD_OVERHEAD: usize = 120;
@@ -80,6 +80,7 @@ impl Plan {
     fn check_size(&self) -> Result<()> {
         for partition in 0..PARTITIONS {
             let records = self.records.iter().filter(|record| record.partition == partition);
+            // A payload takes at most 40 bytes.
             let bytes: usize = records.map(|record| record.id.len() + RECORD_OVERHEAD + 40).sum();
             ensure!(
                 bytes <= MAX_PARTITION_BYTES,
@@ -93,7 +94,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the number of records in each partition.
+    /// Returns each partition's end offset, which is its number of records.
     pub(crate) fn end_offsets(&self) -> Vec<i64> {
         let mut end_offsets = vec![0; usize::try_from(PARTITIONS).unwrap_or_default()];
         for record in &self.records {
