@@ -43,7 +43,7 @@ impl Address {
             None => (None, split_key_values(text)?),
         };
         let (extra, parameters) = ExtraOptions::extract(parameters)?;
-        let mut server = join(url, &parameters).parse::<Config>().map_err(|error| {
+        let mut server = join_address(url, &parameters).parse::<Config>().map_err(|error| {
             // The client's other messages can quote the text that it could not parse, which may be a password.
             let message = error
                 .source()
@@ -54,7 +54,7 @@ impl Address {
         if server.get_hosts().is_empty() {
             return Err(invalid_address("names no host"));
         }
-        check_name(&show(&server))?;
+        check_name(&display_server(&server))?;
         check_name(server.get_user().unwrap_or_default())?;
         // `sslmode=prefer` accepts any server and so protects nothing. It means no TLS, unless certificates are
         // given.
@@ -93,7 +93,7 @@ impl Address {
 }
 
 /// Formats the hosts and the database for display, without credentials.
-pub(crate) fn show(server: &Config) -> String {
+pub(crate) fn display_server(server: &Config) -> String {
     let hosts = server.get_hosts().iter().map(|host| match host {
         Host::Tcp(name) => name.clone(),
         #[cfg(unix)]
@@ -172,12 +172,12 @@ fn split_key_values(mut text: &str) -> Result<Parameters, InvalidSetting> {
     Ok(parameters)
 }
 
-fn join(url: Option<&str>, parameters: &Parameters) -> String {
-    let each = parameters.iter().map(|(name, value)| match url {
+fn join_address(url: Option<&str>, parameters: &Parameters) -> String {
+    let pairs = parameters.iter().map(|(name, value)| match url {
         Some(_) => format!("{name}={}&", utf8_percent_encode(value, NON_ALPHANUMERIC)),
         None => format!("{name}='{}' ", value.replace('\\', "\\\\").replace('\'', "\\'")),
     });
-    url.map(|url| format!("postgres://{url}?")).into_iter().chain(each).collect()
+    url.map(|url| format!("postgres://{url}?")).into_iter().chain(pairs).collect()
 }
 
 /// The parameters that are passed on to tokio-postgres.
@@ -187,7 +187,7 @@ const CLIENT_PARAMETERS: &str = "application_name channel_binding connect_timeou
 
 /// The parameters that are ignored, because they tune another client or its pool, or request what the store always
 /// does.
-const IGNORED: &str = "charset client_encoding connection_limit encoding fallback_application_name keepalives_count pool \
+const IGNORED_PARAMETERS: &str = "charset client_encoding connection_limit encoding fallback_application_name keepalives_count pool \
     pool_max_conns pool_min_conns pool_timeout prepareThreshold reWriteBatchedInserts serverVersion socket_timeout \
     sslcompression statement_cache_size target_session_attrs targetServerType uselibpqcompat workaround";
 
@@ -211,7 +211,7 @@ impl ExtraOptions {
             let is_in = |list: &str| list.split(' ').any(|known| known == name);
             match (name.as_str(), value.to_ascii_lowercase().as_str()) {
                 _ if is_in(CLIENT_PARAMETERS) => remaining.push((name.clone(), value)),
-                _ if is_in(IGNORED) => {}
+                _ if is_in(IGNORED_PARAMETERS) => {}
                 ("ApplicationName", _) => remaining.push(("application_name".to_owned(), value)),
                 ("sslmode" | "ssl", "allow" | "prefer") => extra.encrypted = None,
                 ("sslmode" | "ssl", "disable" | "false" | "0") => extra.encrypted = Some(false),
@@ -285,7 +285,7 @@ mod tests {
             ("host=db password=a\\ b;c dbname=shop target_session_attrs=primary", "a b;c", false, false),
         ] {
             let address = read(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-            assert_eq!(show(&address.server), "postgres://db:5432/shop", "{text}");
+            assert_eq!(display_server(&address.server), "postgres://db:5432/shop", "{text}");
             assert_eq!(address.server.get_password(), Some(password.as_bytes()), "{text}");
             let is_encrypted = address.server.get_ssl_mode() == SslMode::Require;
             assert_eq!(
@@ -295,7 +295,7 @@ mod tests {
             );
         }
         let several = read("postgres://app@one:1,[::1]/team@prod").unwrap();
-        assert_eq!(show(&several.server), "postgres://one:1,[::1]:5432/team@prod");
+        assert_eq!(display_server(&several.server), "postgres://one:1,[::1]:5432/team@prod");
     }
 
     #[test]

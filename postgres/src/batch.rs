@@ -36,7 +36,7 @@ pub(crate) trait BatchItem: Sized + Send + Sync + 'static {
 
     /// Returns the size of the queue entries that this item adds, if any. Such an item is never sent before an
     /// earlier item that also adds entries.
-    fn sent_bytes(&self) -> Option<usize> {
+    fn entry_bytes(&self) -> Option<usize> {
         None
     }
 
@@ -103,9 +103,9 @@ pub(crate) async fn run<T: BatchItem>(
         }
         calls.retain(|call| !call.is_empty());
     }
-    let missing =
+    let missing_response =
         || Err(CallError::unavailable("PostgreSQL returned fewer results than the call had requests").error);
-    responses.into_iter().map(|response| response.unwrap_or_else(missing)).collect()
+    responses.into_iter().map(|response| response.unwrap_or_else(missing_response)).collect()
 }
 
 /// Returns the item indexes of each call. Items without a group come first, sorted by key. Grouped items follow in
@@ -117,11 +117,11 @@ fn calls<T: BatchItem>(items: &[T]) -> VecDeque<Vec<usize>> {
     let mut calls: Vec<Vec<usize>> = Vec::new();
     let mut last_call_by_key: HashMap<&DedupKey, usize> = HashMap::with_capacity(items.len());
     let mut last_call_by_group: HashMap<u32, usize> = HashMap::new();
-    let mut last_sending_call = 0;
+    let mut last_call_with_entries = 0;
     for (index, item) in items.iter().enumerate() {
-        let sends = item.sent_bytes().is_some();
+        let adds_entries = item.entry_bytes().is_some();
         let after_its_key = last_call_by_key.get(item.key()).map_or(0, |call| call + 1);
-        let earliest = if sends { after_its_key.max(last_sending_call) } else { after_its_key };
+        let earliest = if adds_entries { after_its_key.max(last_call_with_entries) } else { after_its_key };
         let call = match item.group() {
             Some(group) => {
                 let with_its_group = last_call_by_group.entry(group).or_default();
@@ -130,8 +130,8 @@ fn calls<T: BatchItem>(items: &[T]) -> VecDeque<Vec<usize>> {
             }
             None => earliest,
         };
-        if sends {
-            last_sending_call = call;
+        if adds_entries {
+            last_call_with_entries = call;
         }
         last_call_by_key.insert(item.key(), call);
         if calls.len() <= call {
@@ -158,7 +158,7 @@ fn calls<T: BatchItem>(items: &[T]) -> VecDeque<Vec<usize>> {
 fn split_by_size<T: BatchItem>(items: &[T], indexes: Vec<usize>) -> Vec<Vec<usize>> {
     let (mut parts, mut bytes) = (Vec::<Vec<usize>>::new(), 0);
     for index in indexes {
-        let item_bytes = items.get(index).and_then(BatchItem::sent_bytes).unwrap_or(0);
+        let item_bytes = items.get(index).and_then(BatchItem::entry_bytes).unwrap_or(0);
         bytes += item_bytes;
         match parts.last_mut() {
             Some(part) if part.len() < MAX_ITEMS && bytes <= MAX_BYTES => part.push(index),

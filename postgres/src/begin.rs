@@ -45,9 +45,14 @@ pub(crate) struct TimeLimits {
 impl TimeLimits {
     pub(crate) fn new(claim: &Claim, time_limit: Duration) -> Self {
         let idle = claim.rules.lease.as_millis().clamp(1, MAX_TIMEOUT_MILLIS);
-        let run = time_limit.max(MIN_STATEMENT_TIMEOUT).as_millis();
-        let paused_idle = (idle + run).min(MAX_TIMEOUT_MILLIS);
-        Self { idle, statement: idle.min(run), lock: (idle - idle / 10).min(run / 2), paused_idle }
+        let handler_millis = time_limit.max(MIN_STATEMENT_TIMEOUT).as_millis();
+        let paused_idle = (idle + handler_millis).min(MAX_TIMEOUT_MILLIS);
+        Self {
+            idle,
+            statement: idle.min(handler_millis),
+            lock: (idle - idle / 10).min(handler_millis / 2),
+            paused_idle,
+        }
     }
 
     /// Applies the user's own timeouts where they are stricter.
@@ -113,7 +118,7 @@ impl EarlyBegin {
     /// Decides whether the commit of `requests` should also begin the next transaction. Behind a pooler it never
     /// does, because the open transaction would keep a server connection from other clients.
     pub(crate) fn after(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
-        let last = requests.last().filter(|_| store.keeps_sessions())?;
+        let last = requests.last().filter(|_| store.has_session_state())?;
         let next = (last.verb == Transition::Started).then_some(last.claim.token);
         (next.is_some() || store.connections.has_waiting_handlers())
             .then(|| Self { sent_at: Instant::now(), next })
@@ -126,18 +131,19 @@ impl EarlyBegin {
     }
 }
 
-/// Returns a connection with an open transaction for `claim`. If `new` is set, the connection is freshly opened.
+/// Returns a connection with an open transaction for `claim`. If `new_connection` is set, the connection is freshly opened.
 pub(crate) async fn begin(
     store: &StoreInner,
     claim: &Claim,
     limits: TimeLimits,
-    new: bool,
+    new_connection: bool,
 ) -> Result<PooledSession, CallError> {
     let (connections, requested_at) = (&store.connections, Instant::now());
-    let mut client = if new { connections.new_for_handler().await } else { connections.for_handler().await }?;
+    let mut client =
+        if new_connection { connections.new_for_handler().await } else { connections.for_handler().await }?;
     let limits = limits.within(&client.server);
     let has_limits = client.time_limits.replace(limits) == Some(limits);
-    let end = match client.early_begin.take() {
+    let rollback = match client.early_begin.take() {
         Some(early_begin) if has_limits && early_begin.is_usable_for(claim, requested_at) => {
             return Ok(client);
         }
@@ -145,9 +151,9 @@ pub(crate) async fn begin(
         None => "",
     };
     let set = |scope| limits.set_paused(scope, &client.server);
-    let sql = match (store.keeps_sessions(), has_limits) {
-        (true, true) => format!("{end}{BEGIN}"),
-        (true, false) => format!("{end}BEGIN; {}; {COMMIT_AND_BEGIN}", set("SESSION")),
+    let sql = match (store.has_session_state(), has_limits) {
+        (true, true) => format!("{rollback}{BEGIN}"),
+        (true, false) => format!("{rollback}BEGIN; {}; {COMMIT_AND_BEGIN}", set("SESSION")),
         (false, _) => format!("{BEGIN}; {}", set("LOCAL")),
     };
     // Close the connection if this fails or is cancelled, so that the next handler does not get it. It may lead to a

@@ -80,7 +80,7 @@ impl BulkClaims {
         if items.len() == 1 {
             return Ok(vec![Lookup::Other]);
         }
-        let (mut all, (keys, fingerprints)) =
+        let (mut lookups, (keys, fingerprints)) =
             (vec![Lookup::Absent; items.len()], keys_and_fingerprints(items));
         for row in store
             .connections
@@ -88,12 +88,14 @@ impl BulkClaims {
             .await?
         {
             let index = row.try_get::<_, i64>(0).ok().and_then(|index| usize::try_from(index - 1).ok());
-            if let Some(found) = index.and_then(|index| all.get_mut(index)) {
+            if let Some(found) = index.and_then(|index| lookups.get_mut(index)) {
                 let columns = Columns::read(&row, 2).filter(|_| row.try_get(1).unwrap_or(false));
-                *found = columns.and_then(|columns| columns.ended()).map_or(Lookup::Other, Lookup::Outcome);
+                *found = columns
+                    .and_then(|columns| columns.final_response())
+                    .map_or(Lookup::Other, Lookup::Outcome);
             }
         }
-        Ok(all)
+        Ok(lookups)
     }
 
     /// Claims keys that were absent. Returns `None` if the function `claim` must decide. That function recognizes the
@@ -127,8 +129,9 @@ impl BulkClaims {
         ];
         match store.connections.query(&self.insert, &params).await {
             Ok(rows) => {
-                let all = rows.first().filter(|row| row.try_get(1).ok() == i64::try_from(items.len()).ok());
-                Ok(all.and_then(|row| items.iter().map(|item| acquired(item, row)).collect()))
+                let full_insert =
+                    rows.first().filter(|row| row.try_get(1).ok() == i64::try_from(items.len()).ok());
+                Ok(full_insert.and_then(|row| items.iter().map(|item| acquired(item, row)).collect()))
             }
             Err(failure) if failure.error.kind() == StoreErrorKind::Misuse => Ok(None),
             Err(failure) => Err(failure),

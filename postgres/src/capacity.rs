@@ -81,20 +81,20 @@ impl Reclaimer {
         responses: impl IntoIterator<Item = (&'a DedupKey, i16, i64)>,
         wanted: usize,
     ) -> Result<bool, CallError> {
-        let mut full = BTreeMap::new();
+        let mut full_scopes = BTreeMap::new();
         for (key, response, now) in responses {
             match response {
-                7 => full.insert(Vec::new(), now),
+                7 => full_scopes.insert(Vec::new(), now),
                 8 => {
                     let mut scope = key.encode();
                     scope.truncate(KEY_HEADER_LEN + key.scope().as_str().len());
-                    full.insert(scope, now)
+                    full_scopes.insert(scope, now)
                 }
                 _ => continue,
             };
         }
         let mut reclaimed = false;
-        for (scope, now) in full {
+        for (scope, now) in full_scopes {
             let mut progress = self.progress_by_scope().get(&scope).cloned().unwrap_or_default();
             if progress.last.is_none() && now < progress.next_expiry {
                 continue;

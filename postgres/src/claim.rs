@@ -101,12 +101,12 @@ async fn claim(
     let fingerprints: Vec<Option<Vec<u8>>> =
         items.iter().map(|item| item.fingerprint.as_ref().and_then(encode_fingerprint)).collect();
     let starting: Vec<bool> = items.iter().map(|item| item.started).collect();
-    let lanes: Vec<Option<i64>> = items.iter().map(|item| item.group.map(i64::from)).collect();
+    let group_numbers: Vec<Option<i64>> = items.iter().map(|item| item.group.map(i64::from)).collect();
     let leases: Vec<i64> = items.iter().map(|item| micros(item.rules.lease)).collect();
     let retentions: Vec<i64> = items.iter().map(|item| micros(item.rules.retention)).collect();
-    let failures: Vec<i32> = items.iter().map(|item| count_to_sql(item.rules.max_failures)).collect();
-    let crashes: Vec<i32> = items.iter().map(|item| count_to_sql(item.rules.max_crashes)).collect();
-    let delays: Vec<i64> = items.iter().map(|item| micros(item.rules.max_delay)).collect();
+    let max_failures: Vec<i32> = items.iter().map(|item| count_to_sql(item.rules.max_failures)).collect();
+    let max_crashes: Vec<i32> = items.iter().map(|item| count_to_sql(item.rules.max_crashes)).collect();
+    let max_delays: Vec<i64> = items.iter().map(|item| micros(item.rules.max_delay)).collect();
     let max = |keys: u64| i64::try_from(keys).unwrap_or(i64::MAX);
     let (max_keys, max_in_scope) = (max(store.limits.keys), max(store.limits.keys_per_scope));
     let params: [Param<'_>; 14] = [
@@ -114,12 +114,12 @@ async fn claim(
         (&tokens, Type::BYTEA_ARRAY),
         (&fingerprints, Type::BYTEA_ARRAY),
         (&starting, Type::BOOL_ARRAY),
-        (&lanes, Type::INT8_ARRAY),
+        (&group_numbers, Type::INT8_ARRAY),
         (&leases, Type::INT8_ARRAY),
         (&retentions, Type::INT8_ARRAY),
-        (&failures, Type::INT4_ARRAY),
-        (&crashes, Type::INT4_ARRAY),
-        (&delays, Type::INT8_ARRAY),
+        (&max_failures, Type::INT4_ARRAY),
+        (&max_crashes, Type::INT4_ARRAY),
+        (&max_delays, Type::INT8_ARRAY),
         (&scopes, Type::BYTEA_ARRAY),
         (&scope_of, Type::INT4_ARRAY),
         (&max_keys, Type::INT8),
@@ -184,7 +184,7 @@ fn decode_response(item: &ClaimRequest, code: i16, row: &Row) -> Option<ClaimAns
             rules: item.rules,
         }),
         1 => ClaimAnswer::InProgress { retry_after },
-        2 | 3 => columns.ended()?,
+        2 | 3 => columns.final_response()?,
         5 => ClaimAnswer::NotYet { until: columns.until, retry_after },
         _ => return None,
     })

@@ -46,9 +46,9 @@ WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.f
         AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now() AND @IS_PRIMARY
     THEN true ELSE (@MESSAGE || t.state)::boolean END
 RETURNING set_config('synchronous_commit', @LEVEL, CASE WHEN t.first_at >= 0 THEN true ELSE (@MESSAGE || t.first_at)::boolean END)";
-const COMPLETED: &str =
+const COMPLETED_ROW: &str =
     "($1, $2, -1, @@now() + $5, 0, @@now(), $2, 0, 0, 0, $6, 4, $7, 2, $3, NULL, $4, NULL, $8)";
-const NEXT: &str = "($9, $10, -1, @@now() + $5, 0, @@now() + $13, NULL, 0, 0, 0, 0, 0, $14, NULL, $11, $12, NULL, NULL, NULL)";
+const NEXT_CLAIM_ROW: &str = "($9, $10, -1, @@now() + $5, 0, @@now() + $13, NULL, 0, 0, 0, 0, 0, $14, NULL, $11, $12, NULL, NULL, NULL)";
 
 #[derive(Debug)]
 pub(crate) struct CommitStatements {
@@ -68,8 +68,8 @@ impl CommitStatements {
         };
         Self {
             many: preserve_commit_level(&sql(MANY, &[])),
-            one: sql(UPSERT, &[COMPLETED]),
-            one_and_next: sql(UPSERT, &[COMPLETED, NEXT]),
+            one: sql(UPSERT, &[COMPLETED_ROW]),
+            one_and_next: sql(UPSERT, &[COMPLETED_ROW, NEXT_CLAIM_ROW]),
         }
     }
 }
@@ -135,7 +135,7 @@ impl Statement {
         if store.connections.pooler || claim.rules.retention < claim.rules.lease {
             return None;
         }
-        let (data, too_long) = encode_result(result, store.limits.value.min(claim.rules.max_result));
+        let (data, too_long) = encode_result(result, store.limits.result_bytes.min(claim.rules.max_result));
         let (retention, lease) = (micros(claim.rules.retention), micros(claim.rules.lease));
         let (attempts, flags) = (count_to_sql(claim.attempt()), if too_long { TOO_LONG } else { 0 });
         Some(Self::Single {
@@ -149,7 +149,7 @@ impl Statement {
         })
     }
 
-    pub(crate) fn parts<'a>(&'a self, sql: &'a CommitStatements) -> (&'a str, Vec<Param<'a>>) {
+    pub(crate) fn sql_and_params<'a>(&'a self, sql: &'a CommitStatements) -> (&'a str, Vec<Param<'a>>) {
         match self {
             Self::Many(arguments) => (&sql.many, arguments.params().into()),
             Self::Single { completed, retention, attempts, flags, data, next, lease } => {
@@ -184,9 +184,11 @@ pub(crate) async fn confirm_refusal(
     store: &PostgresStore,
     requests: &[SettleRequest],
 ) -> Result<(), StoreError> {
-    for SettleRequest { claim, verb, .. } in requests {
+    for SettleRequest { claim, verb: transition, .. } in requests {
         let Some((record, now)) = store.read(&claim.key).await? else { return Ok(()) };
-        if let (Change::Keep, _) = state::settle(Some(&record), claim, verb, now, store.inner.limits.value) {
+        if let (Change::Keep, _) =
+            state::settle(Some(&record), claim, transition, now, store.inner.limits.result_bytes)
+        {
             return Ok(());
         }
     }
@@ -198,16 +200,16 @@ pub(crate) async fn confirm_refusal(
 }
 
 /// Commits a single outcome as a batch of one. If nothing was written, the record in `store` determines the reason.
-pub(crate) async fn one<I: TransactionalStore>(
+pub(crate) async fn single_outcome<I: TransactionalStore>(
     inbox: &I,
     store: &PostgresStore,
     tx: I::Tx,
     claim: &Claim,
     result: Option<Bytes>,
 ) -> Result<TxAnswer, StoreError> {
-    let verb = Transition::Complete { result };
+    let transition = Transition::Complete { result };
     if inbox
-        .commit_many(tx, vec![SettleRequest { claim: claim.clone(), verb: verb.clone(), group: None }])
+        .commit_many(tx, vec![SettleRequest { claim: claim.clone(), verb: transition.clone(), group: None }])
         .await?
     {
         return Ok(TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
@@ -215,7 +217,7 @@ pub(crate) async fn one<I: TransactionalStore>(
     let Some((record, now)) = store.read(&claim.key).await? else {
         return Ok(TxAnswer::Settled(SettleAnswer::Refused(Refusal::Superseded)));
     };
-    Ok(match state::settle(Some(&record), claim, &verb, now, store.inner.limits.value) {
+    Ok(match state::settle(Some(&record), claim, &transition, now, store.inner.limits.result_bytes) {
         // The write is refused, or an earlier transaction already applied it together with the handler's writes.
         (Change::Keep, response) => TxAnswer::Settled(response),
         _ => TxAnswer::Conflict,

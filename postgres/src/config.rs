@@ -39,7 +39,7 @@ pub struct PostgresConfig {
 pub(crate) struct StoreLimits {
     pub(crate) keys: u64,
     pub(crate) keys_per_scope: u64,
-    pub(crate) value: usize,
+    pub(crate) result_bytes: usize,
 }
 
 impl StoreLimits {
@@ -103,14 +103,14 @@ impl fmt::Display for PostgresConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Names { schema, prefix } = &self.names;
         let before = if prefix.is_empty() { "" } else { ", prefix " };
-        write!(f, "{} (schema {schema}{before}{prefix})", address::show(&self.server))
+        write!(f, "{} (schema {schema}{before}{prefix})", address::display_server(&self.server))
     }
 }
 
 impl fmt::Debug for PostgresConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresConfig")
-            .field("server", &format_args!("{}", address::show(&self.server)))
+            .field("server", &format_args!("{}", address::display_server(&self.server)))
             .field("names", &self.names)
             .field("limits", &self.limits)
             .field("store_connections", &self.store_connections)
@@ -275,11 +275,11 @@ impl PostgresConfigBuilder {
         let limits = StoreLimits {
             keys: self.max_keys,
             keys_per_scope: self.max_keys_per_scope.unwrap_or(self.max_keys),
-            value: self.max_value,
+            result_bytes: self.max_value,
         };
         InvalidSetting::unless_within("max_keys", &limits.keys, 1..=MAX_KEYS)?;
         InvalidSetting::unless_within("max_keys_per_scope", &limits.keys_per_scope, 1..=MAX_KEYS)?;
-        InvalidSetting::unless_within("max_value", &limits.value, 0..=1 << 20)?;
+        InvalidSetting::unless_within("max_value", &limits.result_bytes, 0..=1 << 20)?;
         InvalidSetting::unless_within("store_connections", &self.store_connections, 1..=100)?;
         InvalidSetting::unless_within("tx_connections", &self.tx_connections, 1..=1000)?;
         InvalidSetting::unless_within("timeout", &self.timeout, SECOND / 10..=SECOND * 300)?;

@@ -82,17 +82,17 @@ impl<T: BatchItem> GroupCommit<T> {
         }
         let count = items.len();
         let (response, responses) = oneshot::channel();
-        let begins = {
+        let starts_call = {
             let mut state = select(store).lock();
             state.waiting.push_back(WaitingCaller { items, response });
-            let begins = state.in_flight < select(store).max_in_flight;
-            if begins {
+            let starts_call = state.in_flight < select(store).max_in_flight;
+            if starts_call {
                 state.in_flight += 1;
             }
-            begins
+            starts_call
         };
-        if begins {
-            tokio::spawn(Self::drain(CallSlot { store: Arc::clone(store), select, released: false }));
+        if starts_call {
+            tokio::spawn(Self::send_waiting(CallSlot { store: Arc::clone(store), select, released: false }));
         }
         let interrupted = || Err(CallError::unavailable("the call to PostgreSQL was interrupted").error);
         responses.await.unwrap_or_else(|_| std::iter::repeat_with(interrupted).take(count).collect())
@@ -112,7 +112,7 @@ impl<T: BatchItem> GroupCommit<T> {
     }
 
     /// Sends the waiting items until none are left.
-    async fn drain(mut slot: CallSlot<T>) {
+    async fn send_waiting(mut slot: CallSlot<T>) {
         while let Some((items, callers)) = slot.next() {
             let mut responses = batch::run(&slot.store, items).await.into_iter();
             for (count, caller) in callers {
@@ -189,7 +189,7 @@ impl<T: BatchItem> Drop for InlineCall<T> {
                 if let Some(call) = call {
                     call.await;
                 }
-                GroupCommit::drain(slot).await;
+                GroupCommit::send_waiting(slot).await;
             });
         }
     }

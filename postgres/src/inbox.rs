@@ -105,8 +105,8 @@ impl<P: TxPool> Inbox<P> {
             pool: Arc::new(pool),
             stale: Arc::default(),
         };
-        let (mut tx, same) = inbox.begin_with(begin::is_server(), vec![server]).await?;
-        if same != 1 {
+        let (mut tx, matching_rows) = inbox.begin_with(begin::is_server(), vec![server]).await?;
+        if matching_rows != 1 {
             return misuse(
                 "the pool leads to another database than the store: effects and outcomes must be in the same database",
             );
@@ -127,9 +127,9 @@ impl<P: TxPool> Inbox<P> {
                 "the pool's role needs USAGE on the schema {schema:?}, and SELECT and UPDATE on its records table: {error}"
             ));
         }
-        let plain = inbox.clone();
+        let without_pool_check = inbox.clone();
         inbox.store.pool_check = Some(Arc::new(PoolCheck {
-            run: Box::new(move || Box::pin(plain.clone().check_queue())),
+            run: Box::new(move || Box::pin(without_pool_check.clone().check_queue())),
             has_passed: AtomicBool::new(false),
         }));
         Ok(inbox)
@@ -177,7 +177,7 @@ impl<P: TxPool> Inbox<P> {
         };
         if let (Ok(true), Some(key)) = (&committed, key) {
             self.store.inner.suspects.remove(key);
-            self.store.inner.committed(requests);
+            self.store.inner.remember_committed(requests);
         }
         committed.or_else(|error| match explain::<P>(&error) {
             ClientError::Server { state, .. } if is_contended(&state) => Ok(false),
@@ -199,7 +199,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
-        commit::one(self, &self.store, tx, claim, result).await
+        commit::single_outcome(self, &self.store, tx, claim, result).await
     }
 
     async fn commit_alone(&self, tx: P::Tx) -> Result<bool, StoreError> {
@@ -209,11 +209,11 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     /// `tx` may also be a transaction that you began on the same pool and commit yourself.
-    async fn attach(&self, tx: &mut P::Tx, attached: QueueChanges) -> Result<(), StoreError> {
-        if attached.is_empty() {
+    async fn attach(&self, tx: &mut P::Tx, changes: QueueChanges) -> Result<(), StoreError> {
+        if changes.is_empty() {
             return Ok(());
         }
-        let (store, params) = (&self.store.inner, AttachArguments::new([(1, &attached)]).text_params());
+        let (store, params) = (&self.store.inner, AttachArguments::new([(1, &changes)]).text_params());
         if self.execute_queue_statement(tx, &store.queue.attach.text_params_if_open, &params).await? == 0 {
             // The transaction is either the user's own, or has ended without its handler noticing. In the second case
             // the `LOCK` fails, which keeps the entries from being autocommitted.
@@ -241,8 +241,8 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn savepoint(&self, tx: &mut P::Tx, number: usize) -> Result<(), StoreError> {
-        let made = P::execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await;
-        made.map_err(|error| self.error(None, &explain::<P>(&error)))?;
+        let result = P::execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await;
+        result.map_err(|error| self.error(None, &explain::<P>(&error)))?;
         // Only the first handler of a shared transaction starts without locks.
         if number == 0 {
             begin::pause_timeouts::<P>(tx);

@@ -129,7 +129,7 @@ impl PostgresStore {
             (&is_live, Type::BOOL),
             (&limit, Type::INT8),
         ];
-        let rows = self.rows(&self.inner.lists.scan, &params).await?;
+        let rows = self.rows(&self.inner.list_sql.scan, &params).await?;
         let mut next = None;
         if let Some(last) = rows.last() {
             let key: &[u8] = last.try_get(KEY).map_err(|_| unexpected_response())?;
@@ -146,8 +146,9 @@ impl PostgresStore {
         if query.scope.is_none() {
             let (after, max) = (query.after.as_deref().unwrap_or_default(), query.limit.clamp(1, MAX_SCOPES));
             let limit = i64::try_from(max).unwrap_or(1);
-            let rows =
-                self.rows(&self.inner.lists.scopes, &[(&after, Type::BYTEA), (&limit, Type::INT8)]).await?;
+            let rows = self
+                .rows(&self.inner.list_sql.scopes, &[(&after, Type::BYTEA), (&limit, Type::INT8)])
+                .await?;
             starts = rows
                 .iter()
                 .map(|row| row.try_get(0))
@@ -158,7 +159,7 @@ impl PostgresStore {
         }
         let id = length_prefixed(id.as_str());
         let keys: Vec<_> = starts.iter().map(|start| [start.as_slice(), &id].concat()).collect();
-        let rows = self.rows(&self.inner.lists.by_keys, &[(&keys, Type::BYTEA_ARRAY)]).await?;
+        let rows = self.rows(&self.inner.list_sql.by_keys, &[(&keys, Type::BYTEA_ARRAY)]).await?;
         Ok(RecordPage { records: matching_records(query, &rows), next })
     }
 }

@@ -13,8 +13,8 @@ use crate::data_loss::LossDetector;
 use crate::error::{CallError, Cause};
 use crate::pool::Connections;
 
-const DURABILITY: &str = "postgres_durability";
-const STANDBY: &str = "postgres_standby";
+const DURABILITY_ISSUE: &str = "postgres_durability";
+const STANDBY_ISSUE: &str = "postgres_standby";
 
 /// A large purge makes many calls in quick succession. During it, the server is checked at most this often.
 const INTERVAL_DURING_PURGE: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ impl Monitor {
     }
 
     /// Records that a purge has finished. `has_more` is whether the next one follows immediately.
-    pub(crate) fn purged(&self, has_more: bool) {
+    pub(crate) fn record_purge(&self, has_more: bool) {
         let (mut state, now) = (self.state(), Instant::now());
         let current = state.skip_until.filter(|until| now < *until);
         state.skip_until = has_more.then(|| current.unwrap_or(now + INTERVAL_DURING_PURGE));
@@ -77,7 +77,7 @@ impl Monitor {
              would run again: set `fsync = on` unless this is a test server"
                 .to_owned()
         });
-        self.health.set_degraded(DURABILITY, fsync_problem);
+        self.health.set_degraded(DURABILITY_ISSUE, fsync_problem);
 
         // A slow statement can be caught once in its brief wait for a healthy standby, so only a second sighting
         // counts.
@@ -91,7 +91,7 @@ impl Monitor {
                  `pg_stat_replication`, and bring the standby back or change that setting"
             )
         });
-        self.health.set_degraded(STANDBY, standby_problem);
+        self.health.set_degraded(STANDBY_ISSUE, standby_problem);
         Ok(())
     }
 }

@@ -217,14 +217,14 @@ impl Connections {
         }
         let client = self.for_store().await?;
         let response =
-            self.after(&client, first, first_params, self.query_on(&client, sql, params)).await.flatten();
+            self.send_then(&client, first, first_params, self.query_on(&client, sql, params)).await.flatten();
         return_to_pool(client, &response);
         response
     }
 
     /// Sends `sql` and runs `then` without waiting for the response. The outer error belongs to `sql`. If the client
     /// refuses `sql`, `then` sends nothing.
-    pub(crate) async fn after<T>(
+    pub(crate) async fn send_then<T>(
         &self,
         client: &PooledSession,
         sql: &str,

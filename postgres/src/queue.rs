@@ -25,7 +25,7 @@ use tokio_postgres::{Row, Transaction};
 
 use self::attach::AttachArguments;
 use self::finish::FinishArguments;
-use self::settle::AttachedWrite;
+use self::settle::WriteWithChanges;
 use crate::config::Names;
 use crate::durability::preserve_commit_level;
 use crate::error::{CallError, classify};
@@ -52,7 +52,7 @@ pub(crate) struct Statements {
     accept: String,
     hold: String,
     release: String,
-    moves: String,
+    move_due: String,
     take: String,
     finish: String,
     note: String,
@@ -76,7 +76,7 @@ impl Statements {
             accept: accept::statement(names),
             hold: write("hold", 4) + " ORDER BY place",
             release: write("release", 3),
-            moves: write("move", 5),
+            move_due: write("move", 5),
             take: call("take", 6),
             finish: write("finish", 10),
             note: write("note", 3),
@@ -160,8 +160,8 @@ impl PostgresStore {
         if entries.is_empty() {
             return Ok(());
         }
-        let attached = QueueChanges::from(entries);
-        let attach = AttachArguments::new([(1, &attached)]);
+        let changes = QueueChanges::from(entries);
+        let attach = AttachArguments::new([(1, &changes)]);
         let pushed = transaction.query_typed(&self.inner.queue.attach.any, &attach.params()).await;
         pushed.map(drop).map_err(|error| with_remedy(classify(error)).error)
     }
@@ -184,11 +184,11 @@ impl PostgresStore {
 #[async_trait]
 impl QueueStore for PostgresStore {
     async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
-        let sending = |(position, (request, attached))| AttachedWrite { request, attached, position };
+        let write = |(position, (request, changes))| WriteWithChanges { request, changes, position };
         GroupCommit::submit(
             &self.inner,
-            |store| &store.sends,
-            requests.into_iter().enumerate().map(sending).collect(),
+            |store| &store.writes_with_changes,
+            requests.into_iter().enumerate().map(write).collect(),
         )
         .await
     }
@@ -197,8 +197,8 @@ impl QueueStore for PostgresStore {
         if entries.is_empty() {
             return Ok(());
         }
-        let attached = QueueChanges::from(entries);
-        let attach = AttachArguments::new([(1, &attached)]);
+        let changes = QueueChanges::from(entries);
+        let attach = AttachArguments::new([(1, &changes)]);
         let (sql, params) = attach.statement(&self.inner);
         self.query_queue(sql, &params).await.map(drop)
     }
@@ -217,8 +217,9 @@ impl QueueStore for PostgresStore {
             (&leases, Type::INT8_ARRAY),
         ];
         let rows = self.query_queue(&self.inner.queue.hold, &params).await?;
-        let holdings = queues.iter().zip(&rows).map(|((queue, _), row)| rows::holding(queue.clone(), row));
-        holdings
+        let assignments =
+            queues.iter().zip(&rows).map(|((queue, _), row)| rows::shard_assignment(queue.clone(), row));
+        assignments
             .collect::<Option<Vec<_>>>()
             .filter(|all| all.len() == queues.len())
             .ok_or_else(unexpected_response)
@@ -246,9 +247,10 @@ impl QueueStore for PostgresStore {
             (&clamp_limit(take.limit), Type::INT8),
             (&bytes, Type::INT8),
         ];
-        let (sql, [moves @ .., _]) = (&self.inner.queue, &params);
-        let taken = self.inner.connections.query_after((&sql.moves, moves), &sql.take, &params).await;
-        rows::takings(&taken.map_err(|failure| with_remedy(failure).error)?).ok_or_else(unexpected_response)
+        let (sql, [move_due @ .., _]) = (&self.inner.queue, &params);
+        let taken = self.inner.connections.query_after((&sql.move_due, move_due), &sql.take, &params).await;
+        rows::taken_batch(&taken.map_err(|failure| with_remedy(failure).error)?)
+            .ok_or_else(unexpected_response)
     }
 
     async fn finish(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
@@ -258,16 +260,16 @@ impl QueueStore for PostgresStore {
         let rows = self
             .query_queue(&self.inner.queue.finish, &FinishArguments::new(queue, &verdicts).params())
             .await?;
-        let valid: Vec<Option<i64>> =
+        let held_fences: Vec<Option<i64>> =
             rows.first().and_then(|row| row.try_get(0).ok()).ok_or_else(unexpected_response)?;
         let is_held = |(EntryLocation { shard, .. }, _): &(EntryLocation, Verdict)| {
-            valid.get(shard.number as usize) == Some(&Some(fence_to_sql(shard.fence)))
+            held_fences.get(shard.number as usize) == Some(&Some(fence_to_sql(shard.fence)))
         };
         Ok(verdicts.iter().map(is_held).collect())
     }
 
-    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
-        let text = match &noting {
+    async fn note(&self, id: EntryId, request: NoteRequest) -> Result<Option<Progress>> {
+        let text = match &request {
             NoteRequest::Write(note) if note.len() > MAX_NOTE => {
                 let problem =
                     format!("a note may have at most {MAX_NOTE} bytes, but this one has {}", note.len());
@@ -279,7 +281,7 @@ impl QueueStore for PostgresStore {
         let params: [Param<'_>; 3] = [
             (&id.as_bytes().as_slice(), Type::BYTEA),
             (&text, Type::BYTEA),
-            (&(noting == NoteRequest::Cancel), Type::BOOL),
+            (&(request == NoteRequest::Cancel), Type::BOOL),
         ];
         let rows = self.query_queue(&self.inner.queue.note, &params).await?;
         rows.first().map(|row| rows::progress(row).ok_or_else(unexpected_response)).transpose()
@@ -337,13 +339,13 @@ impl QueueStore for PostgresStore {
     async fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
         let params: [Param<'_>; 4] = [
             (&queue.as_str(), Type::TEXT),
-            (&rows::start(which, after.as_deref())?, Type::INT8_ARRAY),
+            (&rows::start(kind, after.as_deref())?, Type::INT8_ARRAY),
             (&clamp_limit(limit.max(1)), Type::INT8),
             (&clamp_limit(MAX_BYTES), Type::INT8),
         ];

@@ -113,7 +113,7 @@ impl<'a> Columns<'a> {
     }
 
     /// Returns the claim response for a completed or failed record.
-    pub(crate) fn ended(&self) -> Option<ClaimAnswer> {
+    pub(crate) fn final_response(&self) -> Option<ClaimAnswer> {
         match self.state {
             4 => self.outcome().map(ClaimAnswer::Completed),
             5 => self.failed().map(ClaimAnswer::Failed),

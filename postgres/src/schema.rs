@@ -89,10 +89,10 @@ pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
 /// Fails if the server is unreachable or refuses the changes, or if records must be counted while a `VACUUM` holds
 /// their table for more than three seconds. No step is ever partly applied.
 pub async fn migrate(config: &PostgresConfig) -> Result<(), StoreError> {
-    steps(config).await.map_err(|failure| failure.error)
+    apply_migrations(config).await.map_err(|failure| failure.error)
 }
 
-async fn steps(config: &PostgresConfig) -> Result<(), CallError> {
+async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
     let connections = Connections::new(config)?;
     let mut client = connections.for_handler().await?;
     // Each statement must see what others committed before it.
@@ -116,7 +116,7 @@ async fn steps(config: &PostgresConfig) -> Result<(), CallError> {
         let meta = config.names.render(&format!("@@{table}"));
         let exists =
             transaction.query_typed("SELECT WHERE to_regclass($1) IS NOT NULL", &[(&meta, Type::TEXT)]).await;
-        let done = if exists.map_err(classify)?.is_empty() {
+        let applied_version = if exists.map_err(classify)?.is_empty() {
             0
         } else {
             let row = transaction
@@ -125,7 +125,7 @@ async fn steps(config: &PostgresConfig) -> Result<(), CallError> {
                 .map_err(classify)?;
             row.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0)
         };
-        for step in steps.iter().filter(|step| step.version > done) {
+        for step in steps.iter().filter(|step| step.version > applied_version) {
             if table == "queue_meta" && !may_create {
                 tracing::warn!(
                     schema,

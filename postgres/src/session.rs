@@ -44,7 +44,7 @@ pub(crate) struct ConnectContext {
 
 pub(crate) struct Session {
     client: ClientWrapper,
-    ended: Arc<OnceLock<Error>>,
+    close_reason: Arc<OnceLock<Error>>,
     pub(crate) server: ServerInfo,
     pub(crate) early_begin: Option<EarlyBegin>,
     /// The timeouts of the last handler transaction on this connection.
@@ -75,8 +75,8 @@ impl Manager {
                 let refused = |error| connect_error(error, context.has_connected.load(Ordering::Relaxed));
                 let (client, mut connection) = server.connect(tls.clone()).await.map_err(refused)?;
                 context.has_connected.store(true, Ordering::Relaxed);
-                let ended = Arc::new(OnceLock::new());
-                let close_error = Arc::clone(&ended);
+                let close_reason = Arc::new(OnceLock::new());
+                let close_error = Arc::clone(&close_reason);
                 let task = tokio::spawn(async move {
                     // Await by reference, so that the client cannot see a closed connection before the error is
                     // stored.
@@ -92,7 +92,15 @@ impl Manager {
                 let (client, in_flight) = (ClientWrapper::new(client, task), AtomicUsize::new(0));
                 let server = ServerInfo::read(&client).await.map_err(|error| connect_error(error, true))?;
                 context.current_server.set(&server.identity);
-                Ok(Session { client, ended, server, early_begin: None, time_limits: None, in_flight, cancel })
+                Ok(Session {
+                    client,
+                    close_reason,
+                    server,
+                    early_begin: None,
+                    time_limits: None,
+                    in_flight,
+                    cancel,
+                })
             })
         };
         Self { connect: Box::new(connect), invalidated_at: Mutex::new(None), current_server }
@@ -115,9 +123,9 @@ impl managed::Manager for Manager {
 
     async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<CallError> {
         let invalidated_at = *self.invalidated_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_elsewhere = session.server.identity != self.current_server.get();
+        let is_on_other_server = session.server.identity != self.current_server.get();
         if session.is_closed()
-            || is_elsewhere
+            || is_on_other_server
             || invalidated_at.is_some_and(|invalidated_at| metrics.created <= invalidated_at)
         {
             return Err(RecycleError::message("the connection is closed or outdated"));
@@ -128,8 +136,8 @@ impl managed::Manager for Manager {
 
 impl Session {
     /// Returns the error with which the server closed this connection, if it did.
-    pub(crate) fn ended(&self) -> Option<&Error> {
-        self.ended.get().filter(|error| error.as_db_error().is_some())
+    pub(crate) fn close_reason(&self) -> Option<&Error> {
+        self.close_reason.get().filter(|error| error.as_db_error().is_some())
     }
 }
 

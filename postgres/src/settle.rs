@@ -53,7 +53,7 @@ impl BatchItem for SettleRequest {
     }
 
     fn after_send(store: &StoreInner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
-        store.committed(applied(items.iter().copied(), results));
+        store.remember_committed(applied(items.iter().copied(), results));
     }
 
     fn on_contention(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
@@ -81,7 +81,7 @@ pub(crate) fn responses(items: &[&SettleRequest], rows: &[Row]) -> Vec<Result<Se
 }
 
 /// Encodes a transition as its numeric code, its delay, its payload, and whether the payload is only a length.
-fn columns(request: &SettleRequest, max_value: usize) -> (i16, Duration, Option<Vec<u8>>, bool) {
+fn encode_transition(request: &SettleRequest, max_value: usize) -> (i16, Duration, Option<Vec<u8>>, bool) {
     let zero = Duration::ZERO;
     match &request.verb {
         Transition::Started => (0, zero, None, false),
@@ -114,11 +114,11 @@ pub(crate) struct SettleArguments {
     tokens: Vec<Option<Vec<u8>>>,
     fences: Vec<i64>,
     generations: Vec<i64>,
-    verbs: Vec<i16>,
+    transitions: Vec<i16>,
     delays: Vec<i64>,
     payloads: Vec<Option<Vec<u8>>>,
     too_long: Vec<bool>,
-    lanes: Vec<Option<i64>>,
+    group_numbers: Vec<Option<i64>>,
     leases: Vec<i64>,
     retentions: Vec<i64>,
     failures: Vec<i32>,
@@ -128,16 +128,16 @@ impl SettleArguments {
     pub(crate) fn new<'a>(store: &StoreInner, requests: impl IntoIterator<Item = &'a SettleRequest>) -> Self {
         let mut all = Self::default();
         for request @ SettleRequest { claim, group, .. } in requests {
-            let (verb, delay, bytes, length_only) = columns(request, store.limits.value);
+            let (code, delay, bytes, length_only) = encode_transition(request, store.limits.result_bytes);
             all.keys.push(Some(claim.key.encode()));
             all.tokens.push(Some(claim.token.as_bytes().to_vec()));
             all.fences.push(fence_to_sql(claim.fence));
             all.generations.push(fence_to_sql(claim.generation));
-            all.verbs.push(verb);
+            all.transitions.push(code);
             all.delays.push(micros(delay.min(claim.rules.max_delay)));
             all.payloads.push(bytes);
             all.too_long.push(length_only);
-            all.lanes.push(group.map(i64::from));
+            all.group_numbers.push(group.map(i64::from));
             all.leases.push(micros(claim.rules.lease));
             all.retentions.push(micros(claim.rules.retention));
             all.failures.push(count_to_sql(claim.rules.max_failures));
@@ -151,11 +151,11 @@ impl SettleArguments {
             (&self.tokens, Type::BYTEA_ARRAY),
             (&self.fences, Type::INT8_ARRAY),
             (&self.generations, Type::INT8_ARRAY),
-            (&self.verbs, Type::INT2_ARRAY),
+            (&self.transitions, Type::INT2_ARRAY),
             (&self.delays, Type::INT8_ARRAY),
             (&self.payloads, Type::BYTEA_ARRAY),
             (&self.too_long, Type::BOOL_ARRAY),
-            (&self.lanes, Type::INT8_ARRAY),
+            (&self.group_numbers, Type::INT8_ARRAY),
             (&self.leases, Type::INT8_ARRAY),
             (&self.retentions, Type::INT8_ARRAY),
             (&self.failures, Type::INT4_ARRAY),
@@ -172,11 +172,11 @@ impl SettleArguments {
             bytes(&self.tokens),
             array(self.fences.iter().map(Some)),
             array(self.generations.iter().map(Some)),
-            array(self.verbs.iter().map(Some)),
+            array(self.transitions.iter().map(Some)),
             array(self.delays.iter().map(Some)),
             bytes(&self.payloads),
             array(self.too_long.iter().map(Some)),
-            array(self.lanes.iter().copied()),
+            array(self.group_numbers.iter().copied()),
             array(self.leases.iter().map(Some)),
             array(self.retentions.iter().map(Some)),
             array(self.failures.iter().map(Some)),

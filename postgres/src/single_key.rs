@@ -189,7 +189,7 @@ impl SingleKey {
                 .query(&self.read_outcome, &[(&key, Type::BYTEA), (&fingerprint, Type::BYTEA)])
                 .await?;
             if let Some(row) = rows.first() {
-                return Ok(Columns::read(row, 0).and_then(|columns| columns.ended()));
+                return Ok(Columns::read(row, 0).and_then(|columns| columns.final_response()));
             }
             self.expects_duplicate.store(false, Ordering::Relaxed);
         }
@@ -253,7 +253,7 @@ pub(crate) async fn complete(
     if claim.rules.retention < claim.rules.lease {
         return Ok(None);
     }
-    let (data, too_long) = encode_result(result, store.limits.value.min(claim.rules.max_result));
+    let (data, too_long) = encode_result(result, store.limits.result_bytes.min(claim.rules.max_result));
     let params: [Param<'_>; 7] = [
         (&claim.key.encode(), Type::BYTEA),
         (&claim.token.as_bytes().as_slice(), Type::BYTEA),

@@ -24,7 +24,7 @@ use crate::durability::preserve_commit_level;
 use crate::group_commit::GroupCommit;
 use crate::monitor::Monitor;
 use crate::pool::{Connections, Param};
-use crate::queue::settle::AttachedWrite;
+use crate::queue::settle::WriteWithChanges;
 use crate::queue::{self, PoolCheck};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
 use crate::single_key::SingleKey;
@@ -52,9 +52,9 @@ pub(crate) struct StoreInner {
     pub(crate) bulk: BulkClaims,
     claims: GroupCommit<ClaimRequest>,
     settles: GroupCommit<SettleRequest>,
-    pub(crate) sends: GroupCommit<AttachedWrite>,
+    pub(crate) writes_with_changes: GroupCommit<WriteWithChanges>,
     pub(crate) queue: queue::Statements,
-    pub(crate) lists: list::Statements,
+    pub(crate) list_sql: list::Statements,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) suspects: SuspectKeys,
     pub(crate) monitor: Monitor,
@@ -63,12 +63,12 @@ pub(crate) struct StoreInner {
 
 impl StoreInner {
     /// Returns whether session state, such as settings and prepared statements, persists between transactions.
-    pub(crate) const fn keeps_sessions(&self) -> bool {
+    pub(crate) const fn has_session_state(&self) -> bool {
         self.single_key.is_some()
     }
 
     /// Records requests whose commit the server has confirmed, so that their loss can be detected.
-    pub(crate) fn committed<'a>(&self, requests: impl IntoIterator<Item = &'a SettleRequest>) {
+    pub(crate) fn remember_committed<'a>(&self, requests: impl IntoIterator<Item = &'a SettleRequest>) {
         self.monitor.losses.remember(&self.connections, requests);
     }
 }
@@ -85,7 +85,7 @@ pub(crate) struct Statements {
     get: String,
     forget: String,
     force: String,
-    lapsed: String,
+    expired_claims: String,
     pub(crate) purge: String,
     stats: String,
 }
@@ -114,7 +114,7 @@ impl Statements {
             get: names.render(&format!("SELECT {COLUMNS}, {RECORD}, @@now() FROM @@records t WHERE t.key = $1")),
             forget: preserve_commit_level(&call("forget", 1)),
             force: preserve_commit_level(&call("force", 2)),
-            lapsed: names.render(&format!(
+            expired_claims: names.render(&format!(
                 "SELECT {COLUMNS}, {RECORD}, t.key FROM @@records t, (SELECT @@now() AS now OFFSET 0) AS clock \
                  WHERE t.state <= 1 AND t.until <= clock.now AND t.expires_at > clock.now LIMIT $1"
             )),
@@ -176,9 +176,9 @@ impl PostgresStore {
             bulk: BulkClaims::new(&config.names, config.durable_claims),
             claims: GroupCommit::new(calls),
             settles: GroupCommit::new(calls),
-            sends: GroupCommit::new(calls),
+            writes_with_changes: GroupCommit::new(calls),
             queue: queue::Statements::new(&config.names, config.allow_read_only),
-            lists: list::Statements::new(&config.names),
+            list_sql: list::Statements::new(&config.names),
             reclaimer: Reclaimer::new(&config.names),
             suspects: SuspectKeys::default(),
             monitor,
@@ -193,7 +193,7 @@ impl PostgresStore {
     pub async fn rest(&self) {
         self.inner.claims.wait_idle().await;
         self.inner.settles.wait_idle().await;
-        self.inner.sends.wait_idle().await;
+        self.inner.writes_with_changes.wait_idle().await;
     }
 
     /// Returns the record, even if it has expired, and the server's time.
@@ -219,7 +219,7 @@ impl PostgresStore {
 #[deny(clippy::missing_trait_methods)]
 impl DedupStore for PostgresStore {
     fn capabilities(&self) -> Capabilities {
-        let capabilities = Capabilities::new("postgres", self.inner.limits.value);
+        let capabilities = Capabilities::new("postgres", self.inner.limits.result_bytes);
         capabilities.durable(true).shared(true).transactional(true).steady_clock(false)
     }
 
@@ -253,7 +253,9 @@ impl DedupStore for PostgresStore {
     }
 
     async fn store_time(&self) -> Result<Timestamp, StoreError> {
-        Ok(time(self.row(&self.inner.lists.now, &[]).await?.try_get(0).map_err(|_| unexpected_response())?))
+        Ok(time(
+            self.row(&self.inner.list_sql.now, &[]).await?.try_get(0).map_err(|_| unexpected_response())?,
+        ))
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
@@ -284,10 +286,10 @@ impl DedupStore for PostgresStore {
     /// Scans the table until it has found `limit` claims.
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-        let rows = self.rows(&self.inner.sql.lapsed, &[(&limit, Type::INT8)]).await?;
+        let rows = self.rows(&self.inner.sql.expired_claims, &[(&limit, Type::INT8)]).await?;
         // An undecodable record is skipped here, and reported when its key is claimed.
-        let lapsed = |row: &Row| Some((DedupKey::decode(row.try_get(17).ok()?)?, record(row)?));
-        Ok(rows.iter().filter_map(lapsed).collect())
+        let expired_claims = |row: &Row| Some((DedupKey::decode(row.try_get(17).ok()?)?, record(row)?));
+        Ok(rows.iter().filter_map(expired_claims).collect())
     }
 
     async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
@@ -297,7 +299,7 @@ impl DedupStore for PostgresStore {
         let row = self.row(&self.inner.sql.purge, &[(&limit, Type::INT4)]).await?;
         let removed: i64 = row.try_get(0).map_err(|_| unexpected_response())?;
         let more = row.try_get(1).map_err(|_| unexpected_response())?;
-        self.inner.monitor.purged(more);
+        self.inner.monitor.record_purge(more);
         Ok(Purged { removed: u64::try_from(removed).unwrap_or(0), more })
     }
 

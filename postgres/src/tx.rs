@@ -59,12 +59,12 @@ pub struct PostgresTx {
     /// an attempt.
     is_suspect: bool,
     /// The first error. For all later statements, the server only reports that the transaction is aborted.
-    failed: Mutex<Option<StoreError>>,
+    first_error: Mutex<Option<StoreError>>,
     /// The queue changes since the last savepoint. They are sent with the commit, which saves a round trip.
-    attached: Vec<QueueChanges>,
+    changes: Vec<QueueChanges>,
     /// Whether the timeouts that end the transaction have yet to be started.
     timeouts_paused: AtomicBool,
-    ended: bool,
+    is_committed: bool,
 }
 
 impl fmt::Debug for PostgresTx {
@@ -76,7 +76,7 @@ impl fmt::Debug for PostgresTx {
 /// Sends the rollback without waiting for it. The next user of the connection queues behind it.
 impl Drop for PostgresTx {
     fn drop(&mut self) {
-        if !self.ended {
+        if !self.is_committed {
             let _ = self.client.batch_execute("ROLLBACK").now_or_never();
         }
     }
@@ -128,10 +128,10 @@ impl PostgresTx {
     #[must_use]
     pub fn store_error(&self, error: &tokio_postgres::Error) -> StoreError {
         // Prefer the server's reason for closing the connection to the bare "connection closed".
-        let error = if error.is_closed() { self.client.ended().unwrap_or(error) } else { error };
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let error = if error.is_closed() { self.client.close_reason().unwrap_or(error) } else { error };
+        let mut first_error = self.first_error.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(first) =
-            failed.as_ref().filter(|_| error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION))
+            first_error.as_ref().filter(|_| error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION))
         {
             return first.clone();
         }
@@ -142,7 +142,7 @@ impl PostgresTx {
         }
         let counts_as_attempt =
             class == ErrorClass::Message || class == ErrorClass::Ambiguous && self.is_suspect;
-        failed.insert(handler_store_error(error, counts_as_attempt)).clone()
+        first_error.insert(handler_store_error(error, counts_as_attempt)).clone()
     }
 
     /// Like [`store_error`](Self::store_error), for a call that this crate made.
@@ -184,16 +184,18 @@ impl PostgresTx {
 
     /// Sends the queue changes and `then` in one round trip. If the changes fail, the server refuses `then`, or
     /// treats a `COMMIT` as a rollback.
-    async fn after_attached<T>(
+    async fn send_changes_then<T>(
         &self,
         then: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
-        if self.attached.is_empty() {
+        if self.changes.is_empty() {
             return then.await;
         }
-        let attach = AttachArguments::new(self.attached.iter().map(|attached| (1, attached)));
+        let attach = AttachArguments::new(self.changes.iter().map(|changes| (1, changes)));
         let (sql, params) = attach.statement(&self.store);
-        Box::pin(self.store.connections.after(&self.client, sql, &params, then)).await.map_err(with_remedy)?
+        Box::pin(self.store.connections.send_then(&self.client, sql, &params, then))
+            .await
+            .map_err(with_remedy)?
     }
 
     /// Finishes the transaction. Returns `false` if it was rolled back because of a conflict with another
@@ -203,9 +205,9 @@ impl PostgresTx {
         committed: Result<(), CallError>,
         early_begin: Option<EarlyBegin>,
     ) -> Result<bool, StoreError> {
-        self.ended = committed.is_ok();
-        self.client.early_begin = early_begin.filter(|_| self.ended);
-        if self.ended && self.is_suspect {
+        self.is_committed = committed.is_ok();
+        self.client.early_begin = early_begin.filter(|_| self.is_committed);
+        if self.is_committed && self.is_suspect {
             self.store.suspects.remove(&self.key);
         }
         match committed {
@@ -230,18 +232,18 @@ impl TransactionalStore for PostgresStore {
         let client = begin(&store, claim, TimeLimits::new(claim, time_limit), is_suspect)
             .await
             .map_err(|failure| failure.error)?;
-        let client = cancel_on_drop(client, store.keeps_sessions());
-        let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
+        let client = cancel_on_drop(client, store.has_session_state());
+        let (key, token, first_error) = (claim.key.clone(), claim.token, Mutex::default());
         Ok(PostgresTx {
             client,
             store,
             key,
             token,
             is_suspect,
-            failed,
-            attached: Vec::new(),
+            first_error,
+            changes: Vec::new(),
             timeouts_paused: AtomicBool::new(true),
-            ended: false,
+            is_committed: false,
         })
     }
 
@@ -257,25 +259,25 @@ impl TransactionalStore for PostgresStore {
                 "the transaction was begun for another claim",
             ));
         }
-        commit::one(self, self, tx, claim, result).await
+        commit::single_outcome(self, self, tx, claim, result).await
     }
 
     async fn commit_alone(&self, tx: PostgresTx) -> Result<bool, StoreError> {
         tx.prepare_commit();
         // After a failed statement, the server accepts a COMMIT and silently rolls back. The `SELECT` fails instead.
-        let committed = if tx.attached.is_empty() {
+        let committed = if tx.changes.is_empty() {
             tx.run("SELECT").await.map_err(|failure| tx.error(failure))?;
             tx.run("COMMIT").await
         } else {
             // The statement for the queue changes serves the same purpose.
-            tx.after_attached(tx.run("COMMIT")).await
+            tx.send_changes_then(tx.run("COMMIT")).await
         };
         tx.end(committed, None)
     }
 
-    async fn attach(&self, tx: &mut PostgresTx, attached: QueueChanges) -> Result<(), StoreError> {
-        if !attached.is_empty() {
-            tx.attached.push(attached);
+    async fn attach(&self, tx: &mut PostgresTx, changes: QueueChanges) -> Result<(), StoreError> {
+        if !changes.is_empty() {
+            tx.changes.push(changes);
         }
         Ok(())
     }
@@ -296,17 +298,19 @@ impl TransactionalStore for PostgresStore {
         let early_begin = EarlyBegin::after(store, &requests);
         let commit = if early_begin.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
         let statement = Statement::new(store, &requests);
-        let (sql, params) = statement.parts(&store.sql.commits);
-        match tx.after_attached(store.connections.execute_then(&tx.client, sql, &params, commit)).await {
+        let (sql, params) = statement.sql_and_params(&store.sql.commits);
+        match tx.send_changes_then(store.connections.execute_then(&tx.client, sql, &params, commit)).await {
             Err(CallError { source: Some(source), .. }) if source.code() == Some(&NOT_HELD) => {
                 commit::confirm_refusal(self, &requests).await.map(|()| false)
             }
-            committed => tx.end(committed.flatten().inspect(|()| store.committed(&requests)), early_begin),
+            committed => {
+                tx.end(committed.flatten().inspect(|()| store.remember_committed(&requests)), early_begin)
+            }
         }
     }
 
     fn failure_of(&self, tx: &PostgresTx) -> Option<StoreError> {
-        tx.failed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        tx.first_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Sends the savepoint without waiting for it. If it fails, so does every later statement, including the rollback
@@ -316,15 +320,15 @@ impl TransactionalStore for PostgresStore {
         if number > 0 {
             tx.resume_timeouts();
         }
-        tx.after_attached(async { Ok(()) }).await.map_err(|failure| tx.error(failure))?;
-        tx.attached.clear();
+        tx.send_changes_then(async { Ok(()) }).await.map_err(|failure| tx.error(failure))?;
+        tx.changes.clear();
         let _ = tx.client.batch_execute(&format!("SAVEPOINT einmal_{number}")).now_or_never();
         Ok(())
     }
 
     async fn roll_back_to_savepoint(&self, tx: &mut PostgresTx, number: usize) -> bool {
-        tx.failed = Mutex::default();
-        tx.attached.clear();
+        tx.first_error = Mutex::default();
+        tx.changes.clear();
         // The rollback can undo the statement that started the timeouts.
         tx.timeouts_paused = AtomicBool::new(true);
         tx.run(&format!("ROLLBACK TO einmal_{number}")).await.is_ok()

@@ -121,7 +121,7 @@ impl Address {
     }
 
     /// Removes the password, because one is configured separately. The `name` in `name@host` then becomes the user.
-    pub(crate) fn without_password(&mut self) {
+    pub(crate) fn remove_password(&mut self) {
         let password = self.password.take();
         if self.has_single_credential {
             self.user = password;

@@ -15,7 +15,7 @@ use redis::Value;
 
 use crate::client::error::CallError;
 use crate::client::{Call, Client, MAX_KEYS, Reply};
-use crate::record::{self, Caller};
+use crate::record::{self, CallId};
 use crate::scripts::{ENSURE_DURABLE, SETTLE, Script};
 
 pub(crate) type StoreResult<T> = Result<T, StoreError>;
@@ -51,7 +51,7 @@ impl Observed {
     /// outcome, and its generation.
     fn unconfirmed(&self) -> Option<(bool, Fence)> {
         let record = self.record.as_ref()?;
-        let (written_at, has_ended) = match &record.phase {
+        let (written_at, is_outcome) = match &record.phase {
             Phase::Completed(outcome) => (outcome.at, true),
             Phase::Failed(failed) => (failed.at, true),
             // The first claim can be much older than the acceptance, so derive the time of the last write from the
@@ -62,7 +62,7 @@ impl Observed {
             }
             _ => return None,
         };
-        (written_at.as_micros() >= self.durable_before).then_some((has_ended, record.generation))
+        (written_at.as_micros() >= self.durable_before).then_some((is_outcome, record.generation))
     }
 
     pub(crate) fn is_unconfirmed(&self) -> bool {
@@ -71,8 +71,9 @@ impl Observed {
 
     /// Waits until the record is durable. No caller may learn of an outcome or an acceptance before that.
     pub(crate) async fn ensure_durable(&self, client: &Client, key: &DedupKey) -> StoreResult<()> {
-        let Some((has_ended, generation)) = self.unconfirmed() else { return Ok(()) };
-        let argument = [&record::NO_GROUP[..], &[has_ended.into()], &generation.get().to_be_bytes()].concat();
+        let Some((is_outcome, generation)) = self.unconfirmed() else { return Ok(()) };
+        let argument =
+            [&record::NO_GROUP[..], &[is_outcome.into()], &generation.get().to_be_bytes()].concat();
         match call_one(client, &ENSURE_DURABLE, key, argument, true).await?.is_written {
             true => Ok(()),
             false => {
@@ -94,7 +95,7 @@ pub(crate) enum KeyResult {
 
 impl KeyResult {
     /// Returns the record, for a script that has no other results.
-    pub(crate) fn found(self) -> StoreResult<Observed> {
+    pub(crate) fn into_observed(self) -> StoreResult<Observed> {
         if let Self::Observed(found) = self { Ok(found) } else { Err(CallError::unexpected_reply().error) }
     }
 }
@@ -151,7 +152,7 @@ pub(crate) async fn call_one(
     key_results(client.call(call).await, [key].into_iter())
         .next()
         .ok_or_else(|| CallError::unexpected_reply().error)??
-        .found()
+        .into_observed()
 }
 
 /// A request for one key that is sent in batches: a claim or a write.
@@ -188,21 +189,22 @@ async fn send_in_rounds<T: BatchItem>(client: &Client, items: &[T]) -> Vec<Store
     let mut responses: Vec<_> = items.iter().map(|_| Ok(T::BEHIND)).collect();
     while !remaining.is_empty() {
         let mut calls = BTreeMap::<u16, (Vec<usize>, Vec<&T>)>::new();
-        // `open` holds the slot in which each group continues, or `None` once one of its items has to wait.
-        let (mut open, mut waiting) = (HashMap::new(), Vec::new());
+        // `slot_by_group` holds the slot in which each group continues, or `None` once one of its items has to wait.
+        let (mut slot_by_group, mut waiting) = (HashMap::new(), Vec::new());
         remaining.retain(|&(index, slot, item)| {
             if groups.is_behind(item.group()) {
                 return false;
             }
             let (indexes, call) = calls.entry(slot).or_default();
-            let follows =
-                item.group().is_none_or(|group| *open.entry(group).or_insert(Some(slot)) == Some(slot));
-            if follows && call.len() < MAX_KEYS && !waiting.contains(&item.key()) {
+            let can_join_call = item
+                .group()
+                .is_none_or(|group| *slot_by_group.entry(group).or_insert(Some(slot)) == Some(slot));
+            if can_join_call && call.len() < MAX_KEYS && !waiting.contains(&item.key()) {
                 indexes.push(index);
                 call.push(item);
                 return false;
             }
-            open.extend(item.group().map(|group| (group, None)));
+            slot_by_group.extend(item.group().map(|group| (group, None)));
             waiting.extend((call.len() < MAX_KEYS).then_some(item.key()));
             true
         });
@@ -242,10 +244,10 @@ impl BatchItem for Settle {
     }
 
     async fn send(client: &Client, items: &[&Self]) -> Vec<StoreResult<SettleAnswer>> {
-        let (mut call, caller) = (Call::new(&SETTLE, items.iter().any(|item| item.1)), Caller::new());
+        let (mut call, call_id) = (Call::new(&SETTLE, items.iter().any(|item| item.1)), CallId::new());
         for item in items {
             call.put_key(|name| client.keys.put_record(item.key(), name));
-            call.put_argument(|bytes| record::put_settle(&item.0, caller, client.config.max_value, bytes));
+            call.put_argument(|bytes| record::put_settle(&item.0, call_id, client.config.max_value, bytes));
         }
         settle_responses(client, client.call(call).await, items.iter().map(|item| &item.0))
     }
@@ -256,23 +258,24 @@ pub(crate) fn settle_responses<'a>(
     reply: Result<Reply, CallError>,
     requests: impl Iterator<Item = &'a SettleRequest> + Clone,
 ) -> Vec<StoreResult<SettleAnswer>> {
-    let response =
-        |(SettleRequest { claim, verb, .. }, result): (&SettleRequest, StoreResult<KeyResult>)| match result?
-        {
-            KeyResult::Observed(found) => found.verify_change(
-                &claim.key,
-                state::settle(found.record.as_ref(), claim, verb, found.now, client.config.max_value),
-            ),
-            KeyResult::Behind => Ok(Settle::BEHIND),
-            KeyResult::CompletedOnFastPath => Ok(SettleAnswer::Applied(Standing::Completed)),
-        };
+    let response = |(SettleRequest { claim, verb: transition, .. }, result): (
+        &SettleRequest,
+        StoreResult<KeyResult>,
+    )| match result? {
+        KeyResult::Observed(found) => found.verify_change(
+            &claim.key,
+            state::settle(found.record.as_ref(), claim, transition, found.now, client.config.max_value),
+        ),
+        KeyResult::Behind => Ok(Settle::BEHIND),
+        KeyResult::CompletedOnFastPath => Ok(SettleAnswer::Applied(Standing::Completed)),
+    };
     let keys = requests.clone().map(|request| &request.claim.key);
     let responses: Vec<_> = requests.clone().zip(key_results(reply, keys)).map(response).collect();
     let is_outcome = |response: &StoreResult<SettleAnswer>| {
         matches!(response, Ok(SettleAnswer::Applied(Standing::Completed | Standing::DeadLettered)))
     };
     if let Some((request, _)) = requests.zip(&responses).filter(|(_, response)| is_outcome(response)).last() {
-        client.confirmed_outcome(&request.claim);
+        client.remember_outcome(&request.claim);
     }
     responses
 }

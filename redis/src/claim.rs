@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use crate::batch::{BatchItem, KeyResult, StoreResult, key_results};
 use crate::client::error::{CallError, Cause};
 use crate::client::{Call, Client};
-use crate::record::{self, Caller};
+use crate::record::{self, CallId};
 use crate::scripts::{CLAIM, CLAIM_WHEN_FULL, READ};
 
 /// After this many consecutive calls with only duplicates, the next call reads first. A wrong guess costs one round
@@ -80,10 +80,10 @@ async fn read(client: &Client, items: &[&ClaimRequest]) -> Option<Vec<StoreResul
 /// Runs the claim script. An outcome that it finds is returned only once it is durable.
 async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<StoreResult<ClaimAnswer>> {
     let call = |script| {
-        let (mut call, caller) = (Call::new(script, false), Caller::new());
+        let (mut call, call_id) = (Call::new(script, false), CallId::new());
         for item in items {
             call.put_key(|name| client.keys.put_record(&item.key, name));
-            call.put_argument(|bytes| record::put_claim(item, caller, bytes));
+            call.put_argument(|bytes| record::put_claim(item, call_id, bytes));
         }
         call
     };
@@ -95,7 +95,7 @@ async fn decide(client: &Client, items: &[&ClaimRequest]) -> Vec<StoreResult<Cla
     let response = |(index, (item, result)): (usize, (&&ClaimRequest, StoreResult<KeyResult>))| {
         let found = match result? {
             KeyResult::Behind => return Ok(ClaimAnswer::Behind),
-            result => result.found()?,
+            result => result.into_observed()?,
         };
         let response = found
             .verify_change(&item.key, state::claim(found.record.as_ref(), item, found.now, found.fence()))?;

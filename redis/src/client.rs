@@ -125,7 +125,7 @@ impl Client {
     }
 
     /// Returns the links to all primaries that hold keys of this store.
-    pub(crate) async fn all(&self) -> Result<Vec<Arc<Link>>, CallError> {
+    pub(crate) async fn links_to_primaries(&self) -> Result<Vec<Arc<Link>>, CallError> {
         let (topology, mut links) = (self.topology().await?, Vec::new());
         for endpoint in &self.primaries(&topology)? {
             links
@@ -236,7 +236,11 @@ impl Client {
 
     async fn cached_topology(&self) -> Result<Arc<Topology>, CallError> {
         let discover = async |last: Option<Arc<Topology>>| {
-            Topology::discover(&self.config, &last.map(|topology| topology.known()).unwrap_or_default()).await
+            Topology::discover(
+                &self.config,
+                &last.map(|topology| topology.sample_nodes()).unwrap_or_default(),
+            )
+            .await
         };
         self.topology.get(|_| true, discover).await.map_err(|failure| self.retryable_login(failure))
     }

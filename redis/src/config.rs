@@ -164,7 +164,7 @@ impl RedisConfigBuilder {
         let Self { mut config, address, tls } = self;
         config.address = address?;
         if config.password.is_some() {
-            config.address.without_password();
+            config.address.remove_password();
         }
         [&config.password, &config.sentinel_password].into_iter().flatten().try_for_each(Password::check)?;
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);

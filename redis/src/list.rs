@@ -13,10 +13,10 @@ use crate::client::Client;
 use crate::client::error::CallError;
 use crate::scripts::GET;
 
-/// The `COUNT` of one `SCAN`.
-const COUNT: usize = 500;
+/// The `SCAN_COUNT` of one `SCAN`.
+const SCAN_COUNT: usize = 500;
 /// The maximum number of `SCAN`s for one page.
-const SCANS: usize = 16;
+const MAX_SCANS: usize = 16;
 /// For a result longer than this, a page contains only the length.
 const MAX_LISTED_RESULT: usize = 1024;
 
@@ -24,21 +24,26 @@ const MAX_LISTED_RESULT: usize = 1024;
 #[derive(Default)]
 struct PageCursor {
     /// A checksum of the primaries' addresses.
-    servers: u16,
-    server: u16,
+    primaries_checksum: u16,
+    primary_index: u16,
     cursor: u64,
 }
 
 impl PageCursor {
     fn read(mut bytes: &[u8]) -> Option<Self> {
-        let (servers, server) = (bytes.try_get_u16().ok()?, bytes.try_get_u16().ok()?);
-        Some(Self { servers, server, cursor: bytes.try_get_u64().ok()? }).filter(|_| bytes.is_empty())
+        let (primaries_checksum, primary_index) = (bytes.try_get_u16().ok()?, bytes.try_get_u16().ok()?);
+        Some(Self { primaries_checksum, primary_index, cursor: bytes.try_get_u64().ok()? })
+            .filter(|_| bytes.is_empty())
     }
 
     fn bytes(&self) -> Bytes {
-        [&self.servers.to_be_bytes()[..], &self.server.to_be_bytes(), &self.cursor.to_be_bytes()]
-            .concat()
-            .into()
+        [
+            &self.primaries_checksum.to_be_bytes()[..],
+            &self.primary_index.to_be_bytes(),
+            &self.cursor.to_be_bytes(),
+        ]
+        .concat()
+        .into()
     }
 }
 
@@ -51,19 +56,21 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
         || StoreError::new(StoreErrorKind::Misuse, "`after` is not from a page of this store");
     let position =
         query.after.as_deref().map(|after| PageCursor::read(after).ok_or_else(invalid_cursor)).transpose()?;
-    let links = client.all().await.map_err(CallError::into_error)?;
+    let links = client.links_to_primaries().await.map_err(CallError::into_error)?;
     let addresses: Vec<_> = links.iter().map(|link| link.endpoint.to_string()).collect();
-    let servers = crc16::State::<crc16::XMODEM>::calculate(addresses.join(" ").as_bytes());
+    let primaries_checksum = crc16::State::<crc16::XMODEM>::calculate(addresses.join(" ").as_bytes());
     // A `SCAN` cursor is only valid on the server that issued it, so the listing restarts after a failover.
     let mut position = position
-        .filter(|position| position.servers == servers)
-        .unwrap_or(PageCursor { servers, ..PageCursor::default() });
+        .filter(|position| position.primaries_checksum == primaries_checksum)
+        .unwrap_or(PageCursor { primaries_checksum, ..PageCursor::default() });
 
     let (pattern, limit) = (client.keys.scan_pattern(query), query.limit.max(1));
     let is_unfiltered = query.scope.is_none() && query.id.is_none() && query.state.is_none();
-    let (mut count, mut records) = (if is_unfiltered { limit.min(COUNT) } else { COUNT }, Vec::new());
-    for _ in 0..SCANS {
-        let Some(link) = links.get(usize::from(position.server)).filter(|_| records.len() < limit) else {
+    let (mut count, mut records) =
+        (if is_unfiltered { limit.min(SCAN_COUNT) } else { SCAN_COUNT }, Vec::new());
+    for _ in 0..MAX_SCANS {
+        let Some(link) = links.get(usize::from(position.primary_index)).filter(|_| records.len() < limit)
+        else {
             break;
         };
         let scan =
@@ -79,9 +86,12 @@ pub(crate) async fn page(client: &Client, query: &RecordQuery) -> StoreResult<Re
         }
         records.extend(durable_records(client, found).await?);
         position.cursor = cursor;
-        position.server += u16::from(cursor == 0);
+        position.primary_index += u16::from(cursor == 0);
     }
-    Ok(RecordPage { records, next: (usize::from(position.server) < links.len()).then(|| position.bytes()) })
+    Ok(RecordPage {
+        records,
+        next: (usize::from(position.primary_index) < links.len()).then(|| position.bytes()),
+    })
 }
 
 async fn matching_records(

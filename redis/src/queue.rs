@@ -33,7 +33,7 @@ use self::reply::ReplyReader;
 use crate::batch::{self, BatchItem, KeyResult, Settle, StoreResult};
 use crate::client::error::{CallError, Cause};
 use crate::client::{Call, Client, MAX_KEYS};
-use crate::record::{self, Caller, micros};
+use crate::record::{self, CallId, micros};
 use crate::scripts::{
     ACCEPT, ACCEPT_WHEN_FULL, DEAD_LETTER, FINISH, HOLD, LIST, NOTE, PUSH, RELEASE, REMOVE_DEAD_LETTERS,
     SETTLE_WITH, STATS, Script, TAKE,
@@ -98,18 +98,16 @@ impl BatchItem for (SettleRequest, QueueChanges) {
     }
 
     async fn send(client: &Client, items: &[&Self]) -> Vec<StoreResult<SettleAnswer>> {
-        let (caller, mut arguments) = (Caller::new(), Vec::new());
+        let (call_id, mut arguments) = (CallId::new(), Vec::new());
         for (request, _) in items {
             let mut argument = Vec::new();
-            record::put_settle(request, caller, client.config.max_value, &mut argument);
+            record::put_settle(request, call_id, client.config.max_value, &mut argument);
             arguments.push(argument.into());
         }
         for (_, QueueChanges { entries, done }) in items {
-            arguments.extend(
-                done.as_ref().map_or_else(Default::default, |(queue, place)| {
-                    [text(queue), bytes(number(place.number))]
-                }),
-            );
+            arguments.extend(done.as_ref().map_or_else(Default::default, |(queue, location)| {
+                [text(queue), bytes(number(location.number))]
+            }));
             arguments.push(text(entries.len()));
             arguments.extend(entries.iter().flat_map(entry_arguments));
         }
@@ -140,9 +138,9 @@ impl RedisStore {
         &self,
         queue: &QueueName,
         numbers: Vec<u64>,
-        is_resent: bool,
+        resend: bool,
     ) -> StoreResult<u64> {
-        let arguments = [text(queue), text(u8::from(is_resent))]
+        let arguments = [text(queue), text(u8::from(resend))]
             .into_iter()
             .chain(numbers.into_iter().map(number).map(bytes));
         self.run_script(&REMOVE_DEAD_LETTERS, arguments.collect(), true, |mut reader| reader.count()).await
@@ -185,13 +183,13 @@ impl QueueStore for RedisStore {
                 .map_or_else(|| CallError::unexpected_reply().error, batch::undecodable));
         }
         let response = |(request, found): (&AcceptRequest, StoreResult<KeyResult>)| {
-            let found = found?.found()?;
+            let found = found?.into_observed()?;
             let response = found.verify_change(
                 &request.key,
                 accept(found.record.as_ref(), request, found.now, found.fence()),
             )?;
             if let AcceptAnswer::Accepted(generation) = response {
-                self.client.confirmed_acceptance(&request.key, generation);
+                self.client.remember_acceptance(&request.key, generation);
             }
             Ok(response)
         };
@@ -205,7 +203,7 @@ impl QueueStore for RedisStore {
     ) -> StoreResult<Vec<ShardAssignment>> {
         let leases = queues.iter().flat_map(|(queue, lease)| [text(queue), text(micros(*lease))]);
         let read = |mut reader: ReplyReader| {
-            queues.iter().map(|(queue, lease)| reader.holding(queue.clone(), *lease)).collect()
+            queues.iter().map(|(queue, lease)| reader.shard_assignment(queue.clone(), *lease)).collect()
         };
         self.run_script(&HOLD, [bytes(holder.as_bytes())].into_iter().chain(leases).collect(), false, read)
             .await
@@ -226,7 +224,7 @@ impl QueueStore for RedisStore {
         arguments.extend(
             take.shards.iter().flat_map(|shard| [text(shard.number), bytes(number(shard.fence.get()))]),
         );
-        self.run_script(&TAKE, arguments, true, |reader| reader.takings(&take.shards)).await
+        self.run_script(&TAKE, arguments, true, |reader| reader.taken_batch(&take.shards)).await
     }
 
     async fn finish(
@@ -234,7 +232,7 @@ impl QueueStore for RedisStore {
         queue: &QueueName,
         verdicts: Vec<(EntryLocation, Verdict)>,
     ) -> StoreResult<Vec<bool>> {
-        let finish_arguments = |(place, verdict): &(EntryLocation, Verdict)| {
+        let finish_arguments = |(location, verdict): &(EntryLocation, Verdict)| {
             let (kind, delay, reason, history) = match verdict {
                 Verdict::Done => (0, Duration::ZERO, Bytes::new(), Bytes::new()),
                 Verdict::Wait { delay, history } => (1, *delay, Bytes::new(), encode_history(history)),
@@ -242,9 +240,9 @@ impl QueueStore for RedisStore {
                     (2, Duration::ZERO, text(reason), encode_history(history))
                 }
             };
-            let (fence, delay) = (number(place.shard.fence.get()), micros(delay).to_be_bytes());
+            let (fence, delay) = (number(location.shard.fence.get()), micros(delay).to_be_bytes());
             [
-                [&[kind][..], &place.shard.number.to_be_bytes(), &fence, &number(place.number), &delay]
+                [&[kind][..], &location.shard.number.to_be_bytes(), &fence, &number(location.number), &delay]
                     .concat()
                     .into(),
                 reason,
@@ -258,8 +256,8 @@ impl QueueStore for RedisStore {
         .await
     }
 
-    async fn note(&self, id: EntryId, noting: NoteRequest) -> StoreResult<Option<Progress>> {
-        let (action, payload) = match noting {
+    async fn note(&self, id: EntryId, request: NoteRequest) -> StoreResult<Option<Progress>> {
+        let (action, payload) = match request {
             NoteRequest::Read => ("read", Bytes::new()),
             NoteRequest::Cancel => ("cancel", Bytes::new()),
             NoteRequest::Write(note) if note.len() <= MAX_NOTE => ("write", note),
@@ -298,11 +296,11 @@ impl QueueStore for RedisStore {
     async fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> StoreResult<Page> {
-        let list = if which == ListKind::Dead { "dead" } else { "ages" };
+        let list = if kind == ListKind::Dead { "dead" } else { "ages" };
         let arguments = vec![
             text(queue),
             text(list),

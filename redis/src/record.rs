@@ -30,8 +30,8 @@ use einmal::claim::{
 use einmal::store::queue::UNTIL_OUTCOME;
 use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
 
-const LONG: u8 = 1;
-const SHORT: u8 = 2;
+const LONG_FORMAT: u8 = 1;
+const SHORT_FORMAT: u8 = 2;
 const STARTED: u8 = 1;
 const ISOLATED: u8 = 2;
 const HAS_FINGERPRINT: u8 = 4;
@@ -61,8 +61,8 @@ pub(crate) fn array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 /// Decodes a record. Returns `None` if it is corrupt or uses a newer format.
 pub(crate) fn read(bytes: &[u8]) -> Option<Record> {
     match bytes.split_first()? {
-        (&SHORT, mut rest) => read_short(&mut rest),
-        (&LONG, mut rest) => read_long(&mut rest),
+        (&SHORT_FORMAT, mut rest) => read_short(&mut rest),
+        (&LONG_FORMAT, mut rest) => read_long(&mut rest),
         _ => None,
     }
 }
@@ -135,8 +135,8 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
     let transitions =
         [EndedBy::Complete, EndedBy::Retry, EndedBy::ForGood, EndedBy::DeadLettered, EndedBy::Release];
     let ended = match ended_by.checked_sub(1) {
-        Some(verb) => {
-            Some(Ended { token: ended_token, fence: ended_fence, by: *transitions.get(usize::from(verb))? })
+        Some(index) => {
+            Some(Ended { token: ended_token, fence: ended_fence, by: *transitions.get(usize::from(index))? })
         }
         None => None,
     };
@@ -153,9 +153,9 @@ pub(crate) fn encode_fingerprint(fingerprint: Option<&Fingerprint>) -> [u8; FING
 
 /// A per-call ID that separates one call's groups from those of other calls merged into the same script run.
 #[derive(Clone, Copy)]
-pub(crate) struct Caller(u32);
+pub(crate) struct CallId(u32);
 
-impl Caller {
+impl CallId {
     pub(crate) fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         Self(NEXT.fetch_add(1, Ordering::Relaxed))
@@ -180,9 +180,9 @@ pub(crate) const CLAIM_PREFIX_LEN: usize = 42;
 /// The length of a write's shared prefix, which is everything before the fencing token.
 pub(crate) const SETTLE_PREFIX_LEN: usize = 47;
 
-pub(crate) fn put_claim(request: &ClaimRequest, caller: Caller, bytes: &mut Vec<u8>) {
+pub(crate) fn put_claim(request: &ClaimRequest, call_id: CallId, bytes: &mut Vec<u8>) {
     let rules = &request.rules;
-    caller.put(request.group, bytes);
+    call_id.put(request.group, bytes);
     bytes.put_u8(
         u8::from(request.started) * STARTED + u8::from(request.fingerprint.is_some()) * HAS_FINGERPRINT,
     );
@@ -194,10 +194,10 @@ pub(crate) fn put_claim(request: &ClaimRequest, caller: Caller, bytes: &mut Vec<
     }
 }
 
-pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usize, bytes: &mut Vec<u8>) {
-    let SettleRequest { claim: claim @ Claim { rules, .. }, verb, group } = request;
-    caller.put(*group, bytes);
-    let (number, delay) = match verb {
+pub(crate) fn put_settle(request: &SettleRequest, call_id: CallId, max_value: usize, bytes: &mut Vec<u8>) {
+    let SettleRequest { claim: claim @ Claim { rules, .. }, verb: transition, group } = request;
+    call_id.put(*group, bytes);
+    let (number, delay) = match transition {
         Transition::Complete { .. } => (1, Duration::ZERO),
         Transition::Fail(Failing::Retry { delay }) => (2, *delay),
         Transition::Fail(Failing::ForGood(_)) => (3, Duration::ZERO),
@@ -217,7 +217,7 @@ pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usi
     bytes.put_u64(claim.fence.get());
     bytes.put_slice(claim.token.as_bytes());
     // Writing to a `Vec` cannot fail.
-    let _ = match verb {
+    let _ = match transition {
         Transition::Complete { result } => {
             postcard::to_io(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)
         }

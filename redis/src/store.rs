@@ -134,10 +134,10 @@ impl DedupStore for RedisStore {
 
     /// Scans the records until it has found `limit` claims. Requires the `SCAN` permission.
     async fn expired_claims(&self, limit: usize) -> StoreResult<Vec<(DedupKey, Record)>> {
-        let (client, mut lapsed) = (&*self.client, Vec::<(DedupKey, Record)>::new());
-        for link in client.all().await.map_err(CallError::into_error)? {
+        let (client, mut expired_claims) = (&*self.client, Vec::<(DedupKey, Record)>::new());
+        for link in client.links_to_primaries().await.map_err(CallError::into_error)? {
             let mut cursor = Some(0_u64);
-            while let Some(at) = cursor.filter(|_| lapsed.len() < limit) {
+            while let Some(at) = cursor.filter(|_| expired_claims.len() < limit) {
                 let scan = cmd("SCAN")
                     .arg(at)
                     .arg("MATCH")
@@ -159,15 +159,16 @@ impl DedupStore for RedisStore {
                         Err(error) if error.kind() == StoreErrorKind::Undecodable => continue,
                         found => found?,
                     };
-                    let is_new = lapsed.len() < limit && !lapsed.iter().any(|(other, _)| *other == key);
+                    let is_new = expired_claims.len() < limit
+                        && !expired_claims.iter().any(|(other, _)| *other == key);
                     let record = found.record.filter(|record| {
                         is_new && record.is_lapsed(found.now) && !record.is_expired(found.now)
                     });
-                    lapsed.extend(record.map(|record| (key, record)));
+                    expired_claims.extend(record.map(|record| (key, record)));
                 }
             }
         }
-        Ok(lapsed)
+        Ok(expired_claims)
     }
 
     /// Checks the servers, using the fact that this is called every second. Redis expires keys by itself.
@@ -181,7 +182,7 @@ impl DedupStore for RedisStore {
     /// Counts all keys in the database, including those of other programs.
     async fn stats(&self) -> StoreResult<Stats> {
         let mut stats = Stats::default();
-        for link in self.client.all().await.map_err(CallError::into_error)? {
+        for link in self.client.links_to_primaries().await.map_err(CallError::into_error)? {
             stats.keys += link.command::<u64>(&cmd("DBSIZE"), false).await.map_err(CallError::into_error)?;
         }
         Ok(stats)

@@ -88,8 +88,8 @@ impl<P: TxPool> Inbox<P> {
     ) -> Result<(P::Tx, u64), StoreError> {
         let pool = Arc::clone(&self.pool);
         self.detached(async move {
-            let mut tx = pool.begin().await.map_err(text::<P>)?;
-            P::execute(&mut tx, &sql, &params).await.map(|rows| (tx, rows)).map_err(text::<P>)
+            let mut tx = pool.begin().await.map_err(error_text::<P>)?;
+            P::execute(&mut tx, &sql, &params).await.map(|rows| (tx, rows)).map_err(error_text::<P>)
         })
         .await
     }
@@ -132,24 +132,25 @@ impl<P: TxPool> Inbox<P> {
     async fn find_usable_connection(&self, limits: TimeLimits, is_retry: bool) -> Result<P::Tx, String> {
         let (connections, started) = (&self.store.inner.connections, Instant::now());
         while started.elapsed() < connections.timeout {
-            let mut tx = self.pool.begin().await.map_err(text::<P>)?;
+            let mut tx = self.pool.begin().await.map_err(error_text::<P>)?;
             // The handler may have failed on a stale statement without passing the client's error on.
             if is_retry {
-                P::clear_statement_cache(&mut tx).await.map_err(text::<P>)?;
+                P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
             }
             if self.set_limits(&mut tx, limits).await? {
                 return Ok(tx);
             }
             let wrong_server = self.wrong_server(&mut tx).await?;
             if wrong_server.is_none() {
-                P::execute(&mut tx, "DISCARD PLANS", &[]).await.map_err(text::<P>)?;
-                P::clear_statement_cache(&mut tx).await.map_err(text::<P>)?;
+                P::execute(&mut tx, "DISCARD PLANS", &[]).await.map_err(error_text::<P>)?;
+                P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
                 if self.set_limits(&mut tx, limits).await? {
                     return Ok(tx);
                 }
             }
             let is_old =
-                selects::<P>(&mut tx, IS_OLDER_SESSION, &[started.elapsed().as_micros().to_string()]).await?;
+                selects_row::<P>(&mut tx, IS_OLDER_SESSION, &[started.elapsed().as_micros().to_string()])
+                    .await?;
             close::<P>(tx).await;
             // Even a new connection is unusable, so opening another one would not help.
             if let Some(reason) = wrong_server.filter(|_| !is_old) {
@@ -169,7 +170,7 @@ impl<P: TxPool> Inbox<P> {
         let mut params = Vec::from([idle, statement, lock, paused_idle].map(|millis| millis.to_string()));
         params.push(self.store.inner.connections.current_server.get().to_string());
         params.push(self.stale.min_age().map_or_else(|| "-1".to_owned(), |age| age.as_micros().to_string()));
-        let is_set = selects::<P>(tx, &SET_LIMITS, &params).await;
+        let is_set = selects_row::<P>(tx, &SET_LIMITS, &params).await;
         if is_set.is_err() {
             // This statement can be stale too, as after a `DEALLOCATE ALL`. The first error is the one to report.
             let _ = P::clear_statement_cache(tx).await;
@@ -179,7 +180,7 @@ impl<P: TxPool> Inbox<P> {
 
     /// Returns the reason why the connection's server cannot accept the handler's writes, if there is one.
     async fn wrong_server(&self, tx: &mut P::Tx) -> Result<Option<&'static str>, String> {
-        if !selects::<P>(tx, IS_WRITABLE, &[]).await? {
+        if !selects_row::<P>(tx, IS_WRITABLE, &[]).await? {
             return Ok(Some(READ_ONLY));
         }
         let server = self
@@ -189,7 +190,7 @@ impl<P: TxPool> Inbox<P> {
             .identify_server()
             .await
             .map_err(|failure| error_chain(&failure.error))?;
-        Ok((!selects::<P>(tx, &is_server(), &[server]).await?).then_some(OTHER_SERVER))
+        Ok((!selects_row::<P>(tx, &is_server(), &[server]).await?).then_some(OTHER_SERVER))
     }
 }
 
@@ -210,10 +211,10 @@ async fn close<P: TxPool>(mut tx: P::Tx) {
     }
 }
 
-async fn selects<P: TxPool>(tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<bool, String> {
-    P::execute(tx, sql, params).await.map(|rows| rows > 0).map_err(text::<P>)
+async fn selects_row<P: TxPool>(tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<bool, String> {
+    P::execute(tx, sql, params).await.map(|rows| rows > 0).map_err(error_text::<P>)
 }
 
-fn text<P: TxPool>(error: P::Error) -> String {
+fn error_text<P: TxPool>(error: P::Error) -> String {
     explain::<P>(&error).to_string()
 }

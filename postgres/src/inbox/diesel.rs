@@ -63,7 +63,7 @@ impl DieselTx {
         let _ = SimpleAsyncConnection::batch_execute(&mut connection, sql).now_or_never();
     }
 
-    fn note_use(&self) {
+    fn resume_timeouts(&self) {
         if let Some(sql) = self.before_next_use.take() {
             self.send(sql);
         }
@@ -80,14 +80,14 @@ impl Deref for DieselTx {
     type Target = AsyncPgConnection;
 
     fn deref(&self) -> &AsyncPgConnection {
-        self.note_use();
+        self.resume_timeouts();
         &self.connection
     }
 }
 
 impl DerefMut for DieselTx {
     fn deref_mut(&mut self) -> &mut AsyncPgConnection {
-        self.note_use();
+        self.resume_timeouts();
         &mut self.connection
     }
 }
@@ -107,8 +107,9 @@ impl TxPool for DieselPool {
     type Error = Error;
 
     async fn begin(&self) -> Result<DieselTx, Error> {
-        let none = |reason| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(reason));
-        let connection = self.0().await.map_err(none)?;
+        let no_connection =
+            |reason| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(reason));
+        let connection = self.0().await.map_err(no_connection)?;
         let mut tx = DieselTx {
             connection: scopeguard::guard(connection, roll_back),
             before_next_use: Cell::new(None),
@@ -138,7 +139,7 @@ impl TxPool for DieselPool {
     }
 
     fn pause_until_next_use(tx: &mut DieselTx, pause: &'static str, resume: &'static str) {
-        tx.note_use();
+        tx.resume_timeouts();
         tx.send(pause);
         tx.before_next_use.set(Some(resume));
     }

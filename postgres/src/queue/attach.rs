@@ -14,7 +14,7 @@ use crate::store::StoreInner;
 
 /// Inserts one entry without a delay, which is what most handlers send, for each row of `@FROM`. This is cheaper than
 /// the function, which sets up three statements again in every transaction.
-const ONE: &str = "put AS (
+const INSERT_ONE_ENTRY: &str = "put AS (
     INSERT INTO @@queue_ready SELECT nextval('@@queue_numbers'), @ORDER, @@now(), @ORDER & 15, false, @QUEUE, @ID, @BODY @FROM
     RETURNING at
 )
@@ -38,9 +38,9 @@ pub(crate) struct Statements {
 
 impl Statements {
     pub(super) fn new(names: &Names) -> Self {
-        let text_params = |before, behind| {
+        let text_params = |before, after| {
             preserve_commit_level(
-                &names.render(&WITH_TEXT_PARAMS.replace("@IF", before).replace("@END", behind)),
+                &names.render(&WITH_TEXT_PARAMS.replace("@IF", before).replace("@END", after)),
             )
         };
         Self {
@@ -60,10 +60,12 @@ impl Statements {
     }
 }
 
-/// Returns [`ONE`] with its placeholders numbered from `first`.
+/// Returns [`INSERT_ONE_ENTRY`] with its placeholders numbered from `first`.
 pub(super) fn one(first: usize, from: &str) -> String {
     let named = (first..).zip(["@QUEUE", "@ID", "@ORDER", "@BODY"]);
-    named.fold(ONE.replace("@FROM", from), |sql, (index, name)| sql.replace(name, &format!("${index}")))
+    named.fold(INSERT_ONE_ENTRY.replace("@FROM", from), |sql, (index, name)| {
+        sql.replace(name, &format!("${index}"))
+    })
 }
 
 /// The arguments of `queue_attach`. An entry's owner is the position of its request in the call, starting at 1.
@@ -75,23 +77,23 @@ pub(crate) struct AttachArguments<'a> {
     delays: Vec<i64>,
     bodies: Vec<&'a [u8]>,
     owners: Vec<i32>,
-    done_queues: Vec<&'a str>,
-    done_orders: Vec<i64>,
-    done_numbers: Vec<i64>,
-    done_owners: Vec<i32>,
+    finished_queues: Vec<&'a str>,
+    finished_orders: Vec<i64>,
+    finished_numbers: Vec<i64>,
+    finished_owners: Vec<i32>,
 }
 
 impl<'a> AttachArguments<'a> {
     /// Collects the changes, each paired with its owner.
-    pub(crate) fn new(attached: impl IntoIterator<Item = (i32, &'a QueueChanges)>) -> Self {
+    pub(crate) fn new(changes: impl IntoIterator<Item = (i32, &'a QueueChanges)>) -> Self {
         let mut all = Self::default();
-        for (owner, QueueChanges { entries, done }) in attached {
+        for (owner, QueueChanges { entries, done }) in changes {
             entries.iter().for_each(|entry| all.add(owner, entry));
-            if let Some((queue, place)) = done {
-                all.done_queues.push(queue.as_str());
-                all.done_orders.push(place.order.cast_signed());
-                all.done_numbers.push(place.number.cast_signed());
-                all.done_owners.push(owner);
+            if let Some((queue, location)) = done {
+                all.finished_queues.push(queue.as_str());
+                all.finished_orders.push(location.order.cast_signed());
+                all.finished_numbers.push(location.number.cast_signed());
+                all.finished_owners.push(owner);
             }
         }
         all
@@ -115,16 +117,16 @@ impl<'a> AttachArguments<'a> {
             (&self.delays, Type::INT8_ARRAY),
             (&self.bodies, Type::BYTEA_ARRAY),
             (&self.owners, Type::INT4_ARRAY),
-            (&self.done_queues, Type::TEXT_ARRAY),
-            (&self.done_orders, Type::INT8_ARRAY),
-            (&self.done_numbers, Type::INT8_ARRAY),
-            (&self.done_owners, Type::INT4_ARRAY),
+            (&self.finished_queues, Type::TEXT_ARRAY),
+            (&self.finished_orders, Type::INT8_ARRAY),
+            (&self.finished_numbers, Type::INT8_ARRAY),
+            (&self.finished_owners, Type::INT4_ARRAY),
         ]
     }
 
-    /// Returns the parameters of [`ONE`], if the only change is one new entry without a delay.
+    /// Returns the parameters of [`INSERT_ONE_ENTRY`], if the only change is one new entry without a delay.
     pub(super) fn single_entry_params(&self) -> Option<[Param<'_>; 4]> {
-        let ([0], []) = (self.delays.as_slice(), self.done_owners.as_slice()) else { return None };
+        let ([0], []) = (self.delays.as_slice(), self.finished_owners.as_slice()) else { return None };
         Some([
             (self.queues.first()?, Type::TEXT),
             (self.ids.first()?, Type::BYTEA),
@@ -152,10 +154,10 @@ impl<'a> AttachArguments<'a> {
             text_array(self.delays.iter().map(Some)),
             bytes(&self.bodies),
             text_array(self.owners.iter().map(Some)),
-            text_array(self.done_queues.iter().map(quoted)),
-            text_array(self.done_orders.iter().map(Some)),
-            text_array(self.done_numbers.iter().map(Some)),
-            text_array(self.done_owners.iter().map(Some)),
+            text_array(self.finished_queues.iter().map(quoted)),
+            text_array(self.finished_orders.iter().map(Some)),
+            text_array(self.finished_numbers.iter().map(Some)),
+            text_array(self.finished_owners.iter().map(Some)),
         ]
     }
 }

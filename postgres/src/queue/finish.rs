@@ -29,8 +29,8 @@ impl<'a> FinishArguments<'a> {
     pub(super) fn new(queue: &'a QueueName, verdicts: &'a [(EntryLocation, Verdict)]) -> Self {
         let mut effective: HashMap<&EntryLocation, [Option<usize>; 2]> =
             HashMap::with_capacity(verdicts.len());
-        for (index, (place, verdict)) in verdicts.iter().enumerate() {
-            match (effective.entry(place).or_default(), verdict) {
+        for (index, (location, verdict)) in verdicts.iter().enumerate() {
+            match (effective.entry(location).or_default(), verdict) {
                 ([wait, None], Verdict::Wait { .. }) => *wait = Some(index),
                 ([_, end @ None], _) => *end = Some(index),
                 _ => {}
@@ -39,16 +39,16 @@ impl<'a> FinishArguments<'a> {
         let mut effective: Vec<usize> = effective.into_values().flatten().flatten().collect();
         effective.sort_unstable();
         let mut all = Self { queue: queue.as_str(), ..Self::default() };
-        for (place, verdict) in effective.into_iter().filter_map(|index| verdicts.get(index)) {
+        for (location, verdict) in effective.into_iter().filter_map(|index| verdicts.get(index)) {
             let (delay, reason, history): (_, _, Option<&History>) = match verdict {
                 Verdict::Done => (None, None, None),
                 Verdict::Wait { delay, history } => (Some(micros(*delay)), None, Some(history)),
                 Verdict::Bury { reason, history } => (None, Some(reason.as_str()), Some(history)),
             };
-            all.shards.push(shard_number(place.shard.number));
-            all.fences.push(fence_to_sql(place.shard.fence));
-            all.orders.push(place.order.cast_signed());
-            all.numbers.push(place.number.cast_signed());
+            all.shards.push(shard_number(location.shard.number));
+            all.fences.push(fence_to_sql(location.shard.fence));
+            all.orders.push(location.order.cast_signed());
+            all.numbers.push(location.number.cast_signed());
             all.delays.push(delay);
             all.reasons.push(reason);
             all.failures.push(history.map(|history| history.failures.into()));

@@ -14,10 +14,10 @@ use tokio_postgres::Row;
 use crate::record::fence;
 
 /// The bits of an entry's `order` that give its shard.
-const SHARD: u64 = 15;
+const SHARD_MASK: u64 = 15;
 
 /// The number by which `queue_list` identifies the dead-letter table.
-const DEAD: i64 = 3;
+const DEAD_LETTER_TABLE: i64 = 3;
 
 /// Converts microseconds. A negative value, from an entry that is not due yet or a clock that went back, becomes
 /// zero.
@@ -43,7 +43,7 @@ pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Count
 }
 
 /// Decodes a row of `queue_hold`. The highest shards are marked as surplus, so that every call marks the same ones.
-pub(super) fn holding(queue: QueueName, row: &Row) -> Option<ShardAssignment> {
+pub(super) fn shard_assignment(queue: QueueName, row: &Row) -> Option<ShardAssignment> {
     let shards: Vec<i32> = row.try_get(7).ok()?;
     let (fences, remaining): (Vec<i64>, Vec<i64>) = (row.try_get(8).ok()?, row.try_get(9).ok()?);
     let share = count(row, 10)?;
@@ -71,7 +71,7 @@ fn is_more_marker(row: &Row) -> bool {
 
 /// Decodes the leading columns, which `queue_take` and `queue_list` share.
 fn entry(row: &Row) -> Option<Listed> {
-    let small = |index| u32::try_from(count(row, index)?).ok();
+    let count_u32 = |index| u32::try_from(count(row, index)?).ok();
     let last_error = row.try_get::<_, Option<&[u8]>>(6).ok()?;
     Some(Listed {
         number: count(row, 0)?,
@@ -79,32 +79,43 @@ fn entry(row: &Row) -> Option<Listed> {
         body: Bytes::copy_from_slice(row.try_get(2).ok()?),
         age: duration(row.try_get(3).ok()?),
         history: History {
-            failures: small(4)?,
-            postponed: small(5)?,
+            failures: count_u32(4)?,
+            postponed: count_u32(5)?,
             last_error: last_error.map(|text| String::from_utf8_lossy(text).into_owned()),
         },
         reason: None,
     })
 }
 
-pub(super) fn takings(rows: &[Row]) -> Option<TakenBatch> {
-    let mut takings = TakenBatch { entries: Vec::with_capacity(rows.len()), more: false };
+pub(super) fn taken_batch(rows: &[Row]) -> Option<TakenBatch> {
+    let mut taken_batch = TakenBatch { entries: Vec::with_capacity(rows.len()), more: false };
     for row in rows {
         if is_more_marker(row) {
-            takings.more = true;
+            taken_batch.more = true;
             continue;
         }
         let Listed { number, id, body, age, history, .. } = entry(row)?;
         let order = row.try_get::<_, i64>(7).ok()?.cast_unsigned();
-        let shard = Shard { number: u32::try_from(order & SHARD).ok()?, fence: fence(row.try_get(8).ok()?) };
-        takings.entries.push(Taken { place: EntryLocation { shard, number, order }, id, body, age, history });
+        let shard =
+            Shard { number: u32::try_from(order & SHARD_MASK).ok()?, fence: fence(row.try_get(8).ok()?) };
+        taken_batch.entries.push(Taken {
+            place: EntryLocation { shard, number, order },
+            id,
+            body,
+            age,
+            history,
+        });
     }
-    Some(takings)
+    Some(taken_batch)
 }
 
 /// Decodes the cursor at which a page starts: a table number, and three columns of that table's index.
-pub(super) fn start(which: ListKind, after: Option<&[u8]>) -> Result<Vec<i64>, StoreError> {
-    let tables = if which == ListKind::Dead { DEAD..=DEAD } else { 0..=DEAD - 1 };
+pub(super) fn start(kind: ListKind, after: Option<&[u8]>) -> Result<Vec<i64>, StoreError> {
+    let tables = if kind == ListKind::Dead {
+        DEAD_LETTER_TABLE..=DEAD_LETTER_TABLE
+    } else {
+        0..=DEAD_LETTER_TABLE - 1
+    };
     let Some(after) = after else { return Ok(vec![*tables.start(), i64::MIN, 0, 0]) };
     match after.as_chunks() {
         (cursor @ [table, _, _, _], []) if tables.contains(&i64::from_be_bytes(*table)) => {
@@ -119,8 +130,8 @@ pub(super) fn start(which: ListKind, after: Option<&[u8]>) -> Result<Vec<i64>, S
 
 pub(super) fn page(rows: &[Row]) -> Option<Page> {
     let (mut next, mut rows) = (None, rows);
-    if let [.., last, mark] = rows
-        && is_more_marker(mark)
+    if let [.., last, marker] = rows
+        && is_more_marker(marker)
     {
         next = Some(last.try_get::<_, Vec<i64>>(8).ok()?.into_iter().flat_map(i64::to_be_bytes).collect());
         rows = rows.split_last()?.1;

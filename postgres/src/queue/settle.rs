@@ -41,15 +41,15 @@ impl Statements {
 }
 
 /// A write together with its queue changes.
-pub(crate) struct AttachedWrite {
+pub(crate) struct WriteWithChanges {
     pub(super) request: SettleRequest,
-    pub(super) attached: QueueChanges,
+    pub(super) changes: QueueChanges,
     /// The index among its caller's requests. It restores the order of the entries, because a call sorts its requests
     /// by key.
     pub(super) position: usize,
 }
 
-impl BatchItem for AttachedWrite {
+impl BatchItem for WriteWithChanges {
     type Response = SettleAnswer;
 
     fn key(&self) -> &DedupKey {
@@ -72,8 +72,8 @@ impl BatchItem for AttachedWrite {
         self.request.observe(groups, response);
     }
 
-    fn sent_bytes(&self) -> Option<usize> {
-        let entries = &self.attached.entries;
+    fn entry_bytes(&self) -> Option<usize> {
+        let entries = &self.changes.entries;
         (!entries.is_empty()).then(|| entries.iter().map(|entry| entry.body.len() + size_of_val(entry)).sum())
     }
 
@@ -82,15 +82,15 @@ impl BatchItem for AttachedWrite {
         items: &[&Self],
     ) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
         let requests: Vec<_> = items.iter().map(|item| &item.request).collect();
-        if items.iter().all(|item| item.attached.is_empty()) {
+        if items.iter().all(|item| item.changes.is_empty()) {
             return SettleRequest::send(store, &requests).await;
         }
         let mut in_order: Vec<(i32, &&Self)> = (1..).zip(items).collect();
         in_order.sort_by_key(|(_, item)| item.position);
-        let attach = AttachArguments::new(in_order.into_iter().map(|(owner, item)| (owner, &item.attached)));
+        let attach = AttachArguments::new(in_order.into_iter().map(|(owner, item)| (owner, &item.changes)));
         let sql = &store.queue.settle;
         if let (true, [request], Some(entry)) =
-            (store.keeps_sessions(), requests.as_slice(), attach.single_entry_params())
+            (store.has_session_state(), requests.as_slice(), attach.single_entry_params())
             && let Some(response) =
                 single_key::complete(store, request, &sql.one, &entry).await.map_err(with_remedy)?
         {
@@ -103,7 +103,7 @@ impl BatchItem for AttachedWrite {
     }
 
     fn after_send(store: &StoreInner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
-        store.committed(applied(items.iter().map(|item| &item.request), results));
+        store.remember_committed(applied(items.iter().map(|item| &item.request), results));
     }
 
     fn on_contention(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {

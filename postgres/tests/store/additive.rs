@@ -11,7 +11,7 @@ use crate::common::database::Database;
 const ALL_STEPS: [&str; 2] = ["step_queue_replica_identity", "step_replica_identity"];
 
 /// Creates the schema of version 0.1.1, or that of version 0.1.0 if `with_queue` is false.
-async fn released(with_queue: bool) -> Option<Database> {
+async fn create_old_schema(with_queue: bool) -> Option<Database> {
     let database = Database::create().await?;
     let (config, client) = (database.config().build().unwrap(), database.client().await);
     database.run("CREATE SCHEMA einmal").await;
@@ -23,12 +23,12 @@ async fn released(with_queue: bool) -> Option<Database> {
     Some(database)
 }
 
-async fn texts(database: &Database, sql: &str) -> Vec<String> {
+async fn query_texts(database: &Database, sql: &str) -> Vec<String> {
     database.client().await.query(sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
 }
 
-async fn applied(database: &Database) -> Vec<String> {
-    texts(database, "SELECT proname::text FROM pg_proc WHERE proname LIKE 'step\\_%' ORDER BY 1").await
+async fn applied_steps(database: &Database) -> Vec<String> {
+    query_texts(database, "SELECT proname::text FROM pg_proc WHERE proname LIKE 'step\\_%' ORDER BY 1").await
 }
 
 async fn add_expired_record(database: &Database, store: &PostgresStore, id: &str) {
@@ -38,7 +38,7 @@ async fn add_expired_record(database: &Database, store: &PostgresStore, id: &str
 
 #[tokio::test]
 async fn purge_under_a_publication_of_all_tables_works_after_migrate() {
-    let Some(database) = released(true).await else { return };
+    let Some(database) = create_old_schema(true).await else { return };
     let store = PostgresStore::connect(database.config().build().unwrap()).await.unwrap();
     database.run("CREATE PUBLICATION everything FOR ALL TABLES").await;
     add_expired_record(&database, &store, "m").await;
@@ -52,19 +52,23 @@ async fn purge_under_a_publication_of_all_tables_works_after_migrate() {
     let without_identity = "SELECT relname::text FROM pg_class c
         WHERE relnamespace = 'einmal'::regnamespace AND relkind = 'r' AND relreplident <> 'f'
             AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary)";
-    assert_eq!(texts(&database, without_identity).await, [""; 0]);
+    assert_eq!(query_texts(&database, without_identity).await, [""; 0]);
     let versions =
         "SELECT version::text FROM einmal.meta UNION ALL SELECT version::text FROM einmal.queue_meta";
-    assert_eq!(texts(&database, versions).await, ["1", "1"], "released workers refuse any other version");
+    assert_eq!(
+        query_texts(&database, versions).await,
+        ["1", "1"],
+        "released workers refuse any other version"
+    );
 }
 
 #[tokio::test]
 async fn role_without_ddl_privileges_works_before_and_after_the_steps() {
-    let Some(database) = released(true).await else { return };
+    let Some(database) = create_old_schema(true).await else { return };
     let config = database.worker_role().await;
     for expected in [&[][..], &ALL_STEPS] {
         migrate(&config).await.unwrap();
-        assert_eq!(applied(&database).await, expected);
+        assert_eq!(applied_steps(&database).await, expected);
         let store = PostgresStore::connect(config.clone()).await.unwrap();
         add_expired_record(&database, &store, "m").await;
         assert_eq!(store.purge_expired(10).await.unwrap().removed, 1);
@@ -77,25 +81,25 @@ async fn role_without_ddl_privileges_works_before_and_after_the_steps() {
 
 #[tokio::test]
 async fn step_for_a_missing_queue_stays_pending_until_the_queue_exists() {
-    let Some(database) = released(false).await else { return };
+    let Some(database) = create_old_schema(false).await else { return };
     let config = database.config().build().unwrap();
     for step in additive_migrations(&config) {
         database.client().await.batch_execute(&step.sql).await.unwrap();
     }
-    assert_eq!(applied(&database).await, ["step_replica_identity"]);
+    assert_eq!(applied_steps(&database).await, ["step_replica_identity"]);
     migrate(&config).await.unwrap();
-    assert_eq!(applied(&database).await, ALL_STEPS);
+    assert_eq!(applied_steps(&database).await, ALL_STEPS);
 }
 
 /// `pg_dump` holds such a lock for as long as it runs.
 #[tokio::test]
 async fn step_blocked_by_a_long_lock_is_left_for_the_next_migrate() {
-    let Some(database) = released(true).await else { return };
+    let Some(database) = create_old_schema(true).await else { return };
     let (config, dump) = (database.config().build().unwrap(), database.client().await);
     dump.batch_execute("BEGIN; LOCK einmal.meta IN ACCESS SHARE MODE").await.unwrap();
     migrate(&config).await.unwrap();
-    assert_eq!(applied(&database).await, [""; 0]);
+    assert_eq!(applied_steps(&database).await, [""; 0]);
     dump.batch_execute("COMMIT").await.unwrap();
     migrate(&config).await.unwrap();
-    assert_eq!(applied(&database).await, ALL_STEPS);
+    assert_eq!(applied_steps(&database).await, ALL_STEPS);
 }

@@ -6,7 +6,7 @@ use einmal::worker::Lanes;
 use einmal::{Context, DedupStore, Failure, Idempotent, Reply, TxHandler};
 use einmal_postgres::{PostgresStore, PostgresTx};
 
-use crate::common::ledger::{Ledger, settings, work};
+use crate::common::ledger::{Ledger, run_worker, settings};
 use crate::common::{Schema, request};
 
 #[tokio::test]
@@ -14,8 +14,8 @@ async fn batch_handler_commits_its_batch_once() {
     let Some(ledger) = Ledger::create().await else { return };
     let idempotent =
         Idempotent::batch_in_tx(ledger.schema.store().await, ledger.clone(), settings(1)).unwrap();
-    work(&idempotent, Lanes::Partition, "a b a c").await;
-    work(&idempotent, Lanes::None, "d a e d").await;
+    run_worker(&idempotent, Lanes::Partition, "a b a c").await;
+    run_worker(&idempotent, Lanes::None, "d a e d").await;
     assert_eq!(ledger.commits().await, ["a b c", "d e"]);
 }
 
@@ -25,7 +25,7 @@ async fn shared_transaction_is_limited_in_count_and_time() {
     let idempotent =
         Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), ledger.with_manual_clock(settings(4)))
             .unwrap();
-    work(&idempotent, Lanes::Partition, "a b c d e slow f g").await;
+    run_worker(&idempotent, Lanes::Partition, "a b c d e slow f g").await;
     assert_eq!(ledger.commits().await, ["a b c d", "e slow", "f g"]);
 }
 
@@ -62,7 +62,7 @@ async fn lane_commit_marks_only_the_next_handler_as_started() {
         StateProbe(store.clone(), ledger.schema.clone()),
         ledger.with_manual_clock(settings(1)),
     );
-    work(&idempotent.unwrap(), Lanes::Partition, "a a b c").await;
+    run_worker(&idempotent.unwrap(), Lanes::Partition, "a a b c").await;
     for (id, seen) in
         [("a", "true false false 30s"), ("b", "true true false 30s"), ("c", "true true true 30s")]
     {

@@ -7,7 +7,7 @@ use einmal::worker::Lanes;
 use einmal::{DedupStoreExt, Idempotent, TransactionalStore, TxAnswer};
 
 use crate::common::claim;
-use crate::common::ledger::{Ledger, Sql, settings, work};
+use crate::common::ledger::{Ledger, Sql, run_worker, settings};
 
 pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clone>(
     ledger: &Ledger,
@@ -17,7 +17,7 @@ pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clo
     // In a shared transaction, only the writes of the failing message are rolled back.
     let idempotent =
         Idempotent::in_tx(store.clone(), ledger.clone(), ledger.with_manual_clock(settings(32))).unwrap();
-    work(&idempotent, Lanes::None, "a ignores b").await;
+    run_worker(&idempotent, Lanes::None, "a ignores b").await;
     assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
     crate::queue::writes::assert_entries_are_stored_only_on_commit(&ledger.schema, &store).await;
     crate::cancellation::assert_statement_times_out_at_time_limit(&store).await;
@@ -42,11 +42,11 @@ async fn assert_commits_are_atomic<S: TransactionalStore<Tx: Sql>>(ledger: &Ledg
     for (stale, refusal) in [(&lost, Refusal::TakenOver), (&gone, Refusal::Superseded)] {
         let response = store.commit(book(stale).await, stale, None).await.unwrap();
         assert_eq!(response, TxAnswer::Settled(SettleAnswer::Refused(refusal)));
-        for verb in [&complete, &Transition::Started] {
-            let both = [(&held, &complete), (stale, verb)];
-            let requests = both.map(|(claim, verb)| SettleRequest {
+        for transition in [&complete, &Transition::Started] {
+            let both = [(&held, &complete), (stale, transition)];
+            let requests = both.map(|(claim, transition)| SettleRequest {
                 claim: claim.clone(),
-                verb: verb.clone(),
+                verb: transition.clone(),
                 group: None,
             });
             assert!(!store.commit_many(book(&held).await, requests.into()).await.unwrap());

@@ -9,20 +9,20 @@ use einmal_services::{Service, address_or_skip};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 
-use crate::common::{Schema, proxy, refused, request};
+use crate::common::{Schema, connect_error, proxy, request};
 
 #[tokio::test]
 async fn missing_or_mismatched_schema_is_refused_with_a_fix() {
     let Some(schema) = Schema::create().await else { return };
     let config = || schema.config().build().unwrap();
     let other = schema.config().prefix("other_").build().unwrap();
-    let missing = refused(other.clone()).await;
+    let missing = connect_error(other.clone()).await;
     assert!(missing.contains("has no tables of Einmal") && missing.contains("migrate"), "{missing}");
     schema.run("UPDATE @.meta SET version = 0").await;
-    let old = refused(config()).await;
+    let old = connect_error(config()).await;
     assert!(old.contains("has version 0, but this release needs 1"), "{old}");
     schema.run("UPDATE @.meta SET version = 99").await;
-    let new = refused(config()).await;
+    let new = connect_error(config()).await;
     assert!(new.contains("upgrade this program"), "{new}");
 
     // Two stores can share a schema under different prefixes, and several processes can migrate concurrently.
@@ -57,7 +57,7 @@ async fn role_with_only_the_documented_privileges_can_use_the_store() {
     store.forget(&held.key).await.unwrap();
 
     schema.run("REVOKE USAGE ON SCHEMA @ FROM @_user").await;
-    let forbidden = refused(user).await;
+    let forbidden = connect_error(user).await;
     assert!(forbidden.contains("42501") && forbidden.contains(&schema.sql("@")), "{forbidden}");
     drop(store);
     schema.run("DROP OWNED BY @_user; DROP ROLE @_user").await;

@@ -19,7 +19,7 @@ use crate::common::{connect, dedicated, request};
 
 const TASKS: usize = 4;
 /// The number of messages that are processed before the failover, and again after it.
-const EACH: usize = 100;
+const MESSAGES_PER_PHASE: usize = 100;
 
 struct Book;
 
@@ -49,8 +49,8 @@ async fn failover_to_a_synchronous_standby_loses_no_confirmed_outcome() {
     standby.start(&[]).unwrap();
     client.batch_execute("ALTER SYSTEM SET synchronous_standby_names = '*'").await.unwrap();
     client.batch_execute("SELECT pg_reload_conf()").await.unwrap();
-    let waits = "SELECT FROM pg_stat_replication WHERE sync_state = 'sync'";
-    while client.query(waits, &[]).await.unwrap().is_empty() {
+    let sync_standby_exists = "SELECT FROM pg_stat_replication WHERE sync_state = 'sync'";
+    while client.query(sync_standby_exists, &[]).await.unwrap().is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 
@@ -93,11 +93,11 @@ async fn failover_to_a_synchronous_standby_loses_no_confirmed_outcome() {
         })
     });
     let tasks: Vec<_> = tasks.collect();
-    until_done(&done, EACH).await;
+    until_done(&done, MESSAGES_PER_PHASE).await;
     primary.kill().unwrap();
     standby.promote().unwrap();
     let before = done.lock().unwrap().len();
-    until_done(&done, before + EACH).await;
+    until_done(&done, before + MESSAGES_PER_PHASE).await;
     stop.cancel();
     join_all(tasks).await.into_iter().for_each(Result::unwrap);
 

@@ -25,9 +25,9 @@ use crate::common::{Schema, proxy, request};
 const IDS: usize = 1000;
 /// The number of keys in one claim call.
 const BATCH: usize = 20;
-const DONE: TxAnswer = TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed));
+const COMPLETED: TxAnswer = TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed));
 /// The environment variable that passes the schema and address to a child process.
-const WORK: &str = "EINMAL_TEST_CHILD";
+const CHILD_ENV: &str = "EINMAL_TEST_CHILD";
 
 async fn acquire(store: &PostgresStore, id: &str) -> Claim {
     match store.claim(request(id)).await.unwrap() {
@@ -46,14 +46,14 @@ fn child(schema: &Schema, task: &str) -> Child {
     let mut command = Command::new(env::current_exe().unwrap());
     command
         .args(["--exact", &format!("faults::{task}"), "--nocapture"])
-        .env(WORK, format!("{} {}", schema.sql("@"), schema.address()));
+        .env(CHILD_ENV, format!("{} {}", schema.sql("@"), schema.address()));
     command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
 }
 
 /// In a child process, returns its store and the name of its schema.
-async fn work() -> Option<(PostgresStore, String)> {
-    let work = env::var(WORK).ok()?;
-    let (schema, address) = work.split_once(' ').unwrap();
+async fn child_store() -> Option<(PostgresStore, String)> {
+    let target = env::var(CHILD_ENV).ok()?;
+    let (schema, address) = target.split_once(' ').unwrap();
     let config = PostgresConfig::builder(address).schema(schema).build().unwrap();
     Some((PostgresStore::connect(config).await.unwrap(), schema.to_owned()))
 }
@@ -62,15 +62,15 @@ async fn work() -> Option<(PostgresStore, String)> {
 /// transactions.
 #[tokio::test(flavor = "multi_thread")]
 async fn claimer() {
-    let Some((store, schema)) = work().await else { return };
-    let (note, address) =
-        (format!("INSERT INTO {schema}.runs SELECT unnest($1::text[])"), env::var(WORK).unwrap());
+    let Some((store, schema)) = child_store().await else { return };
+    let (record_runs, address) =
+        (format!("INSERT INTO {schema}.runs SELECT unnest($1::text[])"), env::var(CHILD_ENV).unwrap());
     let (client, connection) =
         tokio_postgres::connect(address.split_once(' ').unwrap().1, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     let client = Arc::new(client);
     let tasks = (0..8).map(|_| {
-        let (store, client, note) = (store.clone(), Arc::clone(&client), note.clone());
+        let (store, client, record_runs) = (store.clone(), Arc::clone(&client), record_runs.clone());
         tokio::spawn(async move {
             for first in (0..IDS).step_by(BATCH) {
                 let requests = (first..first + BATCH).map(|id| request(&id.to_string())).collect();
@@ -85,7 +85,7 @@ async fn claimer() {
                         });
                     }
                 }
-                client.execute(&note, &[&ran]).await.unwrap();
+                client.execute(&record_runs, &[&ran]).await.unwrap();
                 for response in store.settle_many(settles).await {
                     response.unwrap();
                 }
@@ -121,7 +121,7 @@ async fn duplicate_claim_leaves_the_handler_transaction_usable() {
     assert!(matches!(store.claim(request("known")).await.unwrap(), ClaimAnswer::Completed(_)));
     assert!(matches!(store.claim(request("m")).await.unwrap(), ClaimAnswer::InProgress { .. }));
     tx.execute(&schema.sql("INSERT INTO @.ledger VALUES ('after')"), &[]).await.unwrap();
-    assert_eq!(store.commit(tx, &held, None).await.unwrap(), DONE);
+    assert_eq!(store.commit(tx, &held, None).await.unwrap(), COMPLETED);
     let rows = schema.client().await.query(&schema.sql("SELECT FROM @.ledger"), &[]).await.unwrap();
     assert_eq!(rows.len(), 2);
 }
@@ -129,7 +129,7 @@ async fn duplicate_claim_leaves_the_handler_transaction_usable() {
 /// The body of a child process. It writes a row, prints that it did, and never commits.
 #[tokio::test]
 async fn writer() {
-    let Some((store, schema)) = work().await else { return };
+    let Some((store, schema)) = child_store().await else { return };
     let held = acquire(&store, "m").await;
     let tx = store.begin(&held).await.unwrap();
     tx.execute(&format!("INSERT INTO {schema}.ledger VALUES ('m')"), &[]).await.unwrap();
@@ -153,7 +153,7 @@ async fn kill_between_write_and_outcome_leaves_the_effect_once() {
     assert!(held.interrupted);
     let tx = store.begin(&held).await.unwrap();
     tx.execute(&schema.sql("INSERT INTO @.ledger VALUES ('m')"), &[]).await.unwrap();
-    assert_eq!(store.commit(tx, &held, None).await.unwrap(), DONE);
+    assert_eq!(store.commit(tx, &held, None).await.unwrap(), COMPLETED);
     let rows = schema.client().await.query(&schema.sql("SELECT FROM @.ledger"), &[]).await.unwrap();
     assert_eq!(rows.len(), 1);
 }
@@ -182,14 +182,14 @@ async fn waiting_messages_hold_no_open_transaction() {
     let idempotent = Idempotent::in_tx(store.clone(), Book(schema.clone()), settings).unwrap();
     let worker =
         Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
-    let (mut hand, source) = manual_source();
+    let (mut controller, source) = manual_source();
     let shutdown = CancellationToken::new();
     let running = tokio::spawn({
         let shutdown = shutdown.clone();
         async move { worker.run(source, shutdown).await }
     });
-    hand.push(delivery("fails"));
-    let duplicate = hand.push(delivery("elsewhere"));
+    controller.push(delivery("fails"));
+    let duplicate = controller.push(delivery("elsewhere"));
 
     let client = schema.client().await;
     let open =
@@ -215,7 +215,7 @@ async fn waiting_messages_hold_no_open_transaction() {
 }
 
 /// The number of messages for each of the eight tasks.
-const EACH: i64 = 12;
+const MESSAGES_PER_TASK: i64 = 12;
 
 /// Connections are cut before, during and after the server's work on a call.
 #[tokio::test(flavor = "multi_thread")]
@@ -233,7 +233,7 @@ async fn random_connection_cuts_apply_each_message_exactly_once() {
         let idempotent = idempotent.clone();
         tokio::spawn(async move {
             let mut unsettled = 0;
-            for number in 0..EACH {
+            for number in 0..MESSAGES_PER_TASK {
                 let delivery = delivery(&format!("{task} {number}"));
                 loop {
                     match idempotent.process(&delivery, &CancellationToken::new()).await {
@@ -251,9 +251,9 @@ async fn random_connection_cuts_apply_each_message_exactly_once() {
     assert!(unsettled > 0, "no call was interrupted");
     let sql = schema.sql("SELECT count(*), count(DISTINCT id) FROM @.ledger");
     let row = schema.client().await.query_one(&sql, &[]).await.unwrap();
-    assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (8 * EACH, 8 * EACH));
+    assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (8 * MESSAGES_PER_TASK, 8 * MESSAGES_PER_TASK));
     let store = schema.store().await;
-    for (task, number) in (0..8).flat_map(|task| (0..EACH).map(move |number| (task, number))) {
+    for (task, number) in (0..8).flat_map(|task| (0..MESSAGES_PER_TASK).map(move |number| (task, number))) {
         let record = store.get(&request(&format!("{task} {number}")).key).await.unwrap().unwrap();
         assert_eq!((record.phase_name(), record.counters.failures), ("completed", 0));
     }

@@ -101,7 +101,7 @@ async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
     let idempotent = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
     let worker =
         Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
-    let (mut hand, source) = manual_source();
+    let (mut controller, source) = manual_source();
     let shutdown = CancellationToken::new();
     let running = tokio::spawn({
         let shutdown = shutdown.clone();
@@ -132,8 +132,8 @@ async fn invalid_handler_statement_counts_as_an_attempt_and_is_dead_lettered() {
     }
     for (number, (id, sql, expected)) in cases.iter().copied().enumerate() {
         let number = i32::try_from(number).unwrap();
-        let (bad, good) = (hand.push(delivery(number, id, sql)), format!("beside {id}"));
-        let good = hand.push(delivery(number, &good, "SELECT"));
+        let (bad, good) = (controller.push(delivery(number, id, sql)), format!("beside {id}"));
+        let good = controller.push(delivery(number, &good, "SELECT"));
         assert_settled(good, "the valid message next to an invalid one").await;
         assert_settled(bad, id).await;
         let record = store.get(&request(id).key).await.unwrap().unwrap();

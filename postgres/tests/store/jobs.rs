@@ -13,7 +13,7 @@ use crate::common::ledger::{Ledger, Sql};
 const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
 /// Runs the worker until the queue is empty.
-async fn drain(store: &impl DedupStore, worker: JobWorker) {
+async fn run_until_empty(store: &impl DedupStore, worker: JobWorker) {
     let stop = CancellationToken::new();
     let empty = async {
         while !store.queue().unwrap().look().await.unwrap().is_empty() {
@@ -41,7 +41,7 @@ async fn assert_only_committed_jobs_run<S: TransactionalStore<Tx: Sql> + Clone>(
         for _ in 0..times {
             assert!(store.commit_alone(begin("committed").await).await.unwrap());
         }
-        drain(store, jobs.worker().build_in_tx(store.clone(), ledger.clone()).unwrap()).await;
+        run_until_empty(store, jobs.worker().build_in_tx(store.clone(), ledger.clone()).unwrap()).await;
         assert_eq!(ledger.commits().await, ["committed"]);
     }
     assert_eq!(["dropped", "failed", "committed"].map(|id| ledger.runs(id)), [0, 0, 1]);
@@ -69,7 +69,7 @@ async fn assert_retention_starts_at_the_outcome<S: TransactionalStore<Tx: Sql> +
         "batch" => worker.build_batch_in_tx(store.clone(), ledger.clone()),
         _ => worker.build_in_tx(store.clone(), ledger.clone()),
     };
-    drain(store, worker.unwrap()).await;
+    run_until_empty(store, worker.unwrap()).await;
     let commits = ledger.commits().await;
     assert_eq!(commits.join(" ").split(' ').count(), ids.len(), "{kind}");
     for id in &ids {
@@ -125,7 +125,7 @@ async fn job_in_a_user_transaction_runs_only_if_that_commits() {
     // Use another store, as another process would.
     let other = ledger.schema.store().await;
     let worker = Jobs::builder(other.clone(), "own").build().unwrap().worker();
-    drain(&store, worker.build_in_tx(other, ledger.clone()).unwrap()).await;
+    run_until_empty(&store, worker.build_in_tx(other, ledger.clone()).unwrap()).await;
     assert_eq!(["undone", "committed"].map(|id| ledger.runs(id)), [0, 1]);
     assert_eq!(ledger.commits().await, ["committed"]);
 }

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::common::{Schema, refused, request};
+use crate::common::{Schema, connect_error, request};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_claims_never_exceed_max_keys() {
@@ -65,7 +65,7 @@ async fn recount_requires_read_committed() {
 async fn key_limit_reached_by_other_processes_is_enforced() {
     let Some(schema) = Schema::create().await else { return };
     let per_scope = schema.config().max_keys_per_scope(20_000).build().unwrap();
-    let uncounted = refused(per_scope.clone()).await;
+    let uncounted = connect_error(per_scope.clone()).await;
     assert!(uncounted.contains("max_keys_per_scope") && uncounted.contains("recount(true)"), "{uncounted}");
     migrate(&per_scope).await.unwrap();
     let stores = [schema.store().await, PostgresStore::connect(per_scope).await.unwrap()];
@@ -99,13 +99,13 @@ async fn enabling_scope_counts_during_claims_counts_each_key_once() {
     let claims = (0..8).map(|caller| {
         let (store, done) = (store.clone(), Arc::clone(&done));
         tokio::spawn(async move {
-            let mut made = 0_u64;
+            let mut acquired = 0_u64;
             for n in 0.. {
                 // Alternate between single claims and batches.
                 let requests = (0..1 + n % 2).map(|part| request(&format!("{caller} {n} {part}"))).collect();
                 for response in store.claim_many(requests).await {
                     match response {
-                        Ok(ClaimAnswer::Acquired(_)) => made += 1,
+                        Ok(ClaimAnswer::Acquired(_)) => acquired += 1,
                         // The claim timed out while it waited for the recount.
                         Ok(ClaimAnswer::InProgress { .. }) => {}
                         other => panic!("{other:?}"),
@@ -115,22 +115,22 @@ async fn enabling_scope_counts_during_claims_counts_each_key_once() {
                     break;
                 }
             }
-            made
+            acquired
         })
     });
     let claims: Vec<_> = claims.collect();
-    let some_more = async || {
+    let until_more_keys = async || {
         let now = store.stats().await.unwrap().keys;
         while store.stats().await.unwrap().keys < now + 200 {}
     };
-    some_more().await;
+    until_more_keys().await;
     migrate(&schema.config().max_keys_per_scope(1000).build().unwrap()).await.unwrap();
-    some_more().await;
+    until_more_keys().await;
     done.store(true, Ordering::Relaxed);
-    let made: u64 = join_all(claims).await.into_iter().map(Result::unwrap).sum();
+    let acquired: u64 = join_all(claims).await.into_iter().map(Result::unwrap).sum();
     let sum = schema.sql("SELECT sum(keys)::int8 FROM @.counts WHERE scope = 'scope'");
     let in_scope: i64 = schema.client().await.query_one(&sum, &[]).await.unwrap().get(0);
-    assert_eq!((store.stats().await.unwrap().keys, in_scope), (made, i64::try_from(made).unwrap()));
+    assert_eq!((store.stats().await.unwrap().keys, in_scope), (acquired, i64::try_from(acquired).unwrap()));
 }
 
 /// Connections are spread over 64 count rows. A slow commit must not block another connection that maps to the same

@@ -14,19 +14,19 @@ use crate::common::{Schema, request};
 const IDS: usize = 400;
 const KILLS: usize = 20;
 /// The environment variable that passes the schema and address to a child process.
-const WORK: &str = "EINMAL_KILLED_WORKER";
+const CHILD_ENV: &str = "EINMAL_KILLED_WORKER";
 
 /// The body of a child process, which books every ID through the inbox. As an ordinary test it does nothing.
 #[tokio::test]
 async fn worker() {
-    let Ok(work) = env::var(WORK) else { return };
-    let (schema, address) = work.split_once(' ').unwrap();
+    let Ok(target) = env::var(CHILD_ENV) else { return };
+    let (schema, address) = target.split_once(' ').unwrap();
     let config = PostgresConfig::builder(address).schema(schema).build().unwrap();
     let store = PostgresStore::connect(config).await.unwrap();
     let insert = format!("INSERT INTO {schema}.ledger VALUES ($1)");
     let mut errors = 0;
     loop {
-        let mut left = 0;
+        let mut unfinished = 0;
         for n in 0..IDS {
             let id = n.to_string();
             let mut request = request(&id);
@@ -37,7 +37,7 @@ async fn worker() {
                 ClaimAnswer::Acquired(claim) => claim,
                 ClaimAnswer::Completed(_) => continue,
                 _ => {
-                    left += 1;
+                    unfinished += 1;
                     continue;
                 }
             };
@@ -50,15 +50,15 @@ async fn worker() {
             match booked.await {
                 Ok(TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed))) => {}
                 // This worker was too slow, and the worker that took over the key books it.
-                Ok(_) => left += 1,
+                Ok(_) => unfinished += 1,
                 // This worker was so slow that the server ended its transaction.
                 Err(error) => {
-                    (left, errors) = (left + 1, errors + 1);
+                    (unfinished, errors) = (unfinished + 1, errors + 1);
                     assert!(errors < IDS, "{error}");
                 }
             }
         }
-        if left == 0 {
+        if unfinished == 0 {
             return;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -66,9 +66,9 @@ async fn worker() {
 }
 
 fn start(schema: &Schema) -> Child {
-    let work = format!("{} {}", schema.sql("@"), schema.address());
+    let target = format!("{} {}", schema.sql("@"), schema.address());
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "kill::worker"]).env(WORK, work);
+    command.args(["--exact", "kill::worker"]).env(CHILD_ENV, target);
     command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 

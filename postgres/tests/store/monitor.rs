@@ -15,7 +15,7 @@ use crate::queue::entry;
 
 test_every_driver!(truncate_after_an_inbox_commit_is_reported);
 
-const LOST: &str = "has lost confirmed outcomes";
+const DATA_LOSS_MESSAGE: &str = "has lost confirmed outcomes";
 
 async fn complete(store: &PostgresStore, id: &str) -> Claim {
     let held = claim(store, id).await;
@@ -48,7 +48,7 @@ async fn truncate_is_reported_for_15_minutes_even_if_the_id_has_run_again() {
     }
     for minutes in [14, 1] {
         let reasons = issues(&store).await;
-        assert!(reasons.contains(LOST) && reasons.contains("scope/a"), "{reasons}");
+        assert!(reasons.contains(DATA_LOSS_MESSAGE) && reasons.contains("scope/a"), "{reasons}");
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(minutes * 60)).await;
         tokio::time::resume();
@@ -63,7 +63,7 @@ async fn truncate_after_an_inbox_commit_is_reported<D: Driver>() {
     store.commit(store.begin(&held).await.unwrap(), &held, None).await.unwrap();
     assert_eq!(issues(&store).await, "");
     database.run("TRUNCATE einmal.records").await;
-    assert!(issues(&store).await.contains(LOST));
+    assert!(issues(&store).await.contains(DATA_LOSS_MESSAGE));
 }
 
 #[tokio::test]
@@ -112,7 +112,7 @@ async fn failover_that_loses_only_the_last_outcome_is_reported_despite_newer_out
     complete(&store, "newer").await;
     complete(&store, "newest").await;
     let reasons = issues(&store).await;
-    assert!(reasons.contains(LOST) && reasons.contains("scope/lost"), "{reasons}");
+    assert!(reasons.contains(DATA_LOSS_MESSAGE) && reasons.contains("scope/lost"), "{reasons}");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use crate::common::{Schema, dedicated, request};
 
-const OLD: usize = 2000;
+const EXPIRED_RECORDS: usize = 2000;
 
 async fn complete(store: &PostgresStore, ids: impl Iterator<Item = String>) {
     let responses = store.claim_many(ids.map(|id| request(&id)).collect()).await;
@@ -30,7 +30,7 @@ async fn complete(store: &PostgresStore, ids: impl Iterator<Item = String>) {
 async fn concurrent_purges_share_the_work_without_blocking_claims() {
     let Some(schema) = Schema::create().await else { return };
     let stores = join_all((0..4).map(|_| schema.store())).await;
-    complete(&stores[0], (0..OLD).map(|n| format!("old {n}"))).await;
+    complete(&stores[0], (0..EXPIRED_RECORDS).map(|n| format!("old {n}"))).await;
     schema.advance(Policy::default().rules().retention + Duration::from_secs(1)).await;
 
     let purges = stores.iter().cloned().map(|store| {
@@ -56,8 +56,8 @@ async fn concurrent_purges_share_the_work_without_blocking_claims() {
     join_all(work).await.into_iter().for_each(Result::unwrap);
     let mut removed: u64 = join_all(purges).await.into_iter().map(Result::unwrap).sum();
     // A purge skips the rows that another one has locked, so some may be left.
-    removed += stores[0].purge_expired(OLD).await.unwrap().removed;
-    assert_eq!(removed, OLD as u64);
+    removed += stores[0].purge_expired(EXPIRED_RECORDS).await.unwrap().removed;
+    assert_eq!(removed, EXPIRED_RECORDS as u64);
     assert_eq!(stores[0].stats().await.unwrap().keys, 4 * 10 * 20);
 }
 
@@ -69,10 +69,10 @@ async fn purge_reads_little_more_than_it_deletes() {
     server.start(&[]).unwrap();
     let schema = Schema::at(server.address()).await;
     let store = schema.store().await;
-    complete(&store, (0..OLD).map(|n| format!("old {n}"))).await;
+    complete(&store, (0..EXPIRED_RECORDS).map(|n| format!("old {n}"))).await;
     schema.advance(Policy::default().rules().retention + Duration::from_secs(120)).await;
     let mut removed = 0;
-    while removed < OLD as u64 {
+    while removed < EXPIRED_RECORDS as u64 {
         removed += store.purge_expired(20).await.unwrap().removed;
     }
     // A connection reports its read statistics when it closes.
@@ -84,5 +84,8 @@ async fn purge_reads_little_more_than_it_deletes() {
     }
     let read = schema.sql("SELECT idx_tup_read FROM pg_stat_user_indexes WHERE schemaname = '@' AND indexrelname = 'records_look_at'");
     let read: i64 = client.query_one(&read, &[]).await.unwrap().get(0);
-    assert!((OLD..20 * OLD).contains(&usize::try_from(read).unwrap()), "{read} entries for {OLD} records");
+    assert!(
+        (EXPIRED_RECORDS..20 * EXPIRED_RECORDS).contains(&usize::try_from(read).unwrap()),
+        "{read} entries for {EXPIRED_RECORDS} records"
+    );
 }

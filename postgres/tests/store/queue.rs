@@ -31,8 +31,8 @@ async fn hold(store: &PostgresStore, holder: Token) -> ShardAssignment {
     store.hold(holder, vec![(name(), LEASE)]).await.unwrap().remove(0)
 }
 
-fn shards(holding: &ShardAssignment) -> Vec<Shard> {
-    holding.leases.iter().map(|lease| lease.shard).collect()
+fn shards(assignment: &ShardAssignment) -> Vec<Shard> {
+    assignment.leases.iter().map(|lease| lease.shard).collect()
 }
 
 pub(crate) async fn take(store: &PostgresStore) -> Vec<Taken> {

@@ -5,7 +5,7 @@ use einmal::Idempotent;
 use einmal::worker::Lanes;
 use tokio::task::yield_now;
 
-use crate::common::ledger::{Ledger, settings, work};
+use crate::common::ledger::{Ledger, run_worker, settings};
 use crate::common::request;
 
 const CLAIM: &str = "SELECT answer, o_fence, o_generation FROM @.claim(ARRAY[$1::bytea], '{sixteen byte tok}', '{NULL}', '{t}', '{NULL}',
@@ -49,9 +49,9 @@ async fn old_and_new_workers_together_book_each_message_once() {
     let Some(ledger) = Ledger::create().await else { return };
     let idempotent = Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), settings(4)).unwrap();
     let ids: Vec<_> = (100..200).map(|id| id.to_string()).collect();
-    work(&idempotent, Lanes::Partition, &ids[..5].join(" ")).await;
+    run_worker(&idempotent, Lanes::Partition, &ids[..5].join(" ")).await;
     assert_eq!(old_worker(&ledger, &ids[..10]).await, 5);
     let all = ids.join(" ");
-    tokio::join!(work(&idempotent, Lanes::Partition, &all), old_worker(&ledger, &ids));
+    tokio::join!(run_worker(&idempotent, Lanes::Partition, &all), old_worker(&ledger, &ids));
     assert_eq!(ledger.commits().await.join(" "), all);
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 
 use crate::common::database::Database;
 use crate::common::drivers::{Driver, POOL_SIZE, test_every_driver};
-use crate::common::ledger::{Sql, settings, work};
+use crate::common::ledger::{Sql, run_worker, settings};
 use crate::common::{claim, request};
 
 test_every_driver!(
@@ -42,7 +42,7 @@ async fn max_failures_after_alter<D: Driver>(convert: fn(Failure) -> Failure) ->
             .await;
         let ids: Vec<_> = (0..8).map(|id| format!("{round}-{id}")).collect();
         let idempotent = Idempotent::in_tx(store.clone(), Read(convert), settings(shared_tx)).unwrap();
-        work(&idempotent, lanes, &ids.join(" ")).await;
+        run_worker(&idempotent, lanes, &ids.join(" ")).await;
         for id in &ids {
             let record = store.get(&request(id).key).await.unwrap().unwrap();
             assert_eq!(record.phase_name(), "completed", "{id}");

@@ -39,7 +39,7 @@ async fn assert_repaired(store: &PostgresStore, address: &str) {
     );
 }
 
-async fn filled() -> Option<Database> {
+async fn filled_database() -> Option<Database> {
     let database = Database::create().await?;
     let config = database.config().build().unwrap();
     migrate(&config).await.unwrap();
@@ -49,7 +49,7 @@ async fn filled() -> Option<Database> {
 
 #[tokio::test]
 async fn sequences_behind_their_tables_are_repaired_at_start() {
-    let Some(database) = filled().await else { return };
+    let Some(database) = filled_database().await else { return };
     let config = database.worker_role().await;
     database.run(RESET).await;
     let stores = futures_util::future::join_all((0..3).map(|_| PostgresStore::connect(config.clone()))).await;
@@ -58,7 +58,7 @@ async fn sequences_behind_their_tables_are_repaired_at_start() {
 
 #[tokio::test]
 async fn numbers_of_dead_letters_are_not_used_again() {
-    let Some(database) = filled().await else { return };
+    let Some(database) = filled_database().await else { return };
     let connect = async || PostgresStore::connect(database.config().build().unwrap()).await.unwrap();
     drain(&connect().await).await;
     for _ in 0..2 {
@@ -69,7 +69,7 @@ async fn numbers_of_dead_letters_are_not_used_again() {
 
 #[tokio::test]
 async fn role_that_may_not_repair_a_sequence_reports_it_until_it_is_repaired() {
-    let Some(database) = filled().await else { return };
+    let Some(database) = filled_database().await else { return };
     let config = database.worker_role().await;
     database.run(&format!("{RESET}; REVOKE UPDATE ON einmal.queue_numbers FROM @")).await;
     let store = PostgresStore::connect(config).await.unwrap();

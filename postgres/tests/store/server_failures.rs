@@ -18,7 +18,7 @@ use crate::common::{dedicated, request};
 const SETTINGS: [&str; 2] = ["synchronous_commit=off", "wal_writer_delay=10s"];
 
 const TASKS: usize = 4;
-const EACH: usize = 1000;
+const KEYS_PER_TASK: usize = 1000;
 
 fn acquired(response: Result<ClaimAnswer, StoreError>) -> Claim {
     match response.unwrap() {
@@ -39,10 +39,10 @@ async fn server_crash_loses_no_confirmed_outcome() {
     let store = PostgresStore::connect(config).await.unwrap();
     for round in 0..3 {
         // Claim all keys first, because each claim would also flush the outcomes before it to disk.
-        let requests = (0..TASKS * EACH).map(|n| request(&format!("{round} {n}"))).collect();
+        let requests = (0..TASKS * KEYS_PER_TASK).map(|n| request(&format!("{round} {n}"))).collect();
         let held: Vec<Claim> = store.claim_many(requests).await.into_iter().map(acquired).collect();
         let confirmed = Arc::new(AtomicU64::new(0));
-        let work = held.chunks(EACH).map(|held| {
+        let work = held.chunks(KEYS_PER_TASK).map(|held| {
             let (store, held, confirmed) = (store.clone(), held.to_vec(), Arc::clone(&confirmed));
             tokio::spawn(async move {
                 let mut done = Vec::new();
@@ -68,7 +68,7 @@ async fn server_crash_loses_no_confirmed_outcome() {
         server.kill().unwrap();
         let done: Vec<DedupKey> = join_all(work).await.into_iter().flat_map(Result::unwrap).collect();
         server.start(&SETTINGS).unwrap();
-        assert!(done.len() < TASKS * EACH, "all completions finished before the kill");
+        assert!(done.len() < TASKS * KEYS_PER_TASK, "all completions finished before the kill");
         for key in done {
             let record = loop {
                 match store.get(&key).await {
@@ -91,25 +91,25 @@ async fn server_crash_leaves_no_key_uncounted() {
     for (round, durable) in [true, false].into_iter().enumerate() {
         let config = PostgresConfig::builder(server.address()).durable_claims(durable).build().unwrap();
         let store = PostgresStore::connect(config).await.unwrap();
-        let made = Arc::new(AtomicU64::new(0));
+        let claimed = Arc::new(AtomicU64::new(0));
         let work = (0..TASKS).map(|task| {
-            let (store, made) = (store.clone(), Arc::clone(&made));
+            let (store, claimed) = (store.clone(), Arc::clone(&claimed));
             tokio::spawn(async move {
                 let mut own = 0;
                 while store.claim(request(&format!("{round} {task} {own}"))).await.is_ok() {
                     own += 1;
-                    made.fetch_add(1, Ordering::Relaxed);
+                    claimed.fetch_add(1, Ordering::Relaxed);
                 }
             })
         });
         let work: Vec<_> = work.collect();
-        while made.load(Ordering::Relaxed) < 200 {
+        while claimed.load(Ordering::Relaxed) < 200 {
             assert!(!work.iter().any(JoinHandle::is_finished), "a claim failed before the crash");
             tokio::task::yield_now().await;
         }
         server.kill().unwrap();
         join_all(work).await.into_iter().for_each(Result::unwrap);
-        let made = made.load(Ordering::Relaxed);
+        let claimed = claimed.load(Ordering::Relaxed);
         server.start(&SETTINGS).unwrap();
         let (client, connection) = connect(&server.address(), NoTls).await.unwrap();
         tokio::spawn(connection);
@@ -117,8 +117,8 @@ async fn server_crash_leaves_no_key_uncounted() {
         let present = u64::try_from(client.query_one(sql, &[]).await.unwrap().get::<_, i64>(0)).unwrap();
         let store = PostgresStore::connect(PostgresConfig::new(server.address()).unwrap()).await.unwrap();
         let counted = store.stats().await.unwrap().keys;
-        let max = present.max(before + made) + 32 + TASKS as u64;
-        assert!((present..=max).contains(&counted), "{present} present, {made} made, {counted} counted");
+        let max = present.max(before + claimed) + 32 + TASKS as u64;
+        assert!((present..=max).contains(&counted), "{present} present, {claimed} made, {counted} counted");
         before = present;
         client.execute("SELECT einmal.recount(false)", &[]).await.unwrap();
         assert_eq!(store.stats().await.unwrap().keys, present);
@@ -171,7 +171,7 @@ async fn server_crash_loses_claims_only_without_durable_claims() {
         signal(Signal::CONT);
         server.kill().unwrap();
         server.start(&SETTINGS).unwrap();
-        let again = |key: &str| {
+        let claim_again = |key: &str| {
             let (store, request) = (store.clone(), id(key));
             async move {
                 loop {
@@ -182,9 +182,9 @@ async fn server_crash_loses_claims_only_without_durable_claims() {
                 }
             }
         };
-        assert!(matches!(again("done").await, ClaimAnswer::Completed(_)), "an outcome was lost");
+        assert!(matches!(claim_again("done").await, ClaimAnswer::Completed(_)), "an outcome was lost");
         for (held, name) in held.iter().zip(["single", "one", "two"]) {
-            let response = again(name).await;
+            let response = claim_again(name).await;
             let is_held = matches!(response, ClaimAnswer::InProgress { .. });
             assert_eq!(is_held, durable, "{name}: {response:?}");
             let applied = SettleAnswer::Applied(Standing::Completed);

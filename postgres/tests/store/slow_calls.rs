@@ -13,8 +13,8 @@ use crate::common::{request, until_row};
 
 test_every_driver!(idle_timeout_starts_at_the_first_statement_where_the_client_allows_it);
 
-const MAX_RUN: Duration = Duration::from_secs(300);
-const OPEN: &str =
+const TIME_LIMIT: Duration = Duration::from_secs(300);
+const OPEN_TRANSACTIONS: &str =
     "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in trans%'";
 
 async fn claim_for(store: &impl DedupStore, lease: Duration) -> Claim {
@@ -28,21 +28,21 @@ async fn claim_for(store: &impl DedupStore, lease: Duration) -> Claim {
 async fn slow_call(client: &Client) {
     until_row(
         client,
-        &format!("SELECT WHERE NOT EXISTS ({OPEN} AND state_change > now() - interval '1.3 s')"),
+        &format!("SELECT WHERE NOT EXISTS ({OPEN_TRANSACTIONS} AND state_change > now() - interval '1.3 s')"),
     )
     .await;
 }
 
 async fn until_ended(client: &Client) {
-    until_row(client, &format!("SELECT WHERE NOT EXISTS ({OPEN})")).await;
+    until_row(client, &format!("SELECT WHERE NOT EXISTS ({OPEN_TRANSACTIONS})")).await;
 }
 
 async fn idle_timeout_starts_at_the_first_statement_where_the_client_allows_it<D: Driver>() {
     let Some(database) = Database::create().await else { return };
     let (store, client) = (D::open(&database.address).await, database.client().await);
     let held = claim_for(&store, Duration::from_secs(1)).await;
-    let mut single = store.begin_for(&held, MAX_RUN).await.unwrap();
-    let mut shared = store.begin_for(&held, MAX_RUN).await.unwrap();
+    let mut single = store.begin_for(&held, TIME_LIMIT).await.unwrap();
+    let mut shared = store.begin_for(&held, TIME_LIMIT).await.unwrap();
     store.savepoint(&mut shared, 0).await.unwrap();
     slow_call(&client).await;
     if !D::SEES_FIRST_STATEMENT {
@@ -64,7 +64,7 @@ async fn idle_timeout_starts_at_the_first_statement_where_the_client_allows_it<D
 async fn idle_timeout_starts_when_the_handler_takes_the_raw_client() {
     let Some(database) = Database::create().await else { return };
     let (store, client) = (TokioPostgres::open(&database.address).await, database.client().await);
-    let tx = store.begin_for(&claim_for(&store, Duration::from_secs(1)).await, MAX_RUN).await.unwrap();
+    let tx = store.begin_for(&claim_for(&store, Duration::from_secs(1)).await, TIME_LIMIT).await.unwrap();
     slow_call(&client).await;
     tx.client().batch_execute("SELECT 1").await.unwrap();
     until_ended(&client).await;
@@ -85,7 +85,8 @@ async fn transaction_timeout_starts_at_the_first_statement<D: Driver>() {
     einmal_postgres::migrate(&database.config().build().unwrap()).await.unwrap();
     database.run("ALTER DATABASE @ SET transaction_timeout = '1s'").await;
     let store = D::open(&database.address).await;
-    let mut tx = store.begin_for(&claim_for(&store, Duration::from_secs(3600)).await, MAX_RUN).await.unwrap();
+    let mut tx =
+        store.begin_for(&claim_for(&store, Duration::from_secs(3600)).await, TIME_LIMIT).await.unwrap();
     slow_call(&client).await;
     tx.run("SELECT 1".to_owned()).await.unwrap();
     until_ended(&client).await;

@@ -79,24 +79,24 @@ async fn bulk_statements_match_the_core_state_machine() {
     let now = Timestamp::from_micros(START);
     let results = [None, Some(""), Some("ok"), Some("too long")];
     // In the second batch, one completion has the wrong token. The other completions must still be applied.
-    for stranger in [false, true] {
+    for has_wrong_token in [false, true] {
         let claim = |n: usize| ClaimRequest {
             fingerprint: (n > 0).then(|| Fingerprint::raw(Some(b"x"))),
             started: n != 1,
-            rules: rules(if stranger { 0 } else { u8::try_from(n % 3).unwrap() }),
-            ..crate::common::request(&format!("{stranger} {n}"))
+            rules: rules(if has_wrong_token { 0 } else { u8::try_from(n % 3).unwrap() }),
+            ..crate::common::request(&format!("{has_wrong_token} {n}"))
         };
         let requests: Vec<ClaimRequest> = (0..results.len()).map(claim).collect();
-        let mut slots = vec![None; results.len()];
+        let mut records = vec![None; results.len()];
         let mut settles = Vec::new();
         let responses = server.store.claim_many(requests.clone()).await;
         for (n, (response, request)) in responses.into_iter().zip(&requests).enumerate() {
             let (change, expected) = state::claim(None, request, now, Fence::new(now.as_micros()));
-            change.apply_to(&mut slots[n]);
+            change.apply_to(&mut records[n]);
             assert_eq!(response.unwrap(), expected);
-            assert_eq!(server.store.get(&request.key).await.unwrap(), slots[n]);
+            assert_eq!(server.store.get(&request.key).await.unwrap(), records[n]);
             let ClaimAnswer::Acquired(mut claim) = expected else { panic!() };
-            if stranger && n == 2 {
+            if has_wrong_token && n == 2 {
                 claim.token = Token::random();
             }
             let result = results[n].map(|text| Bytes::from_static(text.as_bytes()));
@@ -105,13 +105,13 @@ async fn bulk_statements_match_the_core_state_machine() {
         let responses = server.store.settle_many(settles.clone()).await;
         for (n, (response, settle)) in responses.into_iter().zip(&settles).enumerate() {
             let (change, expected) =
-                state::settle(slots[n].as_ref(), &settle.claim, &settle.verb, now, MAX_RESULT);
-            change.apply_to(&mut slots[n]);
+                state::settle(records[n].as_ref(), &settle.claim, &settle.verb, now, MAX_RESULT);
+            change.apply_to(&mut records[n]);
             assert_eq!(response.unwrap(), expected);
-            assert_eq!(server.store.get(&settle.claim.key).await.unwrap(), slots[n]);
+            assert_eq!(server.store.get(&settle.claim.key).await.unwrap(), records[n]);
         }
         let stats = server.store.stats().await.unwrap();
-        assert_eq!(stats.keys, if stranger { 8 } else { 4 });
+        assert_eq!(stats.keys, if has_wrong_token { 8 } else { 4 });
     }
 }
 

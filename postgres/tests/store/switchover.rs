@@ -16,7 +16,7 @@ use tokio_postgres::Client;
 
 use crate::common::database::Database;
 use crate::common::drivers::{Driver, POOL_SIZE, test_every_driver};
-use crate::common::ledger::{Sql, settings, work};
+use crate::common::ledger::{Sql, run_worker, settings};
 use crate::common::proxy::MovableAddress;
 use crate::common::{claim, connect, dedicated, request, until_row};
 
@@ -77,7 +77,7 @@ async fn work_moves_to_the_new_primary_and_nothing_commits_on_the_old_one<D: Dri
     let (_dir, standby) = promote_standby(&primary, &address);
 
     let book = Book::default();
-    work(
+    run_worker(
         &Idempotent::in_tx(store.clone(), book.clone(), settings(1)).unwrap(),
         Lanes::Partition,
         "a b c d e f",
@@ -142,7 +142,7 @@ async fn pool_follows_the_store_away_from_an_old_primary_that_still_takes_writes
     old.batch_execute(end_store_sessions).await.unwrap();
 
     let book = Book::default();
-    work(&Idempotent::in_tx(store, book.clone(), settings(1)).unwrap(), Lanes::Partition, "a b").await;
+    run_worker(&Idempotent::in_tx(store, book.clone(), settings(1)).unwrap(), Lanes::Partition, "a b").await;
     assert_eq!(ledger(&connect(&standby.address()).await).await, ["a", "b"]);
     assert_eq!(book.runs.load(Ordering::SeqCst), 2);
 }

@@ -16,7 +16,7 @@ use super::connection::{Connection, Hello};
 use super::error::{CallError, Cause};
 use super::pipeline::DurabilityWait;
 use super::settings::{Readable, Settings};
-use super::topology::{Topology, replica};
+use super::topology::{Topology, replica_error};
 use super::{Call, Client, rollback};
 use crate::address::Endpoint;
 use crate::config::Placement;
@@ -68,7 +68,7 @@ pub(super) async fn server(
 ) -> Result<(Guarantees, DurabilityWait, Readable), CallError> {
     let (config, endpoint) = (&client.config, &connection.endpoint);
     if hello.role == "replica" {
-        return Err(replica(endpoint));
+        return Err(replica_error(endpoint));
     }
     let version: Vec<u32> = hello.version.split('.').map_while(|part| part.parse().ok()).collect();
     if !version.is_empty() && version < vec![7, 2] {
@@ -107,13 +107,14 @@ pub(super) async fn server(
     let guarantees = settings.evaluate(client, endpoint, wait)?;
 
     let seen = lock(&client.markers.seen).clone();
-    for (marker, value) in seen.iter().filter(|(marker, _)| is_on(client, marker, endpoint, topology)) {
+    for (marker, value) in seen.iter().filter(|(marker, _)| is_marker_on(client, marker, endpoint, topology))
+    {
         match connection.query::<Option<Vec<u8>>>(cmd("GET").arg(marker)).await {
             // The marker's slot is migrating to another node.
             Err(CallError { cause: Cause::Ask(_), .. }) => {}
             found => {
                 if found?.as_ref() != Some(value) {
-                    marker_is_gone(client, marker, endpoint, topology)?;
+                    handle_missing_marker(client, marker, endpoint, topology)?;
                     break;
                 }
             }
@@ -126,7 +127,7 @@ pub(super) async fn server(
     Ok((guarantees, wait, readable))
 }
 
-fn is_on(client: &Client, marker: &str, endpoint: &Endpoint, topology: &Topology) -> bool {
+fn is_marker_on(client: &Client, marker: &str, endpoint: &Endpoint, topology: &Topology) -> bool {
     topology.is_primary(endpoint, client.slot(marker.as_bytes()))
 }
 
@@ -150,7 +151,7 @@ async fn check_permissions(client: &Client, connection: &Connection) -> Result<(
 }
 
 /// Handles a missing marker. A server that has lost its data would treat every ID as new.
-fn marker_is_gone(
+fn handle_missing_marker(
     client: &Client,
     marker: &str,
     endpoint: &Endpoint,
@@ -162,7 +163,7 @@ fn marker_is_gone(
         let mut seen = lock(&client.markers.seen);
         // A new connection and the periodic check can find the same loss.
         if seen.contains_key(marker) {
-            seen.retain(|other, _| !is_on(client, other, endpoint, topology));
+            seen.retain(|other, _| !is_marker_on(client, other, endpoint, topology));
             let problem = format!(
                 "{problem} (the key {marker} is gone); the store continues, because `wait_for_disk` is off"
             );
@@ -187,11 +188,11 @@ pub(super) async fn verify_markers(
     topology: &Topology,
 ) -> Result<(), CallError> {
     let mut markers = client.keys.markers();
-    markers.retain(|marker| is_on(client, marker, endpoint, topology));
+    markers.retain(|marker| is_marker_on(client, marker, endpoint, topology));
     let Some(marker) = markers.choose(&mut rand::rng()) else { return Ok(()) };
     let value = lock(&client.markers.seen).get(marker).cloned();
     if value.is_some() && value != client.command(marker, cmd("GET").arg(marker)).await? {
-        marker_is_gone(client, marker, endpoint, topology)?;
+        handle_missing_marker(client, marker, endpoint, topology)?;
     }
     markers.retain(|marker| !lock(&client.markers.seen).contains_key(marker));
     try_join_all(markers.iter().map(|marker| create_marker(client, marker))).await.map(drop)
@@ -212,7 +213,8 @@ async fn create_marker(client: &Client, marker: &str) -> Result<(), CallError> {
 
 /// Reads or creates the markers at startup, and returns the guarantees that all primaries provide.
 pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
-    let (links, prefix, markers) = (client.all().await?, &client.config.prefix, client.keys.markers());
+    let (links, prefix, markers) =
+        (client.links_to_primaries().await?, &client.config.prefix, client.keys.markers());
     let read =
         async |marker: &String| client.command::<Option<Vec<u8>>>(marker, cmd("GET").arg(marker)).await;
     let mut found = try_join_all(markers.iter().map(read)).await?;

@@ -178,15 +178,15 @@ impl Connection {
         self.read(value)
     }
 
-    /// Sends a pipeline, and returns one value per command, which may be an error. `blocks` is how long the server
+    /// Sends a pipeline, and returns one value per command, which may be an error. `max_blocking` is how long the server
     /// may block before it replies.
     pub(super) async fn query_pipeline(
         &self,
         commands: &Pipeline,
-        blocks: Duration,
+        max_blocking: Duration,
     ) -> Result<Vec<Value>, CallError> {
         self.with_timeout(
-            self.timeout + blocks,
+            self.timeout + max_blocking,
             self.inner.clone().send_packed_commands(commands, 0, commands.len()),
         )
         .await

@@ -12,7 +12,7 @@ const HORIZON: Duration = Duration::from_secs(3 * 3600);
 const WINDOWS: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(60)];
 const MIN_SPAN: Duration = Duration::from_secs(20);
 /// The buffers of an idle server vary by less than this.
-const NOISE: u64 = 512 * 1024;
+const NOISE_BYTES: u64 = 512 * 1024;
 const NEARLY_FULL_PERCENT: u64 = 95;
 
 /// Recent samples of one server's used memory.
@@ -33,16 +33,17 @@ impl MemoryUse {
         if percent >= NEARLY_FULL_PERCENT {
             return Some(format!("uses {percent} % of its `maxmemory`"));
         }
-        let minutes = self.time_until(used, max, now).filter(|left| *left < HORIZON)?.as_secs().div_ceil(60);
+        let minutes =
+            self.time_until_full(used, max, now).filter(|left| *left < HORIZON)?.as_secs().div_ceil(60);
         Some(format!(
             "will reach its `maxmemory` in about {minutes} min at the current rate ({percent} % is used)"
         ))
     }
 
     #[allow(clippy::cast_precision_loss, reason = "it is an estimate")]
-    fn time_until(&self, used: u64, max: u64, now: Instant) -> Option<Duration> {
+    fn time_until_full(&self, used: u64, max: u64, now: Instant) -> Option<Duration> {
         let (first_at, first) = *self.0.front()?;
-        if now - first_at < MIN_SPAN || used.saturating_sub(first) < NOISE {
+        if now - first_at < MIN_SPAN || used.saturating_sub(first) < NOISE_BYTES {
             return None;
         }
         let [long, short] = WINDOWS.map(|window| {

@@ -12,7 +12,7 @@ use super::check::{self, lock};
 use super::error::{CallError, Cause};
 use super::memory::MemoryUse;
 use super::settings::Settings;
-use super::topology::{Topology, replica};
+use super::topology::{Topology, replica_error};
 use super::{Client, rollback};
 use crate::address::Endpoint;
 use crate::names;
@@ -20,9 +20,9 @@ use crate::names;
 /// How long a loss is reported as a health issue. It is a one-time event, so it is shown long enough for an alert to
 /// fire.
 const LOSS_SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
-const DATA_LOSS: &str = "redis_data_loss";
-const EVICTIONS: &str = "redis_evictions";
-const STORE_GONE: &str = "redis_store_gone";
+const DATA_LOSS_ISSUE: &str = "redis_data_loss";
+const EVICTIONS_ISSUE: &str = "redis_evictions";
+const STORE_GONE_ISSUE: &str = "redis_store_gone";
 
 /// A health issue that lasts as long as its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,11 +85,11 @@ impl Monitor {
                 false
             }
         });
-        self.show(issue);
+        self.publish_issue(issue);
         is_new
     }
 
-    fn show(&self, issue: Issue) {
+    fn publish_issue(&self, issue: Issue) {
         let servers = lock(&self.servers);
         let reasons: Vec<_> =
             servers.values().filter_map(|server| server.issues.get(&issue).cloned()).collect();
@@ -135,22 +135,22 @@ impl Monitor {
              `maxmemory-policy noeviction`"
         );
         // A server that keeps evicting is logged only once.
-        if !self.health.has_issue(EVICTIONS) {
+        if !self.health.has_issue(EVICTIONS_ISSUE) {
             tracing::error!(prefix = &*self.prefix, "{problem}");
         }
-        self.show_loss(EVICTIONS, problem);
+        self.publish_loss(EVICTIONS_ISSUE, problem);
     }
 
     /// Reports a loss after which the store keeps working.
     pub(super) fn data_lost(&self, extent: &'static str, problem: String) {
         self.count_loss(extent, &problem);
-        self.show_loss(DATA_LOSS, problem);
+        self.publish_loss(DATA_LOSS_ISSUE, problem);
     }
 
     /// Reports a loss after which the store refuses all calls until the process is restarted.
     pub(super) fn store_gone(&self, problem: &str) {
         self.count_loss("all", problem);
-        self.health.fail_readiness(STORE_GONE, problem);
+        self.health.fail_readiness(STORE_GONE_ISSUE, problem);
     }
 
     fn count_loss(&self, extent: &'static str, problem: &str) {
@@ -159,7 +159,7 @@ impl Monitor {
             .increment(1);
     }
 
-    fn show_loss(&self, name: &'static str, problem: String) {
+    fn publish_loss(&self, name: &'static str, problem: String) {
         let mut losses = lock(&self.losses);
         losses.insert(name, Instant::now());
         self.health.degrade(name, problem);
@@ -175,7 +175,7 @@ impl Monitor {
     /// Forgets the servers that are no longer primaries of this store, with their issues.
     fn retain(&self, primaries: &[Endpoint]) {
         lock(&self.servers).retain(|endpoint, _| primaries.contains(endpoint));
-        Issue::ALL.into_iter().for_each(|issue| self.show(issue));
+        Issue::ALL.into_iter().for_each(|issue| self.publish_issue(issue));
     }
 }
 
@@ -202,7 +202,7 @@ async fn check_server(client: &Client, endpoint: &Endpoint, topology: &Topology)
     let checked = async {
         let settings = Settings::read(link.fast(), link.readable).await?;
         if settings.info("role") == Some("slave") {
-            return Err(replica(endpoint));
+            return Err(replica_error(endpoint));
         }
         settings.evaluate(client, endpoint, link.wait)?;
         rollback::check(client, link.fast(), &topology, &settings, false).await

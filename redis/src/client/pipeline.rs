@@ -101,7 +101,7 @@ impl PipelineTask {
                     if count == 0 {
                         break;
                     }
-                    let runs = ScriptRun::all(waiting.drain(..).filter(|next| !next.response.is_closed()));
+                    let runs = ScriptRun::merge(waiting.drain(..).filter(|next| !next.response.is_closed()));
                     if !runs.is_empty() {
                         sent.push(self.send(runs));
                     }

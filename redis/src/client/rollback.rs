@@ -52,17 +52,17 @@ pub(super) struct LastWrites(Mutex<HashMap<u16, Write>>);
 
 impl Client {
     /// Remembers that the outcome of `claim` was confirmed.
-    pub(crate) fn confirmed_outcome(&self, claim: &Claim) {
+    pub(crate) fn remember_outcome(&self, claim: &Claim) {
         // The margin keeps a record that has just expired from looking lost.
-        self.confirmed(&claim.key, claim.generation, Some(claim.fence), claim.rules.retention / 10 * 9);
+        self.remember_write(&claim.key, claim.generation, Some(claim.fence), claim.rules.retention / 10 * 9);
     }
 
     /// Remembers that `key` was accepted.
-    pub(crate) fn confirmed_acceptance(&self, key: &DedupKey, generation: Fence) {
-        self.confirmed(key, generation, None, ACCEPTED_VALID_FOR);
+    pub(crate) fn remember_acceptance(&self, key: &DedupKey, generation: Fence) {
+        self.remember_write(key, generation, None, ACCEPTED_VALID_FOR);
     }
 
-    fn confirmed(&self, key: &DedupKey, generation: Fence, outcome: Option<Fence>, valid_for: Duration) {
+    fn remember_write(&self, key: &DedupKey, generation: Fence, outcome: Option<Fence>, valid_for: Duration) {
         let slot = if self.is_cluster { self.slot(&self.keys.record(key)) } else { 0 };
         let write = Write { key: key.clone(), generation, outcome, at: Instant::now(), valid_for };
         lock(&self.last_writes.0).insert(slot, write);

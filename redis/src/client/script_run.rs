@@ -36,7 +36,7 @@ pub(super) struct ScriptRun {
 
 impl ScriptRun {
     /// Groups the waiting calls into as few runs as is cheap to find.
-    pub(super) fn all(waiting: impl Iterator<Item = PendingCall>) -> Vec<Self> {
+    pub(super) fn merge(waiting: impl Iterator<Item = PendingCall>) -> Vec<Self> {
         let mut runs: Vec<Self> = Vec::new();
         for next in waiting {
             let (script, keys, slot, is_ask_redirect) =

@@ -15,7 +15,7 @@ use super::monitor::Issue;
 use super::pipeline::DurabilityWait;
 use crate::address::Endpoint;
 
-const OR_NO_DISK: &str = "or accept the risk with `wait_for_disk(false)`";
+const OPT_OUT_ADVICE: &str = "or accept the risk with `wait_for_disk(false)`";
 
 /// Which commands a server responds to. A denied command is not repeated, because each denial is logged on the server.
 #[derive(Clone, Copy, Debug)]
@@ -116,12 +116,12 @@ impl Settings {
             || self.config("appendonly") == Some("no");
         if wait.disk && has_no_aof {
             return Some(format!(
-                "has no append-only file, so IDs that it loses in a restart would run again: set `appendonly yes`, {OR_NO_DISK}"
+                "has no append-only file, so IDs that it loses in a restart would run again: set `appendonly yes`, {OPT_OUT_ADVICE}"
             ));
         }
         (client.config.wait_for_disk && self.config("appendfsync") == Some("no")).then(|| {
             format!(
-                "never syncs its append-only file, so a power loss can lose half a minute of writes: set `appendfsync always`, {OR_NO_DISK}"
+                "never syncs its append-only file, so a power loss can lose half a minute of writes: set `appendfsync always`, {OPT_OUT_ADVICE}"
             )
         })
     }

@@ -108,7 +108,7 @@ impl Topology {
             _ if config.address.primary.is_some() => Err(CallError::misuse(format!(
                 "the address has a `master` name, but {endpoint} is not a Sentinel"
             ))),
-            (_, "replica") => Err(replica(endpoint)),
+            (_, "replica") => Err(replica_error(endpoint)),
             _ => Ok(Self::Standalone(endpoint.clone())),
         }
     }
@@ -151,7 +151,7 @@ impl Topology {
     }
 
     /// Returns a sample of Cluster nodes, to ask if the nodes in the address are gone.
-    pub(super) fn known(&self) -> Vec<Endpoint> {
+    pub(super) fn sample_nodes(&self) -> Vec<Endpoint> {
         let Self::Cluster { nodes, .. } = self else { return Vec::new() };
         rand::seq::IndexedRandom::sample(nodes.as_slice(), &mut rand::rng(), 4).cloned().collect()
     }
@@ -201,7 +201,7 @@ impl Topology {
     }
 }
 
-pub(super) fn replica(endpoint: &Endpoint) -> CallError {
+pub(super) fn replica_error(endpoint: &Endpoint) -> CallError {
     CallError::unavailable(
         Cause::Replica,
         format!("Redis at {endpoint} is a replica: give the address of its primary, or of its Sentinels"),

@@ -98,7 +98,7 @@ impl ReplyReader {
         Some(all)
     }
 
-    pub(super) fn holding(&mut self, queue: QueueName, left: Duration) -> Option<ShardAssignment> {
+    pub(super) fn shard_assignment(&mut self, queue: QueueName, left: Duration) -> Option<ShardAssignment> {
         let lease = |value| {
             let (number, fence, surplus): (u32, Vec<u8>, bool) =
                 FromRedisValue::from_redis_value(value).ok()?;
@@ -113,13 +113,13 @@ impl ReplyReader {
         Some(ShardAssignment { leases, due: self.flag()?, counts: self.counts(queue)? })
     }
 
-    pub(super) fn takings(mut self, shards: &[Shard]) -> Option<TakenBatch> {
-        let mut takings = TakenBatch { more: self.flag()?, entries: Vec::new() };
+    pub(super) fn taken_batch(mut self, shards: &[Shard]) -> Option<TakenBatch> {
+        let mut taken_batch = TakenBatch { more: self.flag()?, entries: Vec::new() };
         while !self.is_at_end() {
             let (number, Row { id, order, age, history }, body) =
                 (read_f64_as_u64(&mut &*self.bytes()?)?, self.row()?, self.bytes()?);
             let shard = *shards.iter().find(|shard| u64::from(shard.number) == order % u64::from(SHARDS))?;
-            takings.entries.push(Taken {
+            taken_batch.entries.push(Taken {
                 place: EntryLocation { shard, number, order },
                 id,
                 body,
@@ -127,7 +127,7 @@ impl ReplyReader {
                 history,
             });
         }
-        Some(takings)
+        Some(taken_batch)
     }
 
     pub(super) fn page(mut self) -> Option<Page> {

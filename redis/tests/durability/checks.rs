@@ -9,11 +9,12 @@ use einmal::{DedupStore, DedupStoreExt};
 
 use crate::common::{Node, request};
 use crate::helpers::{
-    HIDDEN_CONFIG, accept_request, assert_refused, connect, finish, is_done, retry_while_unavailable,
+    HIDDEN_CONFIG, accept_request, assert_refused, claim_and_complete, connect, is_completed,
+    retry_while_unavailable,
 };
 use crate::log;
 
-on_both!(
+on_redis_and_valkey!(
     eviction_policy_is_refused_at_startup,
     unsafe_settings_are_refused_on_reconnect_until_they_are_fixed,
     replica_is_refused,
@@ -26,15 +27,15 @@ on_both!(
     empty_server_is_only_logged_without_durability_waits,
 );
 
-const LOST: &str = "has lost this store's data";
+const DATA_LOSS_MESSAGE: &str = "has lost this store's data";
 
 async fn eviction_policy_is_refused_at_startup(program: &Path) {
     let node = Node::start(program, &["maxmemory 1gb"]);
     for policy in ["allkeys-lru", "allkeys-random", "volatile-lru", "volatile-ttl"] {
         node.query::<()>(&format!("CONFIG SET maxmemory-policy {policy}")).await;
-        for waits in [true, false] {
+        for waits_for_disk in [true, false] {
             assert_refused(
-                connect(node.config().wait_for_disk(waits)).await,
+                connect(node.config().wait_for_disk(waits_for_disk)).await,
                 Unavailable,
                 &format!("evicts keys ({policy})"),
             );
@@ -48,7 +49,7 @@ async fn eviction_policy_is_refused_at_startup(program: &Path) {
 async fn unsafe_settings_are_refused_on_reconnect_until_they_are_fixed(program: &Path) {
     let node = Node::start(program, &["maxmemory 1gb"]);
     let store = node.store().await;
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     for (setting, bad, good) in [
         ("maxmemory-policy", "volatile-lru", "noeviction"),
         ("appendfsync", "no", "always"),
@@ -58,7 +59,7 @@ async fn unsafe_settings_are_refused_on_reconnect_until_they_are_fixed(program: 
         node.query::<()>("CLIENT KILL TYPE normal").await;
         assert_refused(store.claim(request("b")).await, Unavailable, &format!("set `{setting} {good}`"));
         node.query::<()>(&format!("CONFIG SET {setting} {good}")).await;
-        assert!(is_done(&store, "a").await);
+        assert!(is_completed(&store, "a").await);
     }
 }
 
@@ -79,7 +80,7 @@ async fn unresponsive_server_is_not_reported_as_a_tls_mismatch(program: &Path) {
 
 async fn replica_is_refused(program: &Path) {
     let (primary, node) = (Node::start(program, &[]), Node::start(program, &[]));
-    finish(&primary.store().await, "a").await;
+    claim_and_complete(&primary.store().await, "a").await;
     let store = node.store().await;
     node.follow(&primary).await;
     assert_refused(connect(node.config()).await, Unavailable, "is a replica");
@@ -95,7 +96,7 @@ async fn missing_aof_or_fsync_is_refused_unless_wait_for_disk_is_off(program: &P
         assert_refused(connect(node.config()).await, Unavailable, advice);
         let store = connect(node.config().wait_for_disk(false)).await.unwrap();
         assert!(!store.capabilities().durable);
-        finish(&store, "a").await;
+        claim_and_complete(&store, "a").await;
     }
 }
 
@@ -133,11 +134,11 @@ async fn must_exist_refuses_a_missing_store(program: &Path) {
 async fn server_that_restarts_empty_is_refused(program: &Path) {
     let mut node = Node::start(program, &[]);
     let store = node.store().await;
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     node.server.kill();
     std::fs::remove_dir_all(node.folder.path().join("appendonlydir")).unwrap();
     node.server.start().unwrap();
-    assert_refused(retry_while_unavailable(|| store.claim(request("a"))).await, Poisoned, LOST);
+    assert_refused(retry_while_unavailable(|| store.claim(request("a"))).await, Poisoned, DATA_LOSS_MESSAGE);
 
     // The loss is also detected after another process has recreated the store.
     let mut node = Node::start(program, &[]);
@@ -145,7 +146,7 @@ async fn server_that_restarts_empty_is_refused(program: &Path) {
     node.query::<()>("FLUSHALL").await;
     node.store().await;
     node.server.start().unwrap();
-    assert_refused(retry_while_unavailable(|| store.claim(request("a"))).await, Poisoned, LOST);
+    assert_refused(retry_while_unavailable(|| store.claim(request("a"))).await, Poisoned, DATA_LOSS_MESSAGE);
 }
 
 async fn flushed_server_is_detected(program: &Path) {
@@ -153,8 +154,8 @@ async fn flushed_server_is_detected(program: &Path) {
     let store = node.store().await;
     store.purge_expired(1).await.unwrap();
     node.query::<()>("FLUSHALL").await;
-    assert_refused(store.purge_expired(1).await, Poisoned, LOST);
-    assert_refused(store.claim(request("a")).await, Poisoned, LOST);
+    assert_refused(store.purge_expired(1).await, Poisoned, DATA_LOSS_MESSAGE);
+    assert_refused(store.claim(request("a")).await, Poisoned, DATA_LOSS_MESSAGE);
 }
 
 async fn empty_server_is_only_logged_without_durability_waits(program: &Path) {
@@ -163,8 +164,8 @@ async fn empty_server_is_only_logged_without_durability_waits(program: &Path) {
     // A second loss is logged too, once the periodic check has recreated the marker.
     for _ in 0..2 {
         node.server.start().unwrap();
-        finish(&store, "a").await;
-        assert!(log::take_lines().contains(&format!("ERROR Redis {LOST}")));
+        claim_and_complete(&store, "a").await;
+        assert!(log::take_lines().contains(&format!("ERROR Redis {DATA_LOSS_MESSAGE}")));
         store.purge_expired(1).await.unwrap();
     }
 }

@@ -7,9 +7,11 @@ use einmal_services::wait::until_async;
 
 use crate::common::Node;
 use crate::disk::{has_loop_devices, signal};
-use crate::helpers::{COMPLETED, WAIT_TIMEOUT, claim, completing, connect, finish, is_done};
+use crate::helpers::{
+    COMPLETED, WAIT_TIMEOUT, claim, claim_and_complete, connect, is_completed, spawn_completion,
+};
 
-on_both!(
+on_redis_and_valkey!(
     crash_without_persistence_loses_everything,
     crash_with_snapshots_loses_outcomes_after_the_last_snapshot,
     aof_without_fsync_survives_a_kill_but_not_a_power_cut,
@@ -84,29 +86,29 @@ enum Between {
 struct Setup<'a> {
     program: &'a Path,
     settings: &'a [&'a str],
-    waits: bool,
+    waits_for_disk: bool,
     between: Between,
 }
 
 impl<'a> Setup<'a> {
     const fn without_wait_for_disk(program: &'a Path, settings: &'a [&'a str]) -> Self {
-        Self { program, settings, waits: false, between: Between::Nothing }
+        Self { program, settings, waits_for_disk: false, between: Between::Nothing }
     }
 
     /// Stores two outcomes, crashes the server, and returns whether each outcome survived.
     async fn survivors(self, crash: Crash) -> [bool; 2] {
         let mut node = crash.node(self.program, self.settings);
-        let store = connect(node.config().wait_for_disk(self.waits)).await.unwrap();
+        let store = connect(node.config().wait_for_disk(self.waits_for_disk)).await.unwrap();
         let is_durable = store.capabilities().durable;
-        finish(&store, "early").await;
+        claim_and_complete(&store, "early").await;
         if self.between == Between::Snapshot {
             node.query::<()>("SAVE").await;
         }
         let saving =
             if self.between == Between::SavingBegins { Some(Saving::begin(&node).await) } else { None };
-        finish(&store, "late").await;
+        claim_and_complete(&store, "late").await;
         // With `everysec`, the server postpones writing its log while a sync is running, and responds all the same.
-        if crash == Crash::Kill && !self.waits && self.settings.contains(&"appendfsync everysec") {
+        if crash == Crash::Kill && !self.waits_for_disk && self.settings.contains(&"appendfsync everysec") {
             until_async("the AOF buffer to be written", WAIT_TIMEOUT, async || {
                 node.info("aof_buffer_length").await == "0"
             })
@@ -115,7 +117,7 @@ impl<'a> Setup<'a> {
         crash.inflict(&mut node, saving);
         // Use a new store, which would not refuse a server that has lost data.
         let store = connect(node.config().wait_for_disk(false)).await.unwrap();
-        let survivors = [is_done(&store, "early").await, is_done(&store, "late").await];
+        let survivors = [is_completed(&store, "early").await, is_completed(&store, "late").await];
         assert!(
             !is_durable || survivors == [true; 2],
             "the store reported itself as durable, but the survivors are {survivors:?}: {crash:?}"
@@ -167,7 +169,8 @@ async fn everysec_without_wait_for_disk_survives_a_kill_but_not_a_power_cut(prog
 
 /// With `everysec`, Valkey replies to `WAITAOF` before the sync.
 async fn everysec_with_wait_for_disk_survives_a_power_cut_only_on_some_servers(program: &Path) {
-    let setup = Setup { waits: true, ..Setup::without_wait_for_disk(program, &["appendfsync everysec"]) };
+    let setup =
+        Setup { waits_for_disk: true, ..Setup::without_wait_for_disk(program, &["appendfsync everysec"]) };
     let node = Node::start(program, &[]);
     match (node.info("valkey_version").await.as_str(), node.info("redis_version").await) {
         ("", redis) if redis.starts_with("7.2.") => setup.assert_survivors([true; 2]).await,
@@ -177,8 +180,10 @@ async fn everysec_with_wait_for_disk_survives_a_power_cut_only_on_some_servers(p
 }
 
 async fn appendfsync_always_loses_nothing(program: &Path) {
-    for waits in [true, false] {
-        Setup { waits, ..Setup::without_wait_for_disk(program, &[]) }.assert_survivors([true; 2]).await;
+    for waits_for_disk in [true, false] {
+        Setup { waits_for_disk, ..Setup::without_wait_for_disk(program, &[]) }
+            .assert_survivors([true; 2])
+            .await;
     }
 }
 
@@ -192,11 +197,11 @@ async fn no_sync_while_saving_with_wait_for_disk_confirms_only_after_the_sync(pr
         let mut node = crash.node(program, &[NO_SYNC_WHILE_SAVING]);
         let store = node.store().await;
         let saving = Saving::begin(&node).await;
-        let outcome = completing(&store, &claim(&store, "a").await);
+        let outcome = spawn_completion(&store, &claim(&store, "a").await);
         assert!(node.blocks(&outcome, 1).await);
         drop(saving);
         assert_eq!(outcome.await.unwrap(), COMPLETED);
         crash.inflict(&mut node, None);
-        assert!(is_done(&store, "a").await, "{crash:?}");
+        assert!(is_completed(&store, "a").await, "{crash:?}");
     }
 }

@@ -9,9 +9,12 @@ use einmal::{DedupStore, DedupStoreExt, Fingerprint};
 use einmal_redis::RedisStore;
 
 use crate::common::{Node, request};
-use crate::helpers::{HIDDEN_CONFIG, acquired, assert_refused, claim, completing, finish, is_done, name};
+use crate::helpers::{
+    HIDDEN_CONFIG, acquired, assert_refused, claim, claim_and_complete, is_completed, record_name,
+    spawn_completion,
+};
 
-on_both!(
+on_redis_and_valkey!(
     read_first_path_still_handles_keys_that_are_not_duplicates,
     read_first_path_waits_for_the_sync_of_an_outcome,
     read_first_path_is_refused_by_a_replica,
@@ -21,20 +24,20 @@ on_both!(
 async fn claim_many_duplicates(store: &RedisStore) {
     if let ClaimAnswer::Acquired(claim) = store.claim(request("done")).await.unwrap() {
         store.complete(&claim, None).await.unwrap();
-        finish(store, "later").await;
+        claim_and_complete(store, "later").await;
     }
     for _ in 0..20 {
-        assert!(is_done(store, "done").await);
+        assert!(is_completed(store, "done").await);
     }
 }
 
 /// Claims a duplicate, and returns a count from the server's slow log that is zero unless a script read the key.
 async fn reads_by_scripts(node: &Node, store: &RedisStore) -> usize {
     node.query::<()>("CONFIG SET slowlog-log-slower-than 0").await;
-    assert!(is_done(store, "done").await);
+    assert!(is_completed(store, "done").await);
     let log: redis::Value = node.query("SLOWLOG GET -1").await;
     // A plain read logs the key once. A script logs it twice: as its key, and in its `MGET`.
-    format!("{log:?}").matches(&name("done")).count() - 1
+    format!("{log:?}").matches(&record_name("done")).count() - 1
 }
 
 async fn read_first_path_still_handles_keys_that_are_not_duplicates(program: &Path) {
@@ -65,18 +68,18 @@ async fn read_first_path_waits_for_the_sync_of_an_outcome(program: &Path) {
     let node = Node::start(program, &[HIDDEN_CONFIG]);
     let (writer, reader) = (node.store().await, node.store().await);
     claim_many_duplicates(&reader).await;
-    node.stall().await;
-    let outcome = completing(&writer, &claim(&writer, "a").await);
+    node.stop_syncs().await;
+    let outcome = spawn_completion(&writer, &claim(&writer, "a").await);
     assert!(node.blocks(&outcome, 1).await);
-    let duplicate = tokio::spawn(async move { is_done(&reader, "a").await });
+    let duplicate = tokio::spawn(async move { is_completed(&reader, "a").await });
     assert!(node.blocks(&duplicate, 2).await);
-    node.sync_again().await;
+    node.resume_syncs().await;
     assert!(duplicate.await.unwrap());
 }
 
 async fn read_first_path_is_refused_by_a_replica(program: &Path) {
     let (primary, node) = (Node::start(program, &[]), Node::start(program, &[]));
-    finish(&primary.store().await, "a").await;
+    claim_and_complete(&primary.store().await, "a").await;
     let store = node.store().await;
     claim_many_duplicates(&store).await;
     node.follow(&primary).await;

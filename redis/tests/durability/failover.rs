@@ -10,10 +10,11 @@ use einmal_services::wait::until_async;
 
 use crate::common::{Node, key, request};
 use crate::helpers::{
-    WAIT_TIMEOUT, assert_refused, claim, completing, connect, finish, is_done, name, retry_while_unavailable,
+    WAIT_TIMEOUT, assert_refused, claim, claim_and_complete, connect, is_completed, record_name,
+    retry_while_unavailable, spawn_completion,
 };
 
-on_both!(
+on_redis_and_valkey!(
     outcome_that_the_replica_missed_runs_again_after_failover,
     failover_with_wait_for_replicas_loses_no_confirmed_outcome,
     primary_that_restarts_empty_empties_its_replica,
@@ -58,45 +59,45 @@ impl Pair {
 async fn outcome_that_the_replica_missed_runs_again_after_failover(program: &Path) {
     let mut pair = Pair::start(program, &[]).await;
     let store = connect(pair.config()).await.unwrap();
-    finish(&store, "received").await;
+    claim_and_complete(&store, "received").await;
     until_async("the outcome to reach the replica", WAIT_TIMEOUT, async || {
         pair.replica.has_outcome("received").await
     })
     .await;
     pair.disconnect_replica().await;
-    finish(&store, "behind").await;
+    claim_and_complete(&store, "behind").await;
     pair.fail_over().await;
-    assert!(is_done(&store, "received").await);
-    finish(&store, "behind").await;
+    assert!(is_completed(&store, "received").await);
+    claim_and_complete(&store, "behind").await;
 }
 
 async fn failover_with_wait_for_replicas_loses_no_confirmed_outcome(program: &Path) {
     for disk in [true, false] {
         let mut pair = Pair::start(program, &[]).await;
         let store = connect(pair.config().wait_for_disk(disk).wait_for_replicas(1)).await.unwrap();
-        finish(&store, "confirmed").await;
+        claim_and_complete(&store, "confirmed").await;
         pair.disconnect_replica().await;
-        let outcome = completing(&store, &claim(&store, "behind").await);
+        let outcome = spawn_completion(&store, &claim(&store, "behind").await);
         assert!(pair.primary.blocks(&outcome, 1).await);
         pair.fail_over().await;
         // The new primary needs a replica too.
         let next = Node::start(program, &[]);
         next.follow(&pair.replica).await;
         assert_eq!(outcome.await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
-        assert!(is_done(&store, "confirmed").await);
+        assert!(is_completed(&store, "confirmed").await);
     }
 }
 
 async fn primary_that_restarts_empty_empties_its_replica(program: &Path) {
     let mut pair = Pair::start(program, &["appendonly no"]).await;
     let store = connect(pair.config().wait_for_disk(false).wait_for_replicas(1)).await.unwrap();
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     assert!(pair.replica.has_outcome("a").await);
     // The replica would reconnect by itself, but only after a second.
     pair.disconnect_replica().await;
     pair.primary.server.start().unwrap();
     pair.replica.follow(&pair.primary).await;
-    assert!(!pair.replica.query::<bool>(&format!("EXISTS {}", name("a"))).await);
+    assert!(!pair.replica.query::<bool>(&format!("EXISTS {}", record_name("a"))).await);
     let after = retry_while_unavailable(|| store.claim(request("a"))).await;
     assert_refused(after, StoreErrorKind::Poisoned, "has lost this store's data");
 }
@@ -105,7 +106,7 @@ async fn slow_replica_clock_lowers_only_the_fencing_tokens_of_lost_records(progr
     let Some(replica) = Node::with_fake_clock(program, "-3600") else { return };
     let mut pair = Pair::new(Node::start(program, &[]), replica).await;
     let store = connect(pair.config()).await.unwrap();
-    let (held, replicated) = (claim(&store, "held").await, finish(&store, "replicated").await);
+    let (held, replicated) = (claim(&store, "held").await, claim_and_complete(&store, "replicated").await);
     until_async("the outcome to reach the replica", WAIT_TIMEOUT, async || {
         pair.replica.has_outcome("replicated").await
     })
@@ -114,7 +115,7 @@ async fn slow_replica_clock_lowers_only_the_fencing_tokens_of_lost_records(progr
     let lost = claim(&store, "lost").await;
     pair.fail_over().await;
 
-    assert!(is_done(&store, "replicated").await);
+    assert!(is_completed(&store, "replicated").await);
     let forced = store.force(&key("replicated"), Duration::from_secs(60)).await.unwrap();
     assert!(matches!(forced, ForceAnswer::Forced(fence) if fence > replicated.fence), "{forced:?}");
     assert!(claim(&store, "lost").await.fence < lost.fence);
@@ -149,7 +150,7 @@ async fn replica_wait_sends_both_wait_and_waitaof(program: &Path) {
     let pair = Pair::start(program, &[]).await;
     let store = connect(pair.config().wait_for_replicas(1)).await.unwrap();
     pair.primary.query::<()>("CONFIG RESETSTAT").await;
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     let calls: String = pair.primary.query("INFO commandstats").await;
     assert!(calls.contains("cmdstat_wait:calls=1,") && calls.contains("cmdstat_waitaof:calls=1,"), "{calls}");
 }

@@ -10,9 +10,9 @@ use einmal::claim::{
 use einmal::{DedupStore, DedupStoreExt, Fingerprint};
 
 use crate::common::{Node, key, request};
-use crate::helpers::{COMPLETED, acquired, claim, is_done, name};
+use crate::helpers::{COMPLETED, acquired, claim, is_completed, record_name};
 
-on_both!(
+on_redis_and_valkey!(
     first_completion_stores_the_short_format_on_either_path,
     only_the_claim_owner_can_complete,
     later_write_in_the_same_script_run_sees_the_completion,
@@ -21,8 +21,8 @@ on_both!(
 );
 
 fn completion(claim: &Claim, result: &'static str) -> SettleRequest {
-    let verb = Transition::Complete { result: Some(Bytes::from_static(result.as_bytes())) };
-    SettleRequest { claim: claim.clone(), verb, group: None }
+    let transition = Transition::Complete { result: Some(Bytes::from_static(result.as_bytes())) };
+    SettleRequest { claim: claim.clone(), verb: transition, group: None }
 }
 
 async fn first_completion_stores_the_short_format_on_either_path(program: &Path) {
@@ -44,7 +44,7 @@ async fn first_completion_stores_the_short_format_on_either_path(program: &Path)
             assert_eq!(response[0].as_ref().unwrap(), &COMPLETED);
             assert_eq!(store.settle_many(vec![completion]).await[0].as_ref().unwrap(), &COMPLETED);
 
-            assert_eq!(node.run::<usize>(redis::cmd("STRLEN").arg(name(&id))).await, len);
+            assert_eq!(node.run::<usize>(redis::cmd("STRLEN").arg(record_name(&id))).await, len);
             assert_eq!(store.get(&key(&id)).await.unwrap().unwrap().fingerprint, fingerprint);
             let Ok(ClaimAnswer::Completed(outcome)) = store.claim(request(&id)).await else { panic!() };
             assert_eq!(outcome.result, einmal::StoredResult::within(Some(result.into()), 100));
@@ -86,7 +86,7 @@ async fn refused_write_skips_the_rest_of_its_group(program: &Path) {
     let in_order = [&lost, &held].map(|claim| SettleRequest { group: Some(0), ..completion(claim, "") });
     let responses = store.settle_many(in_order.into()).await;
     assert_eq!(responses[1].as_ref().unwrap(), &SettleAnswer::Refused(Refusal::Behind));
-    assert!(!is_done(&store, "b").await);
+    assert!(!is_completed(&store, "b").await);
 }
 
 async fn key_in_progress_skips_new_keys_later_in_its_group(program: &Path) {

@@ -77,7 +77,7 @@ pub(crate) async fn claim(store: &RedisStore, id: &str) -> Claim {
 }
 
 /// Claims and completes a key.
-pub(crate) async fn finish(store: &RedisStore, id: &str) -> Claim {
+pub(crate) async fn claim_and_complete(store: &RedisStore, id: &str) -> Claim {
     let claim = claim(store, id).await;
     assert_eq!(store.complete(&claim, None).await.unwrap(), COMPLETED);
     claim
@@ -88,13 +88,13 @@ pub(crate) async fn claim_and_release(store: &RedisStore, id: &str) {
 }
 
 /// Completes `claim` in a spawned task, retrying the same call until it gets a response.
-pub(crate) fn completing(store: &RedisStore, claim: &Claim) -> JoinHandle<SettleAnswer> {
+pub(crate) fn spawn_completion(store: &RedisStore, claim: &Claim) -> JoinHandle<SettleAnswer> {
     let (store, claim) = (store.clone(), claim.clone());
     tokio::spawn(async move { retry_while_unavailable(|| store.complete(&claim, None)).await.unwrap() })
 }
 
 /// Returns whether a claim for `id` finds a completed outcome.
-pub(crate) async fn is_done(store: &RedisStore, id: &str) -> bool {
+pub(crate) async fn is_completed(store: &RedisStore, id: &str) -> bool {
     let request = request(id);
     matches!(
         retry_while_unavailable(|| store.claim(request.clone())).await.unwrap(),
@@ -114,7 +114,7 @@ pub(crate) fn accept_request(id: &str) -> AcceptRequest {
 }
 
 /// Returns the Redis key of a record.
-pub(crate) fn name(id: &str) -> String {
+pub(crate) fn record_name(id: &str) -> String {
     format!("{{einmal}}:1:s:{id}")
 }
 
@@ -127,11 +127,11 @@ impl Node {
     }
 
     /// Stops the server from syncing. The server must have been started with [`HIDDEN_CONFIG`].
-    pub(crate) async fn stall(&self) {
+    pub(crate) async fn stop_syncs(&self) {
         self.query::<()>("hidden SET appendfsync no").await;
     }
 
-    pub(crate) async fn sync_again(&self) {
+    pub(crate) async fn resume_syncs(&self) {
         self.query::<()>("hidden SET appendfsync always").await;
     }
 
@@ -146,7 +146,7 @@ impl Node {
 
     /// Returns whether the server has an outcome for `id`, synced or not.
     pub(crate) async fn has_outcome(&self, id: &str) -> bool {
-        self.query::<Vec<u8>>(&format!("GETRANGE {} 1 1", name(id))).await == [4]
+        self.query::<Vec<u8>>(&format!("GETRANGE {} 1 1", record_name(id))).await == [4]
     }
 
     /// Moves the clock by more than 5 s and waits for the change, because Valkey only reads the wall clock

@@ -12,10 +12,11 @@ use einmal::{DedupStore, DedupStoreExt};
 
 use crate::common::{Node, key, request};
 use crate::helpers::{
-    COMPLETED, accept_request, acquired, assert_refused, claim, claim_and_release, finish, is_done, name,
+    COMPLETED, accept_request, acquired, assert_refused, claim, claim_and_complete, claim_and_release,
+    is_completed, record_name,
 };
 
-on_both!(
+on_redis_and_valkey!(
     key_expires_after_its_retention_and_never_within_its_lease,
     keys_of_one_call_keep_their_own_rules,
     expired_record_cannot_be_completed_while_its_key_still_exists,
@@ -31,7 +32,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// Returns a record's TTL on the frozen server clock. It is rounded to seconds, because Valkey's clock still drifts
 /// slightly.
 async fn ttl(node: &Node, id: &str) -> Option<Duration> {
-    let millis: i64 = node.query(&format!("PTTL {}", name(id))).await;
+    let millis: i64 = node.query(&format!("PTTL {}", record_name(id))).await;
     assert_ne!(millis, -2, "the key does not exist");
     u64::try_from(millis).ok().map(|millis| Duration::from_secs((millis + 500) / 1000))
 }
@@ -55,7 +56,7 @@ async fn key_expires_after_its_retention_and_never_within_its_lease(program: &Pa
 
     // Neither a duplicate nor a retried completion extends or removes the expiry.
     node.move_clock("2030-01-01 01:10:00").await;
-    assert!(is_done(&node.store().await, "long").await);
+    assert!(is_completed(&node.store().await, "long").await);
     assert_eq!(store.complete(&long, None).await.unwrap(), COMPLETED);
     store.complete(&short, None).await.unwrap();
     assert_eq!((ttl(&node, "long").await, ttl(&node, "short").await), (Some(4 * HOUR), Some(HOUR)));
@@ -83,7 +84,7 @@ async fn expired_record_cannot_be_completed_while_its_key_still_exists(program: 
     let store = node.store().await;
     let claim = claim(&store, "a").await;
     // Zero the lease expiry and the retention expiry in the short record format.
-    node.run::<()>(redis::cmd("SETRANGE").arg(name("a")).arg(3).arg(&[0_u8; 16][..])).await;
+    node.run::<()>(redis::cmd("SETRANGE").arg(record_name("a")).arg(3).arg(&[0_u8; 16][..])).await;
     assert_eq!(store.complete(&claim, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
 }
 
@@ -110,7 +111,7 @@ async fn accepted_key_does_not_expire_while_its_entry_waits(program: &Path) {
 async fn key_of_another_type_fails_only_its_own_request_and_is_preserved(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    node.query::<()>(&format!("HSET {} a b", name("hash"))).await;
+    node.query::<()>(&format!("HSET {} a b", record_name("hash"))).await;
     for (retention, other) in [(HOUR, "a"), (UNTIL_OUTCOME, "b")] {
         let mut responses =
             store.claim_many(["hash", other].map(|id| request_with(id, HOUR, retention)).into()).await;
@@ -118,7 +119,7 @@ async fn key_of_another_type_fails_only_its_own_request_and_is_preserved(program
         acquired(responses.remove(0));
     }
     assert_refused(store.accept(vec![accept_request("hash")]).await, Undecodable, "s/hash");
-    assert_eq!(node.query::<String>(&format!("HGET {} a", name("hash"))).await, "b");
+    assert_eq!(node.query::<String>(&format!("HGET {} a", record_name("hash"))).await, "b");
 }
 
 /// Other script errors must not be reported as an undecodable record.
@@ -133,7 +134,7 @@ async fn revoked_permission_is_named_in_the_error(program: &Path) {
 async fn full_server_refuses_new_keys_and_lets_running_work_finish(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    finish(&store, "done").await;
+    claim_and_complete(&store, "done").await;
     claim_and_release(&store, "waits").await;
     let running = claim(&store, "runs").await;
     node.query::<()>("CONFIG SET maxmemory 1").await;
@@ -144,10 +145,10 @@ async fn full_server_refuses_new_keys_and_lets_running_work_finish(program: &Pat
     assert_eq!(store.renew(&running).await.unwrap(), SettleAnswer::Applied(Standing::Held));
     assert_eq!(store.complete(&running, Some(vec![7; 10_000].into())).await.unwrap(), COMPLETED);
     // Duplicates are also recognized by a process that starts now.
-    assert!(is_done(&node.store().await, "done").await);
+    assert!(is_completed(&node.store().await, "done").await);
 
     node.query::<()>("CONFIG SET maxmemory 0").await;
-    finish(&store, "new").await;
+    claim_and_complete(&store, "new").await;
 }
 
 async fn full_server_refuses_new_work_and_recognizes_accepted_work(program: &Path) {
@@ -160,7 +161,7 @@ async fn full_server_refuses_new_work_and_recognizes_accepted_work(program: &Pat
         Full,
         "`maxmemory`",
     );
-    assert!(!node.query::<bool>(&format!("EXISTS {}", name("new"))).await);
+    assert!(!node.query::<bool>(&format!("EXISTS {}", record_name("new"))).await);
     let again = store.accept(vec![accept_request("known")]).await.unwrap();
     assert!(matches!(again[..], [AcceptAnswer::Known(_)]), "{again:?}");
 }

@@ -8,7 +8,7 @@
 )]
 
 /// Turns each function into two tests, one on Redis and one on Valkey.
-macro_rules! on_both {
+macro_rules! on_redis_and_valkey {
     ($($name:ident),+ $(,)?) => {$(
         mod $name {
             use einmal_services::redis::Flavour;

@@ -15,11 +15,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::common::{Node, key, request};
 use crate::helpers::{
-    WAIT_TIMEOUT, accept_request, assert_refused, connect, finish, is_done, retry_while_unavailable,
+    WAIT_TIMEOUT, accept_request, assert_refused, claim_and_complete, connect, is_completed,
+    retry_while_unavailable,
 };
 use crate::log;
 
-on_both!(
+on_redis_and_valkey!(
     setting_that_is_changed_while_connected_is_refused_until_it_is_fixed,
     weaker_sync_setting_degrades_a_durable_store_until_it_is_fixed,
     process_with_only_a_relay_checks_the_server_too,
@@ -75,7 +76,7 @@ fn counted(recorder: &DebuggingRecorder, name: &str) -> u64 {
 async fn setting_that_is_changed_while_connected_is_refused_until_it_is_fixed(program: &Path) {
     let node = Node::start(program, &["maxmemory 1gb"]);
     let store = node.store().await;
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     for (setting, bad, good) in [
         ("maxmemory-policy", "allkeys-lru", "noeviction"),
         ("appendfsync", "no", "always"),
@@ -91,7 +92,7 @@ async fn setting_that_is_changed_while_connected_is_refused_until_it_is_fixed(pr
         assert_eq!(log::take_lines().matches(&advice).count(), 1);
         node.query::<()>(&format!("CONFIG SET {setting} {good}")).await;
         assert_healthy(&check(&store).await);
-        assert!(is_done(&store, "a").await);
+        assert!(is_completed(&store, "a").await);
     }
 }
 
@@ -138,7 +139,7 @@ async fn evictions_between_two_checks_are_logged_counted_and_reported(program: &
     let _recording = metrics::set_default_local_recorder(&recorder);
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     node.query::<()>("CONFIG SET maxmemory-policy volatile-lru maxmemory 1").await;
     until_async("an eviction", WAIT_TIMEOUT, async || node.info("evicted_keys").await == "1").await;
     node.query::<()>("CONFIG SET maxmemory-policy noeviction maxmemory 0").await;
@@ -158,16 +159,16 @@ async fn restart_from_an_older_snapshot_is_reported(program: &Path) {
     for is_accepted in [false, true] {
         let mut node = Node::start(program, &["appendonly no"]);
         let store = connect(node.config().wait_for_disk(false)).await.unwrap();
-        finish(&store, "early").await;
+        claim_and_complete(&store, "early").await;
         node.query::<()>("SAVE").await;
         match is_accepted {
             true => drop(store.accept(vec![accept_request("late")]).await.unwrap()),
-            false => drop(finish(&store, "late").await),
+            false => drop(claim_and_complete(&store, "late").await),
         }
         node.server.start().unwrap();
         // Another process runs the ID again before this one has reconnected.
-        finish(&connect(node.config().wait_for_disk(false)).await.unwrap(), "late").await;
-        assert!(is_done(&store, "early").await);
+        claim_and_complete(&connect(node.config().wait_for_disk(false)).await.unwrap(), "late").await;
+        assert!(is_completed(&store, "early").await);
         assert_degraded(&health(&store), "older data");
         check(&store).await;
         assert_eq!(errors_with("older data"), 1);
@@ -181,14 +182,14 @@ async fn failover_is_reported_only_if_it_lost_an_outcome(program: &Path) {
         replica.follow(&primary).await;
         let address = format!("{},127.0.0.1:{}", replica.server.address(), primary.server.port);
         let store = connect(RedisConfig::builder(address).timeout(Duration::from_secs(60))).await.unwrap();
-        finish(&store, "received").await;
+        claim_and_complete(&store, "received").await;
         until_async("the outcome to reach the replica", WAIT_TIMEOUT, async || {
             replica.has_outcome("received").await
         })
         .await;
         replica.query::<()>("REPLICAOF NO ONE").await;
         if is_behind {
-            finish(&store, "behind").await;
+            claim_and_complete(&store, "behind").await;
         }
         primary.server.kill();
         match is_behind {
@@ -201,7 +202,7 @@ async fn failover_is_reported_only_if_it_lost_an_outcome(program: &Path) {
 async fn restart_without_loss_reports_nothing(program: &Path) {
     let mut node = Node::start(program, &[]);
     let store = node.store().await;
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     node.server.start().unwrap();
     assert_healthy(&check(&store).await);
     // A record that an operator has removed is not a loss.
@@ -236,7 +237,7 @@ async fn memory_that_will_be_full_within_hours_is_reported_ahead(program: &Path)
     assert_healthy(&check(&store).await);
 }
 
-/// This test does not use `on_both`, whose timeout would expire when the clock is advanced.
+/// This test does not use `on_redis_and_valkey`, whose timeout would expire when the clock is advanced.
 #[tokio::test]
 async fn loss_report_and_memory_forecast_clear_by_themselves() {
     let Some(program) = einmal_services::redis::Flavour::Redis.program_or_skip() else { return };

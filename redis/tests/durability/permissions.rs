@@ -10,10 +10,12 @@ use einmal::{DedupStore, StoreError};
 use einmal_redis::{Placement, RedisConfig, RedisConfigBuilder, RedisStore};
 
 use crate::common::{Node, key};
-use crate::helpers::{accept_request, assert_refused, claim_and_release, connect, finish, is_done};
+use crate::helpers::{
+    accept_request, assert_refused, claim_and_complete, claim_and_release, connect, is_completed,
+};
 use crate::log;
 
-on_both!(
+on_redis_and_valkey!(
     documented_permissions_are_sufficient,
     each_missing_permission_is_named,
     store_without_info_or_config_warns_and_is_not_durable,
@@ -35,8 +37,8 @@ async fn store(node: &Node, rules: &str) -> Result<RedisStore, StoreError> {
 }
 
 async fn use_records(store: &RedisStore) {
-    finish(store, "a").await;
-    assert!(is_done(store, "a").await);
+    claim_and_complete(store, "a").await;
+    assert!(is_completed(store, "a").await);
     store.force(&key("a"), Duration::from_secs(60)).await.unwrap();
     claim_and_release(store, "a").await;
     store.forget(&key("a")).await.unwrap();
@@ -55,8 +57,8 @@ async fn documented_permissions_are_sufficient(program: &Path) {
     let held = store.hold(Token::random(), vec![(queue.clone(), Duration::from_secs(60))]).await.unwrap();
     let shards = held[0].leases.iter().map(|lease| lease.shard).collect();
     let take = Take { queue: queue.clone(), shards, skip: Vec::new(), limit: 1, bytes: 1024 };
-    let place = store.take(take).await.unwrap().entries[0].place;
-    assert_eq!(store.finish(&queue, vec![(place, Verdict::Done)]).await.unwrap(), [true]);
+    let location = store.take(take).await.unwrap().entries[0].place;
+    assert_eq!(store.finish(&queue, vec![(location, Verdict::Done)]).await.unwrap(), [true]);
     store.look().await.unwrap();
 
     store.store_time().await.unwrap();
@@ -89,10 +91,10 @@ async fn store_without_info_or_config_warns_and_is_not_durable(program: &Path) {
     for (has, lacks) in [("+config|get", "INFO"), ("+info", "CONFIG")] {
         let store = store(&node, has).await.unwrap();
         assert!(!store.capabilities().durable);
-        finish(&store, lacks).await;
+        claim_and_complete(&store, lacks).await;
         // The warning is logged once, and not for each connection.
         node.query::<()>("CLIENT KILL USER app").await;
-        assert!(is_done(&store, lacks).await);
+        assert!(is_completed(&store, lacks).await);
         let log = log::take_lines();
         assert_eq!(log.matches("through `").count(), 1, "{log}");
         assert!(log.contains(&format!("through `{lacks}`")), "{log}");

@@ -13,20 +13,20 @@ use crate::helpers::connect;
 
 /// What happens to the command at which the proxy has paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum CommandAction {
     /// The command is forwarded.
-    Sent,
+    Forward,
     /// The connection is closed before the command reaches the server.
     Cut,
     /// The command runs, and the connection is closed before the reply reaches the client.
-    ReplyLost,
+    LoseReply,
 }
 
 struct Breakpoint {
     command: &'static str,
     /// How many more of these commands pass before the proxy pauses.
     skip: usize,
-    reached: oneshot::Sender<oneshot::Sender<Fate>>,
+    reached: oneshot::Sender<oneshot::Sender<CommandAction>>,
 }
 
 pub(crate) struct Proxy {
@@ -49,12 +49,12 @@ impl Proxy {
         (Self { breakpoint, _tcp: tcp }, connect(config).await.unwrap())
     }
 
-    /// Lets `command` pass `skip` times, and pauses at the next one. The receiver then yields a sender for its [`Fate`].
+    /// Lets `command` pass `skip` times, and pauses at the next one. The receiver then yields a sender for its [`CommandAction`].
     pub(crate) fn stop_at(
         &self,
         command: &'static str,
         skip: usize,
-    ) -> oneshot::Receiver<oneshot::Sender<Fate>> {
+    ) -> oneshot::Receiver<oneshot::Sender<CommandAction>> {
         let (reached, stopped) = oneshot::channel();
         *self.breakpoint.lock().unwrap() = Some(Breakpoint { command, skip, reached });
         stopped
@@ -63,7 +63,7 @@ impl Proxy {
     /// Runs `call`, and loses the reply to its first script.
     pub(crate) async fn with_lost_reply<T>(&self, call: impl Future<Output = T>) -> T {
         let stopped = self.stop_at("EVALSHA", 0);
-        tokio::join!(call, async { stopped.await.unwrap().send(Fate::ReplyLost).unwrap() }).0
+        tokio::join!(call, async { stopped.await.unwrap().send(CommandAction::LoseReply).unwrap() }).0
     }
 }
 
@@ -74,14 +74,16 @@ struct RedisHook {
 }
 
 impl RedisHook {
-    async fn fate(&self, command: &[u8]) -> Fate {
+    async fn action_for(&self, command: &[u8]) -> CommandAction {
         let is_reached = |breakpoint: &mut Breakpoint| {
             let matches = breakpoint.command.as_bytes() == command;
             let is_reached = matches && breakpoint.skip == 0;
             breakpoint.skip = breakpoint.skip.saturating_sub(matches.into());
             is_reached
         };
-        let Some(breakpoint) = self.breakpoint.lock().unwrap().take_if(is_reached) else { return Fate::Sent };
+        let Some(breakpoint) = self.breakpoint.lock().unwrap().take_if(is_reached) else {
+            return CommandAction::Forward;
+        };
         let (decide, decided) = oneshot::channel();
         breakpoint.reached.send(decide).unwrap();
         decided.await.unwrap()
@@ -100,10 +102,10 @@ impl Hook for RedisHook {
         match direction {
             Direction::ToClient if self.lose_reply.load(Ordering::Relaxed) => return Action::Close,
             Direction::ToClient => {}
-            Direction::ToBroker => match self.fate(parse_command(frame).unwrap().0).await {
-                Fate::Cut => return Action::Close,
-                Fate::ReplyLost => self.lose_reply.store(true, Ordering::Relaxed),
-                Fate::Sent => {}
+            Direction::ToBroker => match self.action_for(parse_command(frame).unwrap().0).await {
+                CommandAction::Cut => return Action::Close,
+                CommandAction::LoseReply => self.lose_reply.store(true, Ordering::Relaxed),
+                CommandAction::Forward => {}
             },
         }
         Action::Forward

@@ -10,10 +10,10 @@ use einmal::store::queue::{History, ListKind, QueueChanges, QueueStore};
 use einmal::{DedupStore, DedupStoreExt};
 
 use crate::common::{Node, key, request};
-use crate::helpers::{COMPLETED, accept_request, acquired, claim, finish, is_done};
-use crate::proxy::{Fate, Proxy};
+use crate::helpers::{COMPLETED, accept_request, acquired, claim, claim_and_complete, is_completed};
+use crate::proxy::{CommandAction, Proxy};
 
-on_both!(
+on_redis_and_valkey!(
     claim_retried_after_a_lost_reply_is_acquired,
     failure_retried_after_a_lost_reply_counts_once,
     outcome_retried_after_a_lost_reply_sends_its_message_once,
@@ -70,8 +70,8 @@ async fn queue_operations_retried_after_a_lost_reply_apply_once(program: &Path) 
     let node = Node::start(program, &[]);
     let (proxy, store) = Proxy::start(&node).await;
     let queue = accept_request("a").entry.queue;
-    let numbers = async |which| {
-        let page = store.list(&queue, which, None, 10).await.unwrap();
+    let numbers = async |kind| {
+        let page = store.list(&queue, kind, None, 10).await.unwrap();
         page.entries.iter().map(|entry| entry.number).collect::<Vec<_>>()
     };
     proxy.with_lost_reply(store.push(vec![accept_request("a").entry])).await.unwrap();
@@ -95,11 +95,11 @@ async fn queue_operations_retried_after_a_lost_reply_apply_once(program: &Path) 
 async fn forget_and_force_retried_after_a_lost_reply_return_the_first_response(program: &Path) {
     let node = Node::start(program, &[]);
     let (proxy, store) = Proxy::start(&node).await;
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     let forgotten = proxy.with_lost_reply(store.forget(&key("a"))).await.unwrap();
     assert_eq!(forgotten, ForgetAnswer::Forgotten);
 
-    finish(&store, "b").await;
+    claim_and_complete(&store, "b").await;
     let forced = proxy.with_lost_reply(store.force(&key("b"), Duration::from_secs(3600))).await.unwrap();
     assert_eq!(forced, ForceAnswer::Forced(claim(&store, "b").await.generation));
 }
@@ -107,17 +107,17 @@ async fn forget_and_force_retried_after_a_lost_reply_return_the_first_response(p
 async fn retried_forget_keeps_a_newer_outcome(program: &Path) {
     let node = Node::start(program, &[]);
     let ((proxy, store), other, a) = (Proxy::start(&node).await, node.store().await, key("a"));
-    finish(&store, "a").await;
+    claim_and_complete(&store, "a").await;
     let first = proxy.stop_at("EVALSHA", 0);
     let runs_between = async {
         let (first, again) = (first.await.unwrap(), proxy.stop_at("SCRIPT", 0));
-        first.send(Fate::ReplyLost).unwrap();
+        first.send(CommandAction::LoseReply).unwrap();
         let again = again.await.unwrap();
-        finish(&other, "a").await;
-        again.send(Fate::Sent).unwrap();
+        claim_and_complete(&other, "a").await;
+        again.send(CommandAction::Forward).unwrap();
     };
     assert_eq!(tokio::join!(store.forget(&a), runs_between).0.unwrap(), ForgetAnswer::Forgotten);
-    assert!(is_done(&other, "a").await);
+    assert!(is_completed(&other, "a").await);
 }
 
 async fn scripts_flushed_in_the_middle_of_a_batch_apply_each_item_once(program: &Path) {
@@ -130,7 +130,7 @@ async fn scripts_flushed_in_the_middle_of_a_batch_apply_each_item_once(program: 
         async {
             let stopped = stopped.await.unwrap();
             node.query::<()>("SCRIPT FLUSH").await;
-            stopped.send(Fate::Sent).unwrap();
+            stopped.send(CommandAction::Forward).unwrap();
         }
     };
     let requests = || (0..ITEMS).map(|id| request(&id.to_string())).collect();

@@ -12,8 +12,8 @@ use einmal_services::wait::until_async;
 
 use crate::common::{key, request};
 use crate::helpers::{
-    WAIT_TIMEOUT, assert_all_completed, assert_done, claim, completions, config, ids, on_both, open, records,
-    refusal, until_reply_contains, work,
+    WAIT_TIMEOUT, assert_all_completed, assert_connect_fails, assert_duplicates, claim, claim_and_complete,
+    completions, config, ids, on_redis_and_valkey, open, record_count, until_reply_contains,
 };
 use crate::test_cluster::Cluster;
 
@@ -28,7 +28,7 @@ async fn waiting(store: &RedisStore) -> u64 {
 
 /// Completes `claims` as one group, which is sent slot by slot. `change` runs while the group is blocked at the node
 /// `gate`.
-async fn complete_across(
+async fn complete_during_change(
     (cluster, gate): (&Cluster, usize),
     store: &RedisStore,
     claims: &[Claim],
@@ -45,14 +45,14 @@ async fn complete_across(
 
 #[test]
 fn default_placement_spreads_records_and_has_no_queue() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let cluster = Cluster::start(program, 3, false, &[]).await;
         let (store, all) = (cluster[0].store().await, ids("m", 300));
-        work(&store, &all).await;
-        assert_done(&cluster[2].store().await, &all).await;
+        claim_and_complete(&store, &all).await;
+        assert_duplicates(&cluster[2].store().await, &all).await;
         let mut keys = 0;
         for index in 0..3 {
-            assert!((70..130).contains(&records(&cluster[index]).await));
+            assert!((70..130).contains(&record_count(&cluster[index]).await));
             assert_eq!(cluster.error_count(index, "MOVED").await, 0, "each call goes straight to its node");
             keys += cluster[index].query::<u64>("DBSIZE").await;
         }
@@ -72,8 +72,8 @@ fn default_placement_spreads_records_and_has_no_queue() {
 
         // Braces in an ID act as a hash tag, and so select its slot.
         let odd = ["{a}1", "{a}2", "{}", "}{", "{b"];
-        work(&store, &odd).await;
-        assert_done(&store, &odd).await;
+        claim_and_complete(&store, &odd).await;
+        assert_duplicates(&store, &odd).await;
         for id in odd {
             assert_eq!(
                 store.forget(&key(id)).await.unwrap(),
@@ -85,16 +85,18 @@ fn default_placement_spreads_records_and_has_no_queue() {
         let message = einmal::relay::Relay::builder(store).build().unwrap_err().to_string();
         assert!(message.contains("queue") && message.contains("`Placement::OneNode`"), "{message}");
         let other = cluster[0].config().placement(Placement::OneNode);
-        assert!(!refusal(other, "was created with `Placement::ById`").await.is_retryable());
+        assert!(!assert_connect_fails(other, "was created with `Placement::ById`").await.is_retryable());
         open(cluster[0].config().prefix("one").placement(Placement::OneNode)).await;
-        refusal(cluster[0].config().prefix("one"), "was created with `Placement::OneNode`").await;
-        refusal(config(format!("{}/1", cluster[0].server.address())), "a Cluster has only 0").await;
+        assert_connect_fails(cluster[0].config().prefix("one"), "was created with `Placement::OneNode`")
+            .await;
+        assert_connect_fails(config(format!("{}/1", cluster[0].server.address())), "a Cluster has only 0")
+            .await;
     });
 }
 
 #[test]
 fn one_node_placement_keeps_its_queue_when_its_slot_migrates() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let cluster = Cluster::start(program, 2, false, &[]).await;
         let (store, done) = (open(cluster[0].config().placement(Placement::OneNode)).await, ids("m", 20));
         let (queue, slot) = (store.queue().unwrap(), cluster.slot("{einmal}").await);
@@ -102,29 +104,29 @@ fn one_node_placement_keeps_its_queue_when_its_slot_migrates() {
         let sending = |request| (request, QueueChanges { entries: [entry()].into(), done: None });
         let requests = completions(&claim(&store, &done).await, None);
         assert_all_completed(queue.settle_with(requests.into_iter().map(sending).collect()).await);
-        assert_eq!((waiting(&store).await, records(&cluster[from]).await), (20, 20));
+        assert_eq!((waiting(&store).await, record_count(&cluster[from]).await), (20, 20));
         assert_eq!(cluster[to].query::<u64>("DBSIZE").await, 0);
 
         // At every stage of the migration, single records are served and the queue is unavailable.
         cluster.begin_move(slot, from, to).await;
         for (max, id) in [(0, "none moved"), (10, "some moved"), (10_000, "all moved")] {
             cluster.move_keys(slot, from, to, max).await;
-            work(&store, &[id]).await;
+            claim_and_complete(&store, &[id]).await;
             for id in &done {
-                assert_done(&store, &[id]).await;
+                assert_duplicates(&store, &[id]).await;
             }
             assert!(queue.push(vec![entry()]).await.unwrap_err().is_retryable(), "{id}");
         }
         cluster.end_move(slot, from, to).await;
         queue.push(vec![entry()]).await.unwrap();
-        assert_eq!((waiting(&store).await, records(&cluster[to]).await), (21, 23));
-        assert_done(&store, &done).await;
+        assert_eq!((waiting(&store).await, record_count(&cluster[to]).await), (21, 23));
+        assert_duplicates(&store, &done).await;
     });
 }
 
 #[test]
 fn batch_completes_while_its_slots_migrate() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let cluster = Cluster::start(program, 3, false, &[]).await;
         let (store, mut all) = (cluster[0].store().await, cluster.ids_on(0, "m", 4).await);
         all.insert(1, cluster.ids_on(2, "gate", 1).await.remove(0));
@@ -141,16 +143,16 @@ fn batch_completes_while_its_slots_migrate() {
             cluster.end_move(before, 0, 1).await;
             cluster.end_move(moved, 0, 1).await;
         };
-        complete_across((&cluster, 2), &store, &claim(&store, &all).await, change).await;
+        complete_during_change((&cluster, 2), &store, &claim(&store, &all).await, change).await;
         assert!(cluster.error_count(0, "ASK").await > 0 && cluster.error_count(0, "MOVED").await > 0);
-        assert_done(&store, &all).await;
+        assert_duplicates(&store, &all).await;
 
         cluster.end_move(left, 0, 1).await;
         cluster.end_move(redirected, 0, 1).await;
-        assert_eq!((records(&cluster[0]).await, records(&cluster[1]).await), (0, 4));
+        assert_eq!((record_count(&cluster[0]).await, record_count(&cluster[1]).await), (0, 4));
         until_async("calls to go straight to the new node", WAIT_TIMEOUT, async || {
             let before = cluster.error_count(0, "MOVED").await;
-            assert_done(&store, &all).await;
+            assert_duplicates(&store, &all).await;
             cluster.error_count(0, "MOVED").await == before
         })
         .await;
@@ -159,21 +161,21 @@ fn batch_completes_while_its_slots_migrate() {
 
 #[test]
 fn moved_redirect_is_followed_when_the_reported_topology_is_stale() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let cluster = Cluster::start(program, 2, false, &["user default on nopass ~* +@all -cluster|slots"]);
         let cluster = cluster.await;
         // Only this node reports the topology, and it always claims that the first node has all slots.
         let announce = format!("cluster-announce-port {}", cluster[0].server.port);
         let behind = Cluster::start(program, 1, false, &[&announce]).await;
         let (store, all) = (behind[0].store().await, cluster.ids_on(1, "m", 3).await);
-        work(&store, &all).await;
-        assert_eq!(records(&cluster[1]).await, 3);
+        claim_and_complete(&store, &all).await;
+        assert_eq!(record_count(&cluster[1]).await, 3);
     });
 }
 
 #[test]
 fn batch_completes_during_a_planned_failover() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let cluster = Cluster::start(program, 2, true, &[]).await;
         let (store, mut all) = (cluster[0].store().await, cluster.ids_on(0, "m", 6).await);
         all.insert(3, cluster.ids_on(1, "gate", 1).await.remove(0));
@@ -182,7 +184,8 @@ fn batch_completes_during_a_planned_failover() {
             let fail_over = async {
                 while !cluster[2].query::<String>("INFO replication").await.contains("role:master") {
                     let _ =
-                        crate::helpers::attempt::<()>(&cluster[2].server.address(), "CLUSTER FAILOVER").await;
+                        crate::helpers::try_command::<()>(&cluster[2].server.address(), "CLUSTER FAILOVER")
+                            .await;
                     let done = until_reply_contains(&cluster[2], "INFO replication", "role:master");
                     let _ = tokio::time::timeout(Duration::from_secs(10), done).await;
                 }
@@ -190,15 +193,15 @@ fn batch_completes_during_a_planned_failover() {
             tokio::time::timeout(Duration::from_secs(90), fail_over).await.unwrap();
             cluster.until_primary(2).await;
         };
-        complete_across((&cluster, 1), &store, &claim(&store, &all).await, change).await;
-        assert_done(&store, &all).await;
-        assert_eq!(records(&cluster[2]).await, 6);
+        complete_during_change((&cluster, 1), &store, &claim(&store, &all).await, change).await;
+        assert_duplicates(&store, &all).await;
+        assert_eq!(record_count(&cluster[2]).await, 6);
     });
 }
 
 #[test]
 fn primary_crash_during_a_batch_loses_no_confirmed_outcome() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let mut cluster = Cluster::start(program, 2, true, &[]).await;
         let store = open(cluster[0].config().wait_for_replicas(1)).await;
         assert!(store.capabilities().durable_in_failover);
@@ -228,20 +231,20 @@ fn primary_crash_during_a_batch_loses_no_confirmed_outcome() {
         })
         .await;
         store.claim(request(&dying[0])).await.unwrap();
-        assert_eq!(records(&cluster[2]).await, 11);
+        assert_eq!(record_count(&cluster[2]).await, 11);
 
         // Outcomes need a replica again.
         cluster.nodes[0].server.start().unwrap();
         until_reply_contains(&cluster[0], "INFO replication", "master_link_status:up").await;
-        assert_done(&store, &[&all[..5], &living[..]].concat()).await;
+        assert_duplicates(&store, &[&all[..5], &living[..]].concat()).await;
         assert_all_completed(store.settle_many(completions(&claims[5..10], None)).await);
-        assert_done(&store, &all).await;
+        assert_duplicates(&store, &all).await;
     });
 }
 
 #[test]
 fn periodic_check_covers_every_primary() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let cluster = Cluster::start(program, 3, false, &["maxmemory 1gb"]).await;
         let store = cluster[0].store().await;
         let health = store.local_state().unwrap().health();

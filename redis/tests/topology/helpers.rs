@@ -16,7 +16,7 @@ use crate::common::{Node, request};
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs a test on Redis and on Valkey concurrently.
-pub(crate) fn on_both(test: impl AsyncFn(&Path) + Sync) {
+pub(crate) fn on_redis_and_valkey(test: impl AsyncFn(&Path) + Sync) {
     let run = |program: &Path| {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test(program));
     };
@@ -30,7 +30,7 @@ pub(crate) fn on_both(test: impl AsyncFn(&Path) + Sync) {
 }
 
 /// Runs a command that the server may refuse.
-pub(crate) async fn attempt<T: FromRedisValue>(address: &str, line: &str) -> RedisResult<T> {
+pub(crate) async fn try_command<T: FromRedisValue>(address: &str, line: &str) -> RedisResult<T> {
     let settings =
         redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     let mut connection =
@@ -50,7 +50,7 @@ pub(crate) async fn open(config: RedisConfigBuilder) -> RedisStore {
     RedisStore::connect(config.build().unwrap()).await.unwrap()
 }
 
-pub(crate) async fn refusal(config: RedisConfigBuilder, expected: &str) -> StoreError {
+pub(crate) async fn assert_connect_fails(config: RedisConfigBuilder, expected: &str) -> StoreError {
     let error = RedisStore::connect(config.build().unwrap()).await.unwrap_err();
     assert!(error.to_string().contains(expected), "{expected:?} is not in: {error}");
     assert!(!format!("{error:?}").contains("hush"), "a secret is in: {error:?}");
@@ -86,12 +86,12 @@ pub(crate) fn assert_all_completed(responses: Vec<Result<SettleAnswer, StoreErro
 }
 
 /// Claims and completes the keys.
-pub(crate) async fn work(store: &RedisStore, ids: &[impl AsRef<str>]) {
+pub(crate) async fn claim_and_complete(store: &RedisStore, ids: &[impl AsRef<str>]) {
     assert_all_completed(store.settle_many(completions(&claim(store, ids).await, None)).await);
 }
 
 /// Asserts that each ID is a duplicate with its own result.
-pub(crate) async fn assert_done(store: &RedisStore, ids: &[impl AsRef<str>]) {
+pub(crate) async fn assert_duplicates(store: &RedisStore, ids: &[impl AsRef<str>]) {
     let ids: Vec<_> = ids.iter().map(AsRef::as_ref).collect();
     for (id, response) in ids.iter().zip(store.claim_many(ids.iter().map(|id| request(id)).collect()).await) {
         let Ok(ClaimAnswer::Completed(outcome)) = response else {
@@ -102,6 +102,6 @@ pub(crate) async fn assert_done(store: &RedisStore, ids: &[impl AsRef<str>]) {
 }
 
 /// Returns the number of records on a server.
-pub(crate) async fn records(node: &Node) -> usize {
+pub(crate) async fn record_count(node: &Node) -> usize {
     node.query::<Vec<String>>("KEYS *:1:s:*").await.len()
 }

@@ -13,7 +13,8 @@ use tracing::{Event, Metadata};
 
 use crate::common::{Node, key, request};
 use crate::helpers::{
-    WAIT_TIMEOUT, assert_done, attempt, config, on_both, open, records, refusal, until_reply_contains, work,
+    WAIT_TIMEOUT, assert_connect_fails, assert_duplicates, claim_and_complete, config, on_redis_and_valkey,
+    open, record_count, try_command, until_reply_contains,
 };
 
 /// Everything that this process logs, at any level.
@@ -21,7 +22,7 @@ static LOG: Mutex<String> = Mutex::new(String::new());
 
 struct Log;
 
-fn note(field: &Field, value: &dyn fmt::Debug) {
+fn log_field(field: &Field, value: &dyn fmt::Debug) {
     writeln!(LOG.lock().unwrap(), "{field}={value:?}").unwrap();
 }
 
@@ -31,16 +32,16 @@ impl tracing::Subscriber for Log {
     }
 
     fn new_span(&self, span: &Attributes<'_>) -> Id {
-        span.record(&mut note);
+        span.record(&mut log_field);
         Id::from_u64(1)
     }
 
     fn record(&self, _: &Id, values: &Record<'_>) {
-        values.record(&mut note);
+        values.record(&mut log_field);
     }
 
     fn event(&self, event: &Event<'_>) {
-        event.record(&mut note);
+        event.record(&mut log_field);
     }
 
     fn record_follows_from(&self, _: &Id, _: &Id) {}
@@ -54,11 +55,11 @@ fn password_may_contain_any_character_and_is_never_shown() {
     tracing::subscriber::set_global_default(Log).unwrap();
     // Other tests may already have cached that no subscriber is interested.
     tracing::callsite::rebuild_interest_cache();
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let node = Node::start(program, &[&format!("requirepass \"{PASSWORD}\"")]);
         let (port, escaped) = (node.server.port, utf8_percent_encode(PASSWORD, NON_ALPHANUMERIC));
         let at = |login: &str| config(format!("redis://{login}127.0.0.1:{port}"));
-        work(&open(at(&format!(":{PASSWORD}@")).prefix("p")).await, &["m"]).await;
+        claim_and_complete(&open(at(&format!(":{PASSWORD}@")).prefix("p")).await, &["m"]).await;
         for config in [
             at(&format!(":{escaped}@")),
             at(&format!("{escaped}@")),
@@ -67,7 +68,7 @@ fn password_may_contain_any_character_and_is_never_shown() {
             at(":hush-old@").password(PASSWORD),
         ] {
             let store = open(config.clone().prefix("p")).await;
-            assert_done(&store, &["m"]).await;
+            assert_duplicates(&store, &["m"]).await;
             let shown = format!("{config:?} {store:#?}");
             assert!(shown.contains(&port.to_string()) && !shown.contains("hush"), "{shown}");
         }
@@ -76,7 +77,7 @@ fn password_may_contain_any_character_and_is_never_shown() {
             (":hush@", "the login is refused"),
             ("hush:hush@", "the login is refused"),
         ] {
-            assert!(!refusal(at(login), expected).await.is_retryable());
+            assert!(!assert_connect_fails(at(login), expected).await.is_retryable());
         }
     });
     let log = LOG.lock().unwrap().clone();
@@ -86,56 +87,56 @@ fn password_may_contain_any_character_and_is_never_shown() {
 
 #[test]
 fn user_password_works_in_the_address_or_as_a_setting() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let node = Node::start(program, &["user default off", "user a@b on >hush ~{einmal}:* +@all"]);
         let at = |login: &str| config(format!("redis://{login}@127.0.0.1:{}", node.server.port));
-        work(&open(at("a%40b:hush")).await, &["m"]).await;
+        claim_and_complete(&open(at("a%40b:hush")).await, &["m"]).await;
         for config in [at("a@b:hush"), at("a%40b:").password("hush"), at("a%40b").password("hush")] {
-            assert_done(&open(config).await, &["m"]).await;
+            assert_duplicates(&open(config).await, &["m"]).await;
         }
-        refusal(at(":hush"), "the login is refused").await;
+        assert_connect_fails(at(":hush"), "the login is refused").await;
     });
 }
 
 #[test]
 fn refused_auth_command_does_not_leak_the_password() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         for settings in ["", "rename-command AUTH \"\""] {
             let node = Node::start(program, &[settings]);
-            refusal(node.config().password("hush"), "the login is refused").await;
+            assert_connect_fails(node.config().password("hush"), "the login is refused").await;
         }
     });
 }
 
 #[test]
 fn password_can_rotate_while_the_store_runs() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let node = Node::start(program, &["user app on >hush-1 ~* +@all"]);
         let file = node.folder.path().join("secret");
         std::fs::write(&file, "hush-1\n").unwrap();
         let config =
             config(format!("redis://app:@127.0.0.1:{}", node.server.port)).password(Password::file(&file));
         let store = open(config.clone()).await;
-        work(&store, &["m"]).await;
+        claim_and_complete(&store, &["m"]).await;
 
         node.query::<()>("ACL SETUSER app resetpass >hush-2").await;
         node.query::<()>("CLIENT KILL USER app").await;
         let between = store.claim(request("n")).await.unwrap_err();
         assert!(between.is_retryable() && between.to_string().contains("login is refused"), "{between}");
         assert!(
-            !refusal(config, "login is refused").await.is_retryable(),
+            !assert_connect_fails(config, "login is refused").await.is_retryable(),
             "a wrong password is fatal at startup"
         );
         std::fs::write(&file, "hush-2\n").unwrap();
         until_async("the new password to be used", WAIT_TIMEOUT, async || store.get(&key("n")).await.is_ok())
             .await;
-        assert_done(&store, &["m"]).await;
+        assert_duplicates(&store, &["m"]).await;
     });
 }
 
 #[test]
 fn max_clients_error_is_not_reported_as_a_refused_login() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let node = Node::start(program, &["requirepass hush", "maxclients 1"]);
         let address = format!("redis://:hush@127.0.0.1:{}", node.server.port);
         let client = redis::Client::open(&*address).unwrap();
@@ -144,48 +145,56 @@ fn max_clients_error_is_not_reported_as_a_refused_login() {
             client.get_connection().is_ok_and(|it| only.set(it).is_ok())
         })
         .await;
-        let error = refusal(config(&address), "Redis at").await;
+        let error = assert_connect_fails(config(&address), "Redis at").await;
         assert!(error.is_retryable() && !error.to_string().contains("login"), "{error}");
     });
 }
 
 #[test]
 fn database_is_selected_again_after_reconnecting() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let node = Node::start(program, &[]);
         let address = node.server.address();
         let store = open(config(format!("{address}/5"))).await;
-        work(&store, &["first"]).await;
+        claim_and_complete(&store, &["first"]).await;
         node.query::<()>("CLIENT KILL TYPE normal").await;
-        work(&store, &["second"]).await;
-        assert_eq!(attempt::<u64>(&format!("{address}/5"), "DBSIZE").await, Ok(3));
+        claim_and_complete(&store, &["second"]).await;
+        assert_eq!(try_command::<u64>(&format!("{address}/5"), "DBSIZE").await, Ok(3));
         assert_eq!(node.query::<u64>("DBSIZE").await, 0);
-        assert_done(&open(config(format!("{address}?db=5"))).await, &["first", "second"]).await;
-        assert!(!refusal(config(format!("{address}/16")), "does not have the database").await.is_retryable());
+        assert_duplicates(&open(config(format!("{address}?db=5"))).await, &["first", "second"]).await;
+        assert!(
+            !assert_connect_fails(config(format!("{address}/16")), "does not have the database")
+                .await
+                .is_retryable()
+        );
     });
 }
 
 #[test]
 fn primary_is_found_among_several_hosts_also_after_a_failover() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let one = Node::start(program, &[]);
         let two = Node::start(program, &[&format!("replicaof 127.0.0.1 {}", one.server.port)]);
         let (dead, silent) = (free_port().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         let ports = [dead, silent.local_addr().unwrap().port(), two.server.port, one.server.port];
         let store = open(config(ports.map(|port| format!("127.0.0.1:{port}")).join(","))).await;
-        work(&store, &["before"]).await;
-        refusal(two.config(), "is a replica").await;
-        assert!(refusal(config(format!("127.0.0.1:{dead}")), "can't be reached").await.is_retryable());
+        claim_and_complete(&store, &["before"]).await;
+        assert_connect_fails(two.config(), "is a replica").await;
+        assert!(
+            assert_connect_fails(config(format!("127.0.0.1:{dead}")), "can't be reached")
+                .await
+                .is_retryable()
+        );
 
         until_reply_contains(&one, "INFO replication", "state=online").await;
         one.query::<()>("FAILOVER").await;
         until_reply_contains(&one, "INFO replication", "master_failover_state:no-failover").await;
-        work(&store, &["after"]).await;
-        assert_done(&store, &["before"]).await;
-        assert_eq!(records(&two).await, 2);
+        claim_and_complete(&store, &["after"]).await;
+        assert_duplicates(&store, &["before"]).await;
+        assert_eq!(record_count(&two).await, 2);
 
         one.query::<()>("REPLICAOF NO ONE").await;
         let both = config(format!("127.0.0.1:{},127.0.0.1:{}", one.server.port, two.server.port));
-        refusal(both, "are both primaries").await;
+        assert_connect_fails(both, "are both primaries").await;
     });
 }

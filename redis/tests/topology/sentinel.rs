@@ -11,11 +11,11 @@ use futures_util::future::join_all;
 
 use crate::common::Node;
 use crate::helpers::{
-    WAIT_TIMEOUT, assert_done, attempt, config, ids, on_both, open, records, refusal, until_reply_contains,
-    work,
+    WAIT_TIMEOUT, assert_connect_fails, assert_duplicates, claim_and_complete, config, ids,
+    on_redis_and_valkey, open, record_count, try_command, until_reply_contains,
 };
 
-fn watching(name: &str, primary: &Node) -> String {
+fn monitor_settings(name: &str, primary: &Node) -> String {
     let port = primary.server.port;
     format!("sentinel monitor {name} 127.0.0.1 {port} 1\nsentinel down-after-milliseconds {name} 600000")
 }
@@ -27,16 +27,17 @@ async fn pair(program: &Path) -> (Node, Node) {
     (primary, replica)
 }
 
-async fn until_known(sentinel: &Server) {
-    let replicas = async || attempt::<Vec<redis::Value>>(&sentinel.address(), "SENTINEL REPLICAS mine").await;
+async fn until_replica_is_known(sentinel: &Server) {
+    let replicas =
+        async || try_command::<Vec<redis::Value>>(&sentinel.address(), "SENTINEL REPLICAS mine").await;
     until_async("the Sentinel to discover the replica", WAIT_TIMEOUT, async || {
         !replicas().await.unwrap().is_empty()
     })
     .await;
 }
 
-async fn work_before(store: &RedisStore, replica: &Node) {
-    work(store, &["before"]).await;
+async fn complete_and_replicate(store: &RedisStore, replica: &Node) {
+    claim_and_complete(store, &["before"]).await;
     let record = async || replica.query::<Vec<u8>>("GET {einmal}:1:s:before").await;
     until_async("the outcome to reach the replica", WAIT_TIMEOUT, async || {
         record().await.ends_with(b"before")
@@ -49,10 +50,11 @@ async fn fail_over_while_idle(sentinel: &Server, store: &RedisStore, replica: &N
     // After one second without a call, the store must poll the Sentinels before its next call.
     let (idle, address) = (tokio::time::sleep(Duration::from_secs(1)), sentinel.address());
     until_async("a failover to begin", WAIT_TIMEOUT, async || {
-        attempt::<()>(&address, "SENTINEL FAILOVER mine").await.is_ok()
+        try_command::<()>(&address, "SENTINEL FAILOVER mine").await.is_ok()
     })
     .await;
-    let primary = async || attempt::<(String, u16)>(&address, "SENTINEL GET-MASTER-ADDR-BY-NAME mine").await;
+    let primary =
+        async || try_command::<(String, u16)>(&address, "SENTINEL GET-MASTER-ADDR-BY-NAME mine").await;
     until_async("the Sentinel to report the replica as the primary", WAIT_TIMEOUT, async || {
         primary().await.unwrap().1 == replica.server.port
     })
@@ -60,19 +62,19 @@ async fn fail_over_while_idle(sentinel: &Server, store: &RedisStore, replica: &N
     idle.await;
 
     let all = ids("after", 8);
-    join_all(all.chunks(1).map(|id| work(store, id))).await;
-    assert_eq!(records(replica).await, 9);
-    assert_done(store, &[all, vec!["before".to_owned()]].concat()).await;
+    join_all(all.chunks(1).map(|id| claim_and_complete(store, id))).await;
+    assert_eq!(record_count(replica).await, 9);
+    assert_duplicates(store, &[all, vec!["before".to_owned()]].concat()).await;
 }
 
 #[test]
 fn next_call_reaches_the_new_primary_when_the_old_one_is_dead() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let (mut primary, replica) = pair(program).await;
-        let sentinel = Node::start(program, &[&watching("mine", &primary)]);
+        let sentinel = Node::start(program, &[&monitor_settings("mine", &primary)]);
         let store = sentinel.store().await;
-        work_before(&store, &replica).await;
-        until_known(&sentinel.server).await;
+        complete_and_replicate(&store, &replica).await;
+        until_replica_is_known(&sentinel.server).await;
         primary.server.kill();
         fail_over_while_idle(&sentinel.server, &store, &replica).await;
     });
@@ -81,20 +83,20 @@ fn next_call_reaches_the_new_primary_when_the_old_one_is_dead() {
 /// The old primary would accept writes for several more seconds, and then lose them.
 #[test]
 fn next_call_reaches_the_new_primary_while_the_old_one_still_responds() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let (primary, replica) = pair(program).await;
-        let sentinel = Node::start(program, &[&watching("mine", &primary)]);
+        let sentinel = Node::start(program, &[&monitor_settings("mine", &primary)]);
         let store = sentinel.store().await;
-        work_before(&store, &replica).await;
+        complete_and_replicate(&store, &replica).await;
         fail_over_while_idle(&sentinel.server, &store, &replica).await;
     });
 }
 
 #[test]
 fn store_works_without_sentinels_and_learns_of_a_failover_from_another_one() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let (primary, replica) = pair(program).await;
-        let (watch, folder) = (watching("mine", &primary), tempfile::tempdir().unwrap());
+        let (watch, folder) = (monitor_settings("mine", &primary), tempfile::tempdir().unwrap());
         let mut first = Server::new(program, folder.path(), &[&watch]).unwrap();
         let mut second = Node::start(program, &[&watch]);
         let address =
@@ -103,7 +105,7 @@ fn store_works_without_sentinels_and_learns_of_a_failover_from_another_one() {
         second.server.kill();
         // Wait long enough for the store to poll the Sentinels again.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        work_before(&store, &replica).await;
+        complete_and_replicate(&store, &replica).await;
         first.start().unwrap();
         fail_over_while_idle(&first, &store, &replica).await;
     });
@@ -111,47 +113,51 @@ fn store_works_without_sentinels_and_learns_of_a_failover_from_another_one() {
 
 #[test]
 fn master_name_is_required_if_a_sentinel_monitors_two_primaries() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let [one, two] = [(); 2].map(|()| Node::start(program, &[]));
-        let sentinel = Node::start(program, &[&watching("one", &one), &watching("Two", &two)]);
+        let sentinel =
+            Node::start(program, &[&monitor_settings("one", &one), &monitor_settings("Two", &two)]);
         let address = sentinel.server.address();
-        refusal(config(&address), "`?master=`").await;
+        assert_connect_fails(config(&address), "`?master=`").await;
         let dead = free_port().unwrap();
         let unknown = config(format!("{address},127.0.0.1:{dead}?master=hush"));
-        assert!(!refusal(unknown, "monitors no primary with the name").await.is_retryable());
-        refusal(config(format!("{}?master=one", one.server.address())), "is not a Sentinel").await;
+        assert!(!assert_connect_fails(unknown, "monitors no primary with the name").await.is_retryable());
+        assert_connect_fails(config(format!("{}?master=one", one.server.address())), "is not a Sentinel")
+            .await;
 
-        work(&open(config(format!("{address}/3?master=Two"))).await, &["m"]).await;
+        claim_and_complete(&open(config(format!("{address}/3?master=Two"))).await, &["m"]).await;
         assert!(two.query::<String>("INFO keyspace").await.contains("db3:keys=2"));
     });
 }
 
 #[test]
 fn sentinels_work_with_no_password_the_same_password_or_their_own() {
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let (locked, free) = (Node::start(program, &["requirepass hush-1"]), Node::start(program, &[]));
-        let start = |primary, more| Node::start(program, &[&watching("mine", primary), more]);
+        let start = |primary, extra_settings| {
+            Node::start(program, &[&monitor_settings("mine", primary), extra_settings])
+        };
         let with_login =
             |sentinel: &Node| config(format!("redis://:hush-1@127.0.0.1:{}", sentinel.server.port));
         for (id, setting) in [("none", ""), ("same", "requirepass hush-1")] {
-            work(&open(with_login(&start(&locked, setting))).await, &[id]).await;
+            claim_and_complete(&open(with_login(&start(&locked, setting))).await, &[id]).await;
         }
 
         let sentinel = start(&locked, "requirepass hush-2");
         let store = open(with_login(&sentinel).sentinel_password("hush-2")).await;
-        assert_done(&store, &["none", "same"]).await;
+        assert_duplicates(&store, &["none", "same"]).await;
         assert!(!format!("{store:?}").contains("hush"));
-        refusal(with_login(&sentinel), "`sentinel_password`").await;
-        refusal(with_login(&sentinel).sentinel_password("hush-3"), "`sentinel_password`").await;
-        refusal(
+        assert_connect_fails(with_login(&sentinel), "`sentinel_password`").await;
+        assert_connect_fails(with_login(&sentinel).sentinel_password("hush-3"), "`sentinel_password`").await;
+        assert_connect_fails(
             sentinel.config().sentinel_password("hush-2"),
             &format!("{} needs a password", locked.server.port),
         )
         .await;
 
         let sentinel = start(&free, "requirepass hush-2");
-        work(&open(sentinel.config().sentinel_password("hush-2")).await, &["m"]).await;
-        refusal(sentinel.config(), "`sentinel_password`").await;
-        refusal(sentinel.config().sentinel_password("hush-3"), "`sentinel_password`").await;
+        claim_and_complete(&open(sentinel.config().sentinel_password("hush-2")).await, &["m"]).await;
+        assert_connect_fails(sentinel.config(), "`sentinel_password`").await;
+        assert_connect_fails(sentinel.config().sentinel_password("hush-3"), "`sentinel_password`").await;
     });
 }

@@ -26,14 +26,19 @@ impl Index<usize> for Cluster {
 }
 
 impl Cluster {
-    pub(crate) async fn start(program: &Path, primaries: usize, has_replicas: bool, more: &[&str]) -> Self {
+    pub(crate) async fn start(
+        program: &Path,
+        primaries: usize,
+        has_replicas: bool,
+        extra_settings: &[&str],
+    ) -> Self {
         let (mut nodes, mut meetings) = (Vec::new(), Vec::<String>::new());
         for index in 0..primaries * (1 + usize::from(has_replicas)) {
             let bus = free_port().unwrap();
             let own = format!(
                 "cluster-enabled yes\ncluster-port {bus}\ncluster-node-timeout 600000\ncluster-ping-interval 100"
             );
-            let node = Node::start(program, &[&[&*own], more].concat());
+            let node = Node::start(program, &[&[&*own], extra_settings].concat());
             node.query::<()>(&format!("CLUSTER SET-CONFIG-EPOCH {}", index + 1)).await;
             if index < primaries {
                 let (first, next) = (index * SLOTS / primaries, (index + 1) * SLOTS / primaries);

@@ -9,7 +9,10 @@ use einmal_services::free_port;
 use tempfile::TempDir;
 
 use crate::common::Node;
-use crate::helpers::{assert_done, config, ids, on_both, open, records, refusal, work};
+use crate::helpers::{
+    assert_connect_fails, assert_duplicates, claim_and_complete, config, ids, on_redis_and_valkey, open,
+    record_count,
+};
 
 /// A root certificate, and a certificate for 127.0.0.1 that it has signed.
 struct Authority(TempDir);
@@ -43,7 +46,7 @@ impl Authority {
     }
 
     /// Starts a server, and returns it with its TLS port.
-    fn server(&self, program: &Path, more: &str) -> (Node, u16) {
+    fn server(&self, program: &Path, extra_settings: &str) -> (Node, u16) {
         let (port, file) = (free_port().unwrap(), |name| self.0.path().join(name));
         let settings = format!(
             "tls-port {port}\ntls-cert-file {:?}\ntls-key-file {:?}\ntls-ca-cert-file {:?}",
@@ -51,34 +54,38 @@ impl Authority {
             file("leaf.key"),
             file("root.pem")
         );
-        (Node::start(program, &[&settings, more]), port)
+        (Node::start(program, &[&settings, extra_settings]), port)
     }
 }
 
 #[test]
 fn server_certificate_must_match_the_trusted_root_and_the_host_name() {
     let (ours, theirs) = (Authority::new(), Authority::new());
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let (_node, port) = ours.server(program, "tls-auth-clients no\nrequirepass hush");
         let at = |host| config(format!("rediss://:hush@{host}:{port}"));
         let (store, all) = (open(at("127.0.0.1").tls(ours.trusted())).await, ids("m", 2000));
-        work(&store, &all).await;
-        assert_done(&store, &all).await;
-        refusal(at("127.0.0.1").tls(theirs.trusted()), "set a trusted root certificate with `tls`").await;
-        refusal(at("localhost").tls(ours.trusted()), "not valid for name").await;
+        claim_and_complete(&store, &all).await;
+        assert_duplicates(&store, &all).await;
+        assert_connect_fails(
+            at("127.0.0.1").tls(theirs.trusted()),
+            "set a trusted root certificate with `tls`",
+        )
+        .await;
+        assert_connect_fails(at("localhost").tls(ours.trusted()), "not valid for name").await;
     });
 }
 
 #[test]
 fn tls_mismatch_error_names_the_right_scheme() {
     let ours = Authority::new();
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let (node, port) = ours.server(program, "tls-auth-clients no");
-        refusal(config(format!("redis://:hush@127.0.0.1:{port}")), "needs `rediss://`").await;
+        assert_connect_fails(config(format!("redis://:hush@127.0.0.1:{port}")), "needs `rediss://`").await;
         // A plaintext server waits for a line ending, so this times out unless the handshake happens to contain one.
         let plain =
             config(format!("rediss://127.0.0.1:{}", node.server.port)).timeout(Duration::from_millis(300));
-        refusal(plain.tls(ours.trusted()), "needs `redis://`").await;
+        assert_connect_fails(plain.tls(ours.trusted()), "needs `redis://`").await;
         let message = node.config().tls(ours.trusted()).build().unwrap_err().to_string();
         assert!(message.contains("`rediss://`"), "{message}");
     });
@@ -96,25 +103,25 @@ async fn plaintext_reply_to_a_tls_handshake_names_the_right_scheme() {
         stream.write_all(b"-ERR unknown command\r\n").await.unwrap();
         stream
     };
-    tokio::join!(refusal(config, "needs `redis://`"), response);
+    tokio::join!(assert_connect_fails(config, "needs `redis://`"), response);
 }
 
 #[test]
 fn client_certificate_is_presented_and_its_key_is_never_shown() {
     let (ours, theirs) = (Authority::new(), Authority::new());
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let (_node, port) = ours.server(program, "tls-auth-clients yes");
         let bare = config(format!("rediss://127.0.0.1:{port}")).tls(ours.trusted());
         let showing = |certificate: &Authority, key: &Authority| {
             bare.clone().tls(ours.trusted().identity(certificate.text("leaf.pem"), key.text("leaf.key")))
         };
         let store = open(showing(&ours, &ours)).await;
-        work(&store, &["m"]).await;
+        claim_and_complete(&store, &["m"]).await;
         let shown = format!("{store:?} {:?}", showing(&ours, &ours));
         assert!(!shown.contains(ours.text("leaf.key").lines().nth(1).unwrap()), "{shown}");
 
-        refusal(bare.clone(), "a client certificate").await;
-        refusal(showing(&theirs, &theirs), "a client certificate").await;
+        assert_connect_fails(bare.clone(), "a client certificate").await;
+        assert_connect_fails(showing(&theirs, &theirs), "a client certificate").await;
         let message = showing(&ours, &theirs).build().unwrap_err().to_string();
         assert!(message.contains("don't belong together"), "{message}");
     });
@@ -123,12 +130,16 @@ fn client_certificate_is_presented_and_its_key_is_never_shown() {
 #[test]
 fn sentinels_and_their_primary_are_both_reached_with_tls() {
     let ours = Authority::new();
-    on_both(async |program| {
+    on_redis_and_valkey(async |program| {
         let (primary, port) = ours.server(program, "tls-auth-clients no");
         let watch =
             format!("sentinel monitor mine 127.0.0.1 {port} 1\ntls-replication yes\ntls-auth-clients no");
         let (_sentinel, port) = ours.server(program, &watch);
-        work(&open(config(format!("rediss://127.0.0.1:{port}")).tls(ours.trusted())).await, &["m"]).await;
-        assert_eq!(records(&primary).await, 1);
+        claim_and_complete(
+            &open(config(format!("rediss://127.0.0.1:{port}")).tls(ours.trusted())).await,
+            &["m"],
+        )
+        .await;
+        assert_eq!(record_count(&primary).await, 1);
     });
 }

@@ -81,17 +81,17 @@ pub(crate) fn settings(shared_tx: usize) -> Settings {
 }
 
 /// Runs a worker on the space-separated `ids` until all messages are settled.
-pub(crate) async fn work(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) {
-    let (mut hand, source) = manual_source();
+pub(crate) async fn run_worker(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) {
+    let (mut controller, source) = manual_source();
     for (offset, id) in (0..).zip(ids.split(' ')) {
         let headers = vec![("message-id".into(), Some(id.to_owned().into()))];
-        hand.push(Delivery::new(Position::in_log("t", 0, offset), None).with_headers(headers));
+        controller.push(Delivery::new(Position::in_log("t", 0, offset), None).with_headers(headers));
     }
-    hand.end();
+    controller.end();
     let worker = Worker::new(idempotent, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap();
     let run = worker.run(source, CancellationToken::new());
     tokio::time::timeout(Duration::from_secs(120), run).await.unwrap().unwrap();
-    assert!(hand.wait_all().await.iter().all(|fate| *fate == Settlement::Settled));
+    assert!(controller.wait_all().await.iter().all(|settlement| *settlement == Settlement::Settled));
 }
 
 impl Ledger {
@@ -134,7 +134,7 @@ impl Ledger {
             self.runs.lock().unwrap().clear();
             match kind {
                 0 => {
-                    work(
+                    run_worker(
                         &Idempotent::batch_in_tx(store.clone(), self.clone(), settings(1)).unwrap(),
                         lanes,
                         ids,
@@ -142,7 +142,7 @@ impl Ledger {
                     .await
                 }
                 shared => {
-                    work(
+                    run_worker(
                         &Idempotent::in_tx(store.clone(), self.clone(), settings(shared)).unwrap(),
                         lanes,
                         ids,

@@ -133,7 +133,7 @@ pub(crate) async fn claim(store: &impl DedupStore, id: &str) -> Claim {
 }
 
 /// Returns the error message of a store that refuses to connect with `config`.
-pub(crate) async fn refused(config: PostgresConfig) -> String {
+pub(crate) async fn connect_error(config: PostgresConfig) -> String {
     let error = PostgresStore::connect(config).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Misuse, "{error}");
     error.to_string()

@@ -22,9 +22,9 @@ impl Drop for Pooler {
 }
 
 impl Pooler {
-    /// Starts PgBouncer with the additional settings in `more`. Returns `None` after the test was recorded as
+    /// Starts PgBouncer with the additional settings in `extra_settings`. Returns `None` after the test was recorded as
     /// skipped.
-    pub(crate) async fn start(test: &str, more: &str) -> Option<Self> {
+    pub(crate) async fn start(test: &str, extra_settings: &str) -> Option<Self> {
         let server = address_or_skip(Service::Postgres, test)?;
         if which("pgbouncer").is_none() {
             skip(test, "pgbouncer", ": install it");
@@ -38,7 +38,7 @@ impl Pooler {
         let settings = format!(
             "[databases]\n* = host={} port={}{}{}\n\
              [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\
-             pool_mode = transaction\ndefault_pool_size = 2\n{more}\n",
+             pool_mode = transaction\ndefault_pool_size = 2\n{extra_settings}\n",
             url.host,
             url.port.unwrap_or(5432),
             login("user", url.user.clone()),

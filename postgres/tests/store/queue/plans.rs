@@ -5,8 +5,8 @@ use tokio_postgres::Client;
 
 use crate::common::Schema;
 
-const ALL: &str = "'q', array(SELECT generate_series(0, 15)), @.queue_fences('q')";
-const EMPTY: &str = "'q', '{15}', (@.queue_fences('q'))[16:16]";
+const ALL_SHARDS: &str = "'q', array(SELECT generate_series(0, 15)), @.queue_fences('q')";
+const EMPTY_SHARD: &str = "'q', '{15}', (@.queue_fences('q'))[16:16]";
 
 /// Fills each table with 20,000 rows, none of them in the last shard. The first blocked ordering keys are due.
 const FILL: &str = "CREATE TEMPORARY VIEW e AS SELECT
@@ -26,18 +26,18 @@ fn calls() -> Vec<(String, i64)> {
         format!(
             "SELECT @.queue_finish('q', array_agg((ordering & 15)::int), array_agg(fence), array_agg(ordering), array_agg(number),
                 array_agg({delay}::int8), array_agg({reason}::text), array_agg(0::int8), array_agg(0::int8), array_agg(NULL::bytea))
-            FROM (SELECT number, ordering, fence FROM @.queue_take({ALL}, '{{}}', 10, 1000) WHERE body IS NOT NULL
+            FROM (SELECT number, ordering, fence FROM @.queue_take({ALL_SHARDS}, '{{}}', 10, 1000) WHERE body IS NOT NULL
                 UNION ALL SELECT 0, 0, (@.queue_fences('q'))[1]) t"
         )
     };
     vec![
         ("SELECT FROM @.queue_hold(1, 'a', '{q}', '{3600000000}')".to_owned(), 300),
         ("SELECT FROM @.queue_look(1)".to_owned(), 100),
-        (format!("SELECT @.queue_move({ALL}, '{{}}', 10)"), 1500),
-        (format!("SELECT FROM @.queue_take({ALL}, '{{}}', 10, 1000)"), 200),
+        (format!("SELECT @.queue_move({ALL_SHARDS}, '{{}}', 10)"), 1500),
+        (format!("SELECT FROM @.queue_take({ALL_SHARDS}, '{{}}', 10, 1000)"), 200),
         (
             format!(
-                "SELECT @.queue_move({EMPTY}, '{{}}', 10), (SELECT count(*) FROM @.queue_take({EMPTY}, '{{}}', 10, 1000))"
+                "SELECT @.queue_move({EMPTY_SHARD}, '{{}}', 10), (SELECT count(*) FROM @.queue_take({EMPTY_SHARD}, '{{}}', 10, 1000))"
             ),
             100,
         ),
@@ -52,7 +52,7 @@ fn calls() -> Vec<(String, i64)> {
 }
 
 /// Returns the number of table and index rows that the current transaction has read.
-async fn read(schema: &Schema, client: &Client) -> i64 {
+async fn rows_read(schema: &Schema, client: &Client) -> i64 {
     let sql = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::int8 FROM pg_class
         WHERE relnamespace = '@'::regnamespace AND relname LIKE 'queue%'";
     client.query_one(&schema.sql(sql), &[]).await.unwrap().get(0)
@@ -75,15 +75,15 @@ async fn queue_calls_use_indexes_on_full_and_empty_shards() {
         run("SELECT @.queue_attach('{q,q,q}', '{a,b,c}', '{1,2,3}', '{0,0,1}', '{a,b,c}', '{1,1,1}', '{}', '{}', '{}', '{}', '{t}')").await;
         for (call, _) in calls() {
             run(&call).await;
-            run(&format!("SELECT @.queue_move({ALL}, '{{}}', 10)")).await;
+            run(&format!("SELECT @.queue_move({ALL_SHARDS}, '{{}}', 10)")).await;
         }
         run(FILL).await;
         analyze(after).await;
         run("BEGIN").await;
         for (call, max) in calls() {
-            let so_far = read(&schema, &client).await;
+            let so_far = rows_read(&schema, &client).await;
             run(&call).await;
-            let rows = read(&schema, &client).await - so_far;
+            let rows = rows_read(&schema, &client).await - so_far;
             assert!(rows <= max, "{rows} rows after {before:?} and {after:?}: {call}");
         }
         run("ROLLBACK").await;

@@ -159,12 +159,12 @@ async fn finish_and_shard_takeover_exclude_each_other() {
     assert_eq!(shards(&hold(&store, successor).await).len(), 16);
 
     store.release(successor, &queue, None).await.unwrap();
-    let place = take(&store).await[0].place;
+    let location = take(&store).await[0].place;
     schema.advance(2 * LEASE).await;
     run(&format!("BEGIN; SELECT FROM @.queue_hold(1, 'heir', ARRAY['{queue}'], '{{3600000000}}')")).await;
     let finish = async {
         loop {
-            match store.finish(&queue, vec![(place, Verdict::Done)]).await {
+            match store.finish(&queue, vec![(location, Verdict::Done)]).await {
                 Ok(applied) => return applied,
                 Err(error) => assert!(error.is_retryable(), "{error}"),
             }

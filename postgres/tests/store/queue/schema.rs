@@ -8,7 +8,7 @@ use super::{HOLDER, LEASE, drain, entry, name};
 use crate::common::{Schema, claim};
 
 /// Creates the schema of version 0.1.0, which has no queue.
-async fn released(schema: &Schema) -> PostgresConfig {
+async fn create_old_schema(schema: &Schema) -> PostgresConfig {
     let config = schema.config().prefix("old_").build().unwrap();
     for step in migrations(&config) {
         schema.run_as_is(&step.sql).await;
@@ -25,7 +25,7 @@ fn assert_misuse<T: std::fmt::Debug>(response: Result<T, StoreError>, expected: 
 #[tokio::test]
 async fn schema_without_a_queue_works_and_migrate_adds_the_queue() {
     let Some(schema) = Schema::create().await else { return };
-    let config = released(&schema).await;
+    let config = create_old_schema(&schema).await;
     let store = PostgresStore::connect(config.clone()).await.unwrap();
     let (held, remedy) = (claim(&store, "m").await, "einmal_postgres::migrate");
     assert_misuse(store.look().await, remedy);
@@ -59,7 +59,7 @@ async fn schema_without_a_queue_works_and_migrate_adds_the_queue() {
 #[tokio::test]
 async fn missing_queue_privileges_are_named_and_no_others_are_needed() {
     let Some(schema) = Schema::create().await else { return };
-    let config = released(&schema).await;
+    let config = create_old_schema(&schema).await;
     let tables = "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA @ TO @_user";
     let sequences = "GRANT USAGE ON ALL SEQUENCES IN SCHEMA @ TO @_user";
     schema.run(&format!("CREATE ROLE @_user LOGIN; GRANT USAGE ON SCHEMA @ TO @_user; {tables}")).await;
