@@ -18,6 +18,7 @@ pub(crate) struct Address {
     pub(crate) tls: Tls,
     /// Set by `sslmode=verify-ca`.
     pub(crate) skip_hostname_check: bool,
+    /// Whether connections go through a transaction pooler, such as PgBouncer.
     pub(crate) pooler: bool,
 }
 
@@ -34,7 +35,8 @@ fn not_an_address() -> InvalidSetting {
 }
 
 impl Address {
-    /// Parses `text`. The settings in `tls`, and `pooler` if it is set, take precedence over the address.
+    /// Parses `text`. The settings in `tls` take precedence over those in the address, and so does `pooler` if it is
+    /// `true`.
     pub(crate) fn read(text: &str, mut tls: Tls, pooler: bool) -> Result<Self, InvalidSetting> {
         let text = unquoted(text);
         check_start(text, "postgres")?;
@@ -172,6 +174,8 @@ fn split_key_values(mut text: &str) -> Result<Parameters, InvalidSetting> {
     Ok(parameters)
 }
 
+/// Reassembles a connection string for tokio-postgres: a URL if `url` is given, and otherwise libpq's key-value
+/// format.
 fn join_address(url: Option<&str>, parameters: &Parameters) -> String {
     let pairs = parameters.iter().map(|(name, value)| match url {
         Some(_) => format!("{name}={}&", utf8_percent_encode(value, NON_ALPHANUMERIC)),

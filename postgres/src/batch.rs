@@ -1,10 +1,12 @@
 //! Splits a batch of claims or writes into calls that the server can run without deadlocks.
 //!
-//! A call contains each key once, and locks its keys in sorted order, so that two calls never wait for each other. A
-//! second item with the same key moves to a later call, together with the items that follow it in its group.
+//! A call contains each key once, and locks its keys in sorted order, so that two calls cannot deadlock. A second
+//! item with the same key moves to a later call.
 //!
-//! Items in a group keep the group's order instead. If two groups lock keys in opposite orders, the server aborts one
-//! call, and its items are then sent one at a time.
+//! A group is a series of items that must be processed in order, such as the messages of one partition: see
+//! [`Groups`]. Grouped items are not sorted, and an item that moves to a later call takes the rest of its group with
+//! it. If two groups lock keys in opposite orders, the server aborts one call, and its items are then sent one at a
+//! time.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -20,7 +22,7 @@ pub(crate) const MAX_ITEMS: usize = 1000;
 /// The maximum size of the queue entries in one call. A single item may exceed it.
 const MAX_BYTES: usize = 32 << 20;
 
-/// A request that is sent in batches: a claim or a write.
+/// A request that is sent in batches: a claim, or a write to a claimed key, such as a renewal or a completion.
 pub(crate) trait BatchItem: Sized + Send + Sync + 'static {
     type Response: Send + 'static;
 
@@ -28,14 +30,14 @@ pub(crate) trait BatchItem: Sized + Send + Sync + 'static {
     fn group(&self) -> Option<u32>;
     fn set_group(&mut self, group: u32);
 
-    /// Returns the response for an item that is skipped because an earlier item stopped its group.
+    /// Returns the response for an item that is skipped because an earlier item of its group could not proceed.
     fn behind() -> Self::Response;
 
     /// Records this item's response in `groups`.
     fn observe(&self, groups: &mut Groups, response: &Result<Self::Response, StoreError>);
 
-    /// Returns the size of the queue entries that this item adds, if any. Such an item is never sent before an
-    /// earlier item that also adds entries.
+    /// Returns the size in bytes of the queue entries that this item adds, if it adds any. An item with entries is
+    /// never sent before an earlier item that also has entries.
     fn entry_bytes(&self) -> Option<usize> {
         None
     }

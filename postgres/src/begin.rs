@@ -1,8 +1,8 @@
 //! Begins a handler's transaction on the store's own pool, and sets its timeouts.
 //!
 //! If the next handler is about to start or is waiting for a connection, its `BEGIN` is sent with the previous
-//! `COMMIT`. That saves one round trip in three. If no handler uses the open transaction, it holds no lock, and the
-//! server eventually ends it.
+//! handler's `COMMIT`. That saves one of a transaction's three round trips. If no handler then uses the open
+//! transaction, it holds no lock, and the server eventually ends it.
 //!
 //! A handler starts only after the server has confirmed its `BEGIN`. If the `BEGIN` failed unnoticed, the handler's
 //! writes would autocommit. The transaction is therefore open before the handler's first statement, but the timeouts
@@ -23,7 +23,8 @@ use crate::store::StoreInner;
 /// The longest timeout that PostgreSQL accepts.
 const MAX_TIMEOUT_MILLIS: u128 = i32::MAX as u128;
 
-/// The lower bound exists because the handler's timeout also applies to the statement that stores the outcome.
+/// The minimum that `time_limit` is raised to, because the same timeout also applies to the statement that stores the
+/// outcome.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The server-side timeouts of a handler's transaction, in milliseconds. They keep it from holding locks
@@ -35,10 +36,12 @@ pub(crate) struct TimeLimits {
     /// The statement timeout. It is also capped by `time_limit`, because nobody waits for the result after that, and not
     /// every client can cancel a statement.
     pub(crate) statement: u128,
-    /// The lock timeout, unless the user has set `lock_timeout`. It fires before the other two, because those count
-    /// as an attempt, and a lock that another transaction holds is not this message's fault.
+    /// The lock timeout, unless the user has set `lock_timeout`. It fires before the idle and statement timeouts,
+    /// because those count as a failed attempt, and a lock that another transaction holds is not this message's
+    /// fault.
     pub(crate) lock: u128,
-    /// Replaces `idle` until the first statement, while the transaction holds no lock. It outlasts the handler.
+    /// The idle timeout until the handler's first statement, while the transaction holds no lock. It is longer than
+    /// the handler may run.
     pub(crate) paused_idle: u128,
 }
 
@@ -67,7 +70,8 @@ impl TimeLimits {
         }
     }
 
-    /// Returns the statements that set the limits for `scope`, with the timeouts that end a transaction paused.
+    /// Returns the statements that set the timeouts, with the idle and transaction timeouts paused. `scope` is
+    /// `SESSION` or `LOCAL`.
     fn set_paused(self, scope: &str, user: &ServerInfo) -> String {
         let Self { statement, lock, paused_idle, .. } = self;
         let transaction = user.transaction_timeout.map(|_| format!("; SET {scope} transaction_timeout = 0"));
@@ -90,7 +94,8 @@ impl TimeLimits {
     }
 }
 
-/// Never `READ WRITE`, which would override the setting that fences off an old primary.
+/// Begins a transaction. It omits `READ WRITE`, which would override the `default_transaction_read_only` that stops
+/// writes to an old primary.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 pub(crate) const COMMIT_AND_BEGIN: &str = "COMMIT; BEGIN ISOLATION LEVEL READ COMMITTED";
 
@@ -111,6 +116,7 @@ pub(crate) async fn warn_of_lower_isolation(connections: &Connections) {
 /// A transaction that was begun with the previous commit, before its handler asked for it.
 pub(crate) struct EarlyBegin {
     sent_at: Instant,
+    /// The token of the claim that the previous commit marked as started, if any.
     next: Option<Token>,
 }
 
@@ -124,8 +130,9 @@ impl EarlyBegin {
             .then(|| Self { sent_at: Instant::now(), next })
     }
 
-    /// Returns whether `claim` may use this transaction. The transaction's `now()` must not be earlier than the
-    /// message that precedes `claim`.
+    /// Returns whether `claim` may use this transaction. PostgreSQL fixes `now()` at `BEGIN`, and the handler must
+    /// not see a time from before its turn. So the transaction must have been begun for this claim, or after its
+    /// request.
     fn is_usable_for(&self, claim: &Claim, requested_at: Instant) -> bool {
         self.next == Some(claim.token) || requested_at <= self.sent_at
     }

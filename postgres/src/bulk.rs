@@ -15,16 +15,16 @@ use crate::record::{COLUMNS, Columns, encode_fingerprint, micros};
 use crate::single_key::{Headroom, acquired};
 use crate::store::{ASYNC_COMMIT, StoreInner};
 
-/// Reads the existing records, and whether each is unexpired and free of conflict. `OFFSET` forces one index lookup
-/// per key.
+/// Reads the existing records, and whether each is unexpired and has no conflicting fingerprint. The `get_byte` test
+/// selects the fingerprint versions that may be comparable. `OFFSET` forces one index lookup per key.
 const READ: &str = "SELECT i.place,
     t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (0, 32, 160)) IS NOT TRUE, @COLUMNS
 FROM unnest($1, $2) WITH ORDINALITY i (key, print, place), LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t";
 
 /// The batch form of the single-key insert. It returns the fencing token and the number of inserted keys.
 ///
-/// If the keys are ordered (`$8`) and another worker claimed one of them first, the statement fails, because no claim
-/// may be held on the keys that follow that one.
+/// If any key is in an ordered group (`$8`) and another worker claimed one of the keys first, the statement fails,
+/// because no claim may be held on the later keys of that key's group.
 const INSERT: &str = "WITH new AS (
     INSERT INTO @@records AS t SELECT
         c.at, c.at, c.at, c.at + $5, c.at + $5, c.at + $6, NULL, 0, 0, 0, 0, 0, i.flags, NULL, i.key, i.token, NULL, i.print, NULL
@@ -98,8 +98,8 @@ impl BulkClaims {
         Ok(lookups)
     }
 
-    /// Claims keys that were absent. Returns `None` if the function `claim` must decide. That function recognizes the
-    /// keys that were inserted here by their tokens.
+    /// Claims keys that were absent. Returns `None` if the SQL function `claim` must decide. It recognizes any keys
+    /// that were already inserted here by their claim tokens.
     pub(crate) async fn insert(
         &self,
         store: &StoreInner,

@@ -1,8 +1,9 @@
 //! Cleanup after a handler that is cancelled in the middle of a statement.
 //!
-//! The server would keep running the statement until its timeout, and keep all the locks of its transaction.
-//! Redelivered messages would wait for those locks, the next user of the connection would wait for the statement, and
-//! both would have the delay counted as a failed attempt. So the statement is cancelled and the connection is closed.
+//! Without it, the server would keep running the statement until its timeout, and keep all the locks of its
+//! transaction. Redelivered messages would wait for those locks, the next user of the connection would wait for the
+//! statement, and both would have the delay counted as a failed attempt. So the statement is cancelled and the
+//! connection is closed.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,8 +23,8 @@ pub(crate) type HandlerConnection = ScopeGuard<PooledSession, fn(PooledSession)>
 
 /// Wraps a connection for use by a handler.
 ///
-/// A cancel request is sent only if `is_direct`, that is, without a pooler. The client disconnects before a pooler
-/// forwards the request, and PgBouncer 1.18 then drops the request or other clients' connections.
+/// A cancel request is sent only if `is_direct`, which means that there is no pooler. The client disconnects before a
+/// pooler has forwarded the request, and PgBouncer 1.18 then drops either the request or other clients' connections.
 pub(crate) fn cancel_on_drop(client: PooledSession, is_direct: bool) -> HandlerConnection {
     scopeguard::guard(client, if is_direct { return_to_pool::<true> } else { return_to_pool::<false> })
 }

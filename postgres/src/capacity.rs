@@ -19,8 +19,12 @@ const SCAN_ROWS: i32 = 1000;
 /// The maximum number of calls for one refusal.
 const MAX_SCANS: usize = 10;
 
-/// The longest delay before a scope that stayed full is scanned again.
+/// The longest delay before a scope that stayed full is scanned again, in microseconds.
 const RESCAN_AFTER_MICROS: i64 = 10_000_000;
+
+/// The response codes with which the SQL functions refuse a new key, because the store or the key's scope is full.
+const STORE_FULL: i16 = 7;
+const SCOPE_FULL: i16 = 8;
 
 /// The maximum number of scopes whose scan progress is remembered.
 const MAX_SCOPES: usize = 1000;
@@ -58,7 +62,7 @@ pub(crate) struct Reclaimer {
 struct ScanProgress {
     /// The last key that was scanned, or `None` if the scan reached the end.
     last: Option<Vec<u8>>,
-    /// When the first scanned record expires, on the server's clock. No new scan starts before then.
+    /// The earliest expiry among the scanned records, on the server's clock. No new scan starts before then.
     next_expiry: i64,
 }
 
@@ -84,8 +88,8 @@ impl Reclaimer {
         let mut full_scopes = BTreeMap::new();
         for (key, response, now) in responses {
             match response {
-                7 => full_scopes.insert(Vec::new(), now),
-                8 => {
+                STORE_FULL => full_scopes.insert(Vec::new(), now),
+                SCOPE_FULL => {
                     let mut scope = key.encode();
                     scope.truncate(KEY_HEADER_LEN + key.scope().as_str().len());
                     full_scopes.insert(scope, now)
@@ -128,7 +132,7 @@ impl Reclaimer {
         now: i64,
         wanted: usize,
     ) -> Result<usize, CallError> {
-        // The scope is followed by the length of the ID, whose first byte is never 255.
+        // In an encoded key, the scope is followed by the ID's length, whose first byte is never 255.
         let upper_bound = [scope, &[u8::MAX]].concat();
         let name = scope.get(KEY_HEADER_LEN..).unwrap_or_default();
         let mut removed = 0;
@@ -165,8 +169,8 @@ impl Reclaimer {
 /// Returns the error for a response code that means that a key limit is reached.
 pub(crate) fn full_error(store: &StoreInner, key: &DedupKey, response: i16) -> Option<StoreError> {
     let (setting, max) = match response {
-        7 => ("max_keys", store.limits.keys),
-        8 => ("max_keys_per_scope", store.limits.keys_per_scope),
+        STORE_FULL => ("max_keys", store.limits.keys),
+        SCOPE_FULL => ("max_keys_per_scope", store.limits.keys_per_scope),
         _ => return None,
     };
     Some(

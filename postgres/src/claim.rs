@@ -1,4 +1,5 @@
-//! Claiming keys: tries the fast paths in `bulk` and `single_key`, and calls the SQL function `claim` for the rest.
+//! Claiming keys. The fast paths in the modules `bulk` and `single_key` are tried first, and the SQL function `claim`
+//! decides all other cases.
 
 use std::time::Duration;
 
@@ -78,6 +79,7 @@ impl BatchItem for ClaimRequest {
     }
 }
 
+/// Claims keys that the bulk statements did not decide, and retries once if that frees capacity at a key limit.
 async fn claim(
     store: &StoreInner,
     items: &[&ClaimRequest],
@@ -141,6 +143,7 @@ async fn claim(
     Ok(responses)
 }
 
+/// Decodes one row of the SQL function `claim`. `sql/2_claim.sql` lists the response codes.
 fn response(store: &StoreInner, item: &ClaimRequest, row: &Row) -> Result<ClaimAnswer, StoreError> {
     let key = &item.key;
     let code: i16 = row.try_get(0).map_err(|_| undecodable(key))?;
@@ -149,6 +152,7 @@ fn response(store: &StoreInner, item: &ClaimRequest, row: &Row) -> Result<ClaimA
     }
     match code {
         4 => return Ok(ClaimAnswer::Conflict),
+        // The key has completed (2) or failed (3), but with a fingerprint that the function could not compare.
         2 | 3 if conflicts(item.fingerprint, row) => return Ok(ClaimAnswer::Conflict),
         6 => return Ok(ClaimAnswer::Behind),
         _ => {}

@@ -1,4 +1,5 @@
-//! The last statement of a handler's transaction, which either stores the outcomes or fails.
+//! The last statement of a handler's transaction, which either stores the outcomes or fails, and the lookup of the
+//! reason after it has failed.
 //!
 //! The statement fails if a claim is no longer held, so the `COMMIT` can be pipelined behind it. It raises the error
 //! with an invalid cast, because plain SQL has no other way to do so and a new function would need a migration.
@@ -20,23 +21,23 @@ use crate::record::{STARTED, TOO_LONG, count_to_sql, fence_to_sql, micros};
 use crate::settle::{SettleArguments, encode_result};
 use crate::store::{PostgresStore, StoreInner};
 
-/// The SQLSTATE of the invalid cast.
+/// The SQLSTATE of the invalid cast, which means that a claim is no longer held or that the server is read-only.
 pub(crate) const NOT_HELD: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
 const NOT_HELD_MESSAGE: &str =
     "'einmal: the claim is not held any more, and its transaction is rolled back: '";
 
 const IS_PRIMARY: &str = "(current_setting('default_transaction_read_only') = 'off')";
 
-/// The general statement, for any set of requests.
+/// The general statement, for any set of requests. A response code of 9 or more means that a request was not applied.
 const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @IS_PRIMARY THEN (@MESSAGE || s.answer)::boolean END
     FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s";
 
-/// The statement for one completion, optionally with the start of the next handler. It costs little more than half as
-/// much as the function `settle`.
+/// The statement for one completion, which can also mark the next claim as started. It costs little more than half as
+/// much as the SQL function `settle`.
 ///
-/// It never leaves an inserted row behind. An upsert is used because it always uses the index. An `UPDATE` could keep
-/// a sequential scan that was planned while the table was small, since a handler's connection lacks the store's
-/// planner settings.
+/// It only ever updates: a row that it inserts has a `first_at` of -1, which makes it fail. It is still written as an
+/// upsert, because that always uses the index. An `UPDATE` could keep a sequential scan that was planned while the
+/// table was small, since a handler's connection lacks the store's planner settings.
 const UPSERT: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) DO UPDATE SET
     expires_at = excluded.expires_at, until = excluded.until, attempts = excluded.attempts, state = excluded.state,
     look_at = least(t.look_at, excluded.expires_at), flags = excluded.flags, token = excluded.token, data = excluded.data,
@@ -46,6 +47,7 @@ WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.f
         AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now() AND @IS_PRIMARY
     THEN true ELSE (@MESSAGE || t.state)::boolean END
 RETURNING set_config('synchronous_commit', @LEVEL, CASE WHEN t.first_at >= 0 THEN true ELSE (@MESSAGE || t.first_at)::boolean END)";
+/// The `@ROWS` of [`UPSERT`]: the completed claim, and the claim that starts next.
 const COMPLETED_ROW: &str =
     "($1, $2, -1, @@now() + $5, 0, @@now(), $2, 0, 0, 0, $6, 4, $7, 2, $3, NULL, $4, NULL, $8)";
 const NEXT_CLAIM_ROW: &str = "($9, $10, -1, @@now() + $5, 0, @@now() + $13, NULL, 0, 0, 0, 0, 0, $14, NULL, $11, $12, NULL, NULL, NULL)";

@@ -1,8 +1,9 @@
 //! Detects that confirmed outcomes are gone: after a restore from a backup, a failover to a standby that was behind, or a
 //! `TRUNCATE`.
 //!
-//! A server persists and replicates its commits in order, so if it has lost any outcome of this process, it has lost the
-//! last one before the incident. A few outcomes are remembered and read again during upkeep. Nothing extra is written.
+//! A server persists and replicates its commits in order, so if it has lost any outcome of this process, it has lost
+//! the last one before the incident. A few outcomes are therefore remembered, and read again by the periodic health
+//! check. Nothing extra is written.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -24,14 +25,15 @@ const HEALTH_ISSUE: &str = "postgres_data_loss";
 /// fire.
 const SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// Limits the memory of a process that sees many servers and runs no upkeep.
+/// The maximum number of remembered outcomes. It matters in a process that sees many servers and runs no health
+/// checks.
 const MAX_OUTCOMES: usize = 8;
 
 /// Selects whether an outcome is missing without a legitimate cause. These causes are legitimate, in any process:
 /// - The outcome may have expired.
 /// - The key was forgotten, which raises the fencing token in `meta` in the same transaction.
-/// - The key was forced to run again, which starts a new generation in the same row. That row keeps its `look_at`,
-///   whereas a lost ID that has run again has a `look_at` one full retention after its `first_at`.
+/// - The key was forced to run again, which starts a new generation in the same row. That row keeps its purge time
+///   (`look_at`), whereas a lost ID that has run again is purged one full retention after its first claim.
 const IS_LOST: &str = "SELECT @@now() < $4 + $5
     AND NOT EXISTS (SELECT FROM @@meta m WHERE m.fence >= $3)
     AND NOT EXISTS (SELECT FROM @@records t WHERE t.key = $1 AND CASE

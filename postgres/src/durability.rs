@@ -6,8 +6,9 @@ pub(crate) const COMMIT_LEVEL: &str =
 
 /// Wraps a `SELECT` that calls a function of the schema, and adds one column at the end of its rows.
 ///
-/// The released functions set the level to `on`, and the store must work on a schema that nobody has updated. So the
-/// level is read before the call, which the lateral reference enforces, and is set again with each row that it returns.
+/// The schema's functions set the level to `on`, and cannot be changed, because the store must work on the schema of
+/// earlier versions. So the level is read before the call, which the lateral reference enforces, and is set again
+/// with each row that the call returns.
 pub(crate) fn preserve_commit_level(select: &str) -> String {
     format!(
         "SELECT called.*, set_config('synchronous_commit', wanted.level, true) FROM (SELECT {COMMIT_LEVEL} OFFSET 0) wanted (level),

@@ -109,14 +109,14 @@ pub(crate) fn connect_error(error: tokio_postgres::Error, has_connected: bool) -
     if has_connected { CallError::unavailable(describe(&error)) } else { classify(error) }
 }
 
-/// The party at fault when a handler's statement fails.
+/// Classifies a handler's failed statement by what is at fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorClass {
     /// The message, which would fail the same way on every attempt.
     Message,
     /// The server or another transaction.
     Server,
-    /// Either of them. The message is at fault if the error recurs on a new connection.
+    /// Either the message or the server. The message is at fault if the error recurs on a new connection.
     Ambiguous,
 }
 
@@ -150,8 +150,8 @@ pub(crate) fn handler_store_error(error: &tokio_postgres::Error, counts_as_attem
 /// Converts an error from a handler's transaction, for code that cannot call
 /// [`PostgresTx::store_error`](crate::PostgresTx::store_error).
 ///
-/// If the handler returns the result, it counts as a failed attempt, unless the server or another transaction is
-/// clearly at fault.
+/// If the handler returns the converted error, that counts as a failed attempt, unless the server or another
+/// transaction is clearly at fault.
 #[must_use]
 pub fn store_error(error: &tokio_postgres::Error) -> StoreError {
     handler_store_error(error, error_class(error) != ErrorClass::Server)

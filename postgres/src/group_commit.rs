@@ -60,7 +60,7 @@ impl<T: BatchItem> GroupCommit<T> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends `items` through the batcher that `select` picks from the store, and returns one response per item.
+    /// Sends `items` through the `GroupCommit` that `select` picks from the store, and returns one response per item.
     ///
     /// A call continues if its caller is dropped, because it may include other callers' items.
     pub(crate) async fn submit(
@@ -200,7 +200,7 @@ impl<T: BatchItem> CallQueue<T> {
     /// starts its own call.
     fn release_if_empty(&mut self) -> bool {
         let is_empty = self.waiting.is_empty();
-        // Not `-= usize::from(release_if_idle)`: rustc 1.95 to 1.97 can lose that when it optimizes (rust-lang/rust#158206).
+        // Not `-= usize::from(is_empty)`, which rustc 1.95 to 1.97 can miscompile (rust-lang/rust#158206).
         if is_empty {
             self.in_flight -= 1;
         }

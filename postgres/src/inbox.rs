@@ -59,8 +59,8 @@ const SETTLE: &str = "SELECT 1 FROM @@settle(
 /// a [`PostgresTx`](crate::PostgresTx). With sqlx, the idle timeout already runs before the handler's first
 /// statement.
 ///
-/// A connection that is read-only, leads to another server than the store, or keeps stale prepared statements is closed,
-/// so that the pool replaces it.
+/// A connection is closed, so that the pool replaces it, if it is read-only, leads to a different server than the
+/// store, or has stale prepared statements that cannot be cleared.
 pub struct Inbox<P> {
     store: PostgresStore,
     pool: Arc<P>,

@@ -63,8 +63,10 @@
 //! - PgBouncer's `transaction` mode is supported: see [`PostgresConfigBuilder::pooler`].
 //!
 //! # Limitations
-//! A lease that expires after its handler has started counts as an interruption, because a shared store cannot
-//! distinguish a crashed process from a lost lease. PostgreSQL 14 or later is required.
+//! A lease that expires after its handler has started counts as an interrupted attempt, because a shared store cannot
+//! distinguish a crashed process from one that failed to renew its lease.
+//!
+//! PostgreSQL 14 or later is required.
 //!
 //! # Features
 //! | feature | enables |

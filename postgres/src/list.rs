@@ -77,7 +77,8 @@ impl Statements {
     }
 }
 
-/// Returns the prefix of all encoded keys in `scope`, or an empty prefix for all scopes.
+/// Returns the prefix of all encoded keys in `scope`, or an empty prefix for all scopes. The byte 1 is the version of
+/// the encoding.
 fn key_prefix(scope: Option<&Scope>) -> Vec<u8> {
     scope.map(|scope| [&[1], length_prefixed(scope.as_str()).as_slice()].concat()).unwrap_or_default()
 }

@@ -62,7 +62,7 @@ impl Monitor {
         self.losses.check(connections).await.or_else(ignore_refusal)
     }
 
-    /// Records that a purge has finished. `has_more` is whether the next one follows immediately.
+    /// Records that a purge has finished. `has_more` is whether the next purge follows immediately.
     pub(crate) fn record_purge(&self, has_more: bool) {
         let (mut state, now) = (self.state(), Instant::now());
         let current = state.skip_until.filter(|until| now < *until);
@@ -79,8 +79,8 @@ impl Monitor {
         });
         self.health.set_degraded(DURABILITY_ISSUE, fsync_problem);
 
-        // A slow statement can be caught once in its brief wait for a healthy standby, so only a second sighting
-        // counts.
+        // One check can catch a slow statement in its brief wait for a healthy standby, so a commit is reported only
+        // if two consecutive checks find it waiting.
         let waiting: Option<String> = row.try_get(2).unwrap_or_default();
         let previous = std::mem::replace(&mut self.state().waiting_commit, waiting.clone());
         let standby_problem = (waiting.is_some() && waiting == previous).then(|| {

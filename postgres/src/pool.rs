@@ -31,8 +31,9 @@ pub(crate) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 /// How much longer than the server's own timeout the client waits, before it considers the server unavailable.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The session settings that the statements in `single_key` rely on. The SQL functions set their own. These override
-/// the options in the address. `einmal.store` makes a new session pin its `synchronous_commit`.
+/// The session settings of the store's own connections, which override the options in the address. The statements in
+/// the module `single_key` rely on them, whereas the SQL functions set their own. `einmal.store` makes a new session
+/// pin its `synchronous_commit`.
 const STORE_OPTIONS: &str = "-c einmal.store=on -c default_transaction_isolation=read\\ committed -c lock_timeout=100 \
      -c plan_cache_mode=force_generic_plan -c enable_seqscan=off -c jit=off";
 
@@ -44,7 +45,7 @@ pub(crate) struct Connections {
     pub(crate) timeout: Duration,
     pub(crate) pooler: bool,
     pub(crate) current_server: CurrentServer,
-    /// `None` until the schema is known to exist.
+    /// The check of the schema's SQL sequences. It is `None` until the schema is known to exist.
     pub(crate) sequences: Option<Arc<Sequences>>,
 }
 
@@ -99,7 +100,8 @@ impl Connections {
         })
     }
 
-    /// Checks the sequences now, and from now on whenever a connection leads to another server.
+    /// Checks that the schema's SQL sequences are not behind their tables: now, and whenever a connection leads to
+    /// another server.
     pub(crate) async fn watch_sequences(
         &mut self,
         config: &PostgresConfig,
@@ -142,7 +144,7 @@ impl Connections {
         }
     }
 
-    /// Replaces all connections, for a server that is no longer the primary. They would still work, but return
+    /// Replaces all connections, because their server may no longer be the primary. They would still work, but return
     /// outdated records.
     pub(crate) fn reconnect_all(&self) {
         self.store.manager().invalidate();
@@ -222,8 +224,8 @@ impl Connections {
         response
     }
 
-    /// Sends `sql` and runs `then` without waiting for the response. The outer error belongs to `sql`. If the client
-    /// refuses `sql`, `then` sends nothing.
+    /// Sends `sql`, and runs `then` without waiting for the response. An error in the return value belongs to `sql`.
+    /// If the client refuses to send `sql`, `then` sends nothing either.
     pub(crate) async fn send_then<T>(
         &self,
         client: &PooledSession,

@@ -37,7 +37,8 @@ use crate::store::{PostgresStore, unexpected_response};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-/// The query of the function `queue_look`, without its privilege check.
+/// The queue statistics for a read-only role: the query of the SQL function `queue_look`, without its privilege
+/// check.
 const STATS_READ_ONLY: &str =
     "SELECT s.waiting, s.bytes, s.oldest, s.reasons, s.letters, s.dead_bytes, n.queue,
         EXISTS (SELECT FROM @@queue_holders h WHERE h.queue = n.queue AND h.until > @@now())
@@ -52,6 +53,7 @@ pub(crate) struct Statements {
     accept: String,
     hold: String,
     release: String,
+    /// The first half of a take, which makes due entries ready and blocks those whose ordering key is waiting.
     move_due: String,
     take: String,
     finish: String,
@@ -97,9 +99,11 @@ fn placeholders(first: usize, last: usize) -> String {
 /// Returns the suggested fix for an SQLSTATE that a queue statement failed with.
 pub(crate) fn remedy(state: &str) -> Option<&'static str> {
     match state {
+        // Undefined table, function or schema.
         "42P01" | "42883" | "3F000" => Some(
             "the queue's tables are missing: call `einmal_postgres::migrate`, or run the SQL of `queue_migrations`",
         ),
+        // Insufficient privilege.
         "42501" => Some(
             "for the queue, GRANT the role SELECT, INSERT, UPDATE and DELETE on the tables `queue_…`, and USAGE on their \
              schema and sequence",
@@ -170,6 +174,8 @@ impl PostgresStore {
         self.inner.connections.query(sql, params).await.map_err(|failure| with_remedy(failure).error)
     }
 
+    /// Removes dead letters, and returns how many. They go back into the queue if `resend` is set, and are otherwise
+    /// discarded.
     async fn remove_dead_letters(&self, queue: &QueueName, numbers: &[u64], resend: bool) -> Result<u64> {
         let params: [Param<'_>; 3] = [
             (&queue.as_str(), Type::TEXT),

@@ -6,6 +6,7 @@ use einmal::claim::{ClaimAnswer, Counters, Ended, EndedBy, Fence, Phase, Record,
 use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
 use tokio_postgres::Row;
 
+// The bits of the `flags` column. `TOO_LONG` means that `data` holds only the length of the result.
 pub(crate) const STARTED: i16 = 1;
 const ISOLATED: i16 = 2;
 pub(crate) const TOO_LONG: i16 = 4;
@@ -50,8 +51,10 @@ pub(crate) fn reason(bytes: Option<&[u8]>) -> Option<FailReason> {
 /// The columns that a record and a claim response have in common.
 #[derive(Debug)]
 pub(crate) struct Columns<'a> {
+    /// The phase: 0 running, 1 publishing its dead letter, 2 released, 3 dead letter pending, 4 completed, 5 failed.
     state: i16,
     flags: i16,
+    /// The end of the lease or of the retry delay, or the time of the outcome.
     pub(crate) until: Timestamp,
     pub(crate) generation: Fence,
     pub(crate) fence: Fence,
@@ -139,7 +142,7 @@ impl<'a> Columns<'a> {
     }
 }
 
-/// The columns that [`record`] expects, in its order.
+/// The columns that [`record`] expects after [`COLUMNS`], at the indexes 11 to 16.
 pub(crate) const RECORD: &str = "t.expires_at, t.token, t.print, t.ended_token, t.ended_fence, t.ended_by";
 
 /// Decodes a whole record from a row of [`COLUMNS`] and [`RECORD`]. Returns `None` if the row is invalid.

@@ -30,7 +30,8 @@ pub struct Migration {
     pub sql: String,
 }
 
-/// These never change, and released workers refuse any other version. Put new changes into [`additive`].
+/// The migrations of the records' tables. They never change, because workers of earlier releases refuse any other
+/// schema version. Put new changes into [`additive`].
 const MIGRATIONS: &[&[&str]] = &[&[
     include_str!("sql/1_tables.sql"),
     include_str!("sql/2_claim.sql"),
@@ -139,7 +140,8 @@ async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
     }
     transaction.commit().await.map_err(classify)?;
     additive::apply(&mut client, &config.names).await?;
-    // This updates `meta`, which under a publication needs an additive step.
+    // The recount comes last because it updates `meta`. If a logical replication publication includes that table, the
+    // update needs the replica identity that an additive step sets.
     if config.limits.counts_scopes() {
         let recount = config.names.render("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope");
         let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {MIGRATION_LOCK}; {recount}; COMMIT");

@@ -1,8 +1,9 @@
-//! Repair of sequences that are behind their tables.
+//! Detects and repairs SQL sequences that are behind the values in their tables.
 //!
-//! Logical replication copies rows but not sequences. After a switch, new queue entries would sort before waiting ones or
-//! collide with them, records would go uncounted, and fencing tokens could go back. So the store checks the sequences at
-//! start, and whenever it reaches another server, before it uses the connection for anything else.
+//! Logical replication copies rows but not sequences. After a switch to the subscriber, new queue entries would sort
+//! before waiting ones or collide with them, records would go uncounted, and fencing tokens could decrease. So the
+//! store checks the sequences at startup, and whenever it reaches another server, before it uses the connection for
+//! anything else.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,13 +20,15 @@ use crate::session::PooledSession;
 
 const HEALTH_ISSUE: &str = "postgres_sequences";
 
-/// The check reads all waiting entries, and sometimes counts all records.
+/// The timeout of a check. It is long because a check reads all waiting entries, and sometimes counts all records.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(600);
-/// A pooler can move to another server without closing a connection.
+/// How often the server's identity is read behind a pooler, which can move to another server without closing a
+/// connection.
 const RECHECK_BEHIND_POOLER: Duration = Duration::from_secs(1);
 const RECHECK_UNREPAIRED: Duration = Duration::from_secs(5);
 
-/// Starts the implicit transaction of a query with several statements.
+/// The settings for the check's queries. Sent as their first statements, they apply to the query's implicit
+/// transaction.
 const SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     SET LOCAL statement_timeout = '5min'; SET LOCAL lock_timeout = '10s'; SET LOCAL enable_seqscan = on";
 
@@ -42,7 +45,8 @@ struct Sequence {
 const QUEUE_NUMBERS: &str = "queue_numbers";
 
 const SEQUENCES: [Sequence; 3] = [
-    // The margin keeps `setval` from moving the sequence below a number that another writer draws concurrently.
+    // Numbers the queue entries. The margin keeps `setval` from moving the sequence below a number that another
+    // writer draws concurrently.
     Sequence {
         name: QUEUE_NUMBERS,
         tables: &["queue_ready", "queue_delayed", "queue_aside", "queue_dead"],
@@ -52,6 +56,7 @@ const SEQUENCES: [Sequence; 3] = [
             ) OFFSET 0) t (highest) WHERE t.highest > coalesce(@LAST, 0)",
         lock: "",
     },
+    // Holds the highest fencing token of any deleted record. Bit 62 is set if keys are counted per scope.
     Sequence {
         name: "barrier",
         tables: &["meta"],
@@ -59,7 +64,8 @@ const SEQUENCES: [Sequence; 3] = [
             WHERE t.highest > coalesce(@LAST, -1)",
         lock: "SELECT FROM @@meta FOR UPDATE;",
     },
-    // A large table is counted only if something suggests that the count is wrong. Writers don't wait for the count.
+    // Counts the keys that were inserted one at a time. The rows of a large table are counted only if something
+    // suggests that the sequence is wrong. Writers don't wait for that.
     Sequence {
         name: "made",
         tables: &["records", "counts"],
@@ -123,8 +129,8 @@ impl Sequences {
             || state.recheck_at.is_some_and(|at| at <= Instant::now())
     }
 
-    /// Returns the connection once its server is checked. The check continues after `max_wait`, so that a large queue
-    /// only delays the store.
+    /// Returns the connection once its server's sequences are checked. After `max_wait` this fails, but the check
+    /// continues in the background, so that a later call succeeds even with a large queue.
     pub(crate) async fn check(
         self: Arc<Self>,
         mut client: PooledSession,

@@ -197,6 +197,7 @@ pub(crate) fn bytea_literal(bytes: &[u8]) -> String {
     r"\\x".chars().chain(digits.filter_map(|digit| char::from_digit(digit.into(), 16))).collect()
 }
 
+/// Decodes one row of the SQL function `settle`. `sql/3_settle.sql` lists the response codes.
 fn decode_response(row: &Row) -> Option<SettleAnswer> {
     let code: i16 = row.try_get(0).ok()?;
     let now = time(row.try_get(2).ok()?);

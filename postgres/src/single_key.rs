@@ -32,16 +32,17 @@ use crate::record::{COLUMNS, Columns, encode_fingerprint, fence, fence_to_sql, m
 use crate::settle::encode_result;
 use crate::store::{ASYNC_COMMIT, StoreInner};
 
-/// How long a capacity check stays valid. No server inserts [`MIN_HEADROOM`] keys in this time.
+/// How long a capacity check stays valid. No server is fast enough to insert [`MIN_HEADROOM`] keys in this time.
 const HEADROOM_VALIDITY: Duration = Duration::from_secs(1);
 /// How many more keys must fit before the store inserts without counting.
 const MIN_HEADROOM: u64 = 500_000;
 
-/// The last keys below a limit are allocated by the function `claim`, one transaction at a time.
+/// How many of the last keys below a limit are left to the SQL function `claim`, which allocates them one transaction
+/// at a time.
 const SERIALIZED_KEYS: u64 = 10_000;
 
-/// Reads the outcome that `claim` would return. Fingerprints whose versions differ by the listed bits may be
-/// comparable.
+/// Reads the outcome that the SQL function `claim` would return, unless its fingerprint may conflict. The `get_byte`
+/// test selects the fingerprint versions that may be comparable.
 const READ_OUTCOME: &str = "FROM @@records t
     WHERE t.key = $1 AND t.state IN (4, 5) AND t.expires_at > @@now()
         AND (t.print <> $2 AND (get_byte(t.print, 0) # get_byte($2, 0)) IN (0, 32, 160)) IS NOT TRUE";
@@ -58,7 +59,8 @@ const INSERT_CLAIM: &str = "INSERT INTO @@records AS t SELECT
     RETURNING CASE WHEN t.fence@BY_SCOPE > pg_sequence_last_value('@@barrier') THEN t.fence
         ELSE @@below_barrier() END";
 
-/// Counts the new key. This must come last, because a sequence is not rolled back if a later step fails.
+/// Counts the new key in the SQL sequence `made`. This must come last, because a sequence is not rolled back if a
+/// later step fails.
 const COUNT_KEY: &str = ", nextval('@@made')";
 
 /// [`INSERT_CLAIM`] for a schema that counts keys per scope.
@@ -211,6 +213,7 @@ impl SingleKey {
         let inserted = if by_scope {
             store.connections.query(&self.insert_in_scope, &params).await
         } else {
+            // Leave out the last parameter, which is the scope.
             store.connections.query(&self.insert, &params[..7]).await
         };
         match inserted {

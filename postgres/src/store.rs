@@ -1,7 +1,12 @@
 //! [`PostgresStore`] and its [`DedupStore`] implementation. Start reading the crate here.
 //!
-//! Claims and writes go through `group_commit` and `batch` to `claim` and `settle`. The other methods run their
-//! statements directly.
+//! The methods that claim a key, or write to a claimed key, pass through these modules:
+//!
+//! 1. `group_commit` combines the requests of concurrent callers.
+//! 2. `batch` splits them into calls that avoid deadlocks.
+//! 3. `claim` or `settle` sends each call.
+//!
+//! The other methods run their statements directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,7 +169,7 @@ impl PostgresStore {
         }
         let single_key =
             !config.pooler && connections.has_store_settings().await.map_err(|failure| failure.error)?;
-        // With at least two connections, neither claims nor writes can take them all.
+        // Claims and writes may each use half of the connections, so that neither can starve the other.
         let calls = config.store_connections.div_ceil(2);
         let inner = StoreInner {
             connections,
@@ -187,8 +192,8 @@ impl PostgresStore {
         Ok(Self { inner: Arc::new(inner), pool_check: None })
     }
 
-    /// Waits until no claim or write is in flight. This includes calls whose futures were dropped, which the server
-    /// may still be running. Use it at the end of a graceful shutdown, and in tests.
+    /// Waits until the store is idle, with no claim or write in flight. This includes calls whose futures were
+    /// dropped, which the server may still be running. Use it at the end of a graceful shutdown, and in tests.
     #[doc(alias = "wait_idle", alias = "drain")]
     pub async fn rest(&self) {
         self.inner.claims.wait_idle().await;
@@ -200,6 +205,7 @@ impl PostgresStore {
     pub(crate) async fn read(&self, key: &DedupKey) -> Result<Option<(Record, Timestamp)>, StoreError> {
         let rows = self.rows(&self.inner.sql.get, &[(&key.encode(), Type::BYTEA)]).await?;
         let Some(row) = rows.first() else { return Ok(None) };
+        // Column 17, which follows the record's own columns, is the server's time.
         Ok(Some((
             record(row).ok_or_else(|| undecodable(key))?,
             time(row.try_get(17).map_err(|_| unexpected_response())?),
@@ -287,7 +293,7 @@ impl DedupStore for PostgresStore {
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         let rows = self.rows(&self.inner.sql.expired_claims, &[(&limit, Type::INT8)]).await?;
-        // An undecodable record is skipped here, and reported when its key is claimed.
+        // Column 17 is the key. An undecodable record is skipped here, and reported when its key is claimed.
         let expired_claims = |row: &Row| Some((DedupKey::decode(row.try_get(17).ok()?)?, record(row)?));
         Ok(rows.iter().filter_map(expired_claims).collect())
     }

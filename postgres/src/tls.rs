@@ -1,7 +1,7 @@
 //! Chooses between plain and TLS connections, according to the address.
 //!
-//! `sslmode=prefer` is treated as no TLS, because it would encrypt without authenticating the server.
-//! `sslmode=require` verifies both the certificate and the host name.
+//! `sslmode=prefer` is treated as no TLS unless the address names a certificate, because it would encrypt without
+//! authenticating the server. `sslmode=require` verifies both the certificate and the host name.
 
 #[cfg(feature = "tls")]
 mod client_config;

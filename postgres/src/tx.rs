@@ -123,8 +123,8 @@ impl PostgresTx {
         &self.client
     }
 
-    /// Converts an error from the [client](PostgresTx::client). If the handler returns the result, it counts as an
-    /// attempt only if the message is at fault.
+    /// Converts an error from the [client](PostgresTx::client). If the handler returns the converted error, that
+    /// counts as an attempt only if the message is at fault.
     #[must_use]
     pub fn store_error(&self, error: &tokio_postgres::Error) -> StoreError {
         // Prefer the server's reason for closing the connection to the bare "connection closed".
@@ -182,8 +182,8 @@ impl PostgresTx {
         self.store.connections.execute_on(&self.client, sql).await
     }
 
-    /// Sends the queue changes and `then` in one round trip. If the changes fail, the server refuses `then`, or
-    /// treats a `COMMIT` as a rollback.
+    /// Sends the queue changes and the statement in `then` in one round trip. If the changes fail, the server refuses
+    /// that statement, or treats a `COMMIT` as a rollback.
     async fn send_changes_then<T>(
         &self,
         then: impl Future<Output = Result<T, CallError>>,

@@ -1,4 +1,7 @@
-//! Sends claims and writes in as few calls as their slots and groups allow, and interprets the replies.
+//! Sends claims and writes in as few calls as possible, and interprets the replies.
+//!
+//! The keys of one call must be in the same Cluster hash slot. Items in the same group, such as the messages of one
+//! partition, must be processed in order: see [`Groups`].
 //!
 //! A script returns the record that it found. The response is then computed from that record by
 //! `einmal::claim::state`.
@@ -25,6 +28,7 @@ pub(crate) struct Observed {
     pub(crate) record: Option<Record>,
     pub(crate) is_written: bool,
     pub(crate) now: Timestamp,
+    /// Everything that the server wrote before this time, in microseconds, is known to be durable.
     durable_before: u64,
 }
 
@@ -87,14 +91,14 @@ impl Observed {
 /// A script's result for one key.
 pub(crate) enum KeyResult {
     Observed(Observed),
-    /// The key was skipped, because an earlier key stopped its group.
+    /// The key was skipped, because an earlier key of its group could not proceed.
     Behind,
-    /// The first claim completed its key, so the script did not return the old record.
+    /// The key's first claim has completed it, in which case the script does not return the old record.
     CompletedOnFastPath,
 }
 
 impl KeyResult {
-    /// Returns the record, for a script that has no other results.
+    /// Returns the observed record, for a script that has no other kind of result.
     pub(crate) fn into_observed(self) -> StoreResult<Observed> {
         if let Self::Observed(found) = self { Ok(found) } else { Err(CallError::unexpected_reply().error) }
     }
@@ -113,6 +117,8 @@ pub(crate) fn key_results<'a>(
             Value::BulkString(bytes) => record::read(bytes).map(Some).ok_or_else(|| undecodable(key)),
             _ => Err(CallError::unexpected_reply().error),
         };
+        // The integers are the statuses in `formats.lua`: unchanged, written, behind, full, and completed on the fast
+        // path.
         let (record, is_written) = match &values.next().ok_or_else(|| CallError::unexpected_reply().error)? {
             Value::Nil | Value::Int(0) => (None, false),
             Value::Int(1) => (None, true),
@@ -138,7 +144,7 @@ pub(crate) fn undecodable(key: &DedupKey) -> StoreError {
     StoreError::new(StoreErrorKind::Undecodable, "the record can't be read").with_key(key)
 }
 
-/// Runs `script` for a single key.
+/// Runs `script` for a single key. If `is_durable` is set, the reply waits until the script's writes are durable.
 pub(crate) async fn call_one(
     client: &Client,
     script: &'static Script,
@@ -155,9 +161,10 @@ pub(crate) async fn call_one(
         .into_observed()
 }
 
-/// A request for one key that is sent in batches: a claim or a write.
+/// A request for one key that is sent in batches: a claim, or a write to a claimed key.
 pub(crate) trait BatchItem: Send + Sync {
     type Response: Send;
+    /// The response for an item that is skipped because an earlier item of its group could not proceed.
     const BEHIND: Self::Response;
 
     fn key(&self) -> &DedupKey;
@@ -189,7 +196,8 @@ async fn send_in_rounds<T: BatchItem>(client: &Client, items: &[T]) -> Vec<Store
     let mut responses: Vec<_> = items.iter().map(|_| Ok(T::BEHIND)).collect();
     while !remaining.is_empty() {
         let mut calls = BTreeMap::<u16, (Vec<usize>, Vec<&T>)>::new();
-        // `slot_by_group` holds the slot in which each group continues, or `None` once one of its items has to wait.
+        // `slot_by_group` holds the slot in which each group continues, or `None` once one of its items has to wait
+        // for the next round.
         let (mut slot_by_group, mut waiting) = (HashMap::new(), Vec::new());
         remaining.retain(|&(index, slot, item)| {
             if groups.is_behind(item.group()) {

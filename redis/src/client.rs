@@ -3,9 +3,15 @@
 //! The redis crate's own Cluster and Sentinel clients are not used. `WAITAOF` must follow its write on the same
 //! connection, and must not delay claims. Those clients do not guarantee the first, and cannot provide the second.
 
-// `topology` maps each slot to its primary. A `link` to a primary has two connections, each with a `pipeline` task
-// that sends `script_run`s. `check` validates a new link. `monitor` repeats those checks periodically, using
-// `settings`, `memory` and `rollback`.
+// The main modules, from routing down to the wire:
+// - `topology` maps each hash slot to its primary.
+// - `link` holds the two connections to one primary.
+// - `pipeline` is the task that sends the waiting calls of one connection.
+// - `script_run` merges calls of the same script.
+//
+// The server checks:
+// - `check` validates a new link, and `monitor` repeats those checks periodically.
+// - `settings`, `memory` and `rollback` detect unsafe settings, a server that is filling up, and lost writes.
 mod cached;
 mod call;
 pub(crate) mod check;
@@ -47,8 +53,8 @@ use crate::keys::{Keys, slot};
 const MAX_TRIES: u32 = 6;
 /// The delay before a retry while the call's slot is migrating.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// A receipt is retained for this multiple of `timeout`. It must outlast all retries of its call, including
-/// reconnects.
+/// How long a receipt is retained, as a multiple of `timeout`. A receipt is a key that stores a call's reply, so that
+/// a retry does not run the script again. It must outlast all retries of its call, including reconnects.
 const RECEIPT_TIMEOUTS: u32 = 100;
 
 #[derive(Debug)]
@@ -142,6 +148,8 @@ impl Client {
         })
     }
 
+    /// Runs `send` on the link to the primary of `slot`. Its second argument is whether the call follows an `ASK`
+    /// redirect.
     async fn send<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         slot: u16,
@@ -167,8 +175,8 @@ impl Client {
         Some((topology, link))
     }
 
-    /// Sends a call, reconnecting and following redirects as needed. `first` is the try that has already failed, if
-    /// any.
+    /// Sends a call, reconnecting and following redirects as needed. `first` describes the first try, if it has
+    /// already been made and has failed.
     async fn send_with_retries<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         slot: u16,

@@ -135,8 +135,8 @@ impl RedisConfigBuilder {
         self
     }
 
-    /// Refuses to connect unless the store already exists. A starting process then detects a server that has lost its
-    /// data, which a running process always does. The default is `false`.
+    /// Sets whether connecting fails unless the store already exists. The default is `false`. With `true`, a starting
+    /// process detects a server that has lost its data. A process that is already running detects that either way.
     pub const fn must_exist(mut self, must_exist: bool) -> Self {
         self.config.must_exist = must_exist;
         self

@@ -74,8 +74,8 @@ impl Keys {
         }
     }
 
-    /// Generates random names for the receipt of one call. If keys are spread, one name in 16,384 is in the call's
-    /// slot.
+    /// Generates random key names for the receipt that stores one call's reply. The caller picks a name in the call's
+    /// hash slot, which with `Placement::ById` is one name in 16,384.
     pub(crate) fn receipts(&self) -> impl Iterator<Item = Vec<u8>> {
         std::iter::repeat_with(|| self.named(&format!("receipt:{:x}", rand::random::<u128>())).into_bytes())
     }

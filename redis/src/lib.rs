@@ -21,8 +21,10 @@
 //! |---|---|---|
 //! | `tls` | no | `rediss://` addresses, through rustls and ring |
 
-// Start reading at `store`. Each operation is one of the Lua `scripts`. `record` and `queue` encode their arguments
-// and decode their replies, and `client` routes each call to its server.
+// Start reading at `store`. The other main modules are:
+// - `scripts` assembles the Lua scripts, one per operation.
+// - `record` and `queue` encode the scripts' arguments and decode their replies.
+// - `client` routes each call to its server.
 mod address;
 mod batch;
 mod claim;

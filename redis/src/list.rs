@@ -1,5 +1,5 @@
-//! Paginated listing of records, by running `SCAN` on each primary in turn. `SCAN` only matches names, so states are
-//! filtered here.
+//! Paginated listing of records, by running `SCAN` on each primary in turn, and reading the server's time. `SCAN`
+//! only matches names, so states are filtered here.
 
 use bytes::{Buf, Bytes};
 use einmal::claim::{Phase, Record};
@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::client::error::CallError;
 use crate::scripts::GET;
 
-/// The `SCAN_COUNT` of one `SCAN`.
+/// The `COUNT` argument of one `SCAN`.
 const SCAN_COUNT: usize = 500;
 /// The maximum number of `SCAN`s for one page.
 const MAX_SCANS: usize = 16;

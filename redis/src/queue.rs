@@ -62,6 +62,8 @@ fn text(text: impl ToString) -> Bytes {
 }
 
 /// Encodes an entry number or a fencing token as the scripts store it.
+///
+/// They are stored as big-endian doubles, whose bytes sort in numeric order.
 #[allow(clippy::cast_precision_loss, reason = "they are microseconds since 1970")]
 fn number(number: u64) -> [u8; 8] {
     (number as f64).to_be_bytes()
@@ -134,6 +136,8 @@ impl RedisStore {
         read(ReplyReader::new(reply)).ok_or_else(|| CallError::unexpected_reply().error)
     }
 
+    /// Removes dead letters, and returns how many. They go back into the queue if `resend` is set, and are otherwise
+    /// discarded.
     async fn remove_dead_letters(
         &self,
         queue: &QueueName,

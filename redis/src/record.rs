@@ -5,7 +5,8 @@
 //! |---|---|
 //! | 1 each | format (1), phase, flags (1 started, 2 isolated), the transition that ended the last claim |
 //! | 2 each | failures, interruptions, crashes |
-//! | 8 each | the phase's time, expiry, first claim time, fencing token, generation, the ended claim's fencing token |
+//! | 8 each | lease expiry, retry time or outcome time (by phase); record expiry; first claim time |
+//! | 8 each | fencing token, generation, the ended claim's fencing token |
 //! | 16, 33 | the ended claim's token, the fingerprint |
 //! | the rest | the current claim's token if there is one, then the result or failure reason in postcard |
 //!
@@ -15,7 +16,7 @@
 //! | bytes | short format |
 //! |---|---|
 //! | 1 each | format (2), phase, flags (1 started, 4 has a fingerprint) |
-//! | 8 each | the phase's time, expiry, fencing token |
+//! | 8 each | lease expiry or outcome time (by phase), record expiry, fencing token |
 //! | 16 | the claim's token |
 //! | the rest | the result, then the fingerprint if there is one |
 
@@ -151,7 +152,8 @@ pub(crate) fn encode_fingerprint(fingerprint: Option<&Fingerprint>) -> [u8; FING
     bytes
 }
 
-/// A per-call ID that separates one call's groups from those of other calls merged into the same script run.
+/// An ID for one call. It separates that call's ordered groups from those of other calls that are merged into the
+/// same script run.
 #[derive(Clone, Copy)]
 pub(crate) struct CallId(u32);
 
@@ -175,9 +177,10 @@ impl CallId {
 /// The start of the argument for a key that is in no group.
 pub(crate) const NO_GROUP: [u8; 9] = [0; 9];
 
-/// The length of a claim's shared prefix, which is everything except the token and the fingerprint.
+/// The length of the prefix that claim arguments usually share, which is everything except the token and the
+/// fingerprint.
 pub(crate) const CLAIM_PREFIX_LEN: usize = 42;
-/// The length of a write's shared prefix, which is everything before the fencing token.
+/// The length of the prefix that write arguments usually share, which is everything before the fencing token.
 pub(crate) const SETTLE_PREFIX_LEN: usize = 47;
 
 pub(crate) fn put_claim(request: &ClaimRequest, call_id: CallId, bytes: &mut Vec<u8>) {

@@ -1,4 +1,5 @@
-//! The Lua scripts, one per store operation. Each is concatenated from files in `lua` at compile time.
+//! The Lua scripts, one per store operation, and the commands that they need permission for. Each script is
+//! concatenated from files in `lua` at compile time.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -12,8 +13,8 @@ pub(crate) struct Script {
     pub(crate) merges: bool,
     /// The length of the argument prefix that is sent only once for adjacent arguments that share it.
     pub(crate) prefix_len: Option<usize>,
-    /// Whether the script stores a receipt to detect a retry, because the data does not show whether it has already
-    /// run.
+    /// Whether the script stores its reply in a receipt key, so that a retry returns that reply. This is for scripts
+    /// whose data does not show whether they have already run.
     pub(crate) has_receipt: bool,
     hash: OnceLock<String>,
 }
@@ -49,11 +50,17 @@ impl fmt::Debug for Script {
     }
 }
 
-/// Concatenates a script from Lua files.
+/// Concatenates a script from the named Lua files.
+///
+/// - `new_work` marks a script that adds keys for new messages.
+/// - `once` makes a script idempotent through a receipt: see `once.lua`.
+/// - `"fast" or "main"` runs the first file, and falls back to the function in the second: see `segments.lua`.
+/// - The rules that start with `@` are internal.
 ///
 /// The `#!lua` shebang makes the server check its memory before a script starts instead of in the middle. A full
-/// server refuses the scripts marked `new_work`, and runs all others to completion. No script is flagged `no-writes`,
-/// because a replica must refuse reads too.
+/// server refuses the scripts marked `new_work`, and runs all others to completion. The client then falls back to the
+/// `_WHEN_FULL` variant, which adds no keys. None of these scripts is flagged `no-writes`, because a replica must
+/// refuse reads too.
 macro_rules! script {
     (new_work $($rest:tt)+) => { Script::new(concat!("#!lua\nlocal IS_FULL = false\n", script!(@ "prelude"), script!(@ $($rest)+))) };
     (once $($shared:literal)+, $main:literal) => {

@@ -171,7 +171,8 @@ impl DedupStore for RedisStore {
         Ok(expired_claims)
     }
 
-    /// Checks the servers, using the fact that this is called every second. Redis expires keys by itself.
+    /// Purges nothing, because Redis expires keys by itself. Workers call this every second, so it runs the periodic
+    /// check of the servers instead.
     async fn purge_expired(&self, _limit: usize) -> StoreResult<Purged> {
         Box::pin(monitor::check_servers(&self.client))
             .await

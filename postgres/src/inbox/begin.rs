@@ -1,7 +1,7 @@
 //! Beginning a handler's transaction on the user's pool.
 //!
-//! The pool knows nothing of switchovers or schema changes, and would hand out the same useless connection again and
-//! again. So the statement that sets the time limits also checks the connection, and an unusable one is replaced.
+//! The pool knows nothing of switchovers or schema changes, and would keep handing out the same unusable connection.
+//! So the statement that sets the timeouts also checks the connection, and an unusable one is replaced.
 
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
@@ -21,8 +21,10 @@ const OTHER_SERVER: &str = "the pool leads to another server than the store: aft
 
 pub(super) const IS_WRITABLE: &str = "SELECT 1 WHERE current_setting('transaction_read_only') = 'off'";
 
-/// Selects no row if the connection is read-only, leads to another server than `$5`, or has a statement that was
-/// prepared more than `$6` microseconds ago. The user's stricter timeouts are kept, as in [`TimeLimits::within`].
+/// Sets the transaction's timeouts, keeping the user's where they are stricter, as in [`TimeLimits::within`].
+///
+/// It selects no row if the connection is read-only, leads to a different server than `$5`, or has a statement that
+/// was prepared more than `$6` microseconds ago. A negative `$6` skips that last check.
 static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT set_config('idle_in_transaction_session_timeout', least(own.idle, $1::text::int8)::text, true),
@@ -42,7 +44,8 @@ static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// A transaction holds no lock before its first statement, so the timeouts that end it need not run until then.
+/// Pauses the idle and transaction timeouts. They are not needed before the first statement, because the transaction
+/// holds no lock until then.
 const PAUSE_TIMEOUTS: &str = "SELECT set_config('einmal.idle_timeout', current_setting('idle_in_transaction_session_timeout'), true),
         set_config('einmal.transaction_timeout', coalesce(current_setting('transaction_timeout', true), '0'), true);
     SELECT set_config('idle_in_transaction_session_timeout', current_setting('einmal.paused_idle_timeout'), true),
@@ -68,7 +71,7 @@ impl StaleStatements {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// Returns the age from which a prepared statement may be stale.
+    /// Returns the age above which a prepared statement may be stale, or `None` if there was no recent error.
     fn min_age(&self) -> Option<Duration> {
         let reported = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         reported.map(|at| at.elapsed()).filter(|age| *age < Self::CHECKED_FOR)
@@ -80,7 +83,7 @@ pub(super) fn pause_timeouts<P: TxPool>(tx: &mut P::Tx) {
 }
 
 impl<P: TxPool> Inbox<P> {
-    /// Begins a transaction with one statement, and returns its number of rows.
+    /// Begins a transaction and runs `sql` in it. Returns the transaction and the statement's row count.
     pub(super) async fn begin_with(
         &self,
         sql: String,
@@ -164,7 +167,7 @@ impl<P: TxPool> Inbox<P> {
         Err("its connections are being replaced after a switchover or a schema change".to_owned())
     }
 
-    /// Returns `false` if the connection is not usable.
+    /// Sets the transaction's timeouts. Returns `false` if the connection is not usable.
     async fn set_limits(&self, tx: &mut P::Tx, limits: TimeLimits) -> Result<bool, String> {
         let TimeLimits { idle, statement, lock, paused_idle } = limits;
         let mut params = Vec::from([idle, statement, lock, paused_idle].map(|millis| millis.to_string()));
@@ -199,9 +202,9 @@ pub(super) fn is_server() -> String {
     format!("SELECT 1 WHERE {IDENTITY} = $1")
 }
 
-/// Makes the server end the session, so that the pool opens a new one. sqlx can't close the connection of a transaction,
-/// and behind a pooler that would leave the server's session as it is. Unlike `pg_terminate_backend`, a timeout needs no
-/// privilege.
+/// Closes the transaction's connection, so that the pool opens a new one. A 1 ms idle timeout makes the server end
+/// the session, which unlike `pg_terminate_backend` needs no privilege. Closing it from the client is impossible with
+/// sqlx, and behind a pooler would leave the server's session open.
 async fn close<P: TxPool>(mut tx: P::Tx) {
     for _ in 0..10 {
         if P::execute(&mut tx, "SET LOCAL idle_in_transaction_session_timeout = 1", &[]).await.is_err() {

@@ -7,7 +7,8 @@ use einmal::{DedupKey, ErrorChain, StoreError, StoreErrorKind};
 use super::{ClientError, Inbox, TxPool};
 use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate};
 
-/// The SQLSTATEs of a prepared statement that is older than a table or type, or that the session has lost.
+/// The SQLSTATEs that a prepared statement can cause if it predates a change to a table or type, or if the session
+/// has lost it.
 const MAY_BE_STALE: [&str; 5] = ["0A000", "26000", "42804", "42P05", "XX000"];
 const STALE_PLAN: &str = "cached plan must not change result type";
 
@@ -38,7 +39,8 @@ impl<P: TxPool> Inbox<P> {
         self.classify(key, error, error.to_string())
     }
 
-    /// Returns `None` unless the client's error is in the chain. The result keeps the context that the handler added.
+    /// Converts a handler's error, keeping the context that the handler added. Returns `None` unless its chain
+    /// contains the client's error, or its text reports a stale plan.
     pub(super) fn classify_handler_error(
         &self,
         key: &DedupKey,

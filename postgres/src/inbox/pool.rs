@@ -35,8 +35,8 @@ pub trait TxPool: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Sends the statements `pause` now, and `resume` just before anything else next uses `tx`. Their results are not
-    /// needed. The idle timeout then starts at a handler's first statement.
+    /// Sends the SQL in `pause` now, and the SQL in `resume` just before the next use of `tx`. Their results are not
+    /// needed. This makes the idle timeout start at a handler's first statement.
     ///
     /// By default it sends neither, which is right for a client that can't tell when its transaction is used.
     fn pause_until_next_use(_tx: &mut Self::Tx, _pause: &'static str, _resume: &'static str) {}

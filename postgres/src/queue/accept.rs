@@ -45,6 +45,7 @@ pub(super) async fn accept(
     let retention = micros(UNTIL_OUTCOME);
     let mut params: Vec<Param<'_>> =
         vec![(&keys, Type::BYTEA_ARRAY), (&fingerprints, Type::BYTEA_ARRAY), (&failed_in, Type::INT8_ARRAY)];
+    // Only the first five parameters describe the new entries.
     params.extend(entries.params().into_iter().take(5));
     params.extend_from_slice(&[
         (&retention, Type::INT8),
@@ -74,7 +75,8 @@ pub(super) async fn accept(
     }
 }
 
-/// Returns the key that made the whole call write nothing, with its response code and the server's time.
+/// Returns the key that made the whole call write nothing, with its response code and the server's time. Codes from 7
+/// up mean that a key limit is reached or that the record is undecodable.
 fn refusal<'a>(requests: &'a [AcceptRequest], row: &Row) -> Option<(&'a DedupKey, i16, i64)> {
     let code = row.try_get::<_, i16>(RESPONSE).ok().filter(|code| *code >= 7)?;
     let index = usize::try_from(row.try_get::<_, i64>(POSITION).ok()? - 1).ok()?;

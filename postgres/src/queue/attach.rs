@@ -12,8 +12,9 @@ use crate::record::micros;
 use crate::settle::{bytea_literal, text_array};
 use crate::store::StoreInner;
 
-/// Inserts one entry without a delay, which is what most handlers send, for each row of `@FROM`. This is cheaper than
-/// the function, which sets up three statements again in every transaction.
+/// Inserts one entry without a delay, which is what most handlers send. With a `@FROM` clause, it inserts the entry
+/// only if that clause has a row. This is cheaper than `queue_attach`, which sets up three statements again in every
+/// transaction.
 const INSERT_ONE_ENTRY: &str = "put AS (
     INSERT INTO @@queue_ready SELECT nextval('@@queue_numbers'), @ORDER, @@now(), @ORDER & 15, false, @QUEUE, @ID, @BODY @FROM
     RETURNING at
@@ -29,7 +30,9 @@ const WITH_TEXT_PARAMS: &str = "SELECT 1 WHERE @IF @@queue_attach(
 
 #[derive(Debug)]
 pub(crate) struct Statements {
+    /// The call of `queue_attach`, which handles any changes.
     pub(super) any: String,
+    /// The statement for exactly one new entry without a delay.
     one: String,
     pub(crate) text_params: String,
     /// Writes nothing and returns no row, unless an inbox began the transaction and it is still open.
@@ -84,7 +87,7 @@ pub(crate) struct AttachArguments<'a> {
 }
 
 impl<'a> AttachArguments<'a> {
-    /// Collects the changes, each paired with its owner.
+    /// Collects the changes, each paired with its owner: the position of its request, starting at 1.
     pub(crate) fn new(changes: impl IntoIterator<Item = (i32, &'a QueueChanges)>) -> Self {
         let mut all = Self::default();
         for (owner, QueueChanges { entries, done }) in changes {
@@ -135,8 +138,8 @@ impl<'a> AttachArguments<'a> {
         ])
     }
 
-    /// Returns the statement that writes all changes, whose owner must be 1. Behind a pooler it always uses the
-    /// function, because only functions keep their plans there.
+    /// Returns the statement that writes all changes, and its parameters. Every change must have the owner 1. Behind
+    /// a pooler it always calls `queue_attach`, because only functions keep their plans there.
     pub(crate) fn statement<'s>(&'s self, store: &'s StoreInner) -> (&'s str, Vec<Param<'s>>) {
         match self.single_entry_params().filter(|_| !store.connections.pooler) {
             Some(params) => (&store.queue.attach.one, params.into()),

@@ -1,4 +1,5 @@
-//! Reduces an ordered list of [`Verdict`]s to the equivalent sets that the SQL function `queue_finish` applies.
+//! Builds the arguments of the SQL function `queue_finish` from an ordered list of dispositions ([`Verdict`]s). The
+//! function ignores their order, so dispositions that would have no effect are left out.
 
 use std::collections::HashMap;
 

@@ -42,7 +42,8 @@ pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Count
     })
 }
 
-/// Decodes a row of `queue_hold`. The highest shards are marked as surplus, so that every call marks the same ones.
+/// Decodes a row of `queue_hold`. Shards beyond the holder's fair share are marked as surplus. These are always the
+/// highest ones, so that every call marks the same shards.
 pub(super) fn shard_assignment(queue: QueueName, row: &Row) -> Option<ShardAssignment> {
     let shards: Vec<i32> = row.try_get(7).ok()?;
     let (fences, remaining): (Vec<i64>, Vec<i64>) = (row.try_get(8).ok()?, row.try_get(9).ok()?);

@@ -1,4 +1,5 @@
-//! Writes that also change the queue. One statement wraps the plain write and applies the attached changes.
+//! Writes to claimed keys that also change the queue, such as a completion that sends messages. One statement applies
+//! both the plain write and its [`QueueChanges`].
 //!
 //! These writes are batched separately from plain writes, which must not fail because of a queue that they do not
 //! use.

@@ -1,11 +1,13 @@
 //! Additive schema steps: changes that leave `meta.version` and `queue_meta.version` alone.
 //!
-//! Released workers refuse any version but their own, even while they run, so the versions never change. A step must keep
-//! every released statement working, and the store must work without it, because an administrator may apply it later.
+//! Workers of earlier releases refuse any schema version but their own, even while they run, so the versions never
+//! change. A step must keep all statements of those releases working, and the store must work without the step,
+//! because an administrator may apply it later.
 //!
 //! A step is recorded as a marker function, `step_<name>()`, and not as a row. Every role can find a function in the
-//! catalog without a new privilege. The marker also travels with the schema: logical replication copies rows but no DDL,
-//! so a row would claim a step on a subscriber that lacks it, and a new table would stop an existing subscription.
+//! catalog without a new privilege. The marker also travels with the schema. Logical replication copies rows but no
+//! DDL, so a row would mark the step as applied on a subscriber that lacks it, and a new table would stop an existing
+//! subscription.
 
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
@@ -35,7 +37,7 @@ struct Step {
     sql: &'static str,
 }
 
-/// Append new steps at the end, and never change a released one.
+/// All additive steps. Append new ones at the end, and never change one that has been published.
 const STEPS: &[Step] = &[
     // A publication makes PostgreSQL refuse updates of a table that has neither a primary key nor a replica identity.
     Step { name: "replica_identity", requires: "meta", sql: "ALTER TABLE @@meta REPLICA IDENTITY FULL;" },
@@ -46,7 +48,8 @@ const STEPS: &[Step] = &[
     },
 ];
 
-/// Workers queue up behind a step that waits for a lock, so the first wait is shorter than their own lock timeout.
+/// The lock timeouts of successive tries at a step. Workers queue up behind a step that waits for a lock, so the
+/// first timeout is shorter than their own.
 const LOCK_TIMEOUTS: [&str; 3] = ["50ms", "250ms", "1s"];
 
 impl Step {

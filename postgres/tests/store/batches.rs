@@ -29,8 +29,8 @@ async fn shared_transaction_is_limited_in_count_and_time() {
     assert_eq!(ledger.commits().await, ["a b c d", "e slow", "f g"]);
 }
 
-/// A handler whose reply says whether its own claim has started, whether a commit started it, whether the last
-/// message has started, and what its statement timeout is.
+/// A handler whose reply lists four facts: whether its own claim is marked as started, whether the previous message's
+/// commit marked it, whether the last message (`c`) is marked as started, and its statement timeout.
 struct StateProbe(PostgresStore, Schema);
 
 #[async_trait]

@@ -41,6 +41,7 @@ async fn drop_when_blocked<T>(blocker: &Client, call: impl Future<Output = T>) {
 }
 
 /// Drops a transaction that has inserted 2 and is blocked on 1. Returns once another transaction has inserted 2.
+/// `by_client` sends the blocked statement through the raw client.
 async fn abandon(store: &PostgresStore, schema: &Schema, blocker: &Client, by_client: bool) {
     let insert = |rows: &str| schema.sql(&format!("INSERT INTO @.numbers VALUES {rows}"));
     let ((tx, _), both) = (begin(store, &format!("stuck {by_client}")).await, insert("(2), (1)"));
@@ -61,7 +62,8 @@ pub(crate) async fn assert_dropped_statement_blocks_nobody(store: &PostgresStore
     }
 }
 
-/// Nothing cancels the statement here, which is also the case with other clients and behind a pooler.
+/// Asserts that the server's statement timeout follows `time_limit`. With other clients and behind a pooler, nothing
+/// else stops an abandoned statement.
 pub(crate) async fn assert_statement_times_out_at_time_limit<S: TransactionalStore<Tx: Sql>>(store: &S) {
     let mut request = request("abandoned");
     request.rules.lease = Duration::from_secs(3600);

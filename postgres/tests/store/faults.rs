@@ -1,4 +1,5 @@
-//! Tests for failures that users of similar systems have reported: races between processes, kills, and lost connections.
+//! Tests for races between processes, killed workers, lost connections, and transactions left open by waiting
+//! messages.
 
 use std::env;
 use std::io::{BufRead, BufReader};

@@ -25,6 +25,7 @@ async fn fencing_tokens_of_a_key_increase_under_concurrent_claims_and_deletes() 
         )
         .await;
     let last: Arc<Mutex<HashMap<String, u64>>> = Arc::default();
+    // The key limit selects the claim path: the fast path with ample capacity, and the SQL function with less.
     let tasks = [100_000_000, 400_000, 5000].into_iter().cycle().take(12).map(|max_keys| {
         let (config, last) = (schema.config().max_keys(max_keys).build().unwrap(), Arc::clone(&last));
         tokio::spawn(async move {
@@ -62,7 +63,8 @@ async fn claim_that_waits_for_a_delete_gets_a_higher_fencing_token() {
         .run("CREATE TABLE @.copy AS SELECT * FROM @.records; UPDATE @.copy SET expires_at = 0, until = 0")
         .await;
     let other = schema.client().await;
-    // Cover ample, reduced and almost no capacity, and a batch. In each case the record is already committed, or not.
+    // Cover ample, reduced and almost no capacity, and a batch with one other key. `present` is whether the old
+    // record is committed before the claim starts.
     for (max_keys, others) in [(100_000_000, 0), (400_000, 0), (5000, 0), (100_000_000, 1)] {
         for present in [false, true] {
             let store =

@@ -22,7 +22,7 @@ async fn concurrent_claims_never_exceed_max_keys() {
         let store = store.clone();
         async move {
             loop {
-                // The claim timed out on a lock, so retry it.
+                // `InProgress` means that the claim timed out on a lock, so it is retried.
                 match store.claim(request(&n.to_string())).await {
                     Ok(ClaimAnswer::InProgress { retry_after }) => tokio::time::sleep(retry_after).await,
                     Ok(response) => break matches!(response, ClaimAnswer::Acquired(_)),

@@ -1,4 +1,5 @@
-//! Tests for the health issues that upkeep reports: lost outcomes, `fsync = off`, and a missing synchronous standby.
+//! Tests for the health issues that the periodic check reports: lost outcomes, `fsync = off`, and a missing
+//! synchronous standby.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ async fn complete(store: &PostgresStore, id: &str) -> Claim {
     held
 }
 
-/// Runs upkeep, and returns the reasons in the store's health.
+/// Runs the periodic check through a purge, and returns the reasons in the store's health.
 async fn issues(store: &impl DedupStore) -> String {
     store.purge_expired(10).await.unwrap();
     let health = store.local_state().unwrap().health().read();

@@ -20,6 +20,7 @@ async fn old_worker(ledger: &Ledger, ids: &[String]) -> usize {
     assert_eq!(version, 1, "a worker of version 0.1.0 refuses any other schema version");
     for id in ids {
         let key = request(id).key.encode();
+        // The response code 1 means in progress, and 2 means completed. SQLSTATE 55P03 is a lock timeout.
         let claim = loop {
             match client.query_one(&schema.sql(CLAIM), &[&key]).await {
                 Ok(row) if row.get::<_, i16>(0) != 1 => break row,

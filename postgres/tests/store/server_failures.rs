@@ -117,6 +117,7 @@ async fn server_crash_leaves_no_key_uncounted() {
         let present = u64::try_from(client.query_one(sql, &[]).await.unwrap().get::<_, i64>(0)).unwrap();
         let store = PostgresStore::connect(PostgresConfig::new(server.address()).unwrap()).await.unwrap();
         let counted = store.stats().await.unwrap().keys;
+        // After a crash, a sequence skips up to 32 values, and each task may have had an unconfirmed claim.
         let max = present.max(before + claimed) + 32 + TASKS as u64;
         assert!((present..=max).contains(&counted), "{present} present, {claimed} made, {counted} counted");
         before = present;

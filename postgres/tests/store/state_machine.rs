@@ -1,4 +1,5 @@
-//! Tests that the SQL functions behave exactly like the state machine in `einmal::claim::state`.
+//! Tests that the SQL functions behave exactly like the state machine in `einmal::claim::state`, mainly by running
+//! the same generated sequences of calls on both.
 
 #[path = "../../../tests/shared/sequences.rs"]
 mod sequences;

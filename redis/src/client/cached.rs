@@ -15,6 +15,7 @@ const FAILURE_TTL: Duration = Duration::from_millis(100);
 pub(super) struct Cached<T> {
     /// The last value, and whether it is still valid.
     value: Mutex<(Option<Arc<T>>, bool)>,
+    /// The time and error of the last failure. The lock is held by the caller that is creating the value.
     failed: tokio::sync::Mutex<Option<(Instant, CallError)>>,
 }
 

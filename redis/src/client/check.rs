@@ -26,7 +26,9 @@ use crate::scripts::{MARKER, PERMISSIONS, QUEUE_COMMANDS, RECORD_COMMANDS};
 /// The kinds of failure that a confirmed write survives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Guarantees {
+    /// A crash or power loss of the server.
     pub(crate) crash: bool,
+    /// The promotion of any replica.
     pub(crate) failover: bool,
 }
 
@@ -44,6 +46,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Logs a warning, unless this client has already logged the same one.
 pub(super) fn warn(client: &Client, problem: String) {
     if lock(&client.markers.warned).insert(problem.clone()) {
         tracing::warn!("{problem}");
@@ -87,6 +90,7 @@ pub(super) async fn server(
         timeout: config.timeout,
     };
     if wait.disk {
+        // Probe the command: wait for 1 local sync and 0 replicas, for at most 1 ms.
         match connection.query::<(u32, u32)>(cmd("WAITAOF").arg(&[1, 0, 1])).await {
             Ok(_) => {}
             Err(failure) if failure.error.to_string().contains("appendonly") => settings.has_no_aof = true,
@@ -121,7 +125,8 @@ pub(super) async fn server(
         }
     }
     rollback::check(client, connection, topology, &settings, true).await?;
-    // A durable store could run both commands at startup, so it keeps trying them to notice when they work again.
+    // A durable store could run `INFO` and `CONFIG GET` at startup, so it keeps trying both to notice when they work
+    // again.
     let readable =
         if client.is_durable { Readable { info: true, config: true } } else { settings.readable() };
     Ok((guarantees, wait, readable))
@@ -198,7 +203,7 @@ pub(super) async fn verify_markers(
     try_join_all(markers.iter().map(|marker| create_marker(client, marker))).await.map(drop)
 }
 
-/// Creates a marker with a durable write, because it must survive whenever the first record does.
+/// Creates a marker with a durable write, because the marker must survive any crash that the first record survives.
 async fn create_marker(client: &Client, marker: &str) -> Result<(), CallError> {
     let mut call = Call::new(&MARKER, true);
     call.key(marker);

@@ -15,7 +15,7 @@ pub(crate) enum Cause {
     Replica,
     /// The server does not own the slot. The call has not run.
     Moved,
-    /// The key has migrated to this node. The call has not run.
+    /// The key has migrated to the given node. The call has not run.
     Ask(Endpoint),
     /// The server has not loaded the script. The call has not run.
     NoScript,

@@ -22,7 +22,7 @@ use crate::scripts;
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) endpoint: Endpoint,
-    /// The fast connection and the durable connection.
+    /// The fast connection, whose calls do not wait for durability, and the durable connection, whose calls do.
     connections: [Connection; 2],
     pipelines: [mpsc::UnboundedSender<PendingCall>; 2],
     pub(super) guarantees: Guarantees,

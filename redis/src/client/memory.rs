@@ -7,11 +7,12 @@ use tokio::time::Instant;
 
 /// A server that will be full within this time is reported.
 const HORIZON: Duration = Duration::from_secs(3 * 3600);
-/// Growth must show in both windows. The long one ignores a short burst, and the short one ends the report soon after
-/// the growth has ended.
+/// The two periods over which growth is measured. It must show in both: the long one ignores a short burst, and the
+/// short one ends the report soon after the growth has ended.
 const WINDOWS: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(60)];
+/// The shortest history from which a forecast is made.
 const MIN_SPAN: Duration = Duration::from_secs(20);
-/// The buffers of an idle server vary by less than this.
+/// Growth below this is ignored, because the buffers of an idle server vary by almost as much.
 const NOISE_BYTES: u64 = 512 * 1024;
 const NEARLY_FULL_PERCENT: u64 = 95;
 

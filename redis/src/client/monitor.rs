@@ -27,7 +27,8 @@ const STORE_GONE_ISSUE: &str = "redis_store_gone";
 /// A health issue that lasts as long as its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Issue {
-    /// The store refuses the server. This is the only one of these issues that fails readiness.
+    /// A server has an unsafe setting, so the store refuses to use it. This is the only one of these issues that
+    /// fails readiness.
     Settings,
     Durability,
     Replicas,
@@ -141,7 +142,7 @@ impl Monitor {
         self.publish_loss(EVICTIONS_ISSUE, problem);
     }
 
-    /// Reports a loss after which the store keeps working.
+    /// Reports a loss after which the store keeps working. `extent` is the metric's label: `all` or `recent`.
     pub(super) fn data_lost(&self, extent: &'static str, problem: String) {
         self.count_loss(extent, &problem);
         self.publish_loss(DATA_LOSS_ISSUE, problem);

@@ -15,6 +15,7 @@ use super::connection::Connection;
 use super::error::{CallError, Cause};
 use super::script_run::{PendingCall, ScriptRun};
 
+/// The maximum number of calls in one pipeline.
 const MAX_CALLS: usize = 1024;
 /// The maximum number of pipelines in flight on the fast connection. Further calls are batched into the next
 /// pipeline.
@@ -82,6 +83,7 @@ pub(super) struct PipelineTask {
     pub(super) connection: Connection,
     /// `None` on the fast connection, whose calls do not wait for durability.
     pub(super) wait: Option<DurabilityWait>,
+    /// The server's time before which all writes are known to be durable. Both tasks of a link share it.
     pub(super) durable_before: Arc<AtomicU64>,
 }
 

@@ -22,7 +22,8 @@ use super::topology::Topology;
 use crate::address::Endpoint;
 use crate::record;
 
-/// How long an accepted key is expected to exist. Its retention, which starts at its outcome, is not known here.
+/// How long an accepted key is assumed to exist, so that its absence counts as a loss. Its real retention starts at
+/// its outcome, and is not known here.
 const ACCEPTED_VALID_FOR: Duration = Duration::from_secs(3600);
 
 /// A write that a server has confirmed.
@@ -53,7 +54,7 @@ pub(super) struct LastWrites(Mutex<HashMap<u16, Write>>);
 impl Client {
     /// Remembers that the outcome of `claim` was confirmed.
     pub(crate) fn remember_outcome(&self, claim: &Claim) {
-        // The margin keeps a record that has just expired from looking lost.
+        // Only 90% of the retention counts, so that a record that has just expired does not look lost.
         self.remember_write(&claim.key, claim.generation, Some(claim.fence), claim.rules.retention / 10 * 9);
     }
 

@@ -11,8 +11,8 @@ use crate::scripts::{READ, Script};
 
 /// The maximum number of keys in one run. A script blocks the whole server, and Lua accepts about 8,000 arguments.
 pub(crate) const MAX_KEYS: usize = 1024;
-/// After responding to this many readers, the task yields so that they can send their next calls. The server then has
-/// work while the remaining readers get their responses.
+/// After responding to this many plain reads, the task yields so that their callers can send their next calls. The
+/// server then has work while the remaining callers get their responses.
 const READERS_BEFORE_YIELD: usize = 32;
 
 pub(super) struct PendingCall {
@@ -26,6 +26,7 @@ pub(super) struct PendingCall {
 /// The server's time, and the reply values for all calls of a run, in order.
 pub(super) type RunResult = Result<(u64, std::vec::IntoIter<Value>), CallError>;
 
+/// One execution of a script, for one or more merged calls.
 pub(super) struct ScriptRun {
     script: &'static Script,
     slot: u16,
@@ -35,7 +36,8 @@ pub(super) struct ScriptRun {
 }
 
 impl ScriptRun {
-    /// Groups the waiting calls into as few runs as is cheap to find.
+    /// Merges the waiting calls into runs. The search for a matching run is limited, so the result may not be
+    /// minimal.
     pub(super) fn merge(waiting: impl Iterator<Item = PendingCall>) -> Vec<Self> {
         let mut runs: Vec<Self> = Vec::new();
         for next in waiting {

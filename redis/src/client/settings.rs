@@ -17,7 +17,8 @@ use crate::address::Endpoint;
 
 const OPT_OUT_ADVICE: &str = "or accept the risk with `wait_for_disk(false)`";
 
-/// Which commands a server responds to. A denied command is not repeated, because each denial is logged on the server.
+/// Whether a server permits `INFO` and `CONFIG GET`. A denied command is not repeated, because each denial is logged
+/// on the server.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Readable {
     pub(super) info: bool,

@@ -19,9 +19,9 @@ use crate::config::RedisConfig;
 /// How often the Sentinels are polled. A replaced primary accepts writes for several more seconds, and then loses
 /// them.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Calls wait for a new poll instead of using a result of this age.
+/// Once the last poll is this old, calls wait for a new one.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// The shortest poll timeout. It applies to Sentinels that did not respond to the previous poll.
+/// The shortest timeout for a poll of the Sentinels. It applies if the previous poll timed out.
 const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The state of the last poll of the Sentinels.

@@ -1,7 +1,7 @@
 -- The Lua version of `state::claim`. If IS_FULL is set, the server is out of memory, and only existing keys are
 -- claimed.
 local function claim(key, value, argument)
-  -- A duplicate needs no further decoding.
+  -- A duplicate needs no further decoding. The record's expiry is at byte 12 or 19, depending on the format.
   local form, phase = byte(value or '', 1, 2)
   if value and phase >= COMPLETED and now < unpack_from('>d', value, form == SHORT and 12 or 19) then return UNCHANGED, nil, true end
 

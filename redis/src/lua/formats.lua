@@ -7,6 +7,7 @@ local STARTED, ISOLATED, HAS_FINGERPRINT = 1, 2, 4
 local COMPLETE, RETRY, FAIL_PERMANENTLY, DEAD_LETTERED, RELEASE, START, RENEW = 1, 2, 3, 4, 5, 6, 7
 local UNCHANGED, WRITTEN, BEHIND, FULL, COMPLETED_ON_FAST_PATH = 0, 1, 2, 3, 4
 local UNTIL_OUTCOME = 200 * 365 * 24 * 3600 * 1000000
+-- 2^32, the weight of a fencing token's upper half.
 local HALF = 4294967296
 local byte, sub, try_call = string.byte, string.sub, redis.pcall
 
@@ -36,7 +37,8 @@ local function as_value(result)
   return ''
 end
 
--- The groups that have stopped. The argument of a key in a group starts with the byte 1 and the group's ID.
+-- The ordered groups in which a key could not proceed, so that their later keys are skipped. An argument's first 9
+-- bytes identify its group (the byte 1 and an ID, or zeros for none), so the other fields start at byte 10.
 local stopped
 
 local function is_behind(argument)

@@ -3,7 +3,8 @@ local call, pack, unpack_from = redis.call, struct.pack, struct.unpack
 local time = call('TIME')
 local now = time[1] * 1000000 + time[2]
 
--- The reply holds the time, whether anything was written, and then the script's own values.
+-- The reply holds the time, then 1 if anything was written (scripts set `reply[2]`), and then the script's own
+-- values. `replied` is its current length.
 local reply, replied = { now, 0 }, 2
 
 local function respond(value)

@@ -54,6 +54,7 @@ local function set(key, value, expires)
   return value
 end
 
+-- Encodes a record, in the short format if possible.
 local function encode(r)
   -- The short format loses nothing here, because a record with counters or an ended claim has a newer fencing token.
   if (r.phase == RUNNING or r.phase == COMPLETED) and r.fence == r.generation and r.fence == fence_at(r.first) then
@@ -75,6 +76,7 @@ local function touch(key)
   call('APPEND', key, '')
 end
 
+-- Returns the next fencing token: the current time, or the record's token plus one if that is higher.
 local function fence_after(record)
   if not record then return NOW_FENCE end
   local high, low = unpack_from('>I4I4', record.fence)

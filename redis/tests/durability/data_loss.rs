@@ -73,7 +73,7 @@ impl Drop for Saving {
     }
 }
 
-/// The event between the two outcomes.
+/// What the server does between the two outcomes that a test stores.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Between {
     Nothing,

@@ -28,7 +28,8 @@ fn completion(claim: &Claim, result: &'static str) -> SettleRequest {
 async fn first_completion_stores_the_short_format_on_either_path(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    // A result with the length of a fingerprint must not be mistaken for one.
+    // The encoded result has 33 bytes, like a fingerprint, and must not be mistaken for one. The record has 43 more
+    // bytes, and another 33 if it has a fingerprint.
     let result = "0123456789012345678901234567890";
     for (id, fingerprint, len) in [("plain", None, 76), ("printed", Some(Fingerprint::raw(Some(b"a"))), 109)]
     {

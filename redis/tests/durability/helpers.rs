@@ -146,6 +146,7 @@ impl Node {
 
     /// Returns whether the server has an outcome for `id`, synced or not.
     pub(crate) async fn has_outcome(&self, id: &str) -> bool {
+        // Byte 1 of a record is its phase, and 4 means completed.
         self.query::<Vec<u8>>(&format!("GETRANGE {} 1 1", record_name(id))).await == [4]
     }
 

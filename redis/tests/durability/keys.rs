@@ -1,4 +1,5 @@
-//! Tests for key expiry, foreign keys in the store's namespace, and a server that has reached `maxmemory`.
+//! Tests for key expiry, foreign keys in the store's namespace, a revoked permission, and a server that has reached
+//! `maxmemory`.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests for the periodic check of the servers, which a store's upkeep runs through `purge_expired`.
+//! Tests for the periodic check of the servers, which workers and relays run through `purge_expired`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -231,6 +231,7 @@ async fn memory_that_will_be_full_within_hours_is_reported_ahead(program: &Path)
     let store = node.store().await;
     assert_healthy(&check(&store).await);
     node.query::<()>("SETRANGE other 2000000 x").await;
+    // A forecast needs samples that span 20 seconds.
     skip_time(21).await;
     assert_degraded(&check(&store).await, "will reach its `maxmemory`");
     node.query::<()>("CONFIG SET maxmemory 100gb").await;

@@ -17,7 +17,8 @@ use crate::common::{Node, key, request};
 
 struct FrozenServer(Node, RedisStore);
 
-/// Formats `now` for libfaketime. `START` is 2096-10-02 07:06:40, and no sequence runs past midnight.
+/// Formats `now` for libfaketime. `START` is 2096-10-02 07:06:40, and no generated sequence of calls runs past
+/// midnight.
 fn date(now: Timestamp) -> String {
     let seconds = (now.as_micros() - START) / 1_000_000 + 7 * 3600 + 6 * 60 + 40;
     format!("2096-10-02 {:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
@@ -78,6 +79,7 @@ async fn fencing_tokens_are_exact_beyond_double_precision_and_increase_after_for
     };
     for (id, high) in [("a", 1_u64 << 53), ("b", (1 << 60) + u64::from(u32::MAX) - 1)] {
         DedupStoreExt::release(&store, &claim(id).await, std::time::Duration::ZERO).await.unwrap();
+        // In the long record format, the fencing token is at offset 34.
         node.run::<()>(
             redis::cmd("SETRANGE").arg(format!("{{einmal}}:1:s:{id}")).arg(34).arg(&high.to_be_bytes()[..]),
         )

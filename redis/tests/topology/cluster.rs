@@ -26,8 +26,8 @@ async fn waiting(store: &RedisStore) -> u64 {
     store.queue().unwrap().look().await.unwrap().iter().map(|counts| counts.waiting).sum()
 }
 
-/// Completes `claims` as one group, which is sent slot by slot. `change` runs while the group is blocked at the node
-/// `gate`.
+/// Completes `claims` as one ordered group, which is sent slot by slot. `change` runs while the group is blocked at
+/// the node with the index `gate`.
 async fn complete_during_change(
     (cluster, gate): (&Cluster, usize),
     store: &RedisStore,

@@ -26,6 +26,7 @@ impl Index<usize> for Cluster {
 }
 
 impl Cluster {
+    /// Starts a Cluster with this many primaries. If `has_replicas` is set, each primary gets one replica.
     pub(crate) async fn start(
         program: &Path,
         primaries: usize,

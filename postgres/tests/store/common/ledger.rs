@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Schema, request};
 
-/// A transaction of any supported client.
+/// A transaction of any supported client, which can run SQL.
 #[async_trait]
 pub(crate) trait Sql: Send {
     async fn run(&mut self, sql: String) -> Result<(), Failure>;
@@ -62,7 +62,8 @@ impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Ledger {
     }
 }
 
-/// Continues after a failed statement, although the server then refuses all further statements.
+/// As a batch handler, it continues after a failed statement, although the server then refuses all further
+/// statements.
 #[async_trait]
 impl<S: TransactionalStore<Tx: Sql>> BatchTxHandler<S> for Ledger {
     async fn handle(&self, batch: Vec<Context>, tx: &mut S::Tx) -> Result<Answers, Failure> {
@@ -74,6 +75,7 @@ impl<S: TransactionalStore<Tx: Sql>> BatchTxHandler<S> for Ledger {
     }
 }
 
+/// Returns settings without a retry delay, in which up to `shared_tx` messages share a transaction.
 pub(crate) fn settings(shared_tx: usize) -> Settings {
     let backoff = Backoff { initial: Duration::ZERO, ..Backoff::default() };
     let policy = Policy::builder().backoff(backoff).shared_tx(shared_tx).batch(100, Duration::ZERO);
@@ -127,6 +129,7 @@ impl Ledger {
         store: S,
     ) {
         let ids = "a fails b a swallows c deferred ignores deadlock cut d b";
+        // `kind` is the number of messages that share a transaction, or 0 for a batch handler.
         for (lanes, kind) in
             [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| [1, 32, 0].map(|kind| (lanes, kind)))
         {

@@ -5,6 +5,7 @@ use tokio_postgres::Client;
 
 use crate::common::Schema;
 
+// The queue, shard and fencing token arguments for all 16 shards, and for only the last shard, which stays empty.
 const ALL_SHARDS: &str = "'q', array(SELECT generate_series(0, 15)), @.queue_fences('q')";
 const EMPTY_SHARD: &str = "'q', '{15}', (@.queue_fences('q'))[16:16]";
 
@@ -20,7 +21,7 @@ const FILL: &str = "CREATE TEMPORARY VIEW e AS SELECT
     INSERT INTO @.queue_ready SELECT * FROM e;
     SELECT @.queue_recount()";
 
-/// Returns each call with the maximum number of rows that it may read. A move scans 1,024 entries.
+/// Returns each call with the maximum number of rows that it may read. `queue_move` scans 1,024 entries.
 fn calls() -> Vec<(String, i64)> {
     let finish = |delay: &str, reason: &str| {
         format!(

@@ -19,7 +19,7 @@ fn complete(claim: &Claim) -> SettleRequest {
     SettleRequest { claim: claim.clone(), verb: Transition::Complete { result: None }, group: None }
 }
 
-/// Checks one entry and two entries, which use different statements. `clients` calls this for each client.
+/// Checks this with one entry and with two, which use different statements. `clients.rs` calls it for each client.
 pub(crate) async fn assert_entries_are_stored_only_on_commit<S: TransactionalStore<Tx: Sql>>(
     schema: &Schema,
     inbox: &S,
@@ -115,6 +115,7 @@ async fn entry_that_commits_late_is_taken_and_blocks_no_other_writer() {
 async fn entries_are_stored_in_the_order_of_their_requests() {
     let Some(schema) = Schema::create().await else { return };
     let store = schema.store().await;
+    // 1,100 requests are more than the 1,000 that fit into one call.
     let ids: Vec<_> = (1000..2100).rev().map(|id| id.to_string()).collect();
     let mut requests = Vec::new();
     for (id, response) in ids.iter().zip(store.claim_many(ids.iter().map(|id| request(id)).collect()).await) {

@@ -1,5 +1,5 @@
--- The Lua version of `queue::accept`. The arguments for each key are its fingerprint with the generation of a
--- redrive, and its entry.
+-- The Lua version of `queue::accept`. The records' keys start at KEYS[3]. Each has four arguments: one that packs its
+-- fingerprint and, for a redrive, the generation that failed, and three for its entry.
 for index = 3, #KEYS do
   local value = as_value(try_call('GET', KEYS[index]))
   if value and not is_readable(value) then return redis.error_reply('UNDECODABLE ' .. (index - 3)) end

@@ -57,6 +57,7 @@ local function put_row(queue, number, row)
   call('HSET', queue .. 'rows', number, pack(ROW, row.id, row.order, row.at, row.len, row.has_note, row.body) .. row.history)
 end
 
+-- Stores an entry's row, and adds the entry to the ready or delayed list.
 local function enlist(queue, number, row)
   put_row(queue, number, row)
   local due = bytes_of(row.at) .. number
@@ -68,6 +69,7 @@ local function enlist(queue, number, row)
   end
 end
 
+-- Adds an entry to the queue's totals if `sign` is 1, or subtracts it if `sign` is -1.
 local function count_in(queue, row, sign)
   count(queue, 'waiting', sign)
   count(queue, 'bytes', sign * row.len)
@@ -130,6 +132,7 @@ local function delete(queue, number, row)
   call('HDEL', queue .. 'bodies', row.body)
 end
 
+-- Removes a finished entry completely.
 local function done(queue, number)
   local row = unlist(queue, number)
   if row then

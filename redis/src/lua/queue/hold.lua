@@ -1,6 +1,6 @@
 -- Acquires and renews shard leases. The arguments are the holder, and then each queue's name and lease duration.
--- For each queue it returns the leases (shard, fencing token, surplus flag), whether any entry is due, and the
--- counts.
+-- For each queue it returns the leases, whether any entry is due, and the counts. A lease is a shard, its fencing
+-- token, and whether it exceeds the holder's fair share.
 local holder_id = argument()
 
 local function is_due(queue, shard)

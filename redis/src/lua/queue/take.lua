@@ -1,6 +1,7 @@
 -- Takes the entries that are due. The arguments are the queue, the limits on entries and bytes, the numbers to skip,
 -- and then each shard's number and fencing token. It returns whether more entries are due, and then each entry's
 -- number, row and body.
+-- The most entries that one call reads per blocked ordering key, and the most that it moves to the blocked list.
 local MAX_RUN, MAX_MOVED = 32, 256
 local queue, limit, max_bytes, skipped = queue_of(argument()), tonumber(argument()), tonumber(argument()), argument()
 local skip, skips, shards = {}, #skipped / 8, {}
