@@ -11,7 +11,7 @@ use maud::{Markup, html};
 
 use crate::context::RequestContext;
 use crate::params::Params;
-use crate::text::{count, short};
+use crate::text::{count, short_text};
 
 /// A confirmation page.
 struct Confirmation {
@@ -41,7 +41,7 @@ impl Confirmation {
                     }
                 }
                 h1 { (self.title) "?" }
-                p.where { "In the store " strong { (short(&context.site.name)) } }
+                p.where { "In the store " strong { (short_text(&context.site.name)) } }
                 (self.effect)
                 input type="hidden" name="digest" value=(self.digest);
                 (self.fields)
@@ -61,11 +61,11 @@ impl Confirmation {
 }
 
 /// Redirects to a page that reports the result, so that a reload does not repeat the action.
-fn done(page: &str, params: Params, action: &str) -> Response {
+fn redirect_with_notice(page: &str, params: Params, action: &str) -> Response {
     Redirect::to(&params.with("did", action).link(page)).into_response()
 }
 
-/// Renders the notice for a redirect from [`done`]. Anyone can craft such a link, so only known actions and numbers
+/// Renders the notice for a redirect from [`redirect_with_notice`]. Anyone can craft such a link, so only known actions and numbers
 /// are read from it.
 pub(crate) fn notice(query: &Params) -> Markup {
     let number = |name| query.number(name).ok().flatten().filter(|dead_letters| *dead_letters > 0);

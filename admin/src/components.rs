@@ -4,7 +4,7 @@ use einmal::DedupKey;
 use maud::{Markup, html};
 
 use crate::params::Params;
-use crate::text::short;
+use crate::text::short_text;
 
 /// Renders a table. A heading that starts with `#` marks a numeric column. On a phone, each row becomes a block and
 /// each cell shows its heading.
@@ -49,7 +49,7 @@ pub(crate) fn badge(tone: &str, text: &str) -> Markup {
 }
 
 pub(crate) fn message_link(key: &DedupKey) -> Markup {
-    html! { a.id href=(Params::for_key(key).link("message")) { (short(key.id().as_str())) } }
+    html! { a.id href=(Params::for_key(key).link("message")) { (short_text(key.id().as_str())) } }
 }
 
 /// Renders a text input that is prefilled from the query.

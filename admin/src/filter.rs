@@ -10,16 +10,16 @@ use crate::components::field;
 use crate::context::RequestContext;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::text::{date, exact, short};
+use crate::text::{date, rfc3339, short_text};
 
-const FIELDS: [&str; 12] = [
+const FILTER_PARAMS: [&str; 12] = [
     "archived", "scope", "reason", "error", "group", "id", "letter", "header", "value", "since", "until",
     "limit",
 ];
 
 /// Returns the filter parameters of `query`.
 pub(crate) fn params(query: &Params) -> Params {
-    query.only(&FIELDS)
+    query.only(&FILTER_PARAMS)
 }
 
 /// Returns the filter parameters that select exactly this dead letter.
@@ -31,7 +31,7 @@ pub(crate) fn for_dead_letter(dead_letter: &DeadLetterInfo) -> Params {
 pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
     let (query, now) = (&context.query, context.operator().now());
     let text = |name| query.get(name).map(str::to_owned);
-    let time = |name| query.get(name).map(|text| time(name, text.trim(), now)).transpose();
+    let parse_time = |name| query.get(name).map(|text| parse_time(name, text.trim(), now)).transpose();
     if query.get("value").is_some() {
         // Filtering by a header value would let a user discover that value by guessing.
         context.require_payload_access()?;
@@ -50,8 +50,8 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
             .map(|name| (name, text("value").map(String::into_bytes)))
             .into_iter()
             .collect(),
-        since: time("since")?,
-        until: time("until")?,
+        since: parse_time("since")?,
+        until: parse_time("until")?,
         limit: query.number("limit")?,
         archived: query.get("archived").is_some(),
     })
@@ -59,19 +59,19 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
 
 /// Returns the filter with absolute times, ending no later than now, so that an action does not affect dead letters
 /// that arrive after its confirmation page.
-pub(crate) fn pinned(context: &RequestContext) -> Result<(Filter, Params), Problem> {
+pub(crate) fn read_pinned(context: &RequestContext) -> Result<(Filter, Params), Problem> {
     let (filter, now) = (read(context)?, context.operator().now());
     // A confirmed action keeps the time of its confirmation page, which a process with a different clock may have
     // rendered.
     let is_confirmed = context.form.get("digest").is_some();
     let until = filter.until.map_or(now, |until| if is_confirmed { until } else { until.min(now) });
-    let since = filter.since.map(exact).unwrap_or_default();
-    let params = params(&context.query).with("since", since).with("until", exact(until));
+    let since = filter.since.map(rfc3339).unwrap_or_default();
+    let params = params(&context.query).with("since", since).with("until", rfc3339(until));
     Ok((Filter { until: Some(until), ..filter }, params))
 }
 
 /// Parses an age such as `2h`, or a date and time in UTC.
-fn time(name: &str, text: &str, now: Timestamp) -> Result<Timestamp, Problem> {
+fn parse_time(name: &str, text: &str, now: Timestamp) -> Result<Timestamp, Problem> {
     let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
     let age = humantime::parse_duration(text).ok().map(|age| now.as_micros().saturating_sub(micros(age)));
     let date = || {
@@ -88,17 +88,17 @@ fn time(name: &str, text: &str, now: Timestamp) -> Result<Timestamp, Problem> {
 pub(crate) fn chips(filter: &Filter) -> Markup {
     let header = filter.headers.first();
     let all = [
-        ("scope", filter.scope.as_ref().map(short)),
-        ("reason", filter.reason.as_ref().map(short)),
-        ("error contains", filter.error.as_ref().map(short)),
-        ("group", filter.group.as_ref().map(short)),
-        ("ID", filter.ids.first().map(short)),
-        ("dead letter", filter.letter.as_ref().map(short)),
-        ("header", header.map(|(name, _)| short(name))),
-        ("with the value", header.and_then(|(_, value)| value.as_ref()).map(short)),
-        ("since", filter.since.map(date).map(short)),
-        ("until", filter.until.map(date).map(short)),
-        ("the first", filter.limit.map(|limit| short(limit.to_string()))),
+        ("scope", filter.scope.as_ref().map(short_text)),
+        ("reason", filter.reason.as_ref().map(short_text)),
+        ("error contains", filter.error.as_ref().map(short_text)),
+        ("group", filter.group.as_ref().map(short_text)),
+        ("ID", filter.ids.first().map(short_text)),
+        ("dead letter", filter.letter.as_ref().map(short_text)),
+        ("header", header.map(|(name, _)| short_text(name))),
+        ("with the value", header.and_then(|(_, value)| value.as_ref()).map(short_text)),
+        ("since", filter.since.map(date).map(short_text)),
+        ("until", filter.until.map(date).map(short_text)),
+        ("the first", filter.limit.map(|limit| short_text(limit.to_string()))),
     ];
     html! {
         ul.chips {

@@ -5,7 +5,7 @@ use maud::{DOCTYPE, Markup, html};
 
 use crate::access::{Access, Role};
 use crate::admin::Site;
-use crate::text::{plain, short};
+use crate::text::{plain_text, short_text};
 
 const TABS: [(&str, &str); 4] =
     [("overview", "Overview"), ("letters", "Dead letters"), ("keys", "Keys"), ("audit", "Audit log")];
@@ -33,7 +33,7 @@ impl<'a> Layout<'a> {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     meta name="color-scheme" content="light dark";
-                    title { (title) " · " (plain(&self.site.name)) " · Einmal" }
+                    title { (title) " · " (plain_text(&self.site.name)) " · Einmal" }
                     link rel="icon" href="icon.svg";
                     link rel="stylesheet" href="style.css";
                     script src="live.js" defer {}
@@ -52,11 +52,11 @@ impl<'a> Layout<'a> {
         html! {
             .top {
                 span.brand { img src="icon.svg" alt="" width="22" height="22"; "Einmal" }
-                span #store { (short(&self.site.name)) }
+                span #store { (short_text(&self.site.name)) }
                 @if let Some(access) = self.access {
                     .who {
                         @if access.role == Role::ReadOnly { span.badge { "read-only" } }
-                        span.name { (short(&access.who)) }
+                        span.name { (short_text(&access.who)) }
                         @if self.site.tokens.is_some() {
                             form method="post" action="logout" { button.link { "Log out" } }
                         }

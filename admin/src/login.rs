@@ -26,9 +26,9 @@ pub(crate) fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Ac
         let (_, token) = value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
         tokens.bearer_access(token.trim())
     });
-    let (start, now) = (format!("{}=", cookie_name(site, request)), site.operator.now());
+    let (cookie_prefix, now) = (format!("{}=", cookie_name(site, request)), site.operator.now());
     let cookie_access =
-        |cookie: &str| tokens.session_access(&site.name, cookie.trim().strip_prefix(&start)?, now);
+        |cookie: &str| tokens.session_access(&site.name, cookie.trim().strip_prefix(&cookie_prefix)?, now);
     bearer.or_else(|| values(COOKIE).find_map(|cookies| cookies.split(';').find_map(cookie_access)))
 }
 
@@ -38,11 +38,11 @@ pub(crate) fn prompt(site: &Site, request: &Parts) -> Response {
     form(site, wanted.map_or("", |wanted| wanted.as_str().trim_start_matches('/')), false)
 }
 
-fn form(site: &Site, next: &str, was_wrong: bool) -> Response {
+fn form(site: &Site, next: &str, shows_token_error: bool) -> Response {
     let body = html! {
         form.card.narrow method="post" action="login" {
             h1 { "Log in" }
-            @if was_wrong { p.notice.bad role="alert" { "The token is not valid." } }
+            @if shows_token_error { p.notice.bad role="alert" { "The token is not valid." } }
             input type="hidden" name="next" value=(next);
             label { "Token" input type="password" name="token" required autofocus autocomplete="current-password"; }
             label {

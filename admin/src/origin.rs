@@ -18,7 +18,7 @@ impl Hosts {
     pub(crate) fn new(hosts: &[String]) -> Result<Self, InvalidSetting> {
         let name = |host: &String| {
             let is_bare_ipv6 = host.parse::<std::net::Ipv6Addr>().is_ok();
-            let name = if is_bare_ipv6 { Some(host.to_ascii_lowercase()) } else { name_of(host) };
+            let name = if is_bare_ipv6 { Some(host.to_ascii_lowercase()) } else { host_name(host) };
             name.filter(|name| !name.contains('*')).ok_or_else(|| {
                 InvalidSetting::new(
                     "host",
@@ -30,7 +30,7 @@ impl Hosts {
     }
 
     pub(crate) fn allows(&self, request: &Parts) -> bool {
-        let Some(name) = host(request).and_then(name_of) else { return false };
+        let Some(name) = host(request).and_then(host_name) else { return false };
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
         let peer = request.extensions.get::<ConnectInfo<SocketAddr>>();
         // In a container, requests to `localhost` come from a non-loopback peer. Allowing that host explicitly admits
@@ -49,7 +49,7 @@ pub(crate) fn host(request: &Parts) -> Option<&str> {
     }
 }
 
-fn name_of(host: &str) -> Option<String> {
+fn host_name(host: &str) -> Option<String> {
     let authority = host.parse::<Authority>().ok().filter(|_| !host.contains('@'))?;
     Some(authority.host().trim_matches(['[', ']']).to_ascii_lowercase())
 }

@@ -7,7 +7,7 @@ use einmal::operator::OperatorError;
 use maud::html;
 
 use crate::layout::Layout;
-use crate::text::long;
+use crate::text::long_text;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
@@ -37,7 +37,7 @@ impl Problem {
         let body = html! {
             section.card.narrow {
                 h1 { (self.title) }
-                p { (long(&self.message)) }
+                p { (long_text(&self.message)) }
                 @if self.status.is_server_error() {
                     p.quiet { "If you requested a change, it may be partially applied. It is safe to retry." }
                 }

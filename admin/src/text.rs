@@ -10,25 +10,25 @@ use einmal::operator::is_unseen;
 use maud::{Markup, html};
 
 /// Renders text for a table or heading. The limit is high enough for a whole message ID.
-pub(crate) fn short(text: impl AsRef<[u8]>) -> Markup {
+pub(crate) fn short_text(text: impl AsRef<[u8]>) -> Markup {
     render(text.as_ref(), 300, false)
 }
 
-pub(crate) fn long(text: impl AsRef<[u8]>) -> Markup {
+pub(crate) fn long_text(text: impl AsRef<[u8]>) -> Markup {
     render(text.as_ref(), 2_000, false)
 }
 
 /// Renders a payload, preserving its line breaks.
-pub(crate) fn block(text: impl AsRef<[u8]>) -> Markup {
+pub(crate) fn payload_block(text: impl AsRef<[u8]>) -> Markup {
     html! { pre tabindex="0" { (render(text.as_ref(), 64 * 1024, true)) } }
 }
 
 /// Escapes text for places that allow no markup, such as the page title.
-pub(crate) fn plain(text: &str) -> String {
+pub(crate) fn plain_text(text: &str) -> String {
     text.chars().take(300).map(|c| escaped(c).unwrap_or_else(|| c.into())).collect()
 }
 
-fn render(bytes: &[u8], max_chars: usize, has_lines: bool) -> Markup {
+fn render(bytes: &[u8], max_chars: usize, keeps_line_breaks: bool) -> Markup {
     let units = bytes
         .utf8_chunks()
         .flat_map(|chunk| chunk.valid().chars().map(Ok).chain(chunk.invalid().iter().map(Err)));
@@ -37,7 +37,7 @@ fn render(bytes: &[u8], max_chars: usize, has_lines: bool) -> Markup {
     for unit in units.take(max_chars) {
         left -= unit.map_or(1, char::len_utf8);
         let (is_escaped, text) = match unit {
-            Ok(c @ ('\n' | '\t')) if has_lines => (false, c.into()),
+            Ok(c @ ('\n' | '\t')) if keeps_line_breaks => (false, c.into()),
             Ok(c) => escaped(c).map_or_else(|| (false, c.into()), |escaped| (true, escaped)),
             Err(byte) => (true, format!("\\x{byte:02x}")),
         };
@@ -69,8 +69,8 @@ pub(crate) fn count(count: u64, noun: &str) -> String {
     format!("{} {noun}{}", number(count), if count == 1 { "" } else { "s" })
 }
 
-pub(crate) fn span(span: Duration) -> String {
-    match span.as_secs() {
+pub(crate) fn format_duration(duration: Duration) -> String {
+    match duration.as_secs() {
         seconds @ ..120 => format!("{seconds}\u{a0}s"),
         seconds @ ..7200 => format!("{}\u{a0}min", seconds / 60),
         seconds @ ..172_800 => format!("{}\u{a0}h", seconds / 3600),
@@ -78,32 +78,37 @@ pub(crate) fn span(span: Duration) -> String {
     }
 }
 
-pub(crate) fn seconds(seconds: Option<f64>) -> String {
-    seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).map_or_else(|| "–".to_owned(), span)
+pub(crate) fn format_seconds(seconds: Option<f64>) -> String {
+    seconds
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+        .map_or_else(|| "–".to_owned(), format_duration)
 }
 
 /// Formats a time as RFC 3339 with microseconds. It is capped at the year 9999, where that format ends, because a
 /// dead letter's header can hold any time.
-pub(crate) fn exact(at: Timestamp) -> String {
+pub(crate) fn rfc3339(at: Timestamp) -> String {
     let micros = at.as_micros().min(253_402_300_799_999_999);
     humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(micros)).to_string()
 }
 
 /// Formats a time as `2026-01-31 03:00:00 UTC`.
 pub(crate) fn date(at: Timestamp) -> String {
-    format!("{} UTC", exact(at).split('.').next().unwrap_or_default().replace('T', " "))
+    format!("{} UTC", rfc3339(at).split('.').next().unwrap_or_default().replace('T', " "))
 }
 
 /// Renders a relative time, with the date as a tooltip.
-pub(crate) fn when(at: Timestamp, now: Timestamp) -> Markup {
-    let text =
-        if at > now { format!("in {}", span(at.since(now))) } else { format!("{} ago", span(now.since(at))) };
-    html! { time datetime=(exact(at)) title=(date(at)) { (text) } }
+pub(crate) fn relative_time(at: Timestamp, now: Timestamp) -> Markup {
+    let text = if at > now {
+        format!("in {}", format_duration(at.since(now)))
+    } else {
+        format!("{} ago", format_duration(now.since(at)))
+    };
+    html! { time datetime=(rfc3339(at)) title=(date(at)) { (text) } }
 }
 
 /// Renders a relative time followed by the date, for phone and keyboard users who cannot see tooltips.
-pub(crate) fn when_exactly(at: Timestamp, now: Timestamp) -> Markup {
-    html! { (when(at, now)) " " span.quiet { (date(at)) } }
+pub(crate) fn relative_time_and_date(at: Timestamp, now: Timestamp) -> Markup {
+    html! { (relative_time(at, now)) " " span.quiet { (date(at)) } }
 }
 
 #[cfg(test)]
@@ -112,24 +117,24 @@ mod tests {
 
     #[test]
     fn markup_and_invisible_characters_are_escaped() {
-        let render = short(b"<b>\r\x1b\xff\xe2\x80\xae\xc3\xa4").into_string();
+        let render = short_text(b"<b>\r\x1b\xff\xe2\x80\xae\xc3\xa4").into_string();
         assert_eq!(
             render,
             r#"<bdi dir="ltr">&lt;b&gt;<span class="spelled">\r\u{1b}\xff\u{202e}</span>ä</bdi>"#
         );
-        assert_eq!(plain("a\u{2066}\n"), r"a\u{2066}\n");
-        assert!(block("a\nb").into_string().contains("a\nb"));
+        assert_eq!(plain_text("a\u{2066}\n"), r"a\u{2066}\n");
+        assert!(payload_block("a\nb").into_string().contains("a\nb"));
     }
 
     #[test]
     fn long_text_is_truncated_at_a_character_boundary() {
-        assert!(short("ä".repeat(1000)).into_string().contains("(1,400 more bytes)"));
+        assert!(short_text("ä".repeat(1000)).into_string().contains("(1,400 more bytes)"));
     }
 
     #[test]
     fn extreme_numbers_and_times_are_formatted() {
         assert_eq!([0u64, 999, 1000, 1_002_003].map(number), ["0", "999", "1,000", "1,002,003"]);
         assert_eq!(date(Timestamp::from_micros(u64::MAX)), "9999-12-31 23:59:59 UTC");
-        assert_eq!(seconds(Some(f64::NAN)), "–");
+        assert_eq!(format_seconds(Some(f64::NAN)), "–");
     }
 }

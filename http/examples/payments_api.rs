@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 const CALLER: &str = "x-caller";
 
 /// The sled tree in which payments are recorded.
-const BOOKS: &str = "payments";
+const PAYMENTS_TREE: &str = "payments";
 
 /// Makes a payment, which must not happen twice.
 async fn pay(
@@ -50,7 +50,7 @@ async fn pay(
     // This record and the response are committed in one transaction.
     let number = paid.fetch_add(1, Ordering::Relaxed) + 1;
     let line = format!("{number} {key} {order}");
-    book(inbox, BOOKS, &line).await.map_err(|_| failed())?;
+    record_in_inbox(inbox, PAYMENTS_TREE, &line).await.map_err(|_| failed())?;
     println!("paid {order:?} as number {number} under {key}");
     Ok((StatusCode::CREATED, [(header::LOCATION, format!("/payments/{key}"))], format!("payment {number}\n")))
 }
@@ -69,7 +69,7 @@ async fn pay_out(
             () = progress.cancel_requested() => return Extension(Cancelled).into_response(),
         }
     }
-    if book(inbox, "payouts", &order).await.is_err() {
+    if record_in_inbox(inbox, "payouts", &order).await.is_err() {
         return (Extension(DoNotKeep), StatusCode::SERVICE_UNAVAILABLE).into_response();
     }
     println!("paid out {order:?}");
@@ -77,7 +77,7 @@ async fn pay_out(
 }
 
 /// Records a line in the inbox transaction. Redis has no inbox, so nothing is recorded there.
-async fn book(inbox: Option<Extension<Inbox<SledStore>>>, tree: &str, line: &str) -> Result<()> {
+async fn record_in_inbox(inbox: Option<Extension<Inbox<SledStore>>>, tree: &str, line: &str) -> Result<()> {
     if let Some(inbox) = inbox {
         inbox.tx().await?.append(tree, line.as_bytes())?;
     }
@@ -104,16 +104,16 @@ async fn main() -> Result<()> {
         return serve(IdempotencyLayer::builder(store), port, 0).await;
     }
     let store = SledStore::open(SledConfig::new("payments-api.sled")?).await?;
-    let paid = store.view(BOOKS)?.len()? as u64;
+    let paid = store.view(PAYMENTS_TREE)?.len()? as u64;
     println!("# {paid} payments are recorded.");
     serve(IdempotencyLayer::builder_in_tx(store.clone()), port, paid).await?;
     Ok(store.close().await?)
 }
 
-async fn serve(on_store: IdempotencyLayerBuilder, port: u16, paid: u64) -> Result<()> {
+async fn serve(builder: IdempotencyLayerBuilder, port: u16, paid: u64) -> Result<()> {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
     let address = listener.local_addr()?;
-    let idempotency = on_store
+    let idempotency = builder
         .scope(|request| {
             let caller =
                 request.headers.get(CALLER).and_then(|caller| caller.to_str().ok()).map(str::to_owned);
@@ -157,13 +157,13 @@ fn print_commands(server: SocketAddr) {
         format!("http://{server}/{path} {caller} -H 'idempotency-key: {key}' -d '{order}'")
     };
     let curl = |key, order| format!("curl -i {}", post("payments", key, order));
-    let (first, two, interrupted) = (curl("a", "100 EUR"), curl("b", "100 EUR"), curl("c", "5 EUR"));
+    let (first, concurrent, interrupted) = (curl("a", "100 EUR"), curl("b", "100 EUR"), curl("c", "5 EUR"));
     println!("# The first request takes 3 s. Run it again to get the stored response:\n{first}");
     println!("# A different payment with the same key gets 422:\n{}", curl("a", "900 EUR"));
-    println!("# Of two concurrent requests, one gets 409:\n{two} & {two}");
+    println!("# Of two concurrent requests, one gets 409:\n{concurrent} & {concurrent}");
     println!("# Disconnect after a second, then retry:\n{interrupted} -m 1; sleep 3; {interrupted}");
 
-    let address = |key| {
+    let start_payout_command = |key| {
         format!(
             r#"OP=$(curl -s {} | sed 's/.*"operation":"\([^"]*\).*/\1/')"#,
             post("payouts", key, "700 EUR")
@@ -171,7 +171,10 @@ fn print_commands(server: SocketAddr) {
     };
     println!("# A payout takes 5 s. The request and its duplicates get 202 immediately:");
     println!("curl -i {}", post("payouts", "d", "700 EUR"));
-    println!("# Start another payout, read its status, and wait for its result:\n{}", address("e"));
+    println!(
+        "# Start another payout, read its status, and wait for its result:\n{}",
+        start_payout_command("e")
+    );
     println!("curl {caller} $OP\ncurl -i {caller} -H 'prefer: wait=10' $OP/result");
     println!(
         "# A client that waits gets no 202:\ncurl -i {} -H 'prefer: wait=10'",
@@ -179,6 +182,6 @@ fn print_commands(server: SocketAddr) {
     );
     println!(
         "# Cancel a payout:\n{}\ncurl -X DELETE {caller} $OP\ncurl {caller} -H 'prefer: wait=10' $OP",
-        address("g")
+        start_payout_command("g")
     );
 }

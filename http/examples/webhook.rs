@@ -44,7 +44,7 @@ async fn main() -> Result<()> {
 async fn receive() -> Result<()> {
     let store = SledStore::open(SledConfig::new("webhooks.sled")?).await?;
     let handled = Arc::new(AtomicU32::new(0));
-    let book = move |event: Context| {
+    let handler = move |event: Context| {
         let number = handled.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
             if event.payload() == b"slow" {
@@ -55,10 +55,10 @@ async fn receive() -> Result<()> {
         }
     };
     let standard = Provider::standard_webhooks([format!("whsec_{}", STANDARD.encode(SECRET))])?;
-    let standard = WebhookReceiver::builder(standard, "example").build(store.clone(), book.clone())?;
+    let standard = WebhookReceiver::builder(standard, "example").build(store.clone(), handler.clone())?;
     let github = Provider::github([std::str::from_utf8(SECRET)?])?;
     let (github, worker) =
-        WebhookReceiver::builder(github, "example").build_accepting(store.clone(), book)?;
+        WebhookReceiver::builder(github, "example").build_accepting(store.clone(), handler)?;
     let app = Router::new()
         .route_service("/hooks/standard", standard.clone())
         .route_service("/hooks/github", github.clone());

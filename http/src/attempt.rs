@@ -31,7 +31,7 @@ use crate::options::{Execution, OnAbandon, OnStoreError};
 use crate::problem::{self, Problem};
 use crate::recording::RecordedResponse;
 use crate::replay;
-use crate::request::unclaimed;
+use crate::request::run_unclaimed;
 use crate::route::Route;
 
 /// The inner service and the request for it. Callers box this, because it moves between several futures.
@@ -49,7 +49,7 @@ pub(crate) enum AttemptResult<S, B, R, E> {
     /// Another request holds the claim. The handler was not called. The duration says when to try again.
     InProgress(Box<Call<S, B>>, Duration),
     /// The transaction conflicted with another one and was rolled back. The call can be made again.
-    Outrun(Box<Call<S, B>>),
+    TxConflict(Box<Call<S, B>>),
 }
 
 /// Runs one attempt. A client disconnect cannot cancel it, unless the execution mode is inline.
@@ -67,20 +67,21 @@ where
     R: http_body::Body<Data = Bytes> + Send + 'static,
 {
     // This wait is still part of the connection's future, so a disconnect here frees the request.
-    let claim_permit = ClaimPermit::begin(route).await;
+    let claim_permit = ClaimPermit::acquire(route).await;
     let tasks = &route.config.tasks;
-    let entered = match route.config.mode.get() {
+    let task_token = match route.config.mode.get() {
         Mode::Enforce => tasks.enter(),
         Mode::Observe | Mode::Off => Some(tasks.enter_even_if_draining()),
     };
-    let Some(entered) = entered else {
+    let Some(task_token) = task_token else {
         return AttemptResult::Refused(problem::draining());
     };
-    let ended = match start(Arc::clone(route), key.clone(), fingerprint, call, (claim_permit, entered)) {
-        Started::Detached(task) => task.await.map_err(|error| error.is_panic()),
-        Started::Inline(attempt) => AssertUnwindSafe(attempt).catch_unwind().await.map_err(|_| true),
-    };
-    match ended {
+    let result_or_is_panic =
+        match start(Arc::clone(route), key.clone(), fingerprint, call, (claim_permit, task_token)) {
+            Started::Detached(task) => task.await.map_err(|error| error.is_panic()),
+            Started::Inline(attempt) => AssertUnwindSafe(attempt).catch_unwind().await.map_err(|_| true),
+        };
+    match result_or_is_panic {
         Ok(result) => result,
         Err(true) => {
             // Only a handler without a claim panics up to here. With a claim, `attempt` catches the panic so that the
@@ -99,7 +100,7 @@ where
 struct ClaimPermit(Arc<Route>);
 
 impl ClaimPermit {
-    async fn begin(route: &Arc<Route>) -> Self {
+    async fn acquire(route: &Arc<Route>) -> Self {
         if let Ok(permit) = route.claim_permits.acquire().await {
             permit.forget();
         }
@@ -124,7 +125,7 @@ fn start<S, B, R>(
     key: DedupKey,
     fingerprint: Fingerprint,
     call: Box<Call<S, B>>,
-    (claim_permit, entered): (ClaimPermit, TaskTrackerToken),
+    (claim_permit, task_token): (ClaimPermit, TaskTrackerToken),
 ) -> Started<AttemptResult<S, B, R, S::Error>>
 where
     S: Service<Request<Body<B>>, Response = Response<R>> + Send + 'static,
@@ -137,7 +138,7 @@ where
     let attempt = async move {
         // Boxed because the future is large, and would otherwise be copied whenever the enclosing future moves.
         let result = Box::pin(attempt(&route, &key, fingerprint, call, claim_permit)).await;
-        drop(entered);
+        drop(task_token);
         result
     };
     if is_detached {
@@ -172,8 +173,9 @@ where
     R: http_body::Body<Data = Bytes> + Send,
 {
     // With no free permit, a new claim would be released immediately and leave a record for a request that never ran.
-    let is_full = route.running.available_permits() == 0 && route.config.mode.get() == Mode::Enforce;
-    if is_full && matches!(route.idempotent.has_answer(key).await, Ok(false)) {
+    let has_no_free_permit =
+        route.handler_permits.available_permits() == 0 && route.config.mode.get() == Mode::Enforce;
+    if has_no_free_permit && matches!(route.idempotent.has_answer(key).await, Ok(false)) {
         return AttemptResult::Refused(busy());
     }
     let (mut call, mut recorded, mut permit) = (Some(call), None, None);
@@ -181,7 +183,7 @@ where
     let work = move |claim: Claim| async move {
         drop(claim_permit);
         // The permit is held until the response is stored, which can last as long as a store outage.
-        *permit = route.running.try_acquire().ok();
+        *permit = route.handler_permits.try_acquire().ok();
         if permit.is_none() && route.config.mode.get() == Mode::Enforce {
             return Err(ReleaseReason::Busy);
         }
@@ -193,21 +195,23 @@ where
         let mut request = Request::from_parts(parts, body);
         request.extensions_mut().insert(Operation::from_claim(&claim));
         let mut writes = route.attach_writes(&claim, &mut request);
-        let called = AssertUnwindSafe(async { inner.call(request).await }).catch_unwind().await;
-        let RecordedResponse { response, record, code } = match called {
+        let call_result = AssertUnwindSafe(async { inner.call(request).await }).catch_unwind().await;
+        let RecordedResponse { response, record, code } = match call_result {
             Ok(Ok(response)) => route.record_by_policy(response).await,
             Ok(Err(error)) => RecordedResponse { response: Err(error), record: None, code: None },
             Err(_) => {
                 // Roll back, because the handler did not finish its writes.
                 writes = None;
-                let recorded = route.panicked();
+                let recorded = route.record_panic();
                 tracing::error!(key = %claim.key, kept = recorded.record.is_some(), "the handler panicked");
                 recorded
             }
         };
         release_on_drop.0 = None;
         let effect = match (record, writes) {
-            (Some(record), Some(writes)) => Ok(writes.end(record).ok_or(ReleaseReason::StillWriting)?),
+            (Some(record), Some(writes)) => {
+                Ok(writes.commit_effect(record).ok_or(ReleaseReason::StillWriting)?)
+            }
             (Some(record), None) => Ok(record.into()),
             (None, _) => Err(ReleaseReason::NotStored),
         };
@@ -216,13 +220,15 @@ where
             retry_copy.map(|retry_copy| Box::new(Call { inner, parts: retry_copy.0, body: retry_copy.1 }));
         effect
     };
-    let ran = route.idempotent.run_claimed(key, Some(fingerprint), work).await;
+    let run_result = route.idempotent.run_claimed(key, Some(fingerprint), work).await;
     if let Some((response, code)) = recorded {
-        match ran {
-            Ok(_) => route.count(code.unwrap_or("ran")),
+        match run_result {
+            Ok(_) => route.count_request(code.unwrap_or("ran")),
             Err(RunError::Outrun) => {
-                return call
-                    .map_or_else(|| AttemptResult::Refused(problem::not_committed()), AttemptResult::Outrun);
+                return call.map_or_else(
+                    || AttemptResult::Refused(problem::not_committed()),
+                    AttemptResult::TxConflict,
+                );
             }
             Err(RunError::NotCommitted(problem)) => {
                 tracing::error!(%key, %problem, "failed to commit the handler's transaction or outbox messages");
@@ -231,16 +237,16 @@ where
             Err(RunError::Unsettled(problem)) => {
                 // The effect has happened, so the client must get the response.
                 tracing::error!(%key, %problem, "sending the response, but it could not be stored for duplicates");
-                route.count("not_kept");
+                route.count_request("not_kept");
             }
-            Err(_) => route.count(code.unwrap_or("not_kept")),
+            Err(_) => route.count_request(code.unwrap_or("not_kept")),
         }
         return AttemptResult::Responded(response);
     }
-    AttemptResult::Refused(match ran {
+    AttemptResult::Refused(match run_result {
         Ok(Answer::Replayed(record)) => match replay::read(&record) {
             Ok(response) => {
-                route.count("replayed");
+                route.count_request("replayed");
                 return AttemptResult::Responded(Ok(response));
             }
             Err(status) => problem::not_stored(status),
@@ -254,7 +260,7 @@ where
             tracing::warn!(%key, "idempotency key reused with a different request");
             problem::key_reused()
         }
-        Ok(Answer::GivenUp(_)) => problem::given_up(),
+        Ok(Answer::GivenUp(_)) => problem::failed_permanently(),
         Err(RunError::Work(ReleaseReason::Busy)) => busy(),
         Err(RunError::Work(ReleaseReason::StillWriting)) => {
             tracing::error!(%key, "the handler returned while its transaction was still in use; rolling back");
@@ -265,12 +271,16 @@ where
             (OnStoreError::Run, Some(call))
                 if route.config.outbox.is_none() || error.kind() != StoreErrorKind::Full =>
             {
-                let Ok(_permit) = route.running.try_acquire() else { return AttemptResult::Refused(busy()) };
+                let Ok(_permit) = route.handler_permits.try_acquire() else {
+                    return AttemptResult::Refused(busy());
+                };
                 tracing::error!(%key, %error, "store error; running the handler without a claim");
                 let Call { inner, parts, body } = *call;
                 let mut request = Request::from_parts(parts, body);
                 request.extensions_mut().insert(Operation::unclaimed(key.clone()));
-                return AttemptResult::Responded(Box::pin(unclaimed(route, inner, request, Some(key))).await);
+                return AttemptResult::Responded(
+                    Box::pin(run_unclaimed(route, inner, request, Some(key))).await,
+                );
             }
             _ => {
                 tracing::error!(%key, %error, "store error; refusing the request");

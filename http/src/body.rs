@@ -20,7 +20,7 @@ pub struct Body<B> {
 
 impl<B> Body<B> {
     /// Wraps a body without reading any of it.
-    pub(crate) fn untouched(body: B) -> Self {
+    pub(crate) fn unread(body: B) -> Self {
         Self { read: None, rest: Some(Box::pin(body)), trailers: None }
     }
 
@@ -34,7 +34,7 @@ impl<B> Body<B> {
     }
 
     /// Returns the buffered bytes.
-    pub(crate) const fn ready(&self) -> Option<&Bytes> {
+    pub(crate) const fn buffered(&self) -> Option<&Bytes> {
         self.read.as_ref()
     }
 
@@ -109,7 +109,7 @@ pub(crate) async fn read<B: http_body::Body<Data = Bytes>>(
 ) -> ReadResult<B> {
     let limit = u64::try_from(max).unwrap_or(u64::MAX);
     if body.size_hint().lower() > limit {
-        return ReadResult::TooLong(Body::untouched(body));
+        return ReadResult::TooLong(Body::unread(body));
     }
     let mut body = Box::pin(body);
     let (mut chunks, mut trailers) = (Chunks::default(), None);

@@ -91,7 +91,7 @@ impl Fingerprints {
             part(request.uri.path().as_bytes());
         }
         if self.query {
-            sorted(request.uri.query().unwrap_or_default())
+            sorted_pairs(request.uri.query().unwrap_or_default())
                 .into_iter()
                 .for_each(|pair| part(pair.as_bytes()));
             part(b"");
@@ -111,19 +111,19 @@ impl Fingerprints {
                 None => part(body),
             },
         }
-        hash.update([self.parts()]);
+        hash.update([self.selection_byte()]);
         Fingerprint::custom(Fingerprint::FIRST_CUSTOM_VERSION, &hash.finalize())
     }
 
     /// Encodes which parts are compared. This is hashed too, so that requests to routes with different settings never
     /// match. Otherwise the second request could get the first one's response.
-    const fn parts(self) -> u8 {
+    const fn selection_byte(self) -> u8 {
         self.method as u8 | (self.path as u8) << 1 | (self.query as u8) << 2 | (self.body as u8) << 3
     }
 }
 
 /// Returns the query's pairs sorted by name. Pairs with the same name keep their order.
-fn sorted(query: &str) -> Vec<&str> {
+fn sorted_pairs(query: &str) -> Vec<&str> {
     let mut pairs: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
     pairs.sort_by_key(|pair| pair.split('=').next());
     pairs

@@ -45,7 +45,7 @@ impl<F: Future<Output = Result<Response<R>, E>>, R, E> Future for ResponseFuture
         match self.project().kind.project() {
             KindProjection::PassThrough { future } => {
                 let result = ready!(future.poll(context));
-                Poll::Ready(result.map(|response| response.map(Body::untouched)))
+                Poll::Ready(result.map(|response| response.map(Body::unread)))
             }
             KindProjection::Handled { future } => future.as_mut().poll(context),
         }

@@ -16,7 +16,7 @@ use crate::route::Route;
 pub(crate) async fn identify(route: &Route, request: &Parts) -> Result<DedupKey, Problem> {
     let config = &route.config;
     let id = key::read(request.headers.get_all(&config.header), config.max_key, config.strict)
-        .map_err(|invalid| problem::key(invalid, config.header.as_str()))?;
+        .map_err(|invalid| problem::invalid_key(invalid, config.header.as_str()))?;
     Ok(DedupKey::new(scope(route, request).await?, id))
 }
 

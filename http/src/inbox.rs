@@ -131,10 +131,10 @@ pub(crate) trait InboxFactory: Send + Sync {
 pub(crate) trait PendingWrites: Send + Sync {
     /// Returns the effect that commits the writes together with `record`. Returns `None` if the transaction is still
     /// in use, because a commit would then include only part of the writes.
-    fn end(&self, record: Bytes) -> Option<Effect>;
+    fn commit_effect(&self, record: Bytes) -> Option<Effect>;
 
     /// Returns the error that the handler ran into, if the store rather than the handler caused it.
-    fn outage(&self) -> Option<StoreError>;
+    fn store_failure(&self) -> Option<StoreError>;
 }
 
 /// The [`InboxFactory`] for a store of type `S`.
@@ -147,15 +147,15 @@ impl<S: TransactionalStore> InboxFactory for StoreInboxes<S> {
         sender: Option<Sender>,
         extensions: &mut Extensions,
     ) -> Box<dyn PendingWrites> {
-        let open = InboxInner { store: Arc::clone(&self.0), claim, tx: Mutex::new(TxState::Unused), sender };
-        let inbox = Inbox(Arc::new(open));
+        let inner = InboxInner { store: Arc::clone(&self.0), claim, tx: Mutex::new(TxState::Unused), sender };
+        let inbox = Inbox(Arc::new(inner));
         extensions.insert(inbox.clone());
         Box::new(inbox)
     }
 }
 
 impl<S: TransactionalStore> PendingWrites for Inbox<S> {
-    fn end(&self, record: Bytes) -> Option<Effect> {
+    fn commit_effect(&self, record: Bytes) -> Option<Effect> {
         let mut state = self.lock().ok()?;
         Some(match std::mem::replace(&mut *state, TxState::Closed) {
             TxState::Begun(tx) => Effect::in_tx(record, Arc::clone(&self.0.store), tx),
@@ -163,7 +163,7 @@ impl<S: TransactionalStore> PendingWrites for Inbox<S> {
         })
     }
 
-    fn outage(&self) -> Option<StoreError> {
+    fn store_failure(&self) -> Option<StoreError> {
         let error = match &*self.lock().ok()? {
             TxState::Begun(tx) => self.0.store.failure_of(tx),
             TxState::BeginFailed(error) => Some(error.clone()),

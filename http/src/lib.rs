@@ -134,13 +134,13 @@
 //! use einmal::{Context, Failure, MemoryStore};
 //! use einmal_http::webhook::{Provider, WebhookReceiver};
 //!
-//! async fn book(event: Context) -> Result<(), Failure> {
+//! async fn handle_event(event: Context) -> Result<(), Failure> {
 //!     println!("{} bytes under {}", event.payload().len(), event.key());
 //!     Ok(())
 //! }
 //!
 //! let stripe = Provider::stripe(["whsec_new", "whsec_old"])?;
-//! let receiver = WebhookReceiver::builder(stripe, "payments").build(MemoryStore::default(), book)?;
+//! let receiver = WebhookReceiver::builder(stripe, "payments").build(MemoryStore::default(), handle_event)?;
 //! let app: Router = Router::new().route_service("/hooks/stripe", receiver);
 //! # drop(app);
 //! # Ok(())

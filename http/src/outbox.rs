@@ -73,17 +73,17 @@ struct OutboxWrites {
 }
 
 impl PendingWrites for OutboxWrites {
-    fn end(&self, record: Bytes) -> Option<Effect> {
+    fn commit_effect(&self, record: Bytes) -> Option<Effect> {
         let effect = match &self.inbox {
-            Some(inbox) => inbox.end(record)?,
+            Some(inbox) => inbox.commit_effect(record)?,
             None => record.into(),
         };
         self.has_ended.store(true, Ordering::Relaxed);
         Some(effect.sending(self.sender.clone()))
     }
 
-    fn outage(&self) -> Option<StoreError> {
-        self.inbox.as_ref()?.outage()
+    fn store_failure(&self) -> Option<StoreError> {
+        self.inbox.as_ref()?.store_failure()
     }
 }
 

@@ -35,7 +35,7 @@ impl Problem {
     }
 
     /// Sets the `Retry-After` of the response.
-    pub(crate) const fn after(mut self, wait: Duration) -> Self {
+    pub(crate) const fn with_retry_after(mut self, wait: Duration) -> Self {
         self.retry_after = Some(wait);
         self
     }
@@ -46,13 +46,13 @@ impl Problem {
 
     /// Returns whether a retry of the same request would fail in the same way.
     #[cfg(feature = "webhook")]
-    pub(crate) fn is_final(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         self.status.is_client_error()
     }
 
     /// Returns whether the request had no key header at all.
-    pub(crate) fn is_missing(&self) -> bool {
-        self.code == MISSING
+    pub(crate) fn is_key_missing(&self) -> bool {
+        self.code == KEY_MISSING
     }
 
     /// Returns the JSON body. Its `type` is `base` followed by the code. Without a base, `type` is omitted, which in
@@ -79,25 +79,30 @@ impl Problem {
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        headers.extend(self.retry_after.map(|wait| (RETRY_AFTER, seconds(wait))));
+        headers.extend(self.retry_after.map(|wait| (RETRY_AFTER, retry_after_value(wait))));
         response
     }
 }
 
 /// Formats a `Retry-After` value in seconds, rounded up and at least 1.
-pub(crate) fn seconds(wait: Duration) -> HeaderValue {
+pub(crate) fn retry_after_value(wait: Duration) -> HeaderValue {
     HeaderValue::from((wait.as_secs() + u64::from(wait.subsec_nanos() > 0)).max(1))
 }
 
-const MISSING: &str = "key-missing";
+const KEY_MISSING: &str = "key-missing";
 
-pub(crate) fn key(invalid: InvalidKey, header: &str) -> Problem {
+pub(crate) fn invalid_key(invalid: InvalidKey, header: &str) -> Problem {
     let title = "The idempotency key is invalid";
     let detail = match invalid {
         InvalidKey::Missing => {
             let detail =
                 format!("the header `{header}` must contain a key that is the same on every attempt");
-            return Problem::new(StatusCode::BAD_REQUEST, MISSING, "The idempotency key is missing", detail);
+            return Problem::new(
+                StatusCode::BAD_REQUEST,
+                KEY_MISSING,
+                "The idempotency key is missing",
+                detail,
+            );
         }
         InvalidKey::Repeated => format!("the header `{header}` must occur only once"),
         InvalidKey::Empty => format!("the key in `{header}` is empty; it must have at least 1 byte"),
@@ -153,7 +158,7 @@ pub(crate) fn body_broken() -> Problem {
 pub(crate) fn in_progress(wait: Duration) -> Problem {
     let detail = "a request with this key is in progress; retry to get its response";
     Problem::new(StatusCode::CONFLICT, "in-progress", "The first request is still running", detail)
-        .after(wait)
+        .with_retry_after(wait)
 }
 
 pub(crate) fn key_reused() -> Problem {
@@ -182,14 +187,15 @@ pub(crate) fn not_stored(status: Option<StatusCode>) -> Problem {
     )
 }
 
-pub(crate) fn given_up() -> Problem {
+pub(crate) fn failed_permanently() -> Problem {
     let detail = "the operation failed permanently and needs manual intervention";
     Problem::new(StatusCode::GONE, "given-up", "The operation failed permanently", detail)
 }
 
 pub(crate) fn unavailable(code: &'static str, detail: &'static str) -> Problem {
     let title = "The service is temporarily unavailable";
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, title, detail).after(Duration::from_secs(1))
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, title, detail)
+        .with_retry_after(Duration::from_secs(1))
 }
 
 pub(crate) fn from_store_error(error: &StoreError) -> Problem {
@@ -222,9 +228,12 @@ pub(crate) fn not_committed() -> Problem {
 }
 
 pub(crate) fn panicked() -> Problem {
-    failed("handler-panicked", "the handler failed unexpectedly; the request may be partially applied")
+    internal_error(
+        "handler-panicked",
+        "the handler failed unexpectedly; the request may be partially applied",
+    )
 }
 
-pub(crate) fn failed(code: &'static str, detail: &'static str) -> Problem {
+pub(crate) fn internal_error(code: &'static str, detail: &'static str) -> Problem {
     Problem::new(StatusCode::INTERNAL_SERVER_ERROR, code, "The request failed", detail)
 }

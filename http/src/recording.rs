@@ -27,9 +27,9 @@ impl Route {
         R: http_body::Body<Data = Bytes>,
     {
         let (parts, body) = response.into_parts();
-        if !self.config.responses.keeps(&parts) {
+        if !self.config.responses.stores(&parts) {
             return RecordedResponse {
-                response: Ok(Response::from_parts(parts, Body::untouched(body))),
+                response: Ok(Response::from_parts(parts, Body::unread(body))),
                 record: None,
                 code: None,
             };
@@ -43,7 +43,7 @@ impl Route {
         R: http_body::Body<Data = Bytes>,
     {
         let (body, record) = match is_stream(&parts) {
-            true => (Body::untouched(body), None),
+            true => (Body::unread(body), None),
             false => match self.read(body).await {
                 ReadResult::Whole { bytes, trailers: None } => {
                     let record = replay::write(&parts, &self.replay_headers, Some(&bytes));
@@ -58,7 +58,7 @@ impl Route {
                     );
                     let detail =
                         "the request was completed, but its response was lost; it will not run again";
-                    let problem = problem::failed("response-broken", detail);
+                    let problem = problem::internal_error("response-broken", detail);
                     return RecordedResponse {
                         response: Ok(problem.response(self.config.type_base.as_deref())),
                         record: Some(self.record_without_body(&parts)),
@@ -83,7 +83,7 @@ impl Route {
     /// Returns the record of the 500 that is sent when a handler panics.
     pub(crate) fn panic_record(&self) -> Bytes {
         let (parts, body) = problem::panicked().response::<()>(self.config.type_base.as_deref()).into_parts();
-        replay::write(&parts, &self.replay_headers, body.ready())
+        replay::write(&parts, &self.replay_headers, body.buffered())
     }
 
     /// Buffers a response body within the size and time limits. A body that panics counts as broken.
@@ -96,11 +96,11 @@ impl Route {
 
     /// Returns the response for a handler that panicked. The effect may have happened, as with a handler that returns
     /// 500, so the policy treats both alike.
-    pub(crate) fn panicked<R, E>(&self) -> RecordedResponse<R, E> {
+    pub(crate) fn record_panic<R, E>(&self) -> RecordedResponse<R, E> {
         let problem = problem::panicked();
         let (parts, body) = problem.response(self.config.type_base.as_deref()).into_parts();
-        let keeps = self.config.responses.keeps(&parts);
-        let record = keeps.then(|| self.panic_record());
+        let stores = self.config.responses.stores(&parts);
+        let record = stores.then(|| self.panic_record());
         RecordedResponse {
             response: Ok(Response::from_parts(parts, body)),
             record,

@@ -73,10 +73,10 @@ struct Head<'a> {
 pub(crate) fn write(parts: &response::Parts, allowed: &[HeaderName], body: Option<&Bytes>) -> Bytes {
     let headers = parts.headers.iter().filter(|(name, _)| allowed.contains(name));
     let headers: Vec<_> = headers.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-    let heads: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
+    let headers_len: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
     let head = Head { status: parts.status.as_u16(), headers, whole: body.is_some() };
     let body = body.map(AsRef::as_ref).unwrap_or_default();
-    let mut record = Vec::with_capacity(8 + heads + body.len());
+    let mut record = Vec::with_capacity(8 + headers_len + body.len());
     record.push(FORMAT);
     // Writing to memory cannot fail. If it did, the empty record would be read as "not stored".
     let mut record = postcard::to_extend(&head, record).unwrap_or_default();

@@ -40,19 +40,22 @@ where
     R: http_body::Body<Data = Bytes> + Send + 'static,
 {
     let (mut parts, body) = request.into_parts();
-    let accepts = route.acceptor.as_ref().map(|acceptor| (acceptor, route.config.clock.monotonic()));
-    let observes = match route.config.mode.get() {
+    let acceptor_and_arrival =
+        route.acceptor.as_ref().map(|acceptor| (acceptor, route.config.clock.monotonic()));
+    let is_observing = match route.config.mode.get() {
         Mode::Enforce => false,
         Mode::Observe => true,
-        Mode::Off => return Box::pin(pass(&route, inner, parts, Body::untouched(body))).await,
+        Mode::Off => {
+            return Box::pin(run_without_deduplication(&route, inner, parts, Body::unread(body))).await;
+        }
     };
     // 1. Identify the operation.
     let key = match identify(&route, &parts).await {
         Ok(key) => key,
         Err(no_key) => {
             route.idempotent.saw_no_key();
-            if observes || (no_key.is_missing() && route.config.missing == MissingKey::Pass) {
-                return Box::pin(pass(&route, inner, parts, Body::untouched(body))).await;
+            if is_observing || (no_key.is_key_missing() && route.config.missing == MissingKey::Pass) {
+                return Box::pin(run_without_deduplication(&route, inner, parts, Body::unread(body))).await;
             }
             return Ok(route.refuse(&no_key));
         }
@@ -60,20 +63,22 @@ where
     if parts.extensions.get::<Operation>().is_some_and(|outer| *outer.key() == key) {
         // An outer layer already holds this claim, so waiting for it would deadlock.
         let mut inner = inner;
-        let response = inner.call(Request::from_parts(parts, Body::untouched(body))).await?;
-        return Ok(response.map(Body::untouched));
+        let response = inner.call(Request::from_parts(parts, Body::unread(body))).await?;
+        return Ok(response.map(Body::unread));
     }
     // 2. Buffer the whole body before claiming, so that a truncated upload leaves no record.
     let max = route.config.max_request;
     let (bytes, trailers) = match body::read(body, max, pending()).await {
         ReadResult::Whole { bytes, trailers } => (bytes, trailers),
-        ReadResult::TooLong(body) if observes => return Box::pin(pass(&route, inner, parts, body)).await,
+        ReadResult::TooLong(body) if is_observing => {
+            return Box::pin(run_without_deduplication(&route, inner, parts, body)).await;
+        }
         ReadResult::TooLong(_) => return Ok(route.refuse(&problem::body_too_long(max))),
         ReadResult::Broken => return Ok(route.refuse(&problem::body_broken())),
     };
     let fingerprint = route.config.fingerprint.for_request(&parts, &bytes);
-    match accepts {
-        Some((acceptor, _)) if observes => acceptor.bypass(&mut parts),
+    match acceptor_and_arrival {
+        Some((acceptor, _)) if is_observing => acceptor.add_extensions_for_unstored(&mut parts),
         // 3a. Store the request for a worker.
         Some((acceptor, arrived)) => {
             // The ready service may hold a permit of a concurrency limit, which the worker needs.
@@ -98,7 +103,7 @@ where
                 }
                 call = unused_call;
             }
-            AttemptResult::Outrun(unused_call) => {
+            AttemptResult::TxConflict(unused_call) => {
                 conflicts += 1;
                 route.idempotent.after_conflict(conflicts).await;
                 call = unused_call;
@@ -109,7 +114,7 @@ where
 }
 
 /// Runs the handler without deduplication.
-fn pass<S, B, R>(
+fn run_without_deduplication<S, B, R>(
     route: &Route,
     inner: S,
     mut parts: request::Parts,
@@ -118,14 +123,14 @@ fn pass<S, B, R>(
 where
     S: Service<Request<Body<B>>, Response = Response<R>>,
 {
-    route.acceptor.iter().for_each(|acceptor| acceptor.bypass(&mut parts));
-    unclaimed(route, inner, Request::from_parts(parts, body), None)
+    route.acceptor.iter().for_each(|acceptor| acceptor.add_extensions_for_unstored(&mut parts));
+    run_unclaimed(route, inner, Request::from_parts(parts, body), None)
 }
 
 /// Runs the handler without a claim, and commits its writes and messages before returning the response.
 ///
 /// `key` is set if the request has a key that could not be claimed because of a store error.
-pub(crate) async fn unclaimed<S, B, R>(
+pub(crate) async fn run_unclaimed<S, B, R>(
     route: &Route,
     mut inner: S,
     mut request: Request<Body<B>>,
@@ -134,13 +139,13 @@ pub(crate) async fn unclaimed<S, B, R>(
 where
     S: Service<Request<Body<B>>, Response = Response<R>>,
 {
-    let sends = route.config.outbox.is_some();
-    if sends && let Err(error) = Box::pin(route.idempotent.check_outbox()).await {
+    let has_outbox = route.config.outbox.is_some();
+    if has_outbox && let Err(error) = Box::pin(route.idempotent.check_outbox()).await {
         tracing::error!(%error, "the outbox cannot accept messages; refusing the request");
         return Ok(route.refuse(&problem::from_store_error(&error)));
     }
-    route.count(if key.is_some() { "store_ignored" } else { "passed" });
-    let writes = if sends || route.config.inboxes.is_some() {
+    route.count_request(if key.is_some() { "store_ignored" } else { "passed" });
+    let writes = if has_outbox || route.config.inboxes.is_some() {
         let mut claim = route.idempotent.unclaimed();
         // With the request's own key, every unclaimed run of that request sends messages with the same IDs.
         claim.key = key.cloned().unwrap_or(claim.key);
@@ -149,8 +154,8 @@ where
         None
     };
     let (parts, body) = inner.call(request).await?.into_parts();
-    if let Some(writes) = writes.filter(|_| route.config.responses.keeps(&parts)) {
-        let committed = match writes.end(Bytes::new()) {
+    if let Some(writes) = writes.filter(|_| route.config.responses.stores(&parts)) {
+        let committed = match writes.commit_effect(Bytes::new()) {
             Some(effect) => route.idempotent.commit_alone(effect).await,
             None => Ok(false),
         };
@@ -159,7 +164,7 @@ where
             return Ok(route.refuse(&problem::not_committed()));
         }
     }
-    Ok(Response::from_parts(parts, Body::untouched(body)))
+    Ok(Response::from_parts(parts, Body::unread(body)))
 }
 
 /// Tracks how long a duplicate may still wait for the first request, and holds its `max_waiting` permit.
@@ -182,7 +187,7 @@ impl<'a> DuplicateWaiter<'a> {
         let Some(until) = self.until else { return false };
         let remaining = until.saturating_sub(route.config.clock.monotonic());
         if self.permit.is_none() {
-            self.permit = route.waiting.try_acquire().ok();
+            self.permit = route.waiter_permits.try_acquire().ok();
         }
         if remaining.is_zero() || self.permit.is_none() {
             return false;
@@ -195,12 +200,12 @@ impl<'a> DuplicateWaiter<'a> {
 impl Route {
     /// Counts a refused request and returns its problem response.
     pub(crate) fn refuse<R>(&self, problem: &Problem) -> Response<Body<R>> {
-        self.count(problem.code());
+        self.count_request(problem.code());
         problem.response(self.config.type_base.as_deref())
     }
 
     /// Increments the request counter with `result` as its `answer` label.
-    pub(crate) fn count(&self, result: &'static str) {
+    pub(crate) fn count_request(&self, result: &'static str) {
         metrics::counter!(names::REQUESTS, "scope" => Arc::clone(&self.label), "answer" => result)
             .increment(1);
     }

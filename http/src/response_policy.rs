@@ -39,13 +39,13 @@ pub enum ResponsePolicy {
 }
 
 impl ResponsePolicy {
-    /// Creates a policy that stores the responses for which `keeps` returns `true`.
+    /// Creates a policy that stores the responses for which `stores` returns `true`.
     #[must_use]
-    pub fn custom(keeps: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
-        Self::Custom(Arc::new(keeps))
+    pub fn custom(stores: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
+        Self::Custom(Arc::new(stores))
     }
 
-    pub(crate) fn keeps(&self, response: &response::Parts) -> bool {
+    pub(crate) fn stores(&self, response: &response::Parts) -> bool {
         let status = response.status;
         if status.is_informational() || response.extensions.get::<DoNotKeep>().is_some() {
             return false;
@@ -65,7 +65,7 @@ impl ResponsePolicy {
             Self::Everything => true,
             Self::Stripe => !matches!(status.as_u16(), 400 | 401 | 403 | 409 | 429),
             Self::SuccessOnly => status.is_success(),
-            Self::Custom(keeps) => keeps(response),
+            Self::Custom(stores) => stores(response),
         }
     }
 }
@@ -107,7 +107,7 @@ mod tests {
                 101, 200, 201, 204, 302, 304, 400, 401, 402, 403, 404, 408, 409, 410, 421, 422, 423, 425,
                 429, 500, 503,
             ];
-            all.into_iter().filter(|status| policy.keeps(&with_status(*status))).collect()
+            all.into_iter().filter(|status| policy.stores(&with_status(*status))).collect()
         };
         assert_eq!(
             stored(&ResponsePolicy::Deterministic),

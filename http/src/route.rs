@@ -33,9 +33,9 @@ pub(crate) struct Route {
     /// Permits for claims in flight to the store.
     pub(crate) claim_permits: Semaphore,
     /// Permits for running handlers (`max_running`).
-    pub(crate) running: Semaphore,
+    pub(crate) handler_permits: Semaphore,
     /// Permits for requests that wait for a result (`max_waiting`).
-    pub(crate) waiting: Semaphore,
+    pub(crate) waiter_permits: Semaphore,
 }
 
 impl Route {
@@ -104,8 +104,8 @@ impl Route {
             max_response,
             label: prefix.to_string().into(),
             claim_permits: Semaphore::new(MAX_CLAIMS_IN_FLIGHT),
-            running: Semaphore::new(config.max_running),
-            waiting: Semaphore::new(config.max_waiting),
+            handler_permits: Semaphore::new(config.max_running),
+            waiter_permits: Semaphore::new(config.max_waiting),
             shared_scope: prefix,
             config,
         })

@@ -54,10 +54,11 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let config = &self.route.config;
         // A handler that uses an inbox, an outbox or progress reports needs those extensions in every mode.
-        let is_plain = config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
-        let is_off = config.mode.get() == Mode::Off && is_plain;
+        let needs_no_extensions =
+            config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
+        let is_off = config.mode.get() == Mode::Off && needs_no_extensions;
         if StoredRequestMarker::mark(&request) || is_off || !config.methods.contains(request.method()) {
-            return ResponseFuture::pass_through(self.inner.call(request.map(Body::untouched)));
+            return ResponseFuture::pass_through(self.inner.call(request.map(Body::unread)));
         }
         // Call the instance that `poll_ready` was called on, and leave a clone in its place.
         let next = self.inner.clone();

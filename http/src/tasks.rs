@@ -28,7 +28,7 @@ impl Tasks {
     }
 
     /// Completes when a drain has started.
-    pub(crate) async fn closed(&self) {
+    pub(crate) async fn drain_started(&self) {
         self.1.cancelled().await;
     }
 

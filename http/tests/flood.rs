@@ -19,7 +19,7 @@ const CLIENTS: usize = 2;
 const KEYS: usize = 1500;
 
 /// Returns the resident memory of this process in KiB, or 0 if it is unavailable.
-fn resident() -> usize {
+fn resident_kib() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or_default()
@@ -38,7 +38,7 @@ async fn expired_keys_leave_no_memory_behind() {
         Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(b"done"))))
     });
     let service = scoped.build().unwrap().layer(handler);
-    let mut after = Vec::new();
+    let mut resident_per_round = Vec::new();
     for round in 0..ROUNDS {
         let clients = (0..CLIENTS).map(|client| {
             let service = service.clone();
@@ -59,9 +59,10 @@ async fn expired_keys_leave_no_memory_behind() {
         while store.purge_expired(10_000).await.unwrap().more {}
         let left = store.stats().await.unwrap();
         assert_eq!((left.keys, left.claims), (0, Some(0)));
-        after.push(resident());
+        resident_per_round.push(resident_kib());
     }
     // A leaked key with its scope would take at least 100 bytes.
-    let grown = (after[ROUNDS - 1].saturating_sub(after[0])) * 1024 / ((ROUNDS - 1) * CLIENTS * KEYS);
-    assert!(grown < 70, "{grown} bytes leaked per key: {after:?} KiB");
+    let bytes_per_key = (resident_per_round[ROUNDS - 1].saturating_sub(resident_per_round[0])) * 1024
+        / ((ROUNDS - 1) * CLIENTS * KEYS);
+    assert!(bytes_per_key < 70, "{bytes_per_key} bytes leaked per key: {resident_per_round:?} KiB");
 }

@@ -4,12 +4,12 @@
 use einmal::operator::{Filter, Preview, RedriveOptions, Selection};
 use maud::{Markup, html};
 
-use super::{Confirmation, done};
+use super::{Confirmation, redirect_with_notice};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::text::{count, number, short};
+use crate::text::{count, number, short_text};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeadLetterAction {
@@ -21,7 +21,7 @@ pub(crate) enum DeadLetterAction {
 
 impl DeadLetterAction {
     /// Returns the action's name in URLs, and its button label.
-    const fn names(self) -> (&'static str, &'static str) {
+    const fn name_and_label(self) -> (&'static str, &'static str) {
         match self {
             Self::Redrive => ("redrive", "Redrive"),
             Self::Archive => ("archive", "Archive"),
@@ -31,7 +31,7 @@ impl DeadLetterAction {
     }
 
     /// Returns the actions available for the dead letters that a filter selects.
-    fn offered(params: &Params) -> [Self; 2] {
+    fn available_for(params: &Params) -> [Self; 2] {
         if params.get("archived").is_some() {
             [Self::Unarchive, Self::Delete]
         } else {
@@ -40,14 +40,14 @@ impl DeadLetterAction {
     }
 
     pub(crate) fn button(self, params: &Params, suffix: &str) -> Markup {
-        let (name, label) = self.names();
+        let (name, label) = self.name_and_label();
         let link = params.clone().with("action", name).link("move");
         html! { a.button.primary[self == Self::Redrive] id=(name) href=(link) { (label) (suffix) "…" } }
     }
 }
 
 pub(crate) fn buttons(params: &Params, suffix: &str) -> Markup {
-    html! { @for action in DeadLetterAction::offered(params) { (action.button(params, suffix)) } }
+    html! { @for action in DeadLetterAction::available_for(params) { (action.button(params, suffix)) } }
 }
 
 /// A parsed action request, with the dead letters that it currently selects.
@@ -61,9 +61,10 @@ struct ActionRequest {
 
 impl ActionRequest {
     async fn read(context: &RequestContext) -> Result<Self, Problem> {
-        let (filter, params) = filter::pinned(context)?;
-        let is_requested = |action: &DeadLetterAction| Some(action.names().0) == context.query.get("action");
-        let action = DeadLetterAction::offered(&params).into_iter().find(is_requested);
+        let (filter, params) = filter::read_pinned(context)?;
+        let is_requested =
+            |action: &DeadLetterAction| Some(action.name_and_label().0) == context.query.get("action");
+        let action = DeadLetterAction::available_for(&params).into_iter().find(is_requested);
         let action =
             action.ok_or_else(|| Problem::invalid("There is no such action for these dead letters."))?;
         let defaults = RedriveOptions::default();
@@ -95,7 +96,8 @@ impl ActionRequest {
                 html! { p.notice.bad { "The dead letters and their payloads are deleted permanently. This cannot be undone." } }
             }
         };
-        let ((name, label), as_id) = (action.names(), context.query.get("as_id").unwrap_or_default());
+        let ((name, label), as_id) =
+            (action.name_and_label(), context.query.get("as_id").unwrap_or_default());
         let confirmation = Confirmation {
             title: format!("{label} {}", count(selection.len() as u64, "dead letter")),
             effect: html! { (filter::chips(&filter)) (effect) },
@@ -131,10 +133,18 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
                 let started = operator.redrive(&selection, &options, &actor).await?;
                 let planned = (selection.len() as u64).saturating_sub(started.resent + started.left);
                 let counts = Params::new("n", planned.to_string()).with("resent", started.resent.to_string());
-                return Ok(done("overview", counts.with("left", started.left.to_string()), "redrive"));
+                return Ok(redirect_with_notice(
+                    "overview",
+                    counts.with("left", started.left.to_string()),
+                    "redrive",
+                ));
             }
         };
-        Ok(done("letters", params.only(&["archived"]).with("n", moved.to_string()), action.names().0))
+        Ok(redirect_with_notice(
+            "letters",
+            params.only(&["archived"]).with("n", moved.to_string()),
+            action.name_and_label().0,
+        ))
     });
     let interrupted = |_| {
         Problem::new(
@@ -167,7 +177,7 @@ fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
         ("gone", preview.gone, "no longer exist."),
     ];
     html! {
-        @if let Some(id) = &options.as_id { p { "With the ID " strong.id { (short(id.as_str())) } } }
+        @if let Some(id) = &options.as_id { p { "With the ID " strong.id { (short_text(id.as_str())) } } }
         dl.preview {
             @for (name, dead_letters, text) in all {
                 @if dead_letters > 0 || name == "run" { dt data-count=(name) { (number(dead_letters)) } dd { (text) } }

@@ -7,7 +7,7 @@ use einmal::operator::{Decided, Decision, Key};
 use einmal::store::State;
 use maud::{Markup, html};
 
-use super::{Confirmation, done};
+use super::{Confirmation, redirect_with_notice};
 use crate::context::{PageResult, RequestContext};
 use crate::pages::message::key_details;
 use crate::params::Params;
@@ -15,7 +15,7 @@ use crate::problem::Problem;
 
 const DEFAULT_FORCE_WINDOW: &str = "24h";
 /// The actions and their button labels. The duration of `Force` is a placeholder that the form replaces.
-const ALL: [(Decision, &str); 4] = [
+const DECISIONS: [(Decision, &str); 4] = [
     (Decision::Release, "Release"),
     (Decision::Fail, "Fail"),
     (Decision::Force(Duration::ZERO), "Force"),
@@ -26,7 +26,7 @@ const ALL: [(Decision, &str); 4] = [
 pub(crate) fn buttons(key: &Key) -> Markup {
     let has_ended = matches!(key.state, State::Completed | State::Failed);
     html! {
-        @for (decision, label) in ALL {
+        @for (decision, label) in DECISIONS {
             @if !(has_ended && matches!(decision, Decision::Release | Decision::Fail)) {
                 a.button id=(decision.name()) href=(link(key, decision)) { (label) "…" }
             }
@@ -44,14 +44,15 @@ fn digest(key: &Key) -> String {
     format!("{:?}-{}", key.state, key.generation)
 }
 
-fn absent() -> Problem {
+fn no_record() -> Problem {
     Problem::missing("The store has no record of this message. Nothing was done.")
 }
 
 async fn read(context: &RequestContext) -> Result<(Key, Decision, &'static str), Problem> {
-    let found = ALL.into_iter().find(|(decision, _)| Some(decision.name()) == context.query.get("action"));
+    let found =
+        DECISIONS.into_iter().find(|(decision, _)| Some(decision.name()) == context.query.get("action"));
     let (decision, label) = found.ok_or_else(|| Problem::invalid("There is no such action."))?;
-    Ok((context.operator().key(&context.key()?).await?.ok_or_else(absent)?, decision, label))
+    Ok((context.operator().key(&context.key()?).await?.ok_or_else(no_record)?, decision, label))
 }
 
 fn confirmation(context: &RequestContext, key: &Key, decision: Decision, label: &str) -> PageResult {
@@ -92,8 +93,8 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         *within = given.ok_or_else(|| Problem::invalid("Enter a duration such as 30m or 2days."))?;
     }
     match context.operator().decide(&key.key, decision, &actor).await? {
-        Decided::Done => Ok(done("message", Params::for_key(&key.key), decision.name())),
-        Decided::Absent => Err(absent()),
+        Decided::Done => Ok(redirect_with_notice("message", Params::for_key(&key.key), decision.name())),
+        Decided::Absent => Err(no_record()),
         Decided::Refused(reason) => {
             Err(Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {reason}.")))
         }

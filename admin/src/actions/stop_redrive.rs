@@ -3,7 +3,7 @@
 use einmal::operator::Redrive;
 use maud::html;
 
-use super::{Confirmation, done};
+use super::{Confirmation, redirect_with_notice};
 use crate::context::{PageResult, RequestContext};
 use crate::pages::redrives;
 use crate::params::Params;
@@ -37,5 +37,5 @@ pub(crate) async fn confirm(context: RequestContext) -> PageResult {
 pub(crate) async fn execute(context: RequestContext) -> PageResult {
     let (actor, redrive) = (context.actor()?, find(&context).await?);
     let was_open = context.operator().stop_redrive(&redrive, &actor).await?;
-    Ok(done("overview", Params::default(), if was_open { "stop" } else { "ended" }))
+    Ok(redirect_with_notice("overview", Params::default(), if was_open { "stop" } else { "ended" }))
 }

@@ -6,16 +6,16 @@ use maud::{Markup, html};
 
 use crate::components::{message_link, table};
 use crate::context::{PageResult, RequestContext};
-use crate::text::{date, long, short, when};
+use crate::text::{date, long_text, relative_time, short_text};
 
 const DEFAULT_LIMIT: usize = 200;
 /// The number of entries that the audit log retains.
-const ALL: usize = 10_000;
+const MAX_ENTRIES: usize = 10_000;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let entries = context
         .operator()
-        .audit(if context.query.get("all").is_some() { ALL } else { DEFAULT_LIMIT })
+        .audit(if context.query.get("all").is_some() { MAX_ENTRIES } else { DEFAULT_LIMIT })
         .await?;
     let body = html! {
         h1 { "Audit log" }
@@ -30,11 +30,11 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 pub(crate) fn list(entries: &[AuditEntry], now: Timestamp) -> Markup {
     let rows = entries.iter().map(|entry| {
         [
-            html! { strong { (short(&entry.action)) } },
-            html! { (when(entry.at, now)) small { time { (date(entry.at)) } } },
-            short(&entry.actor.who),
-            html! { (long(&entry.what)) @if let Some(key) = &entry.key { small { (message_link(key)) } } },
-            html! { @if !entry.actor.why.is_empty() { (long(&entry.actor.why)) } },
+            html! { strong { (short_text(&entry.action)) } },
+            html! { (relative_time(entry.at, now)) small { time { (date(entry.at)) } } },
+            short_text(&entry.actor.who),
+            html! { (long_text(&entry.what)) @if let Some(key) = &entry.key { small { (message_link(key)) } } },
+            html! { @if !entry.actor.why.is_empty() { (long_text(&entry.actor.why)) } },
         ]
     });
     table(["Action", "When", "Who", "What", "Why"], rows, "There are no audit entries.")

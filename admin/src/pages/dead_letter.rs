@@ -9,7 +9,7 @@ use crate::components::{cell, facts, message_link, table};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::problem::Problem;
-use crate::text::{block, count, long, number, short, when_exactly};
+use crate::text::{count, long_text, number, payload_block, relative_time_and_date, short_text};
 
 const MAX_HEADERS: usize = 200;
 
@@ -56,16 +56,16 @@ fn page(
         section.card {
             (facts([
                 ("Message", dead_letter.key.as_ref().map(message_link)),
-                ("Scope", Some(short(&dead_letter.scope))),
-                ("Reason", Some(short(&dead_letter.reason))),
-                ("Error", dead_letter.error.as_ref().map(long)),
+                ("Scope", Some(short_text(&dead_letter.scope))),
+                ("Reason", Some(short_text(&dead_letter.reason))),
+                ("Error", dead_letter.error.as_ref().map(long_text)),
                 ("Attempts", Some(cell(number(dead_letter.attempts)))),
                 ("Redrives", Some(cell(number(dead_letter.redrives)))),
-                ("Previous failure", dead_letter.failed_before.as_ref().map(long)),
-                ("Source position", dead_letter.position.as_ref().map(short)),
-                ("First claimed", dead_letter.first_at.map(|at| when_exactly(at, now))),
-                ("Dead-lettered", Some(when_exactly(dead_letter.at, now))),
-                ("Dead letter ID", Some(html! { span.id { (short(&dead_letter.id)) } })),
+                ("Previous failure", dead_letter.failed_before.as_ref().map(long_text)),
+                ("Source position", dead_letter.position.as_ref().map(short_text)),
+                ("First claimed", dead_letter.first_at.map(|at| relative_time_and_date(at, now))),
+                ("Dead-lettered", Some(relative_time_and_date(dead_letter.at, now))),
+                ("Dead letter ID", Some(html! { span.id { (short_text(&dead_letter.id)) } })),
             ]))
         }
         @if needs_id && context.can_operate() {
@@ -103,8 +103,7 @@ fn page(
 
 fn redacted_content(delivery: &Delivery) -> Markup {
     let headers = delivery.headers();
-    let names =
-        html! { ul.chips { @for (name, _) in headers.iter().take(MAX_HEADERS) { li { (short(&**name)) } } } };
+    let names = html! { ul.chips { @for (name, _) in headers.iter().take(MAX_HEADERS) { li { (short_text(&**name)) } } } };
     let size =
         delivery.payload().map_or_else(|| "none".to_owned(), |bytes| count(bytes.len() as u64, "byte"));
     facts([("Headers", (!headers.is_empty()).then_some(names)), ("Payload", Some(cell(size)))])
@@ -113,13 +112,13 @@ fn redacted_content(delivery: &Delivery) -> Markup {
 fn full_content(delivery: &Delivery) -> Markup {
     let headers = delivery.headers();
     let rows = headers.iter().take(MAX_HEADERS).map(|(name, value)| {
-        [short(&**name), value.as_ref().map_or_else(|| html! { span.quiet { "no value" } }, long)]
+        [short_text(&**name), value.as_ref().map_or_else(|| html! { span.quiet { "no value" } }, long_text)]
     });
     html! {
         (table(["Header", "Value"], rows, "The message has no headers."))
         @if headers.len() > MAX_HEADERS { p.quiet { "Showing only the first of " (count(headers.len() as u64, "header")) "." } }
-        @if let Some(key) = delivery.key() { h3 { "Record key" } p.id { (long(key)) } }
+        @if let Some(key) = delivery.key() { h3 { "Record key" } p.id { (long_text(key)) } }
         h3 { "Payload" }
-        @match delivery.payload() { Some(payload) => (block(payload)), None => p.empty { "The message has no payload." } }
+        @match delivery.payload() { Some(payload) => (payload_block(payload)), None => p.empty { "The message has no payload." } }
     }
 }

@@ -10,7 +10,7 @@ use crate::components::{badge, cell, table};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
-use crate::text::{count, number, short, when};
+use crate::text::{count, number, relative_time, short_text};
 
 const MAX_DEAD_LETTERS: usize = 50;
 const MAX_GROUPS: usize = 200;
@@ -69,16 +69,16 @@ fn groups(groups: &[Group], params: &Params, now: Timestamp) -> Markup {
         let link = group_params.with("group", group.id.clone().unwrap_or_default()).link("letters");
         [
             html! {
-                a href=(link) { strong { (short(&group.reason)) } @match group.error.as_deref() {
+                a href=(link) { strong { (short_text(&group.reason)) } @match group.error.as_deref() {
                     Some("") => {}
-                    Some(error) => { ": " (short(error)) }
+                    Some(error) => { ": " (short_text(error)) }
                     None => ": other errors (opens all with this reason)",
                 } }
             },
-            short(&group.scope),
+            short_text(&group.scope),
             cell(number(group.count)),
-            when(group.first_at, now),
-            when(group.last_at, now),
+            relative_time(group.first_at, now),
+            relative_time(group.last_at, now),
             link_to(&group.example),
         ]
     });
@@ -93,10 +93,10 @@ pub(crate) fn list(dead_letters: &[DeadLetterInfo], now: Timestamp) -> Markup {
     let rows = dead_letters.iter().map(|dead_letter| {
         [
             html! { (link_to(dead_letter)) @if dead_letter.is_archived { " " (badge("", "archived")) } },
-            html! { (short(&dead_letter.reason)) @if let Some(error) = &dead_letter.error { ": " (short(error)) } },
+            html! { (short_text(&dead_letter.reason)) @if let Some(error) = &dead_letter.error { ": " (short_text(error)) } },
             cell(number(dead_letter.attempts)),
             cell(number(dead_letter.redrives)),
-            when(dead_letter.at, now),
+            relative_time(dead_letter.at, now),
         ]
     });
     table(
@@ -110,8 +110,8 @@ fn link_to(dead_letter: &DeadLetterInfo) -> Markup {
     html! {
         a.id href=(filter::for_dead_letter(dead_letter).link("letter")) {
             @match &dead_letter.key {
-                Some(key) => (short(key.id().as_str())),
-                None => { "dead letter " (short(dead_letter.id.chars().take(8).collect::<String>())) }
+                Some(key) => (short_text(key.id().as_str())),
+                None => { "dead letter " (short_text(dead_letter.id.chars().take(8).collect::<String>())) }
             }
         }
     }

@@ -11,9 +11,9 @@ use maud::{Markup, html};
 use crate::components::{badge, cell, field, message_link, table};
 use crate::context::{PageResult, RequestContext};
 use crate::problem::Problem;
-use crate::text::{number, short, when};
+use crate::text::{number, relative_time, short_text};
 
-const PAGE: usize = 100;
+const PAGE_SIZE: usize = 100;
 /// How long to scan a large store before showing the results so far.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 
@@ -32,7 +32,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let state = STATES.iter().find(|(_, name, ..)| *name == wanted);
     let (state, ..) = state.ok_or_else(|| Problem::invalid("There is no such state."))?;
     let query = RecordQuery { scope: context.scope()?, state: Some(*state), ..RecordQuery::default() };
-    let (keys, more) = search_keys(&context, query, "keys").await?;
+    let (keys, next_page_link) = search_keys(&context, query, "keys").await?;
     let body = html! {
         h1 { "Keys" }
         nav.pills aria-label="States" {
@@ -47,8 +47,8 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Apply" } }
             }
-            (list(&keys, if more.is_some() { "No matches yet." } else { "No key is in this state." }))
-            @if let Some(more) = more { (more) }
+            (list(&keys, if next_page_link.is_some() { "No matches yet." } else { "No key is in this state." }))
+            @if let Some(next_page_link) = next_page_link { (next_page_link) }
         }
     };
     Ok(context.page("Keys", "keys", &body))
@@ -65,11 +65,13 @@ pub(crate) async fn search_keys(
     let mut after = after.map_err(|_| Problem::invalid("This link is invalid."))?.map(Into::into);
     let (mut keys, end) = (Vec::new(), context.operator().now().after(SEARCH_TIME));
     loop {
-        let found =
-            context.operator().keys(RecordQuery { after, limit: PAGE - keys.len(), ..query.clone() }).await?;
+        let found = context
+            .operator()
+            .keys(RecordQuery { after, limit: PAGE_SIZE - keys.len(), ..query.clone() })
+            .await?;
         keys.extend(found.keys);
         after = found.next;
-        if after.is_none() || keys.len() >= PAGE || context.operator().now() >= end {
+        if after.is_none() || keys.len() >= PAGE_SIZE || context.operator().now() >= end {
             break;
         }
     }
@@ -84,19 +86,19 @@ pub(crate) fn state(state: State) -> Markup {
 pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {
     let rows = keys.iter().map(|key| {
         let details = html! {
-            @if let Some(owner) = &key.owner { "owner " span.id { (short(owner)) } }
+            @if let Some(owner) = &key.owner { "owner " span.id { (short_text(owner)) } }
             @if let Some(until) = key.lease_until {
-                @if until > key.now { ", lease ends " } @else { ", lease ended " } (when(until, key.now))
+                @if until > key.now { ", lease ends " } @else { ", lease ended " } (relative_time(until, key.now))
             }
             @if let Some(from) = key.not_before {
-                "may run again " @if from > key.now { (when(from, key.now)) } @else { "now" }
+                "may run again " @if from > key.now { (relative_time(from, key.now)) } @else { "now" }
             }
             @if let Some(reason) = key.reason { " " (reason) }
-            @if let Some(detail) = &key.detail { ": " (short(detail)) }
-            @if let (State::Completed, Some(at)) = (key.state, key.ended_at) { "done " (when(at, key.now)) }
+            @if let Some(detail) = &key.detail { ": " (short_text(detail)) }
+            @if let (State::Completed, Some(at)) = (key.state, key.ended_at) { "done " (relative_time(at, key.now)) }
         };
-        let (scope, attempts) = (short(key.key.scope().as_str()), cell(number(key.counters.attempts())));
-        [message_link(&key.key), scope, state(key.state), details, attempts, when(key.first_at, key.now)]
+        let (scope, attempts) = (short_text(key.key.scope().as_str()), cell(number(key.counters.attempts())));
+        [message_link(&key.key), scope, state(key.state), details, attempts, relative_time(key.first_at, key.now)]
     });
     table(["ID", "Scope", "State", "Details", "#Failed attempts", "Started"], rows, if_empty)
 }

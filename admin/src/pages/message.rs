@@ -7,13 +7,13 @@ use super::{audit, dead_letters, keys};
 use crate::actions::decide;
 use crate::components::{cell, facts};
 use crate::context::{PageResult, RequestContext};
-use crate::text::{count, long, number, short, when_exactly};
+use crate::text::{count, long_text, number, relative_time_and_date, short_text};
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let key = context.key()?;
     let (history, now) = (context.operator().history(&key).await?, context.operator().now());
     let body = html! {
-        h1 { "Message " span.id { (short(key.id().as_str())) } }
+        h1 { "Message " span.id { (short_text(key.id().as_str())) } }
         section.card #key {
             .heading {
                 h2 { "Current state" }
@@ -22,7 +22,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
             @match &history.key {
                 Some(key) => (key_details(key)),
                 None => p.empty {
-                    "There is no record of this message in the scope " (short(key.scope().as_str()))
+                    "There is no record of this message in the scope " (short_text(key.scope().as_str()))
                     ". It never arrived, was forgotten, or its retention has expired."
                 },
             }
@@ -34,15 +34,15 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 }
 
 pub(crate) fn key_details(key: &Key) -> Markup {
-    let time = |at: Option<_>| at.map(|at| when_exactly(at, key.now));
+    let time = |at: Option<_>| at.map(|at| relative_time_and_date(at, key.now));
     let if_any = |times: u32| (times > 0).then(|| cell(number(times)));
     facts([
-        ("ID", Some(html! { span.id { (short(key.key.id().as_str())) } })),
-        ("Scope", Some(short(key.key.scope().as_str()))),
+        ("ID", Some(html! { span.id { (short_text(key.key.id().as_str())) } })),
+        ("Scope", Some(short_text(key.key.scope().as_str()))),
         ("State", Some(keys::state(key.state))),
         ("Reason", key.reason.map(cell)),
-        ("Error", key.detail.as_ref().map(long)),
-        ("Owner", key.owner.as_ref().map(short)),
+        ("Error", key.detail.as_ref().map(long_text)),
+        ("Owner", key.owner.as_ref().map(short_text)),
         ("Lease expires", time(key.lease_until)),
         ("May run again", time(key.not_before)),
         ("Failures", if_any(key.counters.failures)),

@@ -12,7 +12,7 @@ use super::redrives;
 use crate::components::{badge, cell, table};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
-use crate::text::{count, date, long, number, seconds, short};
+use crate::text::{count, date, format_seconds, long_text, number, short_text};
 
 /// How long the initial page load waits for worker reports. The first reports take two seconds, so only `live.js`
 /// waits for them.
@@ -20,9 +20,9 @@ const WORKER_REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let operator = context.operator();
-    let within =
+    let report_timeout =
         if context.query.get("wait").is_some() { Duration::from_secs(10) } else { WORKER_REPORT_TIMEOUT };
-    let workers = tokio::time::timeout(within, operator.workers()).await.ok();
+    let workers = tokio::time::timeout(report_timeout, operator.workers()).await.ok();
     // Read redrives first, so that the counts no longer include the dead letters of a redrive that is shown as done.
     let (redrives, overview) = (operator.redrives().await?, operator.overview().await?);
     let reports = workers.as_ref().and_then(|workers| workers.as_deref().ok());
@@ -48,7 +48,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     Ok(context.page("Overview", "overview", &body))
 }
 
-fn dead(queue: &Queue) -> u64 {
+fn dead_letter_count(queue: &Queue) -> u64 {
     queue.dead_letters.values().sum()
 }
 
@@ -58,8 +58,8 @@ fn figures(overview: &Overview, reports: Option<&[Report]>) -> Markup {
     let throughput = from_reports(|all| rate(all.iter().map(|one| one.per_second).sum()));
     let in_flight = from_reports(|all| number(all.iter().map(|one| one.in_flight).sum::<u64>()));
     let waiting = number(queues.iter().map(|queue| queue.waiting).sum::<u64>());
-    let oldest = seconds(queues.iter().filter_map(|queue| queue.oldest_seconds).reduce(f64::max));
-    let dead: u64 = queues.iter().map(dead).sum();
+    let oldest = format_seconds(queues.iter().filter_map(|queue| queue.oldest_seconds).reduce(f64::max));
+    let dead: u64 = queues.iter().map(dead_letter_count).sum();
     let all = [
         ("throughput", "Throughput", throughput, "messages per second"),
         ("in-flight", "In flight", in_flight, "in the workers"),
@@ -93,8 +93,8 @@ fn reasons(overview: &Overview) -> Markup {
     let mut sums: Vec<_> = sums.into_iter().filter(|(_, dead_letters)| *dead_letters > 0).collect();
     sums.sort_by_key(|(_, dead_letters)| Reverse(*dead_letters));
     let rows = sums.into_iter().map(|(reason, dead_letters)| {
-        let link = html! { a href=(Params::new("reason", reason).link("letters")) { (short(reason)) } };
-        [link, html! { span.quiet { (meaning(reason)) } }, cell(number(dead_letters))]
+        let link = html! { a href=(Params::new("reason", reason).link("letters")) { (short_text(reason)) } };
+        [link, html! { span.quiet { (explain_reason(reason)) } }, cell(number(dead_letters))]
     });
     table(
         ["Reason", "Meaning", "#Dead letters"],
@@ -103,7 +103,7 @@ fn reasons(overview: &Overview) -> Markup {
     )
 }
 
-fn meaning(reason: &str) -> &'static str {
+fn explain_reason(reason: &str) -> &'static str {
     match reason {
         "attempts" => "Every attempt failed.",
         "crash_loop" => "The process crashed repeatedly while handling the message.",
@@ -123,7 +123,7 @@ fn workers(workers: Option<&Result<Vec<Report>, OperatorError>>) -> Markup {
     let reports = match workers {
         Some(Ok(reports)) => reports,
         Some(Err(error)) => {
-            return html! { p.notice.bad { "Cannot get worker reports: " (long(error.to_string())) } };
+            return html! { p.notice.bad { "Cannot get worker reports: " (long_text(error.to_string())) } };
         }
         None => {
             return html! { p.empty { "Worker reports are loading. " a href="overview?wait=1" { "Wait for them" } } };
@@ -131,18 +131,18 @@ fn workers(workers: Option<&Result<Vec<Report>, OperatorError>>) -> Markup {
     };
     let rows = reports.iter().map(|report| {
         [
-            html! { (short(report.scope.as_str())) small { (short(&report.host)) ", pid " (report.pid) } },
+            html! { (short_text(report.scope.as_str())) small { (short_text(&report.host)) ", pid " (report.pid) } },
             html! {
                 @if report.troubles.is_empty() { (badge("good", "ready")) }
                 @else if report.degraded { (badge("warn", "degraded")) }
                 @else { (badge("bad", "not ready")) }
-                small { "mode " (short(&report.mode)) }
-                @for issue in &report.troubles { small { (short(issue)) } }
+                small { "mode " (short_text(&report.mode)) }
+                @for issue in &report.troubles { small { (short_text(issue)) } }
             },
             cell(rate(report.per_second)),
             cell(number(report.in_flight)),
             cell(number(report.waiting)),
-            cell(seconds(report.oldest_seconds)),
+            cell(format_seconds(report.oldest_seconds)),
             cell(number(report.done)),
             cell(number(report.duplicates)),
             cell(number(report.dead_lettered)),
@@ -167,13 +167,19 @@ fn workers(workers: Option<&Result<Vec<Report>, OperatorError>>) -> Markup {
 
 fn queues(queues: &[Queue]) -> Markup {
     let rows = queues.iter().map(|queue| {
-        let taken = match (queue.is_held, queue.waiting) {
+        let state_badge = match (queue.is_held, queue.waiting) {
             (true, _) => badge("good", "being consumed"),
             (false, 0) => badge("", "idle"),
             (false, _) => badge("warn", "no consumer"),
         };
-        let (waiting, oldest) = (number(queue.waiting), seconds(queue.oldest_seconds));
-        [short(&queue.name), taken, cell(waiting), cell(oldest), cell(number(dead(queue)))]
+        let (waiting, oldest) = (number(queue.waiting), format_seconds(queue.oldest_seconds));
+        [
+            short_text(&queue.name),
+            state_badge,
+            cell(waiting),
+            cell(oldest),
+            cell(number(dead_letter_count(queue))),
+        ]
     });
     table(["Queue", "State", "#Waiting", "#Oldest", "#Dead letters"], rows, "No queue has messages.")
 }

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use crate::components::badge;
 use crate::context::RequestContext;
 use crate::params::Params;
-use crate::text::{count, number, short, when};
+use crate::text::{count, number, relative_time, short_text};
 
 /// The maximum number of ended redrives that are shown.
 const MAX_ENDED: usize = 3;
@@ -48,7 +48,7 @@ pub(crate) fn summary(context: &RequestContext, redrive: &Redrive, offers_stop: 
     html! {
         article.redrive id={ "redrive-" (redrive.id) } {
             .heading {
-                h3 { (count(total, "dead letter")) " from " (short(&redrive.queue)) " " (badge(tone, state)) }
+                h3 { (count(total, "dead letter")) " from " (short_text(&redrive.queue)) " " (badge(tone, state)) }
                 @if offers_stop && can_stop {
                     a.button href=(Params::new("redrive", &redrive.id).link("stop")) { "Stop…" }
                 }
@@ -63,9 +63,9 @@ pub(crate) fn summary(context: &RequestContext, redrive: &Redrive, offers_stop: 
             }
             @if !note.is_empty() { p { (note) } }
             p.quiet {
-                span.id { (redrive.id) } " · " (when(redrive.at, context.operator().now()))
-                " by " (short(&redrive.actor.who))
-                @if !redrive.actor.why.is_empty() { ": " (short(&redrive.actor.why)) }
+                span.id { (redrive.id) } " · " (relative_time(redrive.at, context.operator().now()))
+                " by " (short_text(&redrive.actor.who))
+                @if !redrive.actor.why.is_empty() { ": " (short_text(&redrive.actor.why)) }
             }
         }
     }

@@ -17,10 +17,11 @@ use crate::problem::Problem;
 const MAX_DEAD_LETTERS: usize = 50;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    let to = |key: &DedupKey| Ok(Redirect::to(&Params::for_key(key).link("message")).into_response());
+    let redirect_to =
+        |key: &DedupKey| Ok(Redirect::to(&Params::for_key(key).link("message")).into_response());
     let id = context.id("id")?.ok_or_else(|| Problem::invalid("Enter a message ID."))?;
     if let Some(scope) = context.scope()? {
-        return to(&DedupKey::new(scope, id));
+        return redirect_to(&DedupKey::new(scope, id));
     }
     // Search dead letters too, because they outlive their keys.
     let filter = Filter { ids: vec![id.as_str().to_owned()], ..Filter::default() };
@@ -28,15 +29,15 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     found.extend(
         context.operator().dead_letters(&Filter { archived: true, ..filter }, MAX_DEAD_LETTERS).await?,
     );
-    let (keys, more) =
+    let (keys, next_page_link) =
         keys::search_keys(&context, RecordQuery { id: Some(id), ..RecordQuery::default() }, "search").await?;
 
     let dead_letter_keys = found.iter().map(|dead_letter| dead_letter.key.as_ref());
     let all: BTreeSet<_> = keys.iter().map(|key| Some(&key.key)).chain(dead_letter_keys).collect();
-    if let (Some(Some(key)), 1, None) = (all.first(), all.len(), &more) {
-        return to(key);
+    if let (Some(Some(key)), 1, None) = (all.first(), all.len(), &next_page_link) {
+        return redirect_to(key);
     }
-    let if_empty = match more {
+    let if_empty = match next_page_link {
         Some(_) => "No matches yet. Enter a scope for a direct lookup.",
         None if context.query.get("id").is_some_and(|id| id.trim() != id) => {
             "No key has this ID. Note that it begins or ends with a space."
@@ -52,7 +53,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 p.buttons { button { "Find" } }
             }
             (keys::list(&keys, if_empty))
-            @if let Some(more) = more { (more) }
+            @if let Some(next_page_link) = next_page_link { (next_page_link) }
         }
         @if !found.is_empty() { section.card { h2 { "Dead letters" } (dead_letters::list(&found, context.operator().now())) } }
     };

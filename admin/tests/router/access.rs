@@ -7,7 +7,9 @@ use axum::extract::ConnectInfo;
 use axum::http::request::Builder;
 use einmal_admin::{Access, Admin, Role};
 
-use crate::fixture::{Fixture, NAME, READER, SECRET, TOKEN, as_reader, bare, get, post, send, with};
+use crate::fixture::{
+    Fixture, NAME, READ_ONLY_TOKEN, SECRET, TOKEN, as_reader, get, post, send, unauthenticated, with_header,
+};
 
 const PAGES: [&str; 7] = [
     "/overview",
@@ -39,13 +41,16 @@ async fn cross_site_post_is_refused() {
         foreign.map(|origin| ("", origin)).into_iter().chain([("cross-site", own), ("same-site", own)])
     {
         assert_every_action_is_refused(403, |request| {
-            with(with(request, "sec-fetch-site", site), "origin", origin)
+            with_header(with_header(request, "sec-fetch-site", site), "origin", origin)
         })
         .await;
     }
     let (router, body) = (Fixture::new().await.router(), format!("token={TOKEN}"));
-    assert_eq!(send(&router, bare("POST", "/login"), &body).await.status, 403);
-    assert_eq!(send(&router, bare("POST", "/login").header("origin", own), &body).await.status, 303);
+    assert_eq!(send(&router, unauthenticated("POST", "/login"), &body).await.status, 403);
+    assert_eq!(
+        send(&router, unauthenticated("POST", "/login").header("origin", own), &body).await.status,
+        303
+    );
 }
 
 #[tokio::test]
@@ -80,10 +85,10 @@ async fn read_only_role_can_view_but_not_change() {
 async fn missing_or_wrong_token_gets_401() {
     let router = Fixture::new().await.router();
     for given in ["", "Bearer ", "Bearer the-token-that-may-ac", TOKEN] {
-        assert_every_action_is_refused(401, |request| with(request, "authorization", given)).await;
+        assert_every_action_is_refused(401, |request| with_header(request, "authorization", given)).await;
         for path in PAGES {
             assert_eq!(
-                send(&router, with(get(path), "authorization", given), "").await.status,
+                send(&router, with_header(get(path), "authorization", given), "").await.status,
                 401,
                 "{path}"
             );
@@ -93,24 +98,25 @@ async fn missing_or_wrong_token_gets_401() {
 
 #[tokio::test]
 async fn only_loopback_and_allowed_hosts_are_served() {
-    assert_every_action_is_refused(403, |request| with(request, "host", "other.example:7411")).await;
+    assert_every_action_is_refused(403, |request| with_header(request, "host", "other.example:7411")).await;
     let fixture = Fixture::new().await;
-    let (closed, named) = (fixture.router(), fixture.admin().host("Ops.example").router().unwrap());
-    let (near, far) = ("[::ffff:127.0.0.1]:1", "192.0.2.1:1");
+    let (loopback_only, with_allowed_host) =
+        (fixture.router(), fixture.admin().host("Ops.example").router().unwrap());
+    let (loopback_peer, remote_peer) = ("[::ffff:127.0.0.1]:1", "192.0.2.1:1");
     for (host, peer, statuses) in [
-        ("localhost", near, [200, 200]),
-        ("127.0.0.1:1", near, [200, 200]),
-        ("[::1]:1", near, [200, 200]),
-        ("localhost", far, [403, 403]),
-        ("ops.example:443", far, [403, 200]),
-        ("other.example", near, [403, 403]),
-        ("localhost.other.example", near, [403, 403]),
-        ("other.example@localhost", near, [403, 403]),
-        ("", near, [403, 403]),
+        ("localhost", loopback_peer, [200, 200]),
+        ("127.0.0.1:1", loopback_peer, [200, 200]),
+        ("[::1]:1", loopback_peer, [200, 200]),
+        ("localhost", remote_peer, [403, 403]),
+        ("ops.example:443", remote_peer, [403, 200]),
+        ("other.example", loopback_peer, [403, 403]),
+        ("localhost.other.example", loopback_peer, [403, 403]),
+        ("other.example@localhost", loopback_peer, [403, 403]),
+        ("", loopback_peer, [403, 403]),
     ] {
-        for (router, status) in [&closed, &named].into_iter().zip(statuses) {
-            let request =
-                with(get("/audit"), "host", host).extension(ConnectInfo(peer.parse::<SocketAddr>().unwrap()));
+        for (router, status) in [&loopback_only, &with_allowed_host].into_iter().zip(statuses) {
+            let request = with_header(get("/audit"), "host", host)
+                .extension(ConnectInfo(peer.parse::<SocketAddr>().unwrap()));
             let page = send(router, request, "").await;
             assert_eq!(
                 (page.status, page.text.contains(NAME)),
@@ -125,18 +131,20 @@ async fn only_loopback_and_allowed_hosts_are_served() {
 async fn login_sets_a_session_cookie_without_the_token() {
     let router = Fixture::new().await.router();
     let log_in = async |body: String| {
-        send(&router, bare("POST", "/login").header("origin", "https://localhost:7411"), &body).await
+        send(&router, unauthenticated("POST", "/login").header("origin", "https://localhost:7411"), &body)
+            .await
     };
     let wrong = log_in("token=the-token-that-is-wrong".to_owned()).await;
     assert_eq!((wrong.status, wrong.header("set-cookie")), (401, ""));
     assert_eq!(log_in(format!("token={TOKEN}&next=//other.example")).await.header("location"), "overview");
 
-    let right = log_in(format!("token={READER}&who=ada&next=letters%3Freason%3Dx")).await;
+    let right = log_in(format!("token={READ_ONLY_TOKEN}&who=ada&next=letters%3Freason%3Dx")).await;
     assert_eq!(right.header("location"), "letters?reason=x");
     let (cookie, attributes) = right.header("set-cookie").split_once(';').unwrap();
-    assert!(attributes.ends_with("HttpOnly; SameSite=Strict; Secure") && !cookie.contains(READER));
-    let with_cookie =
-        async |path, cookie: String| send(&router, bare("GET", path).header("cookie", cookie), "").await;
+    assert!(attributes.ends_with("HttpOnly; SameSite=Strict; Secure") && !cookie.contains(READ_ONLY_TOKEN));
+    let with_cookie = async |path, cookie: String| {
+        send(&router, unauthenticated("GET", path).header("cookie", cookie), "").await
+    };
     assert!(with_cookie("/audit", format!("a=b; {cookie}")).await.text.contains("ada (read-only token)"));
     assert_eq!(with_cookie("/move?action=redrive", cookie.to_owned()).await.status, 403);
     assert_eq!(with_cookie("/audit", cookie.replacen('=', "=1", 1)).await.status, 401);
@@ -151,7 +159,7 @@ async fn middleware_access_and_tokens_are_not_interchangeable() {
 
     let access = Access { who: "ada".to_owned(), role: Role::ReadOnly, payloads: true };
     assert_eq!(
-        send(&fixture.router(), bare("GET", "/audit").extension(access.clone()), "").await.status,
+        send(&fixture.router(), unauthenticated("GET", "/audit").extension(access.clone()), "").await.status,
         401
     );
     let router = router.layer(Extension(access));
@@ -192,9 +200,13 @@ async fn oversized_form_gets_413() {
 #[tokio::test]
 async fn every_response_has_security_headers() {
     let router = Fixture::new().await.router();
-    for request in
-        [get("/audit"), get("/live.js"), get("/move"), bare("GET", "/audit"), bare("POST", "/move")]
-    {
+    for request in [
+        get("/audit"),
+        get("/live.js"),
+        get("/move"),
+        unauthenticated("GET", "/audit"),
+        unauthenticated("POST", "/move"),
+    ] {
         let reply = send(&router, request, "").await;
         let policy = reply.header("content-security-policy");
         assert!(policy.contains("default-src 'none'") && policy.contains("frame-ancestors 'none'"));

@@ -25,7 +25,7 @@ async fn dead_letters_can_be_archived_unarchived_and_deleted() {
     );
     confirm(&router, "/move?action=unarchive&archived=1&id=b", "").await;
     confirm(&router, "/move?action=delete&archived=1&reason=parked", "").await;
-    assert_eq!([fixture.ids(false).await, fixture.ids(true).await], [["b"], ["a"]]);
+    assert_eq!([fixture.dead_letter_ids(false).await, fixture.dead_letter_ids(true).await], [["b"], ["a"]]);
     assert_eq!(send(&router, get("/move?action=delete"), "").await.status, 400);
 
     let entry = fixture.operator.audit(1).await.unwrap().pop().unwrap();
@@ -69,7 +69,7 @@ async fn dead_letters_newer_than_the_confirmation_are_not_affected() {
         )
         .await;
     assert_eq!(send(&router, post(&path), &body).await.status, 303);
-    assert_eq!(fixture.ids(false).await, ["late"]);
+    assert_eq!(fixture.dead_letter_ids(false).await, ["late"]);
 }
 
 #[tokio::test]
@@ -90,7 +90,7 @@ async fn changed_selection_requires_a_new_confirmation() {
 
     let (path, body) = again.confirm_request();
     assert_eq!(send(&router, post(&path), &body).await.status, 303);
-    assert!(fixture.ids(false).await.is_empty());
+    assert!(fixture.dead_letter_ids(false).await.is_empty());
 }
 
 #[tokio::test]

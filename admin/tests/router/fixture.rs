@@ -13,7 +13,7 @@ use tower::ServiceExt;
 
 pub(crate) const NAME: &str = "orders-in-production";
 pub(crate) const TOKEN: &str = "the-token-that-may-act";
-pub(crate) const READER: &str = "the-token-that-may-look";
+pub(crate) const READ_ONLY_TOKEN: &str = "the-token-that-may-look";
 pub(crate) const SECRET: &str = "hush-hush";
 
 pub(crate) struct Fixture {
@@ -44,15 +44,17 @@ impl Fixture {
         fixture
     }
 
-    pub(crate) async fn add_dead_letter(&self, id: &str, reason: &str, more: &[(&str, &str)]) {
+    pub(crate) async fn add_dead_letter(&self, id: &str, reason: &str, extra_fields: &[(&str, &str)]) {
         let einmal_headers = [
             ("einmal-scope", "orders"),
             ("einmal-id", id),
             ("einmal-letter-id", id),
             ("einmal-reason", reason),
         ];
-        let headers =
-            einmal_headers.iter().chain(&[("card", SECRET), ("einmal-last-at", "1000000")]).chain(more);
+        let headers = einmal_headers
+            .iter()
+            .chain(&[("card", SECRET), ("einmal-last-at", "1000000")])
+            .chain(extra_fields);
         let headers = headers.map(|(name, value)| ((*name).into(), Some(value.to_string().into())));
         let dead_letter =
             Delivery::new(Position::in_log("dead", 0, 0), Some(format!("payload {SECRET}").into()));
@@ -75,14 +77,14 @@ impl Fixture {
     }
 
     pub(crate) fn admin(&self) -> Admin {
-        Admin::new(self.operator.clone(), NAME).token(TOKEN).read_only_token(READER)
+        Admin::new(self.operator.clone(), NAME).token(TOKEN).read_only_token(READ_ONLY_TOKEN)
     }
 
     pub(crate) fn router(&self) -> Router {
         self.admin().router().unwrap()
     }
 
-    pub(crate) async fn ids(&self, archived: bool) -> Vec<String> {
+    pub(crate) async fn dead_letter_ids(&self, archived: bool) -> Vec<String> {
         let dead_letters =
             self.operator.dead_letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
         dead_letters.into_iter().map(|dead_letter| dead_letter.id).collect()
@@ -93,7 +95,10 @@ impl Fixture {
         let done = self.operator.key(&key("done")).await.unwrap().map(|key| (key.state, key.generation));
         let (audit, redrives) =
             (self.operator.audit(100).await.unwrap(), self.operator.redrives().await.unwrap());
-        format!("{:?}", (self.ids(false).await, self.ids(true).await, done, audit, redrives))
+        format!(
+            "{:?}",
+            (self.dead_letter_ids(false).await, self.dead_letter_ids(true).await, done, audit, redrives)
+        )
     }
 
     /// Returns the path of every action's confirmation page.
@@ -113,12 +118,12 @@ impl Fixture {
 }
 
 /// Builds a request with only a `host` header.
-pub(crate) fn bare(method: &str, path: &str) -> Builder {
+pub(crate) fn unauthenticated(method: &str, path: &str) -> Builder {
     Request::builder().method(method).uri(path).header("host", "localhost:7411")
 }
 
 pub(crate) fn get(path: &str) -> Builder {
-    with(bare("GET", path), "authorization", &format!("Bearer {TOKEN}"))
+    with_header(unauthenticated("GET", path), "authorization", &format!("Bearer {TOKEN}"))
 }
 
 pub(crate) fn post(path: &str) -> Builder {
@@ -126,11 +131,11 @@ pub(crate) fn post(path: &str) -> Builder {
 }
 
 pub(crate) fn as_reader(request: Builder) -> Builder {
-    with(request, "authorization", &format!("Bearer {READER}"))
+    with_header(request, "authorization", &format!("Bearer {READ_ONLY_TOKEN}"))
 }
 
 /// Replaces a header. An empty value removes it.
-pub(crate) fn with(mut request: Builder, name: &'static str, value: &str) -> Builder {
+pub(crate) fn with_header(mut request: Builder, name: &'static str, value: &str) -> Builder {
     request.headers_mut().unwrap().remove(name);
     if value.is_empty() { request } else { request.header(name, value) }
 }
@@ -168,7 +173,7 @@ impl Reply {
 }
 
 /// Loads the confirmation page at `path` and confirms it.
-pub(crate) async fn confirm(router: &Router, path: &str, more: &str) -> Reply {
+pub(crate) async fn confirm(router: &Router, path: &str, extra_fields: &str) -> Reply {
     let (path, body) = send(router, get(path), "").await.confirm_request();
-    send(router, post(&path), &format!("{body}{more}")).await
+    send(router, post(&path), &format!("{body}{extra_fields}")).await
 }

@@ -20,7 +20,8 @@ async fn router_works_at_the_root_and_under_any_path() {
         let page = send(&router, get(&format!("{base}/letters")), "").await;
         assert!(page.status == 200 && !page.text.contains("=\"/"), "links must be relative: {}", page.text);
         let log_in =
-            send(&router, crate::fixture::bare("GET", &format!("{base}/keys?state=failed")), "").await;
+            send(&router, crate::fixture::unauthenticated("GET", &format!("{base}/keys?state=failed")), "")
+                .await;
         assert!(log_in.text.contains(r#"name="next" value="keys?state=failed""#));
     }
 }

@@ -24,7 +24,7 @@ use crate::problem::{self, Problem};
 
 const MAC_LEN: usize = 16;
 /// Appended to the status address to form the result address.
-pub(super) const RESULT: &str = "/result";
+pub(super) const RESULT_SUFFIX: &str = "/result";
 
 /// Creates and verifies the addresses of one route's operations.
 pub(super) struct Addresses {
@@ -79,7 +79,7 @@ impl Addresses {
 
     /// Returns the key encoded in the last segment of an address, or `None` if the address was not issued for
     /// `scope`.
-    pub(super) async fn key(&self, scope: Scope, segment: &str) -> Result<Option<DedupKey>, Problem> {
+    pub(super) async fn decode_key(&self, scope: Scope, segment: &str) -> Result<Option<DedupKey>, Problem> {
         let name = URL_SAFE_NO_PAD.decode(segment).unwrap_or_default();
         let Some((mac, id)) = name.split_at_checked(MAC_LEN) else { return Ok(None) };
         let Ok(key) = MessageId::from_bytes(id).map(|id| DedupKey::new(scope, id)) else { return Ok(None) };
@@ -95,9 +95,9 @@ impl Addresses {
     async fn read_secret(&self) -> Result<Hmac<Sha256>, Problem> {
         let unavailable =
             || problem::unavailable("store-unavailable", "the idempotency store is unavailable; retry later");
-        let make = || async { Ok::<_, Infallible>(*Token::random().as_bytes()) };
+        let generate_secret = || async { Ok::<_, Infallible>(*Token::random().as_bytes()) };
         loop {
-            match self.idempotent.run(&self.secret_key, None, make).await {
+            match self.idempotent.run(&self.secret_key, None, generate_secret).await {
                 Ok(Answer::Ran(secret) | Answer::Replayed(secret)) => {
                     return Hmac::new_from_slice(&secret).map_err(|_| unavailable());
                 }

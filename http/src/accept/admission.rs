@@ -25,46 +25,46 @@ pub(crate) async fn accept<R>(
     arrived: Duration,
 ) -> Result<Response<Body<R>>, Problem> {
     let address = acceptor.addresses.status_address(&key).await?;
-    let known = store(route, acceptor, &key, fingerprint, &request, body).await?;
-    route.count(if known.is_none() {
+    let existing_status = store_request(route, acceptor, &key, fingerprint, &request, body).await?;
+    route.count_request(if existing_status.is_none() {
         "accepted"
-    } else if known.as_ref().is_some_and(Status::is_open) {
+    } else if existing_status.as_ref().is_some_and(Status::is_open) {
         "running"
     } else {
         "replayed"
     });
 
-    let (prefer, is_first) = (Prefer::from_headers(&request.headers), known.is_none());
+    let (prefer, is_first) = (Prefer::from_headers(&request.headers), existing_status.is_none());
     let max_wait = prefer.max_wait().or(match acceptor.settings.respond {
         Respond::WhenDone => None,
         Respond::AtOnce => Some(Duration::ZERO),
         Respond::Within(time) => Some(time),
     });
-    let ended = match known.filter(|status| !status.is_open()) {
+    let final_status = match existing_status.filter(|status| !status.is_open()) {
         None => {
             acceptor
                 .wait(route, &key, max_wait.map_or(Duration::MAX, |time| arrived.saturating_add(time)))
                 .await
         }
-        ended => ended,
+        final_status => final_status,
     };
-    let mut response = match &ended {
-        Some(status) => acceptor.result(route, &address, status),
+    let mut response = match &final_status {
+        Some(status) => acceptor.result_response(route, &address, status),
         // This client does not expect a 202 and would treat it as the final response.
         None if max_wait.is_none() => {
             problem::in_progress(acceptor.settings.retry_after).response(route.config.type_base.as_deref())
         }
-        None => acceptor.accepted(&address),
+        None => acceptor.accepted_response(&address),
     };
     if is_first {
         response.headers_mut().remove(REPLAYED);
     }
-    prefer.applied(ended.is_none(), response.headers_mut());
+    prefer.set_applied_header(final_status.is_none(), response.headers_mut());
     Ok(response)
 }
 
 /// Enqueues the request. Returns the operation's status if the key was already known.
-async fn store(
+async fn store_request(
     route: &Route,
     acceptor: &Acceptor,
     key: &DedupKey,
@@ -74,10 +74,10 @@ async fn store(
 ) -> Result<Option<Status>, Problem> {
     let job = stored_request::job(&acceptor.settings, key, request, body).map_err(|category| {
         tracing::error!(%key, ?category, "cannot serialize the caller as JSON; refusing the request");
-        problem::failed("caller-invalid", "the request cannot be stored and was not processed")
+        problem::internal_error("caller-invalid", "the request cannot be stored and was not processed")
     })?;
     let _permit = route.claim_permits.acquire().await;
-    let _entered = route.config.tasks.enter().ok_or_else(problem::draining)?;
+    let _task_token = route.config.tasks.enter().ok_or_else(problem::draining)?;
     match acceptor.jobs.in_scope(key.scope().clone()).enqueue(job.compared_by(Some(fingerprint))).await {
         Ok(Enqueued::New) => Ok(None),
         Ok(Enqueued::Known(status)) => Ok(Some(status)),
@@ -86,12 +86,12 @@ async fn store(
             tracing::warn!(%key, "idempotency key reused with a different request");
             Err(problem::key_reused())
         }
-        Err(error) => Err(refused(key, &error)),
+        Err(error) => Err(queue_problem(key, &error)),
     }
 }
 
 /// Logs a queue error and converts it into the problem for the client.
-pub(super) fn refused(key: &DedupKey, error: &JobError) -> Problem {
+pub(super) fn queue_problem(key: &DedupKey, error: &JobError) -> Problem {
     tracing::error!(%key, %error, "queue operation failed; refusing the request");
     problem::from_job_error(error)
 }
@@ -104,12 +104,12 @@ impl Acceptor {
         let (jobs, id) = (self.jobs.in_scope(key.scope().clone()), key.id().as_str());
         let left =
             Some(until.saturating_sub(route.config.clock.monotonic())).filter(|left| !left.is_zero())?;
-        let _permit = route.waiting.try_acquire().ok()?;
+        let _permit = route.waiter_permits.try_acquire().ok()?;
         let status = tokio::select! {
             biased;
             status = jobs.wait(id, left) => status,
             () = self.worker_ended.get()?.cancelled() => jobs.wait(id, Duration::ZERO).await,
-            () = route.config.tasks.closed() => return None,
+            () = route.config.tasks.drain_started() => return None,
         };
         status.ok()?.filter(|status| !status.is_open())
     }

@@ -89,7 +89,7 @@ impl Accept {
             base: operations.into(),
             respond: Respond::default(),
             retry_after: Duration::from_secs(1),
-            headers: stored_request::HEADERS.to_vec(),
+            headers: stored_request::DEFAULT_HEADERS.to_vec(),
             caller: None,
             recover: None,
             on_unknown: OnUnknown::default(),
@@ -202,7 +202,7 @@ impl Accept {
     }
 
     /// Returns whether an interrupted run needs special handling, rather than simply running again.
-    pub(super) fn recovers(&self) -> bool {
+    pub(super) fn needs_recovery(&self) -> bool {
         self.recover.is_some() || self.on_unknown == OnUnknown::Park
     }
 

@@ -12,8 +12,8 @@ use http_body_util::Empty;
 use tower_service::Service;
 
 use super::Acceptor;
-use super::address::RESULT;
-use super::admission::refused;
+use super::address::RESULT_SUFFIX;
+use super::admission::queue_problem;
 use super::prefer::Prefer;
 use crate::body::Body;
 use crate::identify::scope;
@@ -45,13 +45,13 @@ impl Operations {
     async fn respond(&self, request: request::Parts) -> Result<OperationResponse, Problem> {
         let (route, acceptor, arrived) = (&*self.0, &*self.1, self.0.config.clock.monotonic());
         let path = request.uri.path().trim_end_matches('/');
-        let (path, is_result) = path.strip_suffix(RESULT).map_or((path, false), |path| (path, true));
+        let (path, is_result) = path.strip_suffix(RESULT_SUFFIX).map_or((path, false), |path| (path, true));
         let cancels = request.method == Method::DELETE && !is_result;
         if !cancels && ![Method::GET, Method::HEAD].contains(&request.method) {
             return Ok(not_allowed(route, if is_result { "GET, HEAD" } else { "GET, HEAD, DELETE" }));
         }
         let (scope, segment) = (scope(route, &request).await?, path.rsplit('/').next().unwrap_or_default());
-        let key = acceptor.addresses.key(scope, segment).await?.ok_or_else(not_found)?;
+        let key = acceptor.addresses.decode_key(scope, segment).await?.ok_or_else(not_found)?;
         let (jobs, id, prefer) = (
             acceptor.jobs.in_scope(key.scope().clone()),
             key.id().as_str(),
@@ -61,12 +61,12 @@ impl Operations {
             acceptor.wait(route, &key, arrived.saturating_add(max_wait)).await;
         }
         let status = if cancels { jobs.cancel(id).await } else { jobs.status(id).await };
-        let status = status.map_err(|error| refused(&key, &error))?.ok_or_else(not_found)?;
+        let status = status.map_err(|error| queue_problem(&key, &error))?.ok_or_else(not_found)?;
 
         let address = acceptor.addresses.status_address(&key).await?;
         let mut response = match is_result {
-            true => acceptor.result(route, &address, &status),
-            false => acceptor.status(
+            true => acceptor.result_response(route, &address, &status),
+            false => acceptor.status_response(
                 route,
                 &address,
                 &status,
@@ -77,7 +77,7 @@ impl Operations {
         // this GET.
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if !cancels {
-            prefer.applied(status.is_open(), response.headers_mut());
+            prefer.set_applied_header(status.is_open(), response.headers_mut());
         }
         Ok(response)
     }

@@ -41,7 +41,7 @@ impl Prefer {
     }
 
     /// Sets `Preference-Applied` on a response. `is_open` is true if the operation has not ended yet.
-    pub(super) fn applied(self, is_open: bool, headers: &mut HeaderMap) {
+    pub(super) fn set_applied_header(self, is_open: bool, headers: &mut HeaderMap) {
         let is_async = (self.is_async && is_open).then(|| "respond-async".to_owned());
         let applied: Vec<_> =
             is_async.into_iter().chain(self.wait.map(|wait| format!("wait={wait}"))).collect();

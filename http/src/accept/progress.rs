@@ -21,8 +21,9 @@ impl Progress {
     /// Fails if `progress` is too large or cannot be serialized, or if the store fails.
     pub async fn report(&self, progress: impl Serialize) -> Result<(), StoreError> {
         let Some(context) = &self.0 else { return Ok(()) };
-        let no_json = |_| StoreError::new(StoreErrorKind::Misuse, "cannot serialize the progress as JSON");
-        context.progress(serde_json::to_vec(&progress).map_err(no_json)?).await
+        let not_serializable =
+            |_| StoreError::new(StoreErrorKind::Misuse, "cannot serialize the progress as JSON");
+        context.progress(serde_json::to_vec(&progress).map_err(not_serializable)?).await
     }
 
     /// Completes when the client has requested cancellation. The handler may continue anyway, or respond with
@@ -43,7 +44,7 @@ pub struct Cancelled;
 
 impl Acceptor {
     /// Adds the extensions that the handler expects to a request that runs without being stored.
-    pub(crate) fn bypass(&self, request: &mut request::Parts) {
+    pub(crate) fn add_extensions_for_unstored(&self, request: &mut request::Parts) {
         request.extensions.insert(Progress(None));
         self.settings.caller.iter().for_each(|caller| caller.insert(request));
     }

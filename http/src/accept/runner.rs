@@ -34,11 +34,7 @@ pub(crate) struct StoredRequestMarker(Arc<AtomicBool>);
 impl StoredRequestMarker {
     /// Returns whether `request` is a stored request, and records that it has reached the layer.
     pub(crate) fn mark<B>(request: &Request<B>) -> bool {
-        request
-            .extensions()
-            .get::<Self>()
-            .inspect(|reached| reached.0.store(true, Ordering::Relaxed))
-            .is_some()
+        request.extensions().get::<Self>().inspect(|marker| marker.0.store(true, Ordering::Relaxed)).is_some()
     }
 }
 
@@ -66,12 +62,12 @@ where
 {
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
         let (route, mut request) = (&*self.route, request(&self.acceptor, context)?.map(Full::new));
-        let (writes, uri, reached) =
+        let (writes, uri, marker) =
             (route.attach_writes(claim, &mut request), request.uri().clone(), StoredRequestMarker::default());
-        request.extensions_mut().insert(reached.clone());
+        request.extensions_mut().insert(marker.clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let is_last = claim.counters.failures.saturating_add(1) >= self.acceptor.settings.attempts;
-        let failed = |error: Box<dyn Error + Send + Sync>| match is_last {
+        let is_last_attempt = claim.counters.failures.saturating_add(1) >= self.acceptor.settings.attempts;
+        let failed = |error: Box<dyn Error + Send + Sync>| match is_last_attempt {
             true => Failure::reject(einmal::ErrorChain::new(&*error).shortened()),
             false => Failure::retry(error),
         };
@@ -79,7 +75,7 @@ where
 
         let response = match AssertUnwindSafe(async { routes.call(request).await }).catch_unwind().await {
             Ok(response) => response.map_err(|error| failed(error.into()))?,
-            Err(_) if is_last && !self.acceptor.settings.recovers() => {
+            Err(_) if is_last_attempt && !self.acceptor.settings.needs_recovery() => {
                 tracing::error!(key = %claim.key, "the handler panicked");
                 return Ok(route.panic_record().into());
             }
@@ -87,32 +83,32 @@ where
             Err(panic) => std::panic::resume_unwind(panic),
         };
         let (parts, body) = response.into_parts();
-        if !reached.0.load(Ordering::Relaxed) {
+        if !marker.0.load(Ordering::Relaxed) {
             return Err(missing_route(route, claim, uri.path(), parts.status));
         }
         if parts.extensions.get::<Cancelled>().is_some() {
             return Err(Failure::cancelled());
         }
-        let is_kept_by_policy = route.config.responses.keeps(&parts);
+        let is_stored_by_policy = route.config.responses.stores(&parts);
         // A synchronous client would retry after a store outage, so retry here too, unless a second run needs
         // recovery first.
-        if let Some(outage) = writes
+        if let Some(store_failure) = writes
             .as_ref()
-            .filter(|_| !is_kept_by_policy && !self.acceptor.settings.recovers())
-            .and_then(|writes| writes.outage())
+            .filter(|_| !is_stored_by_policy && !self.acceptor.settings.needs_recovery())
+            .and_then(|writes| writes.store_failure())
         {
-            return Err(outage.into());
+            return Err(store_failure.into());
         }
-        if !is_kept_by_policy && !is_last {
+        if !is_stored_by_policy && !is_last_attempt {
             return Err(Failure::retry(format!("the handler responded with {}", parts.status)));
         }
         if parts.status.is_server_error() {
             tracing::warn!(key = %claim.key, status = %parts.status, "storing a server error as the final response; see the operation's result for the cause");
         }
         let record = record(route, parts, body).await;
-        match writes.filter(|_| is_kept_by_policy) {
+        match writes.filter(|_| is_stored_by_policy) {
             Some(writes) => writes
-                .end(record)
+                .commit_effect(record)
                 .ok_or_else(|| failed("the handler returned while its transaction was still in use".into())),
             None => Ok(record.into()),
         }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::Acceptor;
-use super::address::RESULT;
+use super::address::RESULT_SUFFIX;
 use crate::body::Body;
 use crate::problem::{self, Problem};
 use crate::replay::{self, REPLAYED};
@@ -20,7 +20,7 @@ const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-locati
 
 impl Acceptor {
     /// Returns the 202 for an operation whose status is at `address`.
-    pub(super) fn accepted<R>(&self, address: &str) -> Response<Body<R>> {
+    pub(super) fn accepted_response<R>(&self, address: &str) -> Response<Body<R>> {
         #[derive(Serialize)]
         struct Running {
             status: &'static str,
@@ -29,9 +29,14 @@ impl Acceptor {
     }
 
     /// Returns the operation's final response, or 202 if it has none yet.
-    pub(super) fn result<R>(&self, route: &Route, address: &str, status: &Status) -> Response<Body<R>> {
+    pub(super) fn result_response<R>(
+        &self,
+        route: &Route,
+        address: &str,
+        status: &Status,
+    ) -> Response<Body<R>> {
         let mut response = match final_response(status) {
-            None => return self.accepted(address),
+            None => return self.accepted_response(address),
             Some(Ok((response, true))) => response,
             Some(Ok((mut response, false))) => {
                 let headers = response.headers_mut();
@@ -48,7 +53,7 @@ impl Acceptor {
 
     /// Returns the JSON status document, with `code_while_running` until the operation has ended, and with 200
     /// afterwards.
-    pub(super) fn status<R>(
+    pub(super) fn status_response<R>(
         &self,
         route: &Route,
         address: &str,
@@ -56,7 +61,7 @@ impl Acceptor {
         code_while_running: StatusCode,
     ) -> Response<Body<R>> {
         let fields = match final_response::<()>(status) {
-            None => return self.running_response(code_while_running, address, running(status)),
+            None => return self.running_response(code_while_running, address, running_status(status)),
             Some(Ok((response, is_complete))) => finished_status(&response, is_complete),
             Some(Err(problem)) => {
                 let error = problem.json(route.config.type_base.as_deref());
@@ -80,12 +85,12 @@ impl Acceptor {
     ) -> Response<Body<R>> {
         let mut response = document(code, address, fields);
         let headers = response.headers_mut();
-        headers.insert(RETRY_AFTER, problem::seconds(self.settings.retry_after));
+        headers.insert(RETRY_AFTER, problem::retry_after_value(self.settings.retry_after));
         headers.insert(VARY, HeaderValue::from_static("prefer"));
         if code == StatusCode::ACCEPTED {
             headers.extend(HeaderValue::from_str(address).ok().map(|value| (OPERATION_LOCATION, value)));
             headers.extend(
-                HeaderValue::try_from([address, RESULT].concat()).ok().map(|value| (LOCATION, value)),
+                HeaderValue::try_from([address, RESULT_SUFFIX].concat()).ok().map(|value| (LOCATION, value)),
             );
         }
         response
@@ -103,11 +108,11 @@ fn final_response<R>(status: &Status) -> Option<FinalResponse<R>> {
                 outcome.result.bytes().and_then(replay::decode).ok_or_else(|| problem::not_stored(None)),
             );
         }
-        Status::Failed(_) => problem::failed(
+        Status::Failed(_) => problem::internal_error(
             "operation-failed",
             "the handler returned no response; the operation may be partially applied",
         ),
-        Status::Interrupted => problem::failed("interrupted", "interrupted: outcome unknown"),
+        Status::Interrupted => problem::internal_error("interrupted", "interrupted: outcome unknown"),
         Status::Cancelled => Problem::new(
             StatusCode::GONE,
             "canceled",
@@ -119,7 +124,7 @@ fn final_response<R>(status: &Status) -> Option<FinalResponse<R>> {
 }
 
 /// Returns the status fields of an operation that has not ended.
-fn running(status: &Status) -> Value {
+fn running_status(status: &Status) -> Value {
     let mut fields = Map::from_iter([("status".to_owned(), "running".into())]);
     if let Status::Open { progress, cancel_requested, .. } = status {
         fields
@@ -137,18 +142,17 @@ fn finished_status(response: &Response<Body<()>>, is_complete: bool) -> Value {
             response.headers().get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
         headers.insert(name.to_string(), values.collect::<Vec<_>>().join(", ").into());
     }
-    let kind = headers
+    let content_type = headers
         .get(CONTENT_TYPE.as_str())
         .and_then(Value::as_str)
-        .and_then(|kind| kind.parse::<mime::Mime>().ok());
+        .and_then(|content_type| content_type.parse::<mime::Mime>().ok());
     let head = json!({ "status": code.as_u16(), "headers": headers, "body_kept": is_complete });
     if code.as_u16() < 400 {
         return json!({ "status": "succeeded", "response": head });
     }
-    let handler_problem = response
-        .body()
-        .ready()
-        .filter(|_| kind.is_some_and(|kind| kind.essence_str() == "application/problem+json"));
+    let handler_problem = response.body().buffered().filter(|_| {
+        content_type.is_some_and(|content_type| content_type.essence_str() == "application/problem+json")
+    });
     let error = handler_problem.and_then(|body| einmal::json::read(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
         json!({ "title": code.canonical_reason().unwrap_or("The request failed"), "status": code.as_u16(), "detail": "see the operation's result for the response" })
     });
@@ -163,7 +167,7 @@ fn document<R>(code: StatusCode, address: &str, fields: impl Serialize) -> Respo
         #[serde(flatten)]
         fields: M,
     }
-    let document = Document { operation: address, result: [address, RESULT].concat(), fields };
+    let document = Document { operation: address, result: [address, RESULT_SUFFIX].concat(), fields };
     // Serialization cannot fail: the target is in memory, and all keys are strings.
     let mut json = serde_json::to_vec(&document).unwrap_or_default();
     json.push(b'\n');

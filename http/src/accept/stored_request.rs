@@ -14,7 +14,7 @@ use serde_json::error::Category;
 use super::Accept;
 
 /// The request headers that are stored by default, because they affect the meaning of the request.
-pub(super) const HEADERS: [HeaderName; 12] = [
+pub(super) const DEFAULT_HEADERS: [HeaderName; 12] = [
     header::ACCEPT,
     header::ACCEPT_LANGUAGE,
     header::CONTENT_DISPOSITION,

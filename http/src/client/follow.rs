@@ -48,14 +48,14 @@ impl Follower<'_> {
             return response;
         };
         let (url, wait) = (response.url().clone(), self.retry_after(&response));
-        let (mut last, body) = Accepted::split(response);
+        let (mut last_accepted, body) = Accepted::split(response);
         let polls = async {
-            self.read(&mut last, body).await;
-            self.until_final(addresses, wait, &mut last, &url, extensions).await
+            self.buffer_body(&mut last_accepted, body).await;
+            self.until_final(addresses, wait, &mut last_accepted, &url, extensions).await
         };
         with_timeout(self.clock, self.limit, polls).await.flatten().unwrap_or_else(|| {
             tracing::warn!("stopped polling without a final response; returning the last 202");
-            last.into_response(url)
+            last_accepted.into_response(url)
         })
     }
 
@@ -63,7 +63,7 @@ impl Follower<'_> {
         &self,
         mut addresses: Addresses,
         mut wait: Duration,
-        last: &mut Accepted,
+        last_accepted: &mut Accepted,
         url: &Url,
         extensions: &mut Extensions,
     ) -> Option<Response> {
@@ -79,8 +79,8 @@ impl Follower<'_> {
                 PollResult::Running(response, new_addresses) => {
                     (addresses, wait, failures) = (new_addresses, self.retry_after(&response), 0);
                     let body;
-                    (*last, body) = Accepted::split(response);
-                    self.read(last, body).await;
+                    (*last_accepted, body) = Accepted::split(response);
+                    self.buffer_body(last_accepted, body).await;
                 }
                 PollResult::Final(response) => return Some(with_url(url.clone(), response.into())),
                 PollResult::Redirected(response) => return Some(response),
@@ -136,7 +136,7 @@ impl Follower<'_> {
         einmal::json::read(&body).is_ok_and(|Status { status }| status == "succeeded" || status == "failed")
     }
 
-    async fn read(&self, accepted: &mut Accepted, body: Body) {
+    async fn buffer_body(&self, accepted: &mut Accepted, body: Body) {
         with_timeout(self.clock, POLL_TIMEOUT, accepted.read(body)).await;
     }
 

@@ -151,7 +151,7 @@ impl SameKey {
         for attempt in 1.. {
             let Some(copy) = request.try_clone() else { break };
             let result = next.clone().run(copy, extensions).await;
-            let Some(wait) = self.wait(&result, attempt) else { return result };
+            let Some(wait) = self.retry_delay(&result, attempt) else { return result };
             match result {
                 Ok(response) => {
                     tracing::debug!(status = %response.status(), attempt, ?wait, "retrying the request")
@@ -165,7 +165,7 @@ impl SameKey {
     }
 
     /// Returns how long to wait before the next attempt, or `None` if `result` is final.
-    fn wait(&self, result: &Result<Response>, attempt: u32) -> Option<Duration> {
+    fn retry_delay(&self, result: &Result<Response>, attempt: u32) -> Option<Duration> {
         let retry_after = match result {
             Ok(response) if is_replayed(response) => return None,
             Ok(response) if is_transient(response.status()) => {
@@ -188,12 +188,12 @@ impl Middleware for SameKey {
         extensions: &mut Extensions,
         next: Next<'_>,
     ) -> Result<Response> {
-        let chosen = extensions.get::<OperationKey>();
+        let supplied_key = extensions.get::<OperationKey>();
         let has_key = request.headers().contains_key(&self.header);
-        if chosen.is_none() && !has_key && ![Method::POST, Method::PATCH].contains(request.method()) {
+        if supplied_key.is_none() && !has_key && ![Method::POST, Method::PATCH].contains(request.method()) {
             return next.run(request, extensions).await;
         }
-        if !has_key && let Some(key) = chosen.cloned().unwrap_or_else(OperationKey::random).header() {
+        if !has_key && let Some(key) = supplied_key.cloned().unwrap_or_else(OperationKey::random).header() {
             // Set the key once, so that all attempts use the same one.
             request.headers_mut().insert(self.header.clone(), key);
         }

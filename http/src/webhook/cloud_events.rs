@@ -22,9 +22,9 @@ impl Provider {
         let provider = Self::with_secrets("cloudevents", tokens, |provider, webhook| {
             let presented = webhook.header("authorization")?;
             let (scheme, token) = presented.split_once(' ').ok_or(Refused::Header("authorization"))?;
-            let is_it = |secret: &Vec<u8>| bool::from(secret.ct_eq(token.trim().as_bytes()));
-            match scheme.eq_ignore_ascii_case("bearer") && provider.keys.secrets.iter().any(is_it) {
-                true => verified(webhook),
+            let matches_token = |secret: &Vec<u8>| bool::from(secret.ct_eq(token.trim().as_bytes()));
+            match scheme.eq_ignore_ascii_case("bearer") && provider.keys.secrets.iter().any(matches_token) {
+                true => extract_events(webhook),
                 false => Err(Refused::Signature),
             }
         })?;
@@ -35,7 +35,7 @@ impl Provider {
     /// trusted senders can reach.
     #[must_use]
     pub fn cloud_events_from_anyone() -> Self {
-        Self::custom("cloudevents", verified).with_cloud_events_defaults()
+        Self::custom("cloudevents", extract_events).with_cloud_events_defaults()
     }
 
     /// Enables CloudEvents handling with the limits of Pub/Sub, on which many senders are built.
@@ -49,11 +49,11 @@ const BATCH: &[u8] = b"application/cloudevents-batch";
 
 /// Returns the event, or splits a batch into events that look as if they had arrived separately. Their IDs are
 /// extracted later, as for any CloudEvent.
-fn verified(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
-    let begins = |value: &HeaderValue| {
+fn extract_events(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
+    let is_batch_type = |value: &HeaderValue| {
         value.as_bytes().get(..BATCH.len()).is_some_and(|head| head.eq_ignore_ascii_case(BATCH))
     };
-    if !webhook.headers.get_all(header::CONTENT_TYPE).iter().any(begins) {
+    if !webhook.headers.get_all(header::CONTENT_TYPE).iter().any(is_batch_type) {
         return Ok(Verified::Event(None));
     }
     let mut events = webhook.split_events("")?;
@@ -61,13 +61,13 @@ fn verified(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
     Ok(Verified::Events(events))
 }
 
-pub(super) const ORIGIN: &str = "webhook-request-origin";
+pub(super) const REQUEST_ORIGIN: &str = "webhook-request-origin";
 
 /// Returns the response that grants a validation request, if the request names its origin. Events still need a token.
 pub(super) fn handshake(headers: &HeaderMap, status: StatusCode) -> Option<Answer> {
-    let agreed = Answer::empty(status)
+    let grant = Answer::empty(status)
         .header(header::ALLOW, HeaderValue::from_static("POST"))
-        .header(HeaderName::from_static("webhook-allowed-origin"), headers.get(ORIGIN)?.clone())
+        .header(HeaderName::from_static("webhook-allowed-origin"), headers.get(REQUEST_ORIGIN)?.clone())
         .header(HeaderName::from_static("webhook-allowed-rate"), HeaderValue::from_static("*"));
-    Some(agreed)
+    Some(grant)
 }

@@ -81,7 +81,7 @@ enum FailureKind {
     /// The endpoint refused this message, or the address guard refused the endpoint.
     Refused,
     /// The response suggests a wrong URL or secret.
-    Misdirected,
+    Misconfigured,
     /// The endpoint responded with 410 and accepts no more messages.
     Gone,
     /// The message cannot be converted to an HTTP request.
@@ -93,7 +93,7 @@ impl DeliveryFailure {
     fn undelivered(self, unavailable: fn(String) -> Undelivered) -> Undelivered {
         let undelivered = match self.kind {
             FailureKind::Unavailable => unavailable(self.reason),
-            FailureKind::Refused | FailureKind::Misdirected => Undelivered::failed(self.reason),
+            FailureKind::Refused | FailureKind::Misconfigured => Undelivered::failed(self.reason),
             FailureKind::Gone | FailureKind::InvalidMessage => Undelivered::rejected(self.reason),
         };
         self.retry_after.into_iter().fold(undelivered, Undelivered::retry_after)
@@ -128,7 +128,7 @@ impl WebhookDestination {
         }
         let Err(mut failure) = self.post(endpoint, message, deadline).await else { return Ok(()) };
         // The operator has to fix this, so pause the destination, which raises a health issue.
-        if failure.kind == FailureKind::Misdirected {
+        if failure.kind == FailureKind::Misconfigured {
             failure.kind = FailureKind::Unavailable;
         }
         if failure.kind == FailureKind::Gone && !is_gone.swap(true, Ordering::Relaxed) {
@@ -152,7 +152,7 @@ impl WebhookDestination {
                 )
             })?;
         let permit = limiters.acquire(name).await?;
-        let found = self.until(deadline, endpoints.find(name)).await;
+        let found = self.with_deadline(deadline, endpoints.find(name)).await;
         let endpoint = found
             .unwrap_or_else(|| Err("timed out".into()))
             .map_err(|error| {
@@ -175,7 +175,7 @@ impl WebhookDestination {
         };
         match failure.kind {
             FailureKind::Unavailable => permit.mark_unavailable(),
-            FailureKind::Refused | FailureKind::Misdirected => permit.record_response(),
+            FailureKind::Refused | FailureKind::Misconfigured => permit.record_response(),
             FailureKind::InvalidMessage => {}
             FailureKind::Gone => {
                 if permit.mark_gone(&endpoint.url) {
@@ -194,7 +194,11 @@ impl WebhookDestination {
         permit: &EndpointPermit<'_>,
         deadline: Duration,
     ) {
-        match self.until(deadline, endpoints.gone(name)).await.unwrap_or_else(|| Err("timed out".into())) {
+        match self
+            .with_deadline(deadline, endpoints.gone(name))
+            .await
+            .unwrap_or_else(|| Err("timed out".into()))
+        {
             Ok(()) => permit.mark_notified(),
             Err(error) => {
                 let error = ErrorChain::new(&*error);
@@ -211,9 +215,9 @@ impl WebhookDestination {
     ) -> Result<(), DeliveryFailure> {
         let (url, failure) =
             (&endpoint.url, |kind, reason| DeliveryFailure { kind, reason, retry_after: None });
-        let request = request::signed(endpoint, message, self.clock.wall())
+        let request = request::signed_request(endpoint, message, self.clock.wall())
             .map_err(|reason| failure(FailureKind::InvalidMessage, reason))?;
-        let response = match self.until(deadline, self.transport.send(url, request)).await {
+        let response = match self.with_deadline(deadline, self.transport.send(url, request)).await {
             Some(Ok(response)) => response,
             Some(Err(SendError::Refused(reason))) => {
                 return Err(failure(FailureKind::Refused, format!("refusing to call {url}: {reason}")));
@@ -232,14 +236,14 @@ impl WebhookDestination {
             | StatusCode::SERVICE_UNAVAILABLE
             | StatusCode::GATEWAY_TIMEOUT => (FailureKind::Unavailable, ""),
             _ if status.is_redirection() => (
-                FailureKind::Misdirected,
+                FailureKind::Misconfigured,
                 "; redirects are not followed, so set the URL of the redirect target",
             ),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                (FailureKind::Misdirected, "; check the secret")
+                (FailureKind::Misconfigured, "; check the secret")
             }
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
-                (FailureKind::Misdirected, "; check the URL")
+                (FailureKind::Misconfigured, "; check the URL")
             }
             _ => (FailureKind::Refused, ""),
         };
@@ -253,13 +257,17 @@ impl WebhookDestination {
         })
     }
 
-    async fn until<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
-        until(&*self.clock, deadline, future).await
+    async fn with_deadline<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
+        with_deadline(&*self.clock, deadline, future).await
     }
 }
 
 /// Returns the output of `future`, or `None` if it has not completed by the monotonic time `deadline`.
-async fn until<T>(clock: &dyn Clock, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
+async fn with_deadline<T>(
+    clock: &dyn Clock,
+    deadline: Duration,
+    future: impl Future<Output = T>,
+) -> Option<T> {
     tokio::select! {
         biased;
         output = future => Some(output),

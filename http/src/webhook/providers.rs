@@ -43,14 +43,14 @@ use http::{Method, StatusCode};
 
 use self::ids::hash;
 use super::response::Answer;
-use super::verify::{Keys, Refused, Verified, Webhook, base64, hex};
+use super::verify::{Keys, Refused, Verified, Webhook, decode_base64, decode_hex};
 use crate::timeout::with_timeout;
 
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The timeout for an async check. Few senders wait longer, and any unauthenticated request can start a check.
-const CHECK_LIMIT: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The function that verifies a webhook and extracts its events.
 #[derive(Clone)]
@@ -93,7 +93,7 @@ pub struct Provider {
     strict_json: bool,
     warned_in_minute: Arc<AtomicU64>,
     /// The content type of the response body that the sender reads, or `None` if it ignores the handler's result.
-    pub(crate) reads: Option<&'static str>,
+    pub(crate) result_content_type: Option<&'static str>,
     pub(super) cloud_events: bool,
     /// Handshakes that use a method other than POST.
     pub(super) handshakes: Vec<(Method, Arc<Handshake>)>,
@@ -121,11 +121,13 @@ impl Provider {
     /// Fails if there is no secret, or a secret is empty.
     pub fn stripe<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         Self::with_secrets("stripe", secrets, |provider, webhook| {
-            let signature = Pairs::from_header(webhook, "stripe-signature", ',')?;
-            let time = signature.one("t")?;
+            let signature = SignatureHeader::from_header(webhook, "stripe-signature", ',')?;
+            let time = signature.first("t")?;
             webhook.signed_at(time, signature.header, provider.tolerance)?;
-            provider
-                .check_hmac(signature.all("v1").filter_map(hex), &[time.as_bytes(), b".", webhook.body])?;
+            provider.check_hmac(
+                signature.all("v1").filter_map(decode_hex),
+                &[time.as_bytes(), b".", webhook.body],
+            )?;
             Ok(Verified::Event(webhook.id_at("/id")))
         })
     }
@@ -143,7 +145,7 @@ impl Provider {
     pub fn github<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let github = Self::with_secrets("github", secrets, |provider, webhook| {
             let signature = webhook.header("x-hub-signature-256")?;
-            provider.check_hmac(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
+            provider.check_hmac(signature.strip_prefix("sha256=").and_then(decode_hex), &[webhook.body])?;
             // Two apps can get the same delivery ID with different content, so include the hook ID.
             let hook = webhook.header("x-github-hook-id").unwrap_or_default();
             Ok(Verified::Event(webhook.header("x-github-delivery").ok().map(|id| format!("{hook}/{id}"))))
@@ -158,7 +160,7 @@ impl Provider {
     /// Fails if there is no secret, or a secret is empty.
     pub fn shopify<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let shopify = Self::with_secrets("shopify", secrets, |provider, webhook| {
-            provider.check_hmac(base64(webhook.header("x-shopify-hmac-sha256")?), &[webhook.body])?;
+            provider.check_hmac(decode_base64(webhook.header("x-shopify-hmac-sha256")?), &[webhook.body])?;
             Ok(Verified::Event(webhook.header("x-shopify-webhook-id").ok().map(str::to_owned)))
         })?;
         Ok(shopify.repeats_for(4 * HOUR))
@@ -176,7 +178,7 @@ impl Provider {
         let slack = Self::with_secrets("slack", secrets, |provider, webhook| {
             let time = webhook.header("x-slack-request-timestamp")?;
             webhook.signed_at(time, "x-slack-request-timestamp", provider.tolerance)?;
-            let signature = webhook.header("x-slack-signature")?.strip_prefix("v0=").and_then(hex);
+            let signature = webhook.header("x-slack-signature")?.strip_prefix("v0=").and_then(decode_hex);
             provider.check_hmac(signature, &[b"v0:", time.as_bytes(), b":", webhook.body])?;
             match (webhook.member("type").as_deref(), webhook.member("challenge")) {
                 (Some("url_verification"), Some(challenge)) => Ok(Verified::Challenge(challenge)),
@@ -197,7 +199,7 @@ impl Provider {
     ) -> Result<Self, InvalidSetting> {
         let url = trimmed(&url.into()).to_owned();
         let square = Self::with_secrets("square", keys, move |provider, webhook| {
-            let signature = base64(webhook.header("x-square-hmacsha256-signature")?);
+            let signature = decode_base64(webhook.header("x-square-hmacsha256-signature")?);
             provider.check_hmac(signature, &[url.as_bytes(), webhook.body])?;
             Ok(Verified::Event(webhook.id_at("/event_id")))
         })?;
@@ -211,11 +213,13 @@ impl Provider {
     /// Fails if there is no secret, or a secret is empty.
     pub fn paddle<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let paddle = Self::with_secrets("paddle", secrets, |provider, webhook| {
-            let signature = Pairs::from_header(webhook, "paddle-signature", ';')?;
-            let time = signature.one("ts")?;
+            let signature = SignatureHeader::from_header(webhook, "paddle-signature", ';')?;
+            let time = signature.first("ts")?;
             webhook.signed_at(time, signature.header, provider.tolerance)?;
-            provider
-                .check_hmac(signature.all("h1").filter_map(hex), &[time.as_bytes(), b":", webhook.body])?;
+            provider.check_hmac(
+                signature.all("h1").filter_map(decode_hex),
+                &[time.as_bytes(), b":", webhook.body],
+            )?;
             Ok(Verified::Event(webhook.id_at("/event_id")))
         })?;
         Ok(paddle.tolerance(Duration::from_secs(5)))
@@ -240,7 +244,7 @@ impl Provider {
             body_as_id: false,
             strict_json: false,
             warned_in_minute: Arc::default(),
-            reads: None,
+            result_content_type: None,
             cloud_events: false,
             handshakes: Vec::new(),
             secret_headers: Vec::new(),
@@ -261,11 +265,11 @@ impl Provider {
             provider.keys.secrets.extend(variants.map(Vec::from));
         }
         provider.keys.secrets.dedup();
-        provider.with_keys()
+        provider.validate_keys()
     }
 
     /// Checks that there is a key and that no secret is empty. Anyone could sign with an empty secret.
-    fn with_keys(self) -> Result<Self, InvalidSetting> {
+    fn validate_keys(self) -> Result<Self, InvalidSetting> {
         let none = self.keys.secrets.is_empty() && self.keys.public.is_empty();
         if none || self.keys.secrets.iter().any(Vec::is_empty) {
             return Err(InvalidSetting::new("secrets", "must be set and not empty"));
@@ -300,15 +304,15 @@ impl Provider {
         parts: &[&[u8]],
     ) -> Result<(), Refused> {
         let mut signatures = signatures.into_iter().take(MAX_SIGNATURES);
-        let is_valid = signatures.any(|signature| self.keys.signed_sha256(parts, &signature));
+        let is_valid = signatures.any(|signature| self.keys.verify_hmac_sha256(parts, &signature));
         if is_valid { Ok(()) } else { Err(Refused::Signature) }
     }
 
     /// Runs the provider's check, and fills in missing IDs if `or_body_as_id` is set.
-    async fn check_once(&self, webhook: &Webhook<'_>, clock: &dyn Clock) -> Result<Verified, Refused> {
+    async fn run_check(&self, webhook: &Webhook<'_>, clock: &dyn Clock) -> Result<Verified, Refused> {
         let mut verified = match &self.check {
             Check::Immediate(check) => check(self, webhook)?,
-            Check::AsyncCheck(check) => with_timeout(clock, CHECK_LIMIT, check.check(self, webhook, clock))
+            Check::AsyncCheck(check) => with_timeout(clock, CHECK_TIMEOUT, check.check(self, webhook, clock))
                 .await
                 .ok_or(Refused::Unavailable)??,
         };
@@ -328,7 +332,7 @@ impl Provider {
 
 /// Decodes each of `texts` with `read`, after removing quotes and all whitespace. Fails if there is none, or one is
 /// invalid.
-fn decoded<T: AsRef<str>, K>(
+fn decode_all<T: AsRef<str>, K>(
     field: &'static str,
     texts: impl IntoIterator<Item = T>,
     problem: &'static str,
@@ -348,23 +352,23 @@ fn decoded<T: AsRef<str>, K>(
 pub(super) const MAX_SIGNATURES: usize = 8;
 
 /// A header of the form `t=1,v1=ab,v1=cd`.
-struct Pairs<'a> {
+struct SignatureHeader<'a> {
     header: &'static str,
     text: &'a str,
-    between: char,
+    separator: char,
 }
 
-impl<'a> Pairs<'a> {
-    fn from_header(webhook: &'a Webhook<'_>, header: &'static str, between: char) -> Result<Self, Refused> {
-        Ok(Self { header, text: webhook.header(header)?, between })
+impl<'a> SignatureHeader<'a> {
+    fn from_header(webhook: &'a Webhook<'_>, header: &'static str, separator: char) -> Result<Self, Refused> {
+        Ok(Self { header, text: webhook.header(header)?, separator })
     }
 
     fn all(&self, name: &str) -> impl Iterator<Item = &'a str> {
-        let pairs = self.text.split(self.between).filter_map(|pair| pair.trim().split_once('='));
+        let pairs = self.text.split(self.separator).filter_map(|pair| pair.trim().split_once('='));
         pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
     }
 
-    fn one(&self, name: &str) -> Result<&'a str, Refused> {
+    fn first(&self, name: &str) -> Result<&'a str, Refused> {
         self.all(name).next().ok_or(Refused::Header(self.header))
     }
 }

@@ -47,11 +47,11 @@ use crate::tasks::Tasks;
 /// | the event is done, now or earlier | 200 or the provider's [acknowledgement](Provider::received); the stored result if the sender [reads](Provider::reading) it |
 /// | the event failed permanently or is invalid, and its dead letter is published | the acknowledgement |
 /// | the same, without a dead-letter queue | 400 or 422, with the cause |
-/// | another delivery of the event is in progress | 503 with `retry-after`; never 200, because that delivery can still fail |
+/// | another delivery of the event is in progress | 503 with `retry-with_retry_after`; never 200, because that delivery can still fail |
 /// | the handler failed | 500; the next delivery runs the handler again |
-/// | the store failed, or the server is shutting down | 503 with `retry-after` |
+/// | the store failed, or the server is shutting down | 503 with `retry-with_retry_after` |
 /// | the signature or timestamp is invalid | 401; nothing is claimed |
-/// | a key cannot be fetched | 503 with `retry-after`; nothing is claimed |
+/// | a key cannot be fetched | 503 with `retry-with_retry_after`; nothing is claimed |
 /// | a handshake | the response that it expects; nothing is claimed |
 /// | the body is too large or truncated | 413 or 400; nothing is claimed |
 ///
@@ -61,10 +61,10 @@ use crate::tasks::Tasks;
 /// The handler runs on its own task. It is not cancelled if the sender disconnects, so a redelivery finds the event
 /// done.
 #[derive(Clone)]
-pub struct WebhookReceiver(Arc<Endpoint>);
+pub struct WebhookReceiver(Arc<ReceiverState>);
 
 /// The state shared by all clones of a receiver.
-struct Endpoint {
+struct ReceiverState {
     provider: Provider,
     position: Position,
     clock: Arc<dyn Clock>,
@@ -123,7 +123,7 @@ where
 }
 
 /// Handles one webhook request from start to finish.
-async fn receive<B>(endpoint: Arc<Endpoint>, request: Request<B>) -> Result<Response<Body<B>>, Problem>
+async fn receive<B>(endpoint: Arc<ReceiverState>, request: Request<B>) -> Result<Response<Body<B>>, Problem>
 where
     B: http_body::Body<Data = Bytes> + Send,
 {
@@ -157,25 +157,25 @@ where
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
     // 3. Store or handle the events, and respond to the sender.
-    let is_last_chance = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
+    let is_only_delivery = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
     let (headers, origin) =
         (forwarded_headers(provider, &parts.headers), origin::from_path(parts.uri.path()));
-    let taken = process_events(Arc::clone(&endpoint), events, headers, origin, is_last_chance).await;
-    if let (Err(problem), true) = (&taken, is_last_chance) {
-        accept::lost(&endpoint, problem);
+    let processed = process_events(Arc::clone(&endpoint), events, headers, origin, is_only_delivery).await;
+    if let (Err(problem), true) = (&processed, is_only_delivery) {
+        accept::report_lost(&endpoint, problem);
     }
-    Ok(success_response(provider, taken?))
+    Ok(success_response(provider, processed?))
 }
 
 /// Stores or handles the events on a separate task, which a disconnect does not cancel.
 async fn process_events(
-    endpoint: Arc<Endpoint>,
+    endpoint: Arc<ReceiverState>,
     events: Vec<Event>,
     headers: Vec<Header>,
     origin: Origin,
-    is_last_chance: bool,
+    is_only_delivery: bool,
 ) -> Result<Option<Bytes>, Problem> {
-    let entered = if is_last_chance {
+    let task_token = if is_only_delivery {
         endpoint.tasks.enter_even_if_draining()
     } else {
         endpoint.tasks.enter().ok_or_else(problem::draining)?
@@ -187,7 +187,7 @@ async fn process_events(
         ));
     };
     let work = async move {
-        let _until_the_end = (permit, entered);
+        let _guards = (permit, task_token);
         let events = events
             .into_iter()
             .map(|event| delivery(event, &endpoint.position, &headers).with_origin(origin.clone()));
@@ -209,7 +209,7 @@ async fn handle(
         match result_for_sender(process(event).await) {
             Ok(bytes) => result = bytes,
             // A retryable problem takes precedence over a permanent one, so that the sender redelivers.
-            Err(problem) if first_problem.as_ref().is_none_or(Problem::is_final) => {
+            Err(problem) if first_problem.as_ref().is_none_or(Problem::is_permanent) => {
                 first_problem = Some(problem)
             }
             Err(_) => {}
@@ -219,7 +219,7 @@ async fn handle(
 }
 
 /// Responds to a request that is not a POST: either a handshake, or 405.
-fn handle_other_method<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response<Body<B>>, Problem> {
+fn handle_other_method<B>(endpoint: &ReceiverState, parts: &Parts) -> Result<Response<Body<B>>, Problem> {
     let provider = &endpoint.provider;
     if let Some((_, handshake)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
         let (body, at) = (&Bytes::new(), endpoint.clock.wall());
@@ -227,8 +227,8 @@ fn handle_other_method<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response
         return result.map(|reply| reply.response()).map_err(|refused| refuse(endpoint, refused));
     }
     let is_handshake = provider.cloud_events && parts.method == Method::OPTIONS;
-    let agreed = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| is_handshake);
-    Ok(agreed.map(|reply| reply.response()).unwrap_or_else(|| {
+    let grant = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| is_handshake);
+    Ok(grant.map(|reply| reply.response()).unwrap_or_else(|| {
         let detail = "webhooks must use POST";
         let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Method not allowed", detail);
         let mut response = problem.response(None);
@@ -244,7 +244,7 @@ fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
         headers.push((header::CONTENT_TYPE.as_str().into(), Some(Bytes::from_static(own.as_bytes()))));
     }
     let delivery =
-        with_json_of_form(Delivery::new(position.clone(), Some(event.payload)).with_headers(headers));
+        with_json_from_form(Delivery::new(position.clone(), Some(event.payload)).with_headers(headers));
     match event.id {
         Some(id) => delivery.with_original(EventId(id)),
         None => delivery,
@@ -252,7 +252,7 @@ fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
 }
 
 /// Extracts the JSON from a form with a single `payload` field, which GitHub and Slack can send.
-fn with_json_of_form(delivery: Delivery) -> Delivery {
+fn with_json_from_form(delivery: Delivery) -> Delivery {
     let form = delivery.payload().filter(|body| body.starts_with(b"payload="));
     match form.and_then(|form| form_urlencoded::parse(form).next()).map(|(_, json)| json.into_owned()) {
         Some(json) => delivery.with_json(json.into()),
@@ -268,7 +268,7 @@ fn forwarded_headers(provider: &Provider, headers: &HeaderMap) -> Vec<Header> {
 }
 
 /// Dead-letters a whole webhook whose body cannot be split into events.
-async fn dead_letter_whole_body(endpoint: &Endpoint, whole: Delivery) -> Result<(), Problem> {
+async fn dead_letter_whole_body(endpoint: &ReceiverState, whole: Delivery) -> Result<(), Problem> {
     let dead_letters = endpoint.dead_letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
     let dead_letters = dead_letters.ok_or_else(|| refuse(endpoint, Refused::Events))?;
     let reason = DeadLetterReason::BadId(Refused::Events.to_string());
@@ -276,7 +276,7 @@ async fn dead_letter_whole_body(endpoint: &Endpoint, whole: Delivery) -> Result<
 }
 
 async fn publish(
-    endpoint: &Endpoint,
+    endpoint: &ReceiverState,
     dead_letters: &dyn DeadLetters,
     dead_letter: DeadLetter,
 ) -> Result<(), Problem> {
@@ -290,11 +290,11 @@ async fn publish(
     Ok(())
 }
 
-fn refuse(endpoint: &Endpoint, refused: Refused) -> Problem {
+fn refuse(endpoint: &ReceiverState, refused: Refused) -> Problem {
     tracing::warn!(endpoint = %endpoint.position, problem = %refused, "webhook refused");
     if refused == Refused::Unavailable {
         return problem::unavailable("not-checked", "the webhook cannot be verified now; send it again")
-            .after(Duration::from_secs(5));
+            .with_retry_after(Duration::from_secs(5));
     }
     if refused == Refused::Events {
         let title = "The events cannot be read";
@@ -311,8 +311,8 @@ fn result_for_sender(disposition: Disposition) -> Result<Option<Bytes>, Problem>
         Disposition::Settle(Settled::Duplicate(outcome)) => Ok(outcome.result.bytes().cloned()),
         Disposition::Settle(_) => Ok(None),
         Disposition::Later { why: Later::Failed | Later::FailedUncharged, retry_after } => {
-            Err(problem::failed("handler-failed", "the event was not handled; send it again")
-                .after(retry_after))
+            Err(problem::internal_error("handler-failed", "the event was not handled; send it again")
+                .with_retry_after(retry_after))
         }
         Disposition::Later { retry_after, .. } => Err(in_progress(retry_after)),
         Disposition::Unsettled(unsettled) => Err(unsettled_problem(&unsettled)),
@@ -321,7 +321,7 @@ fn result_for_sender(disposition: Disposition) -> Result<Option<Bytes>, Problem>
 
 fn in_progress(retry_after: Duration) -> Problem {
     let wait = retry_after.clamp(Duration::from_secs(1), Duration::from_secs(30));
-    problem::unavailable("in-progress", "another delivery of the event is in progress").after(wait)
+    problem::unavailable("in-progress", "another delivery of the event is in progress").with_retry_after(wait)
 }
 
 /// Returns the problem for an event that could not be settled.
@@ -351,7 +351,7 @@ fn unsettled_problem(unsettled: &Unsettled) -> Problem {
 }
 
 fn success_response<B>(provider: &Provider, result: Option<Bytes>) -> Response<Body<B>> {
-    match provider.reads.zip(result) {
+    match provider.result_content_type.zip(result) {
         Some((content_type, result)) => Answer::with_body(content_type, result).response(),
         None => provider.received.response(),
     }

@@ -296,7 +296,7 @@ fn slack_challenge_requires_a_valid_signature() {
     let signed = [b"v0:1531420618:", case.body.as_bytes()].concat();
     let mac =
         Hmac::<Sha256>::new_from_slice(b"8f742231b10e8888abcd99yyyzzz85a5").unwrap().chain_update(signed);
-    *case.signature() = format!("v0={}", digits(&mac.finalize().into_bytes()));
+    *case.signature() = format!("v0={}", to_hex(&mac.finalize().into_bytes()));
     assert_eq!(case.verify(), Ok(Verified::Challenge("3eZbrw1a".to_owned())));
 }
 
@@ -305,7 +305,7 @@ fn slack_challenge_requires_a_valid_signature() {
 fn twilio_json_body_is_verified_by_its_hash() {
     let mut case = cases().into_iter().find(|case| case.name == "twilio").unwrap();
     case.body = r#"{"a":1}"#;
-    let query = format!("bodySHA256={}", digits(&Sha256::digest(case.body)));
+    let query = format!("bodySHA256={}", to_hex(&Sha256::digest(case.body)));
     case.uri = format!("/behind/a/proxy?{query}").leak();
     let mac = Hmac::<Sha1>::new_from_slice(b"12345").unwrap();
     let mac = mac.chain_update(format!("https://mycompany.com/myapp.php?{query}"));
@@ -315,14 +315,14 @@ fn twilio_json_body_is_verified_by_its_hash() {
     assert_eq!(case.verify(), Err(Refused::Signature));
 }
 
-fn digits(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[test]
 fn presets_have_the_expected_retry_behaviour_and_limits() {
     let (url, key) = ("https://a.example/hook", "58".to_owned() + &"66".repeat(31));
-    for (provider, comes_back, reads, hours, mib) in [
+    for (provider, comes_back, result_content_type, hours, mib) in [
         (Provider::stripe(["a"]), true, false, 72, 1),
         (Provider::standard_webhooks(["a"]), true, false, 76, 1),
         (Provider::github(["a"]), false, false, 72, 25),
@@ -344,10 +344,10 @@ fn presets_have_the_expected_retry_behaviour_and_limits() {
         let provider = provider.unwrap();
         let actual = (
             provider.comes_back,
-            provider.reads.is_some(),
+            provider.result_content_type.is_some(),
             provider.repeats_for.as_secs() / 3600,
             provider.max_body >> 20,
         );
-        assert_eq!(actual, (comes_back, reads, hours, mib), "{provider:?}");
+        assert_eq!(actual, (comes_back, result_content_type, hours, mib), "{provider:?}");
     }
 }

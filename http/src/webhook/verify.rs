@@ -159,16 +159,16 @@ impl Webhook<'_> {
     /// # Errors
     /// Fails if `seconds` is not a number, or differs from the time of arrival by more than `tolerance`.
     pub fn signed_at(&self, seconds: &str, header: &'static str, tolerance: Duration) -> Result<(), Refused> {
-        self.signed_near(seconds.parse().map_err(|_| Refused::Header(header))?, tolerance)
+        self.check_signing_time(seconds.parse().map_err(|_| Refused::Header(header))?, tolerance)
     }
 
     /// Returns the time of arrival in Unix seconds.
-    pub(super) const fn seconds(&self) -> u64 {
+    pub(super) const fn arrival_seconds(&self) -> u64 {
         self.at.as_micros() / 1_000_000
     }
 
-    pub(super) fn signed_near(&self, seconds: u64, tolerance: Duration) -> Result<(), Refused> {
-        let off = Duration::from_secs(self.seconds().abs_diff(seconds));
+    pub(super) fn check_signing_time(&self, seconds: u64, tolerance: Duration) -> Result<(), Refused> {
+        let off = Duration::from_secs(self.arrival_seconds().abs_diff(seconds));
         if off > tolerance { Err(Refused::Time { off, tolerance }) } else { Ok(()) }
     }
 }
@@ -181,15 +181,15 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    pub(crate) fn signed_sha256(&self, parts: &[&[u8]], signature: &[u8]) -> bool {
+    pub(crate) fn verify_hmac_sha256(&self, parts: &[&[u8]], signature: &[u8]) -> bool {
         self.secrets.iter().any(|secret| signed::<Hmac<Sha256>>(secret, parts, signature))
     }
 
-    pub(crate) fn signed_sha1(&self, parts: &[&[u8]], signature: &[u8]) -> bool {
+    pub(crate) fn verify_hmac_sha1(&self, parts: &[&[u8]], signature: &[u8]) -> bool {
         self.secrets.iter().any(|secret| signed::<Hmac<Sha1>>(secret, parts, signature))
     }
 
-    pub(crate) fn signed_ed25519(&self, parts: &[&[u8]], signature: &[u8]) -> bool {
+    pub(crate) fn verify_ed25519(&self, parts: &[&[u8]], signature: &[u8]) -> bool {
         let Ok(signature) = Signature::from_slice(signature) else { return false };
         let signed = parts.concat();
         self.public.iter().any(|key| key.verify_strict(&signed, &signature).is_ok())
@@ -207,11 +207,11 @@ fn mac<M: Mac + KeyInit>(secret: &[u8], parts: &[&[u8]]) -> Option<M> {
 }
 
 /// Decodes base64. Callers treat `None` as an invalid signature.
-pub(crate) fn base64(text: &str) -> Option<Vec<u8>> {
+pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
-pub(crate) fn hex(text: &str) -> Option<Vec<u8>> {
+pub(crate) fn decode_hex(text: &str) -> Option<Vec<u8>> {
     let digit = |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let (pairs, rest) = text.as_bytes().as_chunks::<2>();
     rest.is_empty()

@@ -167,7 +167,7 @@ fn empty_request(method: &str, address: &str) -> Request<Full<Bytes>> {
     Request::builder().method(method).uri(address).header("host", "test").body(Full::default()).unwrap()
 }
 
-fn with(mut request: Request<Full<Bytes>>, name: &'static str, value: &str) -> Request<Full<Bytes>> {
+fn with_header(mut request: Request<Full<Bytes>>, name: &'static str, value: &str) -> Request<Full<Bytes>> {
     request.headers_mut().append(name, value.parse().unwrap());
     request
 }
@@ -177,7 +177,7 @@ fn json(reply: &Reply) -> Value {
     serde_json::from_slice(&reply.body).unwrap()
 }
 
-fn addresses(reply: &Reply) -> (&str, &str) {
+fn expect_accepted(reply: &Reply) -> (&str, &str) {
     assert_eq!(reply.status, StatusCode::ACCEPTED, "{reply:?}");
     (reply.header("operation-location").unwrap(), reply.header("location").unwrap())
 }

@@ -28,7 +28,7 @@ fn client(clock: &ManualClock, same_key: SameKey) -> ClientWithMiddleware {
 }
 
 /// Advances the clock whenever the client sleeps, and records the duration of each sleep.
-fn waits(clock: &ManualClock) -> Arc<Mutex<Vec<Duration>>> {
+fn record_waits(clock: &ManualClock) -> Arc<Mutex<Vec<Duration>>> {
     let (clock, waits) = (clock.clone(), Arc::new(Mutex::new(Vec::new())));
     let recorded = Arc::clone(&waits);
     tokio::spawn(async move {
@@ -107,7 +107,7 @@ async fn lost_response_is_retried_and_the_effect_happens_once() {
     });
     let proxy = proxy.await.unwrap();
     let address = proxy.address();
-    let waits = waits(&clock);
+    let waits = record_waits(&clock);
     let response =
         client(&clock, SameKey::default()).post(format!("http://{address}/")).body("100").send().await;
     let response = response.unwrap();
@@ -119,7 +119,7 @@ async fn lost_response_is_retried_and_the_effect_happens_once() {
 #[tokio::test]
 async fn transient_statuses_are_retried_after_retry_after() {
     let clock = ManualClock::new();
-    let waits = waits(&clock);
+    let waits = record_waits(&clock);
     let responses =
         [(409, Some("3")), (429, Some("20")), (502, None), (503, Some("7")), (504, None), (201, None)];
     let (server, script) = Script::serve(&responses).await;
@@ -155,7 +155,7 @@ async fn permanent_status_or_long_retry_after_is_not_retried() {
 #[tokio::test]
 async fn last_result_is_returned_when_attempts_are_exhausted() {
     let clock = ManualClock::new();
-    let waits = waits(&clock);
+    let waits = record_waits(&clock);
     // A date in the past, and an invalid value.
     let (server, script) =
         Script::serve(&[(503, Some("Thu, 01 Jan 1970 00:00:00 GMT")), (429, Some("soon"))]).await;
@@ -163,9 +163,9 @@ async fn last_result_is_returned_when_attempts_are_exhausted() {
     let response = client.post(format!("http://{server}/")).send().await.unwrap();
     assert_eq!((response.status().as_u16(), script.keys().len()), (429, 3));
 
-    let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let closed_port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let before = waits.lock().unwrap().len();
-    let error = client.post(format!("http://{nobody}/")).send().await.unwrap_err();
+    let error = client.post(format!("http://{closed_port}/")).send().await.unwrap_err();
     assert!(error.is_connect(), "{error:?}");
     assert_eq!(waits.lock().unwrap().len() - before, 2);
     assert!(SameKey::default().attempts(0).is_err());

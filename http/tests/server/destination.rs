@@ -41,7 +41,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Mock {
     address: SocketAddr,
     connections: Arc<AtomicUsize>,
-    got: watch::Sender<Vec<Request<Bytes>>>,
+    received: watch::Sender<Vec<Request<Bytes>>>,
 }
 
 impl Mock {
@@ -52,7 +52,7 @@ impl Mock {
     async fn bind(address: &str, tls: Option<TlsAcceptor>) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mock = Self { address, connections: Arc::default(), got: watch::Sender::default() };
+        let mock = Self { address, connections: Arc::default(), received: watch::Sender::default() };
         let serving = mock.clone();
         tokio::spawn(async move {
             loop {
@@ -81,7 +81,7 @@ impl Mock {
         use futures_util::stream;
         let (parts, body) = request.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        self.got.send_modify(|got| got.push(Request::from_parts(parts, body.clone())));
+        self.received.send_modify(|received| received.push(Request::from_parts(parts, body.clone())));
         let text = std::str::from_utf8(&body).unwrap();
         let (first, retry_after) = text.split_once(' ').unwrap_or((text, ""));
         let body = match first {
@@ -102,7 +102,7 @@ impl Mock {
     }
 
     fn requests(&self) -> usize {
-        self.got.borrow().len()
+        self.received.borrow().len()
     }
 
     fn connections(&self) -> usize {
@@ -110,7 +110,7 @@ impl Mock {
     }
 
     async fn wait_for(&self, requests: usize) {
-        self.got.subscribe().wait_for(|got| got.len() >= requests).await.unwrap();
+        self.received.subscribe().wait_for(|received| received.len() >= requests).await.unwrap();
     }
 
     fn destination(&self, clock: &ManualClock) -> WebhookDestination {
@@ -179,9 +179,9 @@ async fn request_carries_the_message_and_one_signature_per_secret() {
     let body = entries([message]).await.remove(0).body;
     destination.deliver(&Outgoing::decode(EntryId::from_bytes([0x11; 16]), &body).unwrap()).await.unwrap();
 
-    let got = &mock.got.borrow()[0];
-    assert_eq!((got.method().as_str(), got.uri().to_string().as_str()), ("POST", "/a?b=c"));
-    assert_eq!(got.body(), "[1]");
+    let received = &mock.received.borrow()[0];
+    assert_eq!((received.method().as_str(), received.uri().to_string().as_str()), ("POST", "/a?b=c"));
+    assert_eq!(received.body(), "[1]");
     let id = "11111111-1111-1111-1111-111111111111";
     for (name, expected) in [
         ("webhook-id", id),
@@ -203,7 +203,7 @@ async fn request_carries_the_message_and_one_signature_per_secret() {
         ("ce-type", "paid"),
         ("ce-subject", "5%20%E2%82%AC%20%22%25"),
     ] {
-        let values: Vec<_> = got.headers().get_all(name).iter().map(|it| it.to_str().unwrap()).collect();
+        let values: Vec<_> = received.headers().get_all(name).iter().map(|it| it.to_str().unwrap()).collect();
         assert_eq!(values.join(","), expected, "{name}");
     }
 }
@@ -219,7 +219,7 @@ async fn single_endpoint_statuses_map_to_the_documented_error_classes() {
         (Some(ErrorClass::Down), &["301", "302", "307", "308", "401", "403", "404", "405"]),
         (Some(ErrorClass::Rejected), &["410"]),
     ];
-    for (expected, status) in table.iter().flat_map(|(blame, all)| all.iter().map(move |one| (blame, one))) {
+    for (expected, status) in table.iter().flat_map(|(class, all)| all.iter().map(move |one| (class, one))) {
         assert_eq!(error_class(&destination, message_with(status)).await, *expected, "{status}");
     }
     let after = deliver(&destination, message_with("200")).await.unwrap_err();
@@ -398,6 +398,6 @@ async fn einmal_receiver_deduplicates_deliveries_and_forwards_them() {
         Some(ErrorClass::Down),
         "503"
     );
-    let forwarded = waiting(&store).await;
+    let forwarded = outbox_messages(&store).await;
     assert_eq!((forwarded.len(), &forwarded[0].payload().unwrap()[..]), (1, &b"paid"[..]));
 }

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The first request with this key aborts the server process.
-const DIES: &str = "dies";
+const CRASH_KEY: &str = "dies";
 
 /// The server that the other tests start in a child process. It appends one line to a file per effect. In a normal
 /// test run it does nothing.
@@ -31,11 +31,11 @@ async fn server() {
     let pay = on_post(move |Extension(operation): Extension<Operation>| async move {
         let id = operation.key().id().as_str().to_owned();
         (&*effects).write_all(format!("{id}\n").as_bytes()).unwrap();
-        if id == DIES {
-            let acknowledged = std::fs::read_to_string(&bank).unwrap_or_default();
+        if id == CRASH_KEY {
+            let earlier_keys = std::fs::read_to_string(&bank).unwrap_or_default();
             let key = operation.downstream_key("bank", 64).unwrap();
-            std::fs::write(&bank, format!("{acknowledged}{key}\n")).unwrap();
-            if acknowledged.is_empty() {
+            std::fs::write(&bank, format!("{earlier_keys}{key}\n")).unwrap();
+            if earlier_keys.is_empty() {
                 std::process::abort();
             }
         }
@@ -111,15 +111,15 @@ async fn kill_between_effect_and_outcome_reruns_with_the_same_downstream_key() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     let (mut child, server) = process::start("kill::server", directory);
-    assert_eq!(pay(server, DIES).await, None);
+    assert_eq!(pay(server, CRASH_KEY).await, None);
     child.wait().unwrap();
     let (mut child, server) = process::start("kill::server", directory);
     for _ in 0..2 {
-        assert_eq!(pay(server, DIES).await.as_deref(), Some(DIES));
+        assert_eq!(pay(server, CRASH_KEY).await.as_deref(), Some(CRASH_KEY));
     }
     child.kill().unwrap();
     child.wait().unwrap();
     let bank_keys = std::fs::read_to_string(directory.join("bank")).unwrap();
     let [first, second] = bank_keys.lines().collect::<Vec<_>>()[..] else { panic!("{bank_keys}") };
-    assert_eq!((first, effects(directory)[DIES]), (second, 2));
+    assert_eq!((first, effects(directory)[CRASH_KEY]), (second, 2));
 }

@@ -70,8 +70,8 @@ async fn ten_thousand_requests_with_kills_have_each_effect_exactly_once() {
     let (server, next, interrupted) =
         (watch::Sender::new(address), Arc::<AtomicUsize>::default(), watch::Sender::new(0));
     // Clients may not run far ahead of the next kill, so that even a late kill finds requests to interrupt.
-    let reach = |kill: usize| (kill + 1) * REQUESTS / (KILLS + 1) - CLIENTS;
-    let allowed = watch::Sender::new(reach(1));
+    let request_limit = |kill: usize| (kill + 1) * REQUESTS / (KILLS + 1) - CLIENTS;
+    let allowed = watch::Sender::new(request_limit(1));
     let clients = (0..CLIENTS).map(|_| {
         let mut allowed = allowed.subscribe();
         let (mut server, next, interrupted) = (server.subscribe(), Arc::clone(&next), interrupted.clone());
@@ -107,7 +107,7 @@ async fn ten_thousand_requests_with_kills_have_each_effect_exactly_once() {
         let before = *interrupted.borrow();
         child.kill().unwrap();
         child.wait().unwrap();
-        allowed.send_replace(reach(kill + 1));
+        allowed.send_replace(request_limit(kill + 1));
         interrupted.subscribe().wait_for(|requests| *requests > before).await.unwrap();
         let address;
         (child, address) = process::start("load::server", directory.path());

@@ -10,7 +10,7 @@ use http::{Request, StatusCode};
 use http_body_util::Full;
 
 /// Serves payments with a handler that never blocks.
-async fn counting(layer: IdempotencyLayer, work: &GatedHandler) -> SocketAddr {
+async fn serve_unblocked_payments(layer: IdempotencyLayer, work: &GatedHandler) -> SocketAddr {
     work.release(100);
     serve_payments(layer, work).await
 }
@@ -20,7 +20,7 @@ async fn route_can_switch_from_off_to_observe_to_enforce() {
     let (clock, work, mode) = (ManualClock::new(), GatedHandler::default(), ModeSwitch::new(Mode::Off));
     let store = store(&clock);
     let layer = layer(&clock, &store).mode(mode.clone()).max_request_body(5).build().unwrap();
-    let server = counting(layer.clone(), &work).await;
+    let server = serve_unblocked_payments(layer.clone(), &work).await;
     for _ in 0..2 {
         assert!(!fetch(server, post("/pay", "k1", "100")).await.is_replayed());
     }
@@ -75,7 +75,7 @@ async fn observe_mode_ignores_max_running() {
 async fn store_outage_gives_503_and_runs_no_handler() {
     let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
-    let server = counting(layer(&clock, &store).build().unwrap(), &work).await;
+    let server = serve_unblocked_payments(layer(&clock, &store).build().unwrap(), &work).await;
     store.faults().down(true);
     let reply = fetch(server, post("/pay", "k1", "100")).await;
     assert_eq!((reply.status, reply.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "store-unavailable"));
@@ -88,8 +88,8 @@ async fn store_outage_gives_503_and_runs_no_handler() {
 async fn store_outage_runs_handlers_with_on_store_error_run() {
     let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
-    let open = layer(&clock, &store).on_store_error(OnStoreError::Run);
-    let server = counting(open.build().unwrap(), &work).await;
+    let fail_open = layer(&clock, &store).on_store_error(OnStoreError::Run);
+    let server = serve_unblocked_payments(fail_open.build().unwrap(), &work).await;
     store.faults().down(true);
     for effect in 1..=2 {
         assert_eq!(fetch(server, post("/pay", "k1", "100")).await.body, format!("effect {effect}"));
@@ -103,8 +103,8 @@ async fn store_outage_runs_handlers_with_on_store_error_run() {
 async fn max_running_also_applies_during_a_store_outage() {
     let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
-    let open = layer(&clock, &store).on_store_error(OnStoreError::Run).max_running(1);
-    let server = serve_payments(open.build().unwrap(), &work).await;
+    let fail_open = layer(&clock, &store).on_store_error(OnStoreError::Run).max_running(1);
+    let server = serve_payments(fail_open.build().unwrap(), &work).await;
     store.faults().down(true);
     let first = send(server, post("/pay", "k1", "100"));
     work.wait_started(1).await;
@@ -119,7 +119,7 @@ async fn failed_claim_or_outcome_call_does_not_duplicate_the_effect() {
         for fault in Fault::ERRORS {
             let (clock, work) = (ManualClock::new(), GatedHandler::default());
             let store = store(&clock);
-            let server = counting(layer(&clock, &store).build().unwrap(), &work).await;
+            let server = serve_unblocked_payments(layer(&clock, &store).build().unwrap(), &work).await;
             store.faults().at(method, 1, fault);
             let first = send(server, post("/pay", "k1", "100"));
             // The write of the outcome is retried after a backoff.
@@ -138,7 +138,7 @@ async fn failed_claim_or_outcome_call_does_not_duplicate_the_effect() {
 async fn response_is_sent_even_if_it_cannot_be_stored() {
     let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
-    let server = counting(layer(&clock, &store).build().unwrap(), &work).await;
+    let server = serve_unblocked_payments(layer(&clock, &store).build().unwrap(), &work).await;
     store.faults().settles_down(true);
     let first = send(server, post("/pay", "k1", "100"));
     assert_eq!(&advance_clock_until_done(&clock, first).await.body[..], b"effect 1");
@@ -153,7 +153,7 @@ async fn full_scope_refuses_new_keys_without_affecting_other_scopes() {
         let caller = request.uri.query().unwrap_or_default().to_owned();
         async move { Ok(caller) }
     });
-    let server = counting(scoped.build().unwrap(), &work).await;
+    let server = serve_unblocked_payments(scoped.build().unwrap(), &work).await;
     for key in ["k1", "k2"] {
         assert_eq!(fetch(server, post("/pay?one", key, "100")).await.status, StatusCode::CREATED);
     }

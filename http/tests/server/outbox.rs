@@ -58,8 +58,8 @@ impl Fixture {
         Self { clock, work, store, senders, server }
     }
 
-    async fn sent(&self) -> Vec<Outgoing> {
-        waiting(self.store.inner()).await
+    async fn queued_messages(&self) -> Vec<Outgoing> {
+        outbox_messages(self.store.inner()).await
     }
 
     fn assert_closed(&self) {
@@ -84,11 +84,11 @@ async fn messages_are_stored_with_the_response_once_and_continue_its_trace() {
     }
     let first = send(fixture.server, request);
     fixture.work.wait_started(1).await;
-    assert!(fixture.sent().await.is_empty());
+    assert!(fixture.queued_messages().await.is_empty());
     fixture.work.release(10);
     assert_eq!(first.await.unwrap().status, StatusCode::OK);
     assert!(fetch(fixture.server, post("/pay", "k1", "paid")).await.is_replayed());
-    let sent = fixture.sent().await;
+    let sent = fixture.queued_messages().await;
     assert_eq!(
         (texts(&sent), sent[0].traceparent(), sent[0].headers().count()),
         (vec!["paid"], Some(PARENT), 2)
@@ -111,7 +111,7 @@ async fn messages_are_discarded_after_a_panic_or_an_unstored_response() {
             fetch(fixture.server, post("/pay", "k1", body)).await.status,
             StatusCode::INTERNAL_SERVER_ERROR
         );
-        assert_eq!(fixture.sent().await.len(), sent, "{body}");
+        assert_eq!(fixture.queued_messages().await.len(), sent, "{body}");
         fixture.assert_closed();
     }
 }
@@ -137,7 +137,7 @@ async fn messages_are_stored_without_a_claim() {
                 status
             );
         }
-        assert_eq!(texts(&fixture.sent().await), vec!["paid"; 2 * (round + 1)], "{now:?}");
+        assert_eq!(texts(&fixture.queued_messages().await), vec!["paid"; 2 * (round + 1)], "{now:?}");
     }
     fixture.assert_closed();
 }
@@ -236,10 +236,10 @@ async fn messages_commit_and_roll_back_with_the_inbox() {
     for reply in both {
         assert_eq!(reply.await.unwrap().status, StatusCode::OK);
     }
-    assert_eq!((texts(&waiting(&store).await), work.effects()), (vec!["1", "2"], 3));
+    assert_eq!((texts(&outbox_messages(&store).await), work.effects()), (vec!["1", "2"], 3));
 
     assert_eq!(fetch(server, post("/pay", "k3", "is taken")).await.status, StatusCode::UNPROCESSABLE_ENTITY);
     mode.set(Mode::Off);
     assert_eq!(fetch(server, post("/pay", "k4", "counts")).await.status, StatusCode::OK);
-    assert_eq!(texts(&waiting(&store).await), ["1", "2", "3", "taken"]);
+    assert_eq!(texts(&outbox_messages(&store).await), ["1", "2", "3", "taken"]);
 }

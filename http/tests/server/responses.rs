@@ -18,14 +18,14 @@ use http::{Response, StatusCode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-type Make = Arc<dyn Fn() -> Response<Body> + Send + Sync>;
+type MakeResponse = Arc<dyn Fn() -> Response<Body> + Send + Sync>;
 
 /// Serves the responses built by `make`, and counts the handler's runs.
-async fn serve_made(
+async fn serve_responses(
     layer: IdempotencyLayerBuilder,
     make: impl Fn() -> Response<Body> + Send + Sync + 'static,
 ) -> (SocketAddr, Arc<AtomicUsize>) {
-    let (runs, make): (Arc<AtomicUsize>, Make) = (Arc::default(), Arc::new(make));
+    let (runs, make): (Arc<AtomicUsize>, MakeResponse) = (Arc::default(), Arc::new(make));
     let count = runs.clone();
     let handler = on_post(move || {
         count.fetch_add(1, Ordering::SeqCst);
@@ -63,7 +63,7 @@ fn replayable(headers: &HeaderMap) -> Vec<(HeaderName, Vec<u8>)> {
 async fn every_kind_of_response_is_replayed_byte_for_byte() {
     let every_byte: Vec<u8> = (0..=255).collect();
     let long = vec![b'x'; 200 * 1024];
-    let mut shapes: Vec<Make> = Vec::new();
+    let mut shapes: Vec<MakeResponse> = Vec::new();
     let mut shape = |make: Box<dyn Fn() -> Response<Body> + Send + Sync>| shapes.push(Arc::from(make));
     for status in
         [200, 201, 202, 203, 204, 205, 206, 301, 302, 303, 304, 307, 308, 400, 402, 404, 405, 410, 415, 422]
@@ -104,7 +104,7 @@ async fn every_kind_of_response_is_replayed_byte_for_byte() {
 
     let clock = ManualClock::new();
     for (number, make) in shapes.into_iter().enumerate() {
-        let (server, runs) = serve_made(layer(&clock, &store(&clock)), move || make()).await;
+        let (server, runs) = serve_responses(layer(&clock, &store(&clock)), move || make()).await;
         let first = fetch(server, post("/", "k1", "100")).await;
         let again = fetch(server, post("/", "k1", "100")).await;
         assert_eq!((first.status, &first.body), (again.status, &again.body), "{number}");
@@ -118,8 +118,8 @@ async fn every_kind_of_response_is_replayed_byte_for_byte() {
 #[tokio::test]
 async fn response_that_is_not_stored_releases_the_claim() {
     let clock = ManualClock::new();
-    let twice = async |policy: ResponsePolicy, make: fn() -> Response<Body>| {
-        let (server, runs) = serve_made(layer(&clock, &store(&clock)).responses(policy), make).await;
+    let runs_after_two_requests = async |policy: ResponsePolicy, make: fn() -> Response<Body>| {
+        let (server, runs) = serve_responses(layer(&clock, &store(&clock)).responses(policy), make).await;
         let first = fetch(server, post("/", "k1", "100")).await;
         let again = fetch(server, post("/", "k1", "100")).await;
         assert_eq!((first.status, first.body), (again.status, again.body));
@@ -127,16 +127,16 @@ async fn response_that_is_not_stored_releases_the_claim() {
         runs.load(Ordering::SeqCst)
     };
     let failing = || response(500, &[], "no");
-    assert_eq!(twice(ResponsePolicy::Deterministic, failing).await, 2);
-    assert_eq!(twice(ResponsePolicy::Everything, failing).await, 1);
-    assert_eq!(twice(ResponsePolicy::Stripe, failing).await, 1);
-    assert_eq!(twice(ResponsePolicy::SuccessOnly, || response(404, &[], "no")).await, 2);
+    assert_eq!(runs_after_two_requests(ResponsePolicy::Deterministic, failing).await, 2);
+    assert_eq!(runs_after_two_requests(ResponsePolicy::Everything, failing).await, 1);
+    assert_eq!(runs_after_two_requests(ResponsePolicy::Stripe, failing).await, 1);
+    assert_eq!(runs_after_two_requests(ResponsePolicy::SuccessOnly, || response(404, &[], "no")).await, 2);
     let opts_out = || {
         let (mut parts, body) = response(200, &[], "not this one").into_parts();
         parts.extensions.insert(DoNotKeep);
         Response::from_parts(parts, body)
     };
-    assert_eq!(twice(ResponsePolicy::Everything, opts_out).await, 2);
+    assert_eq!(runs_after_two_requests(ResponsePolicy::Everything, opts_out).await, 2);
     let _extractor = Extension(DoNotKeep);
 }
 
@@ -152,7 +152,7 @@ async fn panic_is_stored_if_the_policy_stores_a_500() {
     ];
     for (policy, expected) in policies {
         let layer = layer(&clock, &store(&clock)).responses(policy.clone());
-        let (server, runs) = serve_made(layer, || panic!("deliberate handler panic")).await;
+        let (server, runs) = serve_responses(layer, || panic!("deliberate handler panic")).await;
         let [first, again] = [(); 2].map(|()| fetch(server, post("/", "k1", "100")));
         let (first, again) = (first.await, again.await);
         assert_eq!((first.status.as_u16(), first.code().as_str()), (500, "handler-panicked"), "{policy:?}");
@@ -171,7 +171,7 @@ async fn oversized_response_is_delivered_and_duplicates_get_410() {
     let long = || response(201, &[], streamed(&[b"0123456789", b"0123456789"]));
     let whole = || response(201, &[], "01234567890123456789");
     for make in [long as fn() -> Response<Body>, whole] {
-        let (server, runs) = serve_made(layer(&clock, &store(&clock)).max_response_body(19), make).await;
+        let (server, runs) = serve_responses(layer(&clock, &store(&clock)).max_response_body(19), make).await;
         let first = fetch(server, post("/", "k1", "100")).await;
         assert_eq!((first.status, &first.body[..]), (StatusCode::CREATED, &b"01234567890123456789"[..]));
         let again = fetch(server, post("/", "k1", "100")).await;
@@ -193,7 +193,7 @@ async fn event_stream_is_not_buffered() {
             Body::from_stream(endless),
         )
     };
-    let (server, runs) = serve_made(layer(&clock, &store(&clock)), events).await;
+    let (server, runs) = serve_responses(layer(&clock, &store(&clock)), events).await;
     let _open = read_until(server, b"data: 1", || ()).await;
     assert_eq!(fetch(server, post("/", "k1", "100")).await.code(), "response-not-kept");
     assert_eq!(runs.load(Ordering::SeqCst), 1);
@@ -208,7 +208,7 @@ async fn endless_response_is_streamed_after_max_response_time() {
         response(200, &[], Body::from_stream(first.chain(stream::pending())))
     };
     let limited = layer(&clock, &store(&clock)).max_response_time(Duration::from_secs(5));
-    let (server, runs) = serve_made(limited, endless).await;
+    let (server, runs) = serve_responses(limited, endless).await;
     let _open = read_until(server, b"the first part", || {
         clock.advance_to_next();
     })
@@ -249,7 +249,7 @@ async fn failing_response_body_gives_500_and_the_request_does_not_run_again() {
         response(200, &[], Body::from_stream(stream::iter(pieces)))
     };
     for make in [broken as fn() -> Response<Body>, panics] {
-        let (server, runs) = serve_made(layer(&clock, &store(&clock)), make).await;
+        let (server, runs) = serve_responses(layer(&clock, &store(&clock)), make).await;
         let reply = fetch(server, post("/", "k1", "100")).await;
         assert_eq!(
             (reply.status, reply.code().as_str()),
@@ -265,7 +265,7 @@ async fn failing_response_body_gives_500_and_the_request_does_not_run_again() {
 async fn problem_has_a_type_if_a_base_is_set() {
     let clock = ManualClock::new();
     let typed = layer(&clock, &store(&clock)).problem_type_base("https://example.com/problems/");
-    let (server, _) = serve_made(typed, || response(200, &[], "")).await;
+    let (server, _) = serve_responses(typed, || response(200, &[], "")).await;
     let reply = fetch(server, post("/", "", "100")).await;
     let problem: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
     assert_eq!(problem["type"], "https://example.com/problems/key-invalid");

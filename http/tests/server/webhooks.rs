@@ -23,7 +23,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use einmal::{
-    Context, Failure, FingerprintPolicy, Reply as Answer, SledConfig, SledStore, SledTx, TxHandler,
+    Context, Failure, FingerprintPolicy, Reply as HandlerReply, SledConfig, SledStore, SledTx, TxHandler,
 };
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver, WebhookReceiverBuilder};
 use einmal_testkit::{ManualClock, MemoryDeadLetters, Method};
@@ -62,7 +62,7 @@ impl Fixture {
                 match context.payload() {
                     b"fails" if effect == 1 => Err(Failure::retry_after(Duration::ZERO)),
                     b"rejected" => Err(Failure::reject("not for us")),
-                    _ => Ok(Answer::bytes(format!("effect {effect}"))),
+                    _ => Ok(HandlerReply::bytes(format!("effect {effect}"))),
                 }
             }
         };
@@ -111,15 +111,15 @@ async fn redelivered_event_is_handled_once() {
 }
 
 /// A handler that writes each event in the outcome's transaction, and fails on its first attempt.
-struct Books;
+struct LedgerWriter;
 
 #[async_trait]
-impl TxHandler<SledStore> for Books {
-    async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Answer, Failure> {
+impl TxHandler<SledStore> for LedgerWriter {
+    async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<HandlerReply, Failure> {
         tx.append("ledger", context.payload())?;
         match context.attempt() {
             1 => Err(Failure::retry_after(Duration::ZERO)),
-            _ => Ok(Answer::none()),
+            _ => Ok(HandlerReply::none()),
         }
     }
 }
@@ -129,7 +129,7 @@ async fn event_outcome_and_handler_writes_are_one_transaction() {
     let (fixture, directory) = (Fixture::new(standard()).await, tempfile::tempdir().unwrap());
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let receiver = WebhookReceiver::builder(standard(), "payments").clock(fixture.clock.shared());
-    let receiver = receiver.build_in_tx(store.clone(), Books).unwrap();
+    let receiver = receiver.build_in_tx(store.clone(), LedgerWriter).unwrap();
     let server = serve(Router::new().route_service("/hook", receiver)).await;
     for (status, rows) in [(500, 0), (200, 1), (200, 1)] {
         assert_eq!(fetch(server, fixture.signed("msg_1", "paid")).await.status, status);
@@ -270,10 +270,10 @@ async fn different_content_under_one_id_conflicts_only_with_a_fingerprint() {
 
 #[tokio::test]
 async fn sender_that_reads_the_response_gets_the_stored_result() {
-    let reads = || {
+    let provider = || {
         Provider::custom("acme", |webhook| Ok(Verified::Event(webhook.header("id").ok().map(str::to_owned))))
     };
-    let fixture = Fixture::new(reads().reading("text/xml")).await;
+    let fixture = Fixture::new(provider().reading("text/xml")).await;
     fixture.work.release(10);
     let request =
         || Request::post("/hook").header("host", "test").header("id", "1").body(Full::default()).unwrap();
@@ -358,9 +358,9 @@ async fn each_event_of_a_batch_is_claimed_separately() {
         "a body that is not an array must be dead-lettered"
     );
 
-    let asks = Request::options("/hook")
+    let validation_request = Request::options("/hook")
         .header("host", "test")
         .header("webhook-request-origin", "events.example.com");
-    let agreed = fetch(fixture.server, asks.body(Full::default()).unwrap()).await;
-    assert_eq!(agreed.header("webhook-allowed-origin"), Some("events.example.com"));
+    let grant = fetch(fixture.server, validation_request.body(Full::default()).unwrap()).await;
+    assert_eq!(grant.header("webhook-allowed-origin"), Some("events.example.com"));
 }

@@ -91,15 +91,16 @@ impl WebhookDestinationBuilder {
     pub fn build(self) -> Result<WebhookDestination, InvalidSetting> {
         let Self { target, policy, guard, per_endpoint, tls, clock } = self;
         policy.check()?;
-        let (to, guard, is_plain) = match target {
+        let (to, guard, is_plain_http) = match target {
             TargetConfig::One(_) if per_endpoint.is_some() => {
                 let problem = "has no effect with a single URL; set the policy's `at_once`";
                 return Err(InvalidSetting::new("per_endpoint", problem));
             }
             TargetConfig::One(endpoint) => {
-                let (guard, is_plain) = (guard.unwrap_or_else(AddressGuard::open), !endpoint.url.is_https);
+                let (guard, is_plain_http) =
+                    (guard.unwrap_or_else(AddressGuard::allow_all), !endpoint.url.is_https);
                 guard.check_without_dns(&endpoint.url)?;
-                (Target::One { endpoint: *endpoint, is_gone: AtomicBool::new(false) }, guard, is_plain)
+                (Target::One { endpoint: *endpoint, is_gone: AtomicBool::new(false) }, guard, is_plain_http)
             }
             TargetConfig::Many(endpoints) => {
                 let permits = per_endpoint.unwrap_or(policy.at_once.div_ceil(8));
@@ -109,8 +110,8 @@ impl WebhookDestinationBuilder {
                 (Target::Many { endpoints, limiters }, guard.unwrap_or_default(), false)
             }
         };
-        tls.check(is_plain.then_some("the URL begins with `http://`"))?;
-        let tls = (!is_plain).then(|| transport::connector(&tls)).transpose()?;
+        tls.check(is_plain_http.then_some("the URL begins with `http://`"))?;
+        let tls = (!is_plain_http).then(|| transport::connector(&tls)).transpose()?;
         let transport = Transport::new(guard, tls, policy.at_once, Arc::clone(&clock));
         Ok(WebhookDestination { to, transport, policy, clock })
     }

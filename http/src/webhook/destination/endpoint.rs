@@ -156,20 +156,20 @@ impl Url {
             path: path
                 .map_err(|_| Malformed("its path has a character that must be escaped with `%`"))?
                 .into(),
-            authorization: basic(&url),
+            authorization: basic_authorization(&url),
             digest: Sha256::digest(url.as_str()).into(),
         })
     }
 }
 
 /// Returns the `Basic` authorization header for the credentials in `url`, if it has any.
-fn basic(url: &url::Url) -> Option<HeaderValue> {
+fn basic_authorization(url: &url::Url) -> Option<HeaderValue> {
     if url.username().is_empty() && url.password().is_none() {
         return None;
     }
-    let both = format!("{}:{}", url.username(), url.password().unwrap_or_default());
-    let both: Vec<u8> = percent_decode_str(&both).collect();
-    let mut value = HeaderValue::try_from(format!("Basic {}", STANDARD.encode(both))).ok()?;
+    let credentials = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+    let credentials: Vec<u8> = percent_decode_str(&credentials).collect();
+    let mut value = HeaderValue::try_from(format!("Basic {}", STANDARD.encode(credentials))).ok()?;
     value.set_sensitive(true);
     Some(value)
 }

@@ -24,7 +24,7 @@ impl HttpsFetcher {
     /// # Errors
     /// Fails if the system has no root certificates.
     pub fn new() -> Result<Self, InvalidSetting> {
-        Self::with(&Tls::default(), AddressGuard::open())
+        Self::with(&Tls::default(), AddressGuard::allow_all())
     }
 
     /// Creates a fetcher with these TLS settings, which connects only to addresses that `guard` allows.

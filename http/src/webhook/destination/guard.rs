@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use url::Host;
 
 use super::endpoint::Url;
-use super::until;
+use super::with_deadline;
 
 /// The timeout for DNS resolution in [`AddressGuard::check`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ pub struct AddressGuard {
 
 impl AddressGuard {
     /// Returns a guard that allows every address.
-    pub(super) fn open() -> Self {
+    pub(super) fn allow_all() -> Self {
         let all = vec![IpNet::V4(ipnet::Ipv4Net::default()), IpNet::V6(ipnet::Ipv6Net::default())];
         Self { allowed: all, ..Self::default() }
     }
@@ -106,7 +106,7 @@ impl AddressGuard {
     /// Returns the reason why the URL is refused.
     pub async fn check(&self, url: &str) -> Result<(), RefusedUrl> {
         let (url, deadline) = (Url::parse(url)?, SystemClock.monotonic() + CHECK_TIMEOUT);
-        until(&SystemClock, deadline, self.addresses(&url))
+        with_deadline(&SystemClock, deadline, self.addresses(&url))
             .await
             .unwrap_or(Err(RefusedUrl::Unresolved))
             .map(drop)
@@ -147,8 +147,8 @@ impl AddressGuard {
             return Ok(());
         }
         let kind = match address {
-            IpAddr::V4(address) => kind_of_v4(address),
-            IpAddr::V6(address) => kind_of_v6(address),
+            IpAddr::V4(address) => non_public_kind_v4(address),
+            IpAddr::V6(address) => non_public_kind_v6(address),
         };
         kind.map_or(Ok(()), |kind| Err(RefusedUrl::NotPublic(kind)))
     }
@@ -156,7 +156,7 @@ impl AddressGuard {
 
 /// Returns the kind of a non-public address, or `None` for a public one. Based on IANA's special-purpose address
 /// registry.
-const fn kind_of_v4(address: Ipv4Addr) -> Option<&'static str> {
+const fn non_public_kind_v4(address: Ipv4Addr) -> Option<&'static str> {
     Some(match address.octets() {
         [0, ..] => "unspecified",
         [127, ..] => "loopback",
@@ -173,21 +173,22 @@ const fn kind_of_v4(address: Ipv4Addr) -> Option<&'static str> {
     })
 }
 
-/// Like [`kind_of_v4`]. Only `2000::/3` is allocated for public use, so everything outside it is refused.
-fn kind_of_v6(address: Ipv6Addr) -> Option<&'static str> {
-    let inside = |high: u16, low: u16| kind_of_v4((u32::from(high) << 16 | u32::from(low)).into());
+/// Like [`non_public_kind_v4`]. Only `2000::/3` is allocated for public use, so everything outside it is refused.
+fn non_public_kind_v6(address: Ipv6Addr) -> Option<&'static str> {
+    let embedded_v4_kind =
+        |high: u16, low: u16| non_public_kind_v4((u32::from(high) << 16 | u32::from(low)).into());
     Some(match address.segments() {
         [0, 0, 0, 0, 0, 0, 0, 0] => "unspecified",
         [0, 0, 0, 0, 0, 0, 0, 1] => "loopback",
         // NAT64: on an IPv6-only network, every IPv4 host has such an address, so check the embedded one.
-        [0x64, 0xff9b, 0, 0, 0, 0, high, low] => return inside(high, low),
+        [0x64, 0xff9b, 0, 0, 0, 0, high, low] => return embedded_v4_kind(high, low),
         [0xfc00..=0xfdff, ..] => "unique-local",
         [0xfe80..=0xfebf, ..] => "link-local",
         [0xff00..=0xffff, ..] => "multicast",
         // Teredo and other protocols, documentation, and 6to4.
         [0x2001, 0..=0x1ff | 0xdb8, ..] | [0x3fff, 0..=0xfff, ..] | [0x2002, ..] => "reserved",
         // ISATAP.
-        [0x2000..=0x3fff, _, _, _, 0 | 0x200, 0x5efe, high, low] => return inside(high, low),
+        [0x2000..=0x3fff, _, _, _, 0 | 0x200, 0x5efe, high, low] => return embedded_v4_kind(high, low),
         [0x2000..=0x3fff, ..] => return None,
         _ => "reserved",
     })

@@ -16,7 +16,7 @@ use einmal::{Backoff, Clock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::endpoint::Url;
-use super::until;
+use super::with_deadline;
 
 /// Idle limiters are evicted when the map holds twice this many entries. An evicted endpoint is at worst called a
 /// little early.
@@ -117,7 +117,8 @@ impl Limiters {
             state.waiters.1
         };
         let _waiter = WaiterGuard(limiter);
-        let permit = until(&*self.clock, deadline, Arc::clone(&limiter.permits).acquire_owned()).await;
+        let permit =
+            with_deadline(&*self.clock, deadline, Arc::clone(&limiter.permits).acquire_owned()).await;
         if permit.is_none() {
             lock(&limiter.state).no_waiting_before = self.clock.monotonic() + self.max_wait;
         }

@@ -35,7 +35,7 @@ const RESERVED_HEADERS: [&str; 13] = [
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
 /// Builds the signed request, or returns the reason why the message can never be sent over HTTP.
-pub(super) fn signed(
+pub(super) fn signed_request(
     endpoint: &Endpoint,
     message: &Outgoing,
     now: Timestamp,

@@ -30,7 +30,7 @@ use tokio_rustls::TlsConnector;
 use url::Host;
 
 use super::endpoint::Url;
-use super::{AddressGuard, RefusedUrl, until};
+use super::{AddressGuard, RefusedUrl, with_deadline};
 
 /// The size and time limits for draining a response body. The body is read only so that the connection can be reused.
 const MAX_BODY: usize = 16 * 1024;
@@ -121,7 +121,7 @@ impl Transport {
     ) -> response::Parts {
         let (parts, body) = response.into_parts();
         let read = drive_while(&mut connection.io, Limited::new(body, MAX_BODY).collect());
-        let read = until(&*self.clock, self.clock.monotonic() + BODY_TIMEOUT, read).await;
+        let read = with_deadline(&*self.clock, self.clock.monotonic() + BODY_TIMEOUT, read).await;
         if matches!(read, Some(Ok(_))) && connection.io.is_some() {
             let mut idle = self.idle();
             if idle.len() >= self.max_idle {
@@ -155,7 +155,7 @@ impl Transport {
         let stream = self.connect_to_any(addresses, url.port).await.map_err(SendError::from_error)?;
         stream.set_nodelay(true).map_err(SendError::from_error)?;
         if !url.is_https {
-            return Connection::over(stream).await;
+            return Connection::handshake(stream).await;
         }
         let name = match &url.host {
             Host::Domain(name) => ServerName::try_from(name.clone()).map_err(SendError::from_error)?,
@@ -165,7 +165,7 @@ impl Transport {
         let tls =
             self.tls.as_ref().ok_or_else(|| SendError::Unreachable("TLS is not configured".to_owned()))?;
         let stream = tls.connect(name, stream).await;
-        Connection::over(
+        Connection::handshake(
             stream.map_err(|error| SendError::Unreachable(format!("the TLS handshake failed: {error}")))?,
         )
         .await
@@ -173,21 +173,26 @@ impl Transport {
 
     /// Tries the addresses in order, with overlapping attempts, and returns the first connection that succeeds.
     async fn connect_to_any(&self, addresses: Vec<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
-        let (mut left, mut trying) = (addresses.into_iter(), FuturesUnordered::new());
-        let mut last = std::io::ErrorKind::AddrNotAvailable.into();
+        let (mut remaining, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+        let mut last_error = std::io::ErrorKind::AddrNotAvailable.into();
         loop {
-            trying.extend(left.next().map(|address| TcpStream::connect(SocketAddr::new(address, port))));
-            let ended = match left.len() {
-                0 => Some(trying.next().await),
+            attempts
+                .extend(remaining.next().map(|address| TcpStream::connect(SocketAddr::new(address, port))));
+            let ended = match remaining.len() {
+                0 => Some(attempts.next().await),
                 _ => {
-                    until(&*self.clock, self.clock.monotonic() + CONNECTION_ATTEMPT_DELAY, trying.next())
-                        .await
+                    with_deadline(
+                        &*self.clock,
+                        self.clock.monotonic() + CONNECTION_ATTEMPT_DELAY,
+                        attempts.next(),
+                    )
+                    .await
                 }
             };
             match ended {
                 Some(Some(Ok(stream))) => return Ok(stream),
-                Some(Some(Err(error))) => last = error,
-                Some(None) => return Err(last),
+                Some(Some(Err(error))) => last_error = error,
+                Some(None) => return Err(last_error),
                 None => {}
             }
         }
@@ -201,7 +206,9 @@ struct Connection {
 }
 
 impl Connection {
-    async fn over(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Self, SendError> {
+    async fn handshake(
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> Result<Self, SendError> {
         let begun = http1::Builder::new().max_buf_size(MAX_HEAD).handshake(TokioIo::new(stream));
         let (sender, io) = begun.await.map_err(SendError::from_error)?;
         Ok(Self { sender, io: Some(Box::pin(io)) })

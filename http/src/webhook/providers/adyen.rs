@@ -4,8 +4,8 @@
 use einmal::InvalidSetting;
 use serde_json::Value;
 
-use super::{DAY, Provider, decoded, ids};
-use crate::webhook::verify::{base64, hex};
+use super::{DAY, Provider, decode_all, ids};
+use crate::webhook::verify::{decode_base64, decode_hex};
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 /// The signed fields of an item, in signing order.
@@ -34,7 +34,7 @@ impl Provider {
     pub fn adyen<T: AsRef<str>>(keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let mut adyen = Self::with_check("adyen", check);
         let problem = "must be Adyen's HMAC keys in hex; check that none is truncated or is an API key";
-        adyen.keys.secrets = decoded("keys", keys, problem, hex)?;
+        adyen.keys.secrets = decode_all("keys", keys, problem, decode_hex)?;
         // Endpoints that were configured before Adyen accepted any 2xx still require this body.
         Ok(adyen.repeats_for(30 * DAY).received(Answer::text("[accepted]")))
     }
@@ -42,7 +42,7 @@ impl Provider {
 
 fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused> {
     if let Ok(signature) = webhook.header("hmacsignature") {
-        provider.check_hmac(base64(signature), &[webhook.body])?;
+        provider.check_hmac(decode_base64(signature), &[webhook.body])?;
         return Ok(Verified::Event(ids::from_object(webhook, &[])));
     }
     // A body without items has no signature. Refuse it, so that an unauthenticated request cannot create a dead
@@ -59,7 +59,7 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
             Some(other) => other.to_string(),
         };
         let signed = SIGNED.map(field).join(":");
-        provider.check_hmac(base64(&field("/additionalData/hmacSignature")), &[signed.as_bytes()])?;
+        provider.check_hmac(decode_base64(&field("/additionalData/hmacSignature")), &[signed.as_bytes()])?;
         // Derive the ID from the signed text only, so that moving a colon between fields cannot create a new event.
         let reference = signed.split(':').next().unwrap_or_default();
         event.id = ids::qualified(reference, &ids::hash(signed.as_bytes()));

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use ring::signature::{RsaParameters, UnparsedPublicKey};
 use x509_cert::der::Decode;
 
-use crate::webhook::verify::base64;
+use crate::webhook::verify::decode_base64;
 use crate::webhook::{Refused, Webhook};
 
 pub(super) struct Certificate {
@@ -24,7 +24,7 @@ impl Certificate {
     pub(super) fn read(pem: &[u8]) -> Option<Self> {
         let pem = str::from_utf8(pem).ok()?.trim_start().strip_prefix("-----BEGIN CERTIFICATE-----")?;
         let (first, _) = pem.split_once("-----END CERTIFICATE-----")?;
-        let der = base64(&first.split_whitespace().collect::<String>())?;
+        let der = decode_base64(&first.split_whitespace().collect::<String>())?;
         let signed = x509_cert::Certificate::from_der(&der).ok()?.tbs_certificate;
         let [from, to] = [signed.validity.not_before, signed.validity.not_after];
         Some(Self {
@@ -34,14 +34,14 @@ impl Certificate {
     }
 
     /// Checks that the certificate is currently valid, and that its key made `signature`.
-    pub(super) fn has_signed(
+    pub(super) fn check_signature(
         &self,
         webhook: &Webhook<'_>,
         algorithm: &'static RsaParameters,
         signed: &str,
         signature: &[u8],
     ) -> Result<(), Refused> {
-        if !self.valid.contains(&webhook.seconds()) {
+        if !self.valid.contains(&webhook.arrival_seconds()) {
             return Err(Refused::Certificate);
         }
         let verified = UnparsedPublicKey::new(algorithm, &self.key).verify(signed.as_bytes(), signature);
@@ -57,5 +57,5 @@ pub(super) fn is_plain_name(name: &str) -> bool {
 /// Checks that an RFC 3339 timestamp in UTC is within `tolerance` of the webhook's arrival.
 pub(super) fn check_timestamp(webhook: &Webhook<'_>, time: &str, tolerance: Duration) -> Result<(), Refused> {
     let since = humantime::parse_rfc3339(time).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    webhook.signed_near(since.ok_or(Refused::Unexpected("time"))?.as_secs(), tolerance)
+    webhook.check_signing_time(since.ok_or(Refused::Unexpected("time"))?.as_secs(), tolerance)
 }

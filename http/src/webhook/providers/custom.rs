@@ -114,7 +114,7 @@ impl Provider {
     #[doc(alias = "respond_with_result")]
     #[must_use]
     pub const fn reading(mut self, content_type: &'static str) -> Self {
-        self.reads = Some(content_type);
+        self.result_content_type = Some(content_type);
         self
     }
 
@@ -123,7 +123,7 @@ impl Provider {
     #[doc(alias = "ignore_result")]
     #[must_use]
     pub const fn not_reading(mut self) -> Self {
-        self.reads = None;
+        self.result_content_type = None;
         self
     }
 

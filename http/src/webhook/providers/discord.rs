@@ -6,11 +6,11 @@ use ed25519_dalek::VerifyingKey;
 use einmal::InvalidSetting;
 use http::{HeaderValue, StatusCode, header};
 
-use super::{Provider, decoded, ids};
-use crate::webhook::verify::hex;
+use super::{Provider, decode_all, ids};
+use crate::webhook::verify::decode_hex;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
-const REPEATS_FOR: Duration = Duration::from_secs(600);
+const REDELIVERY_PERIOD: Duration = Duration::from_secs(600);
 
 impl Provider {
     /// Creates a provider for Discord's webhook events, from the application's public keys in hex.
@@ -26,12 +26,13 @@ impl Provider {
         let received = Answer::empty(StatusCode::NO_CONTENT)
             .header(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let pong = received.clone();
-        let discord =
-            signed("discord", public_keys, move |webhook| match webhook.id_at("/type").as_deref() {
+        let discord = ed25519_provider("discord", public_keys, move |webhook| {
+            match webhook.id_at("/type").as_deref() {
                 Some("0") => Verified::Handshake(pong.clone()),
                 _ => Verified::Event(ids::from_object(webhook, &[])),
-            })?;
-        Ok(discord.received(received).repeats_for(REPEATS_FOR).tolerance(Duration::from_secs(900)))
+            }
+        })?;
+        Ok(discord.received(received).repeats_for(REDELIVERY_PERIOD).tolerance(Duration::from_secs(900)))
     }
 
     /// Creates a provider for Discord's interactions, such as commands. The event ID is the body's `id`. Discord uses
@@ -46,12 +47,12 @@ impl Provider {
             Some("1") => Verified::Handshake(Answer::json(r#"{"type":1}"#)),
             _ => Verified::Event(webhook.id_at("/id")),
         };
-        let discord = signed("discord-interactions", public_keys, classify)?;
+        let discord = ed25519_provider("discord-interactions", public_keys, classify)?;
         Ok(discord.reading("application/json").repeats_for(Duration::ZERO).comes_back(false))
     }
 }
 
-fn signed<T: AsRef<str>>(
+fn ed25519_provider<T: AsRef<str>>(
     name: &str,
     public_keys: impl IntoIterator<Item = T>,
     classify: impl Fn(&Webhook<'_>) -> Verified + Send + Sync + 'static,
@@ -59,12 +60,12 @@ fn signed<T: AsRef<str>>(
     let mut discord = Provider::with_check(name, move |provider, webhook| {
         let time = webhook.header("x-signature-timestamp")?;
         webhook.signed_at(time, "x-signature-timestamp", provider.tolerance)?;
-        let signature = hex(webhook.header("x-signature-ed25519")?).unwrap_or_default();
-        let is_valid = provider.keys.signed_ed25519(&[time.as_bytes(), webhook.body], &signature);
+        let signature = decode_hex(webhook.header("x-signature-ed25519")?).unwrap_or_default();
+        let is_valid = provider.keys.verify_ed25519(&[time.as_bytes(), webhook.body], &signature);
         if is_valid { Ok(classify(webhook)) } else { Err(Refused::Signature) }
     });
     let problem = "must be the application's public keys, 64 hex digits each, not its token or its secret";
-    let read = |text: &str| VerifyingKey::from_bytes(&hex(text)?.try_into().ok()?).ok();
-    discord.keys.public = decoded("public_keys", public_keys, problem, read)?;
+    let read = |text: &str| VerifyingKey::from_bytes(&decode_hex(text)?.try_into().ok()?).ok();
+    discord.keys.public = decode_all("public_keys", public_keys, problem, read)?;
     Ok(discord)
 }

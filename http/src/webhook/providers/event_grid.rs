@@ -5,9 +5,9 @@ use einmal::InvalidSetting;
 use http::{Method, StatusCode};
 use serde_json::json;
 
-use super::token::{TOKEN, Tokens};
+use super::token::{TOKEN_PARAMETER, Tokens};
 use super::{DAY, Provider, ids};
-use crate::webhook::cloud_events::{ORIGIN, handshake};
+use crate::webhook::cloud_events::{REQUEST_ORIGIN, handshake};
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 impl Provider {
@@ -23,17 +23,17 @@ impl Provider {
     /// Fails if there is no token, or a token is empty.
     pub fn event_grid<T: AsRef<str>>(tokens: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let tokens = Tokens::new("tokens", tokens)?;
-        let same = tokens.clone();
+        let handshake_tokens = tokens.clone();
         let grid = Self::with_check("eventgrid", move |_, webhook| {
             tokens.verify(webhook)?;
             events(webhook)
         });
         let grid = grid.handshake(Method::OPTIONS, move |webhook| {
-            same.verify(webhook)?;
-            handshake(webhook.headers, StatusCode::OK).ok_or(Refused::Header(ORIGIN))
+            handshake_tokens.verify(webhook)?;
+            handshake(webhook.headers, StatusCode::OK).ok_or(Refused::Header(REQUEST_ORIGIN))
         });
         // An event can be 1 MB, and Event Grid does not redeliver after a 413.
-        Ok(Self { max_body: 2 << 20, ..grid }.repeats_for(DAY).secret_query(TOKEN))
+        Ok(Self { max_body: 2 << 20, ..grid }.repeats_for(DAY).secret_query(TOKEN_PARAMETER))
     }
 }
 

@@ -6,9 +6,9 @@ use http::Uri;
 
 use super::{DAY, Provider, ids};
 use crate::webhook::Refused;
-use crate::webhook::verify::base64;
+use crate::webhook::verify::decode_base64;
 
-const TIME: &str = "x-hubspot-request-timestamp";
+const TIMESTAMP_HEADER: &str = "x-hubspot-request-timestamp";
 
 impl Provider {
     /// Creates a provider for HubSpot, from the app's client secrets.
@@ -31,12 +31,12 @@ impl Provider {
             return Err(InvalidSetting::new("url", problem));
         }
         let hubspot = Self::with_secrets("hubspot", secrets, move |provider, webhook| {
-            let time = webhook.header(TIME)?;
-            let millis: u64 = time.parse().map_err(|_| Refused::Header(TIME))?;
-            webhook.signed_near(millis / 1000, provider.tolerance)?;
+            let time = webhook.header(TIMESTAMP_HEADER)?;
+            let millis: u64 = time.parse().map_err(|_| Refused::Header(TIMESTAMP_HEADER))?;
+            webhook.check_signing_time(millis / 1000, provider.tolerance)?;
             let query = webhook.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
             let url = as_signed(format!("{url}{query}"));
-            let signature = base64(webhook.header("x-hubspot-signature-v3")?);
+            let signature = decode_base64(webhook.header("x-hubspot-signature-v3")?);
             provider.check_hmac(signature, &[b"POST", url.as_bytes(), webhook.body, time.as_bytes()])?;
             webhook.events("", |event| ids::from_object(event, &["attemptNumber"]))
         })?;

@@ -15,12 +15,12 @@ use crate::webhook::{Refused, Verified, Webhook};
 tokio::task_local! {
     /// Present while a check runs with the old behaviour, and set to true if that hides a member. This is a
     /// task-local because adding a field to `Webhook` would be a breaking change.
-    static HAS_HIDDEN: Arc<AtomicBool>;
+    static MEMBER_WAS_HIDDEN: Arc<AtomicBool>;
 }
 
 /// Returns whether `Webhook::member` must ignore a member after a byte order mark, and records that it did.
 pub(in crate::webhook) fn hides_member() -> bool {
-    HAS_HIDDEN.try_with(|has_hidden| has_hidden.store(true, Ordering::Relaxed)).is_ok()
+    MEMBER_WAS_HIDDEN.try_with(|member_was_hidden| member_was_hidden.store(true, Ordering::Relaxed)).is_ok()
 }
 
 impl Provider {
@@ -44,14 +44,15 @@ impl Provider {
         clock: &dyn Clock,
     ) -> Result<Verified, Refused> {
         if self.strict_json || !json::has_mark(webhook.body) {
-            return self.check_once(webhook, clock).await;
+            return self.run_check(webhook, clock).await;
         }
-        let has_hidden = Arc::new(AtomicBool::new(false));
-        let legacy = HAS_HIDDEN.scope(Arc::clone(&has_hidden), self.check_once(webhook, clock)).await;
-        if !has_hidden.load(Ordering::Relaxed) {
+        let member_was_hidden = Arc::new(AtomicBool::new(false));
+        let legacy =
+            MEMBER_WAS_HIDDEN.scope(Arc::clone(&member_was_hidden), self.run_check(webhook, clock)).await;
+        if !member_was_hidden.load(Ordering::Relaxed) {
             return legacy;
         }
-        match (legacy, self.check_once(webhook, clock).await?) {
+        match (legacy, self.run_check(webhook, clock).await?) {
             (
                 Ok(legacy @ (Verified::Event(Some(_)) | Verified::Events(_))),
                 current @ (Verified::Event(_) | Verified::Events(_)),
@@ -74,7 +75,7 @@ impl Provider {
 
     /// Logs that a fallback ID was used, at most once a minute.
     fn warn_about_fallback(&self, webhook: &Webhook<'_>, problem: &str) {
-        let minute = webhook.seconds() / 60 + 1;
+        let minute = webhook.arrival_seconds() / 60 + 1;
         if self.warned_in_minute.swap(minute, Ordering::Relaxed) != minute {
             tracing::warn!(
                 provider = &*self.name,

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::token::Tokens;
 use super::{DAY, Provider, ids};
 use crate::webhook::events::MAX_EVENTS;
-use crate::webhook::verify::hex;
+use crate::webhook::verify::decode_hex;
 use crate::webhook::{Answer, Event, Refused, Verified, Webhook};
 
 type Object = Map<String, Value>;
@@ -37,11 +37,11 @@ impl Provider {
         let token = Tokens::new("verify_token", [verify_token])?;
         let meta = Self::with_secrets("meta", app_secrets, |provider, webhook| {
             let signature = webhook.header("x-hub-signature-256")?;
-            provider.check_hmac(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
+            provider.check_hmac(signature.strip_prefix("sha256=").and_then(decode_hex), &[webhook.body])?;
             events(webhook).map(Verified::Events).ok_or(Refused::Events)
         })?;
         let meta = meta.handshake(Method::GET, move |webhook| {
-            if !webhook.query("hub.verify_token").is_some_and(|presented| token.has(&presented)) {
+            if !webhook.query("hub.verify_token").is_some_and(|presented| token.contains(&presented)) {
                 return Err(Refused::Unexpected("hub.verify_token"));
             }
             let subscribes = webhook.query("hub.mode").is_some_and(|mode| mode == "subscribe");
@@ -59,7 +59,7 @@ fn events(webhook: &Webhook<'_>) -> Option<Vec<Event>> {
     for entry in entries {
         let Value::Object(entry) = entry else { return None };
         for (id, entry) in split_entry(entry) {
-            events.push(Event::new(id, Value::from(with(&body, "entry", json!([entry]))).to_string()));
+            events.push(Event::new(id, Value::from(with_member(&body, "entry", json!([entry]))).to_string()));
         }
     }
     (events.len() <= MAX_EVENTS).then_some(events)
@@ -68,13 +68,13 @@ fn events(webhook: &Webhook<'_>) -> Option<Vec<Event>> {
 fn split_entry(mut entry: Object) -> Vec<Part> {
     let account = entry.get("id").map(|id| id.as_str().map_or_else(|| id.to_string(), str::to_owned));
     let mut parts = Vec::new();
-    for (list, item) in take(&mut entry, &["changes", "messaging", "standby"]) {
+    for (list, item) in take_arrays(&mut entry, &["changes", "messaging", "standby"]) {
         let mut add = |id: Option<String>, item: Value| {
             // Messenger items have their own timestamp. Two changes may differ only in their entry's timestamp, so
             // include it.
             let time = entry.get("time").filter(|_| list == "changes");
             let id = id.unwrap_or_else(|| ids::from_content(json!([list, time, item])));
-            parts.push((id, with(&entry, list, json!([item]))));
+            parts.push((id, with_member(&entry, list, json!([item]))));
         };
         match split_whatsapp_change(&item) {
             Some(changes) => changes.into_iter().for_each(|(id, change)| add(id, change.into())),
@@ -92,8 +92,8 @@ fn split_entry(mut entry: Object) -> Vec<Part> {
 fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
     let mut change = change.as_object()?.clone();
     let Value::Object(mut value) = change.remove("value")? else { return None };
-    let items = take(&mut value, &["messages", "statuses", "message_echoes", "calls"]);
-    let contacts = take(&mut value, &["contacts"]);
+    let items = take_arrays(&mut value, &["messages", "statuses", "message_echoes", "calls"]);
+    let contacts = take_arrays(&mut value, &["contacts"]);
     let part = |(list, item): (&str, Value)| {
         let text = |name: &str| item.get(name).and_then(Value::as_str);
         let id = match (list, text("id")) {
@@ -101,7 +101,7 @@ fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
             ("messages", Some(id)) => format!("{}:{id}", text("type").unwrap_or_default()),
             _ => format!("{list}:{}", ids::from_content(item.clone())),
         };
-        let mut value = with(&value, list, json!([item]));
+        let mut value = with_member(&value, list, json!([item]));
         if !contacts.is_empty() {
             // Handlers read the first contact, so keep only the matching one. If its number is formatted differently,
             // keep all.
@@ -114,13 +114,13 @@ fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
                 own.map_or_else(|| all.cloned().collect(), |own| json!([own])),
             );
         }
-        (Some(id), with(&change, "value", value.into()))
+        (Some(id), with_member(&change, "value", value.into()))
     };
     (!items.is_empty()).then(|| items.into_iter().map(part).collect())
 }
 
 /// Removes the arrays named in `lists` from `object`, and returns each element with the name of its array.
-fn take(object: &mut Object, lists: &[&'static str]) -> Vec<(&'static str, Value)> {
+fn take_arrays(object: &mut Object, lists: &[&'static str]) -> Vec<(&'static str, Value)> {
     let mut taken = Vec::new();
     for list in lists {
         if let Some(Value::Array(items)) = object.get_mut(*list) {
@@ -131,7 +131,7 @@ fn take(object: &mut Object, lists: &[&'static str]) -> Vec<(&'static str, Value
     taken
 }
 
-fn with(object: &Object, name: &str, member: Value) -> Object {
+fn with_member(object: &Object, name: &str, member: Value) -> Object {
     let mut object = object.clone();
     object.insert(name.to_owned(), member);
     object

@@ -7,9 +7,9 @@ use einmal::{Clock, InvalidSetting};
 use ring::signature::RSA_PKCS1_2048_8192_SHA256;
 
 use super::certificate::{Certificate, check_timestamp, is_plain_name};
-use super::{AsyncCheck, Check, DAY, Provider, decoded};
+use super::{AsyncCheck, Check, DAY, Provider, decode_all};
 use crate::webhook::fetch::{Fetch, KeyCache};
-use crate::webhook::verify::base64;
+use crate::webhook::verify::decode_base64;
 use crate::webhook::{Refused, Verified, Webhook};
 
 const HOSTS: [&str; 4] =
@@ -33,7 +33,7 @@ impl Provider {
     ) -> Result<Self, InvalidSetting> {
         let problem = "must be the IDs that PayPal shows next to your URL, such as 0NH55953DH663215D";
         let id = |text: &str| is_plain_name(&text.replace('_', "-")).then(|| text.to_owned());
-        let webhook_ids = decoded("webhook_ids", webhook_ids, problem, id)?;
+        let webhook_ids = decode_all("webhook_ids", webhook_ids, problem, id)?;
         let paypal = PayPal { webhook_ids, certificates: KeyCache::new(fetch, Certificate::read) };
         Ok(Self::new("paypal", Check::AsyncCheck(Arc::new(paypal))).repeats_for(3 * DAY).tolerance(4 * DAY))
     }
@@ -55,7 +55,8 @@ impl AsyncCheck for PayPal {
         let transmission = webhook.header("paypal-transmission-id")?;
         let time = webhook.header("paypal-transmission-time")?;
         check_timestamp(webhook, time, provider.tolerance)?;
-        let signature = base64(webhook.header("paypal-transmission-sig")?).ok_or(Refused::Signature)?;
+        let signature =
+            decode_base64(webhook.header("paypal-transmission-sig")?).ok_or(Refused::Signature)?;
         let url = webhook.header("paypal-cert-url")?;
         let location =
             url.strip_prefix("https://").and_then(|url| url.split_once("/v1/notifications/certs/"));
@@ -68,7 +69,7 @@ impl AsyncCheck for PayPal {
         for id in &self.webhook_ids {
             let signed = format!("{transmission}|{time}|{id}|{sum}");
             verified = verified.or_else(|_| {
-                certificate.has_signed(webhook, &RSA_PKCS1_2048_8192_SHA256, &signed, &signature)
+                certificate.check_signature(webhook, &RSA_PKCS1_2048_8192_SHA256, &signed, &signature)
             });
         }
         verified.map(|()| Verified::Event(webhook.id_at("/id")))

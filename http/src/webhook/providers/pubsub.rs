@@ -6,7 +6,7 @@ mod jwt;
 use einmal::InvalidSetting;
 use serde::Deserialize;
 
-use super::token::{TOKEN, Tokens};
+use super::token::{TOKEN_PARAMETER, Tokens};
 use super::{DAY, Provider, ids};
 use crate::webhook::{Verified, Webhook};
 
@@ -25,13 +25,14 @@ impl Provider {
         tokens: impl IntoIterator<Item = T>,
     ) -> Result<Self, InvalidSetting> {
         let tokens = Tokens::new("tokens", tokens)?;
-        let check = move |_: &Self, webhook: &Webhook<'_>| tokens.verify(webhook).map(|()| message(webhook));
+        let check =
+            move |_: &Self, webhook: &Webhook<'_>| tokens.verify(webhook).map(|()| identify_message(webhook));
         Ok(Self::with_check("pubsub", check).with_pubsub_defaults())
     }
 
     fn with_pubsub_defaults(self) -> Self {
         // Allows for 10 MB of data in base64, plus attributes.
-        Self { max_body: 16 << 20, ..self }.repeats_for(7 * DAY).secret_query(TOKEN)
+        Self { max_body: 16 << 20, ..self }.repeats_for(7 * DAY).secret_query(TOKEN_PARAMETER)
     }
 }
 
@@ -51,7 +52,7 @@ struct Message {
 }
 
 /// Extracts the event ID from the headers of an unwrapped message, or else from the JSON envelope.
-fn message(webhook: &Webhook<'_>) -> Verified {
+fn identify_message(webhook: &Webhook<'_>) -> Verified {
     if let Ok(id) = webhook.header("x-goog-pubsub-message-id") {
         let subscription = webhook.header("x-goog-pubsub-subscription-name").unwrap_or_default();
         return Verified::Event(ids::qualified(subscription, id));

@@ -5,11 +5,11 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use x509_cert::der::Decode;
 use x509_cert::spki::{ObjectIdentifier, SubjectPublicKeyInfoRef};
 
-use super::{DAY, Provider, decoded};
+use super::{DAY, Provider, decode_all};
 use crate::webhook::Refused;
-use crate::webhook::verify::base64;
+use crate::webhook::verify::decode_base64;
 
-const TIME: &str = "x-twilio-email-event-webhook-timestamp";
+const TIMESTAMP_HEADER: &str = "x-twilio-email-event-webhook-timestamp";
 const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7");
 
 impl Provider {
@@ -23,11 +23,11 @@ impl Provider {
     /// Fails if there is no key, or a key is not a P-256 public key.
     pub fn sendgrid<T: AsRef<str>>(public_keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let problem = "must be SendGrid's verification keys, as `MFkw…` or PEM; check that none is truncated or is an API key";
-        let keys = decoded("public_keys", public_keys, problem, read)?;
+        let keys = decode_all("public_keys", public_keys, problem, read)?;
         let sendgrid = Self::with_check("sendgrid", move |provider, webhook| {
-            let time = webhook.header(TIME)?;
-            webhook.signed_at(time, TIME, provider.tolerance)?;
-            let signature = base64(webhook.header("x-twilio-email-event-webhook-signature")?);
+            let time = webhook.header(TIMESTAMP_HEADER)?;
+            webhook.signed_at(time, TIMESTAMP_HEADER, provider.tolerance)?;
+            let signature = decode_base64(webhook.header("x-twilio-email-event-webhook-signature")?);
             let (signed, signature) =
                 ([time.as_bytes(), webhook.body].concat(), signature.unwrap_or_default());
             if !keys.iter().any(|key| key.verify(&signed, &signature).is_ok()) {
@@ -41,8 +41,8 @@ impl Provider {
 
 fn read(text: &str) -> Option<UnparsedPublicKey<Vec<u8>>> {
     // In an env file, the line breaks of a PEM key are written as `\n`.
-    let around = ["-----BEGINPUBLICKEY-----", "-----ENDPUBLICKEY-----", "\\r", "\\n"];
-    let der = base64(&around.iter().fold(text.to_owned(), |text, it| text.replace(it, "")))?;
+    let pem_wrapping = ["-----BEGINPUBLICKEY-----", "-----ENDPUBLICKEY-----", "\\r", "\\n"];
+    let der = decode_base64(&pem_wrapping.iter().fold(text.to_owned(), |text, it| text.replace(it, "")))?;
     let key = SubjectPublicKeyInfoRef::from_der(&der).ok()?;
     let point = key.subject_public_key.as_bytes().filter(|_| key.algorithm.parameters_oid() == Ok(P256))?;
     Some(UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point.to_vec()))

@@ -10,9 +10,9 @@ use ring::signature::{RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY, RSA_PKCS1_20
 use serde_json::Value;
 
 use super::certificate::{Certificate, check_timestamp, is_plain_name};
-use super::{AsyncCheck, Check, DAY, HOUR, Provider, decoded};
+use super::{AsyncCheck, Check, DAY, HOUR, Provider, decode_all};
 use crate::webhook::fetch::{Fetch, KeyCache};
-use crate::webhook::verify::base64;
+use crate::webhook::verify::decode_base64;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 /// The signed fields, in signing order. Absent fields are skipped.
@@ -37,7 +37,7 @@ impl Provider {
         fetch: impl Fetch,
     ) -> Result<Self, InvalidSetting> {
         let problem = "must be topic ARNs, such as arn:aws:sns:eu-west-1:123456789012:orders";
-        let origins = decoded("topics", topics, problem, |arn| Some((arn.to_owned(), origin(arn)?)))?;
+        let origins = decode_all("topics", topics, problem, |arn| Some((arn.to_owned(), origin(arn)?)))?;
         let certificates = KeyCache::new(fetch, Certificate::read);
         let sns = Sns { origins: origins.into_iter().collect(), certificates };
         let sns = Self::new("sns", Check::AsyncCheck(Arc::new(sns)));
@@ -58,8 +58,9 @@ fn origin(arn: &str) -> Option<String> {
         "aws-eusc" => "amazonaws.eu",
         _ => return None,
     };
-    let is_one = is_plain_name(region) && is_plain_name(account) && !topic.is_empty() && !topic.contains('*');
-    is_one.then(|| format!("https://sns.{region}.{domain}/"))
+    let is_single_topic =
+        is_plain_name(region) && is_plain_name(account) && !topic.is_empty() && !topic.contains('*');
+    is_single_topic.then(|| format!("https://sns.{region}.{domain}/"))
 }
 
 struct Sns {
@@ -89,7 +90,7 @@ impl AsyncCheck for Sns {
             "2" => &RSA_PKCS1_2048_8192_SHA256,
             _ => return Err(Refused::Signature),
         };
-        let signature = base64(text("Signature")?).ok_or(Refused::Signature)?;
+        let signature = decode_base64(text("Signature")?).ok_or(Refused::Signature)?;
         let url = text("SigningCertURL")?;
         if !url.strip_prefix(origin).and_then(|file| file.strip_suffix(".pem")).is_some_and(is_plain_name) {
             return Err(Refused::Certificate);
@@ -98,7 +99,7 @@ impl AsyncCheck for Sns {
         let signed: String =
             names.iter().filter_map(|name| Some(format!("{name}\n{}\n", text(name).ok()?))).collect();
         let certificate = self.certificates.get(url, |_| true, clock).await?;
-        certificate.has_signed(webhook, algorithm, &signed, &signature)?;
+        certificate.check_signature(webhook, algorithm, &signed, &signature)?;
         match kind {
             "Notification" => return Ok(Verified::Event(text("MessageId").ok().map(str::to_owned))),
             "SubscriptionConfirmation" => self.confirm(topic, origin, text("SubscribeURL")?, clock).await?,

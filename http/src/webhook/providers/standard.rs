@@ -4,7 +4,7 @@ use einmal::InvalidSetting;
 use einmal::connect::unquoted;
 
 use super::{HOUR, MAX_SIGNATURES, Provider};
-use crate::webhook::verify::{Keys, Refused, Verified, Webhook, base64};
+use crate::webhook::verify::{Keys, Refused, Verified, Webhook, decode_base64};
 
 impl Provider {
     /// Creates a provider for [Standard Webhooks](https://www.standardwebhooks.com). The event ID is `webhook-id`.
@@ -50,10 +50,10 @@ impl Provider {
             // Signatures of unknown versions are ignored.
             let is_valid = |entry: &str| match entry.split_once(',') {
                 Some(("v1", text)) => {
-                    base64(text).is_some_and(|it| provider.keys.signed_sha256(&signed, &it))
+                    decode_base64(text).is_some_and(|it| provider.keys.verify_hmac_sha256(&signed, &it))
                 }
                 Some(("v1a", text)) => {
-                    base64(text).is_some_and(|it| provider.keys.signed_ed25519(&signed, &it))
+                    decode_base64(text).is_some_and(|it| provider.keys.verify_ed25519(&signed, &it))
                 }
                 _ => false,
             };
@@ -68,11 +68,11 @@ impl Provider {
         let mut provider = Self::with_check(name, check);
         for secret in secrets {
             let problem = "must be `whsec_` or `whpk_` followed by base64, or text without these prefixes";
-            add(&mut provider.keys, unquoted(secret.as_ref()))
+            add_keys(&mut provider.keys, unquoted(secret.as_ref()))
                 .ok_or_else(|| InvalidSetting::new("secrets", problem))?;
         }
         // This is the duration of the example retry schedule in the standard.
-        provider.repeats_for(76 * HOUR).with_keys()
+        provider.repeats_for(76 * HOUR).validate_keys()
     }
 }
 
@@ -90,7 +90,8 @@ pub(in crate::webhook) fn signing_keys(secret: &str) -> Result<Vec<Vec<u8>>, &'s
             );
         }
         let mut keys = Keys::default();
-        add(&mut keys, secret).ok_or("must be `whsec_` followed by base64; check that none is truncated")?;
+        add_keys(&mut keys, secret)
+            .ok_or("must be `whsec_` followed by base64; check that none is truncated")?;
         keys.secrets
             .into_iter()
             .next()
@@ -104,14 +105,14 @@ pub(in crate::webhook) fn signing_keys(secret: &str) -> Result<Vec<Vec<u8>>, &'s
 }
 
 /// Adds the keys in `secret` to `keys`. Returns `None` if the secret does not match its prefix.
-fn add(keys: &mut Keys, secret: &str) -> Option<()> {
+fn add_keys(keys: &mut Keys, secret: &str) -> Option<()> {
     // Supabase uses the form `v1,whsec_…`, and separates several secrets with `|`.
     if let Some(versioned) = secret.strip_prefix("v1,").or_else(|| secret.strip_prefix("v1a,")) {
-        return versioned.split('|').try_for_each(|one| add(keys, one));
+        return versioned.split('|').try_for_each(|one| add_keys(keys, one));
     }
     let decoded = |text: &str| {
         let text = text.replace('-', "+").replace('_', "/");
-        base64(&format!("{text:=<padded$}", padded = text.len().next_multiple_of(4)))
+        decode_base64(&format!("{text:=<padded$}", padded = text.len().next_multiple_of(4)))
     };
     match secret.split_once('_') {
         Some(("whpk", public)) => {

@@ -6,7 +6,7 @@ use einmal::connect::{trimmed, unquoted};
 use crate::webhook::{Refused, Webhook};
 
 /// The name of the query parameter that holds the token.
-pub(super) const TOKEN: &str = "token";
+pub(super) const TOKEN_PARAMETER: &str = "token";
 
 #[derive(Clone)]
 pub(super) struct Tokens(Vec<String>);
@@ -25,7 +25,7 @@ impl Tokens {
     }
 
     /// Returns whether `presented` is one of the tokens, compared in constant time.
-    pub(super) fn has(&self, presented: &str) -> bool {
+    pub(super) fn contains(&self, presented: &str) -> bool {
         // If a base64 token is pasted into a URL unescaped, its `+` is decoded as a space.
         let variants = [presented.to_owned(), presented.replace(' ', "+")];
         let is_presented =
@@ -35,8 +35,8 @@ impl Tokens {
 
     /// Checks that the webhook presents a valid token, in the query or as a bearer token.
     pub(super) fn verify(&self, webhook: &Webhook<'_>) -> Result<(), Refused> {
-        let is_valid = webhook.query(TOKEN).is_some_and(|presented| self.has(&presented))
-            || bearer(webhook).is_ok_and(|presented| self.has(presented));
+        let is_valid = webhook.query(TOKEN_PARAMETER).is_some_and(|presented| self.contains(&presented))
+            || bearer(webhook).is_ok_and(|presented| self.contains(presented));
         if is_valid { Ok(()) } else { Err(Refused::Unexpected("token")) }
     }
 }

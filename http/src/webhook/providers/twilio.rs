@@ -6,7 +6,7 @@ use http::Uri;
 use sha2::{Digest, Sha256};
 
 use super::{HOUR, Provider};
-use crate::webhook::verify::{Refused, Verified, base64, hex};
+use crate::webhook::verify::{Refused, Verified, decode_base64, decode_hex};
 
 impl Provider {
     /// Creates a provider for Twilio. The event ID is `i-twilio-idempotency-token`, or else `MessageSid` with
@@ -26,7 +26,7 @@ impl Provider {
         let problem = "must be the full URL configured in Twilio, such as https://example.com/hook";
         let urls = variants(&url.into()).ok_or_else(|| InvalidSetting::new("url", problem))?;
         let twilio = Self::with_secrets("twilio", tokens, move |provider, webhook| {
-            let signature = base64(webhook.header("x-twilio-signature")?);
+            let signature = decode_base64(webhook.header("x-twilio-signature")?);
             let query = webhook.uri.query();
             let find = |pairs: &[(String, String)], name: &str| {
                 pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone())
@@ -35,7 +35,7 @@ impl Provider {
             let form = match find(&in_query, "bodySHA256") {
                 // If the body is not a form, only its hash is signed.
                 Some(hash) => {
-                    if hex(&hash).is_none_or(|hash| hash[..] != Sha256::digest(webhook.body)[..]) {
+                    if decode_hex(&hash).is_none_or(|hash| hash[..] != Sha256::digest(webhook.body)[..]) {
                         return Err(Refused::Signature);
                     }
                     Vec::new()
@@ -46,7 +46,7 @@ impl Provider {
                 let mut signed = vec![url.as_bytes()];
                 signed.extend(query.into_iter().flat_map(|query| ["?", query]).map(str::as_bytes));
                 signed.extend(form.iter().flat_map(|(key, value)| [key.as_bytes(), value.as_bytes()]));
-                signature.as_ref().is_some_and(|signature| provider.keys.signed_sha1(&signed, signature))
+                signature.as_ref().is_some_and(|signature| provider.keys.verify_hmac_sha1(&signed, signature))
             };
             if !urls.iter().any(is_valid) {
                 return Err(Refused::Signature);

@@ -6,7 +6,7 @@ use einmal::InvalidSetting;
 use serde_json::json;
 
 use super::{HOUR, Provider, ids};
-use crate::webhook::verify::hex;
+use crate::webhook::verify::decode_hex;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 impl Provider {
@@ -27,7 +27,8 @@ impl Provider {
 fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused> {
     let time = webhook.header("x-zm-request-timestamp")?;
     webhook.signed_at(time, "x-zm-request-timestamp", provider.tolerance)?;
-    let signature = webhook.header("x-zm-signature")?.strip_prefix("v0=").and_then(hex).unwrap_or_default();
+    let signature =
+        webhook.header("x-zm-signature")?.strip_prefix("v0=").and_then(decode_hex).unwrap_or_default();
     let signed: [&[u8]; 4] = [b"v0:", time.as_bytes(), b":", webhook.body];
     // Verify handshakes too. Otherwise an attacker could use the handshake to get any text signed, including a forged
     // event.

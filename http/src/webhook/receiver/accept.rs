@@ -12,7 +12,7 @@ use einmal::{
 };
 use futures_util::future::join_all;
 
-use super::{Endpoint, in_progress, publish};
+use super::{ReceiverState, in_progress, publish};
 use crate::names;
 use crate::problem::{self, Problem};
 
@@ -29,7 +29,7 @@ impl Admission {
     /// Enqueues `events`. On success, each one is newly stored, already known, or dead-lettered.
     pub(super) async fn accept(
         &self,
-        endpoint: &Endpoint,
+        endpoint: &ReceiverState,
         events: impl Iterator<Item = Delivery>,
     ) -> Result<(), Problem> {
         let (mut identified, mut dead_letters) = (Vec::new(), Vec::new());
@@ -70,7 +70,7 @@ impl Admission {
 }
 
 /// Logs and counts a correctly signed webhook that was refused, and that its sender will not redeliver.
-pub(super) fn lost(endpoint: &Endpoint, problem: &Problem) {
+pub(super) fn report_lost(endpoint: &ReceiverState, problem: &Problem) {
     let code = problem.code();
     tracing::error!(endpoint = %endpoint.position, code, "refused a webhook whose sender does not retry; redeliver it manually");
     metrics::counter!(names::WEBHOOKS_LOST, "scope" => Arc::clone(endpoint.position.source()), "answer" => code).increment(1);

@@ -16,7 +16,9 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{Admission, Endpoint, EventId, ProcessEvent, ReceiverMode, WebhookReceiver, with_json_of_form};
+use super::{
+    Admission, EventId, ProcessEvent, ReceiverMode, ReceiverState, WebhookReceiver, with_json_from_form,
+};
 use crate::tasks::Tasks;
 use crate::webhook::providers::{DAY, HOUR, Provider};
 
@@ -284,7 +286,7 @@ impl WebhookReceiverBuilder {
         build: impl FnOnce(JobWorkerBuilder) -> Result<JobWorker, InvalidSetting>,
     ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
         let scope = self.scope()?;
-        if self.provider.reads.is_some() {
+        if self.provider.result_content_type.is_some() {
             let problem = "needs the handler's result, so it cannot be used in accept mode; if this endpoint's webhooks ignore the result, call `not_reading`";
             return Err(InvalidSetting::new("provider", problem));
         }
@@ -314,7 +316,7 @@ impl WebhookReceiverBuilder {
         };
         Ok((
             self.receiver(&scope, ReceiverMode::Accept(admission)),
-            build(worker)?.preparing(with_json_of_form),
+            build(worker)?.preparing(with_json_from_form),
         ))
     }
 
@@ -350,7 +352,7 @@ impl WebhookReceiverBuilder {
         let Self { provider, clock, max_body, dead_letters, mode, max_running, .. } = self;
         let (position, running) = (Position::in_queue(scope.as_str()), Arc::new(Semaphore::new(max_running)));
         let (tasks, mode) = (Tasks::default(), mode.unwrap_or_default());
-        WebhookReceiver(Arc::new(Endpoint {
+        WebhookReceiver(Arc::new(ReceiverState {
             provider,
             position,
             clock,

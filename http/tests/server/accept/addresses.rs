@@ -11,19 +11,19 @@ async fn addresses_work_on_every_process_but_only_for_their_caller() {
     let (one, other) =
         (fixture.serve(fixture.layer(), accept()).await, fixture.serve(fixture.layer(), accept()).await);
     let accepted = one.fetch(post("/reports", "k1", "")).await;
-    let (status, result) = addresses(&accepted);
+    let (status, result) = expect_accepted(&accepted);
     assert_eq!(json(&other.get(status).await)["status"], "running");
-    assert_eq!(addresses(&other.get(&format!("{result}/")).await), (status, result));
+    assert_eq!(expect_accepted(&other.get(&format!("{result}/")).await), (status, result));
 
-    let for_bob = other.fetch(with(post("/reports", "k1", ""), "x-tenant", "bob")).await;
-    assert_ne!(addresses(&for_bob).0, status);
+    let for_bob = other.fetch(with_header(post("/reports", "k1", ""), "x-tenant", "bob")).await;
+    assert_ne!(expect_accepted(&for_bob).0, status);
     for (method, address) in [("GET", status), ("GET", result), ("DELETE", status)] {
         assert_eq!(
-            other.fetch(with(empty_request(method, address), "x-tenant", "bob")).await.code(),
+            other.fetch(with_header(empty_request(method, address), "x-tenant", "bob")).await.code(),
             "operation-unknown"
         );
         assert_eq!(
-            other.fetch(with(empty_request(method, address), "x-tenant", "nobody")).await.code(),
+            other.fetch(with_header(empty_request(method, address), "x-tenant", "nobody")).await.code(),
             "unauthorized"
         );
     }
@@ -40,10 +40,10 @@ async fn address_cannot_be_derived_from_the_key() {
     let (fixture, elsewhere) = (Fixture::new(), Fixture::new());
     let server = fixture.serve(fixture.layer(), accept()).await;
     let accepted = server.fetch(post("/reports", "k1", "")).await;
-    addresses(&server.fetch(post("/reports", "k2", "")).await);
+    expect_accepted(&server.fetch(post("/reports", "k2", "")).await);
     let in_another_store =
         elsewhere.serve(elsewhere.layer(), accept()).await.fetch(post("/reports", "k1", "")).await;
-    let mut name = URL_SAFE_NO_PAD.decode(addresses(&accepted).0.rsplit('/').next().unwrap()).unwrap();
+    let mut name = URL_SAFE_NO_PAD.decode(expect_accepted(&accepted).0.rsplit('/').next().unwrap()).unwrap();
     *name.last_mut().unwrap() = b'2';
     let made_up = [
         URL_SAFE_NO_PAD.encode(name),
@@ -56,7 +56,7 @@ async fn address_cannot_be_derived_from_the_key() {
         .map(|name| format!("/operations/{name}"))
         .iter()
         .map(String::as_str)
-        .chain([addresses(&in_another_store).0])
+        .chain([expect_accepted(&in_another_store).0])
     {
         assert_eq!(server.get(address).await.code(), "operation-unknown", "{address}");
     }
@@ -68,11 +68,11 @@ async fn addresses_expire_one_day_after_the_operation_ends() {
     let fixture = Fixture::new();
     let mut server =
         fixture.serve(fixture.layer(), Accept::new("reports", " https://api.example.com/operations/ ")).await;
-    let accepted = server.fetch(with(post("/reports", "k1", ""), "prefer", "respond-async")).await;
-    let result = addresses(&accepted).1.strip_prefix("https://api.example.com").unwrap();
+    let accepted = server.fetch(with_header(post("/reports", "k1", ""), "prefer", "respond-async")).await;
+    let result = expect_accepted(&accepted).1.strip_prefix("https://api.example.com").unwrap();
     assert!(!result.contains("//"));
     fixture.clock.advance(30 * DAY);
-    addresses(&server.get(result).await);
+    expect_accepted(&server.get(result).await);
     fixture.work.release(1);
     let worker = server.start_worker();
     server.final_status(&accepted).await;

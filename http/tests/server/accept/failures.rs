@@ -12,7 +12,7 @@ const NO_BACKOFF: Backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max:
 async fn run_to_end(fixture: &Fixture, server: &Server, order: &'static str) -> (Value, Reply) {
     let accepted = server.fetch(post("/reports", &order.replace(' ', "-"), order)).await;
     let (status, result) =
-        (fixture.drive(server.final_status(&accepted)).await, server.get(addresses(&accepted).1).await);
+        (fixture.drive(server.final_status(&accepted)).await, server.get(expect_accepted(&accepted).1).await);
     let again = server.fetch(post("/reports", &order.replace(' ', "-"), order)).await;
     assert_eq!(
         (again.status, &again.body, again.is_replayed(), result.is_replayed()),
@@ -68,27 +68,27 @@ async fn delete_cancels_a_queued_operation_and_signals_a_running_one() {
     let fixture = Fixture::new();
     let mut server = fixture.serve(fixture.layer(), accept()).await;
     let cancel = async |server: &Server, accepted: &Reply| {
-        let calls = server.fetch(empty_request("DELETE", addresses(accepted).0)).await;
-        assert_eq!((calls.status, &json(&calls)["cancel_requested"]), (StatusCode::ACCEPTED, &json!(true)));
+        let reply = server.fetch(empty_request("DELETE", expect_accepted(accepted).0)).await;
+        assert_eq!((reply.status, &json(&reply)["cancel_requested"]), (StatusCode::ACCEPTED, &json!(true)));
     };
-    let waits = server.fetch(post("/reports", "k1", "")).await;
-    cancel(&server, &waits).await;
+    let queued = server.fetch(post("/reports", "k1", "")).await;
+    cancel(&server, &queued).await;
     server.start_worker();
-    let (agrees, goes_on) = (
+    let (cancellable, not_cancellable) = (
         server.fetch(post("/reports", "k2", "can be cancelled")).await,
         server.fetch(post("/reports", "k3", "")).await,
     );
     fixture.work.wait_started(2).await;
-    for accepted in [&agrees, &goes_on] {
+    for accepted in [&cancellable, &not_cancellable] {
         cancel(&server, accepted).await;
     }
-    for accepted in [&waits, &agrees] {
+    for accepted in [&queued, &cancellable] {
         assert_eq!(fixture.drive(server.final_status(accepted)).await["status"], "canceled");
-        assert_eq!(server.get(addresses(accepted).1).await.code(), "canceled");
+        assert_eq!(server.get(expect_accepted(accepted).1).await.code(), "canceled");
     }
     fixture.work.release(10);
-    server.final_status(&goes_on).await;
-    let too_late = server.fetch(empty_request("DELETE", addresses(&goes_on).0)).await;
+    server.final_status(&not_cancellable).await;
+    let too_late = server.fetch(empty_request("DELETE", expect_accepted(&not_cancellable).0)).await;
     assert_eq!((too_late.status, &json(&too_late)["status"]), (StatusCode::OK, &json!("succeeded")));
     assert_eq!((*fixture.work.started.borrow(), fixture.work.effects()), (2, 1));
 }
@@ -112,7 +112,7 @@ async fn run_interrupted_by_shutdown_is_retried_recovered_or_parked() {
         (accept().recover(recover), "succeeded", "found slow", 1),
         (accept().on_unknown(OnUnknown::Park), "interrupted", "interrupted: outcome unknown", 1),
     ];
-    for (accept, ends, body, runs) in cases {
+    for (accept, final_status, body, runs) in cases {
         let fixture = Fixture::new();
         let mut first = fixture.serve(fixture.layer(), accept.clone()).await;
         let (worker, accepted) = (first.start_worker(), first.fetch(post("/reports", "slow", "slow")).await);
@@ -121,8 +121,8 @@ async fn run_interrupted_by_shutdown_is_retried_recovered_or_parked() {
         fixture.drive(worker).await.unwrap();
         fixture.work.release(10);
         let next = fixture.with_worker(accept).await;
-        assert_eq!(fixture.drive(next.final_status(&accepted)).await["status"], ends);
-        let result = next.get(addresses(&accepted).1).await;
+        assert_eq!(fixture.drive(next.final_status(&accepted)).await["status"], final_status);
+        let result = next.get(expect_accepted(&accepted).1).await;
         assert!(String::from_utf8_lossy(&result.body).contains(body) && result.is_replayed(), "{result:?}");
         assert_eq!(*fixture.work.started.borrow(), runs);
     }
@@ -159,7 +159,7 @@ async fn writes_and_messages_commit_only_if_the_policy_stores_the_response() {
     for (order, status) in [("fails", 502), ("fine", 201), ("fails", 502), ("fine", 201)] {
         assert_eq!(fetch(server, post("/book", order, order)).await.status, status);
     }
-    let sent = waiting(&store).await;
+    let sent = outbox_messages(&store).await;
     assert_eq!(
         (store.view("books").unwrap().len().unwrap(), sent.len(), &**sent[0].payload().unwrap()),
         (1, 1, &b"fine"[..])
@@ -178,7 +178,7 @@ async fn worker_without_the_route_postpones_the_request_and_finally_parks_it() {
             (old.worker.as_ref().unwrap().jobs().clone(), new.fetch(post("/reports", "k1", "unknown")).await);
         let (worker, started) = (old.start_worker(), fixture.clock.monotonic());
         fixture.drive(fixture.clock.sleep(25 * SECOND)).await;
-        addresses(&new.get(addresses(&accepted).1).await);
+        expect_accepted(&new.get(expect_accepted(&accepted).1).await);
         if !is_deployed {
             fixture.clock.advance(15 * 60 * SECOND - (fixture.clock.monotonic() - started));
             assert_eq!(fixture.drive(new.final_status(&accepted)).await["status"], "failed");

@@ -7,16 +7,16 @@ async fn duplicate_finds_the_same_operation_before_during_and_after_its_run() {
     let fixture = Fixture::new();
     let mut server = fixture.serve(fixture.layer(), accept().retry_after(3 * SECOND)).await;
     let first = server.fetch(post("/reports", "k1", "may")).await;
-    let (status, result) = addresses(&first);
+    let (status, result) = expect_accepted(&first);
     assert_eq!(json(&first), json!({ "status": "running", "operation": status, "result": result }));
     assert_eq!((first.header("retry-after"), first.header("cache-control")), (Some("3"), Some("no-store")));
-    assert_eq!(addresses(&server.fetch(post("/reports", "k1", "may")).await), (status, result));
+    assert_eq!(expect_accepted(&server.fetch(post("/reports", "k1", "may")).await), (status, result));
 
     server.start_worker();
     fixture.work.wait_started(1).await;
-    assert_eq!(addresses(&server.fetch(post("/reports", "k1", "may")).await), (status, result));
+    assert_eq!(expect_accepted(&server.fetch(post("/reports", "k1", "may")).await), (status, result));
     assert_eq!(server.fetch(post("/reports", "k1", "june")).await.code(), "key-reused");
-    assert_eq!(addresses(&server.get(result).await), (status, result));
+    assert_eq!(expect_accepted(&server.get(result).await), (status, result));
     let running = server.get(status).await;
     assert_eq!((running.status, running.header("retry-after")), (StatusCode::OK, Some("3")));
     assert_eq!(
@@ -47,7 +47,7 @@ async fn duplicate_finds_the_same_operation_before_during_and_after_its_run() {
 async fn no_202_is_sent_before_the_request_is_stored() {
     let fixture = Fixture::new();
     let mut server = fixture.serve(fixture.layer(), accept()).await;
-    addresses(&server.fetch(post("/reports", "k0", "")).await);
+    expect_accepted(&server.fetch(post("/reports", "k0", "")).await);
     for (key, fault) in [("k1", Fault::ErrorBefore), ("k2", Fault::ErrorAfter)] {
         fixture.store.faults().at(Method::SettleMany, 1, fault);
         let refused = server.fetch(post("/reports", key, "")).await;
@@ -55,13 +55,13 @@ async fn no_202_is_sent_before_the_request_is_stored() {
             (refused.code(), refused.header("retry-after")),
             ("store-unavailable".to_owned(), Some("1"))
         );
-        addresses(&server.fetch(post("/reports", key, "")).await);
+        expect_accepted(&server.fetch(post("/reports", key, "")).await);
     }
     assert_eq!(fixture.store.queue().unwrap().look().await.unwrap()[0].waiting, 3);
     fixture.work.release(10);
     server.start_worker();
     server
-        .final_status(&server.fetch(with(post("/echo/x", "k3", ""), "prefer", "respond-async")).await)
+        .final_status(&server.fetch(with_header(post("/echo/x", "k3", ""), "prefer", "respond-async")).await)
         .await;
     assert_eq!(fixture.work.effects(), 3);
 }
@@ -80,7 +80,7 @@ async fn waiting_client_gets_an_ordinary_synchronous_response() {
             server.address,
             prefer
                 .into_iter()
-                .fold(post("/reports", "k1", ""), |request, prefer| with(request, "prefer", prefer)),
+                .fold(post("/reports", "k1", ""), |request, prefer| with_header(request, "prefer", prefer)),
         );
         fixture.work.wait_started(1).await;
         fixture.clock.advance(8 * SECOND);
@@ -113,7 +113,7 @@ async fn prefer_header_overrides_the_wait_time_of_the_route() {
             server.address,
             prefer
                 .into_iter()
-                .fold(post("/reports", "k1", ""), |request, prefer| with(request, "prefer", prefer)),
+                .fold(post("/reports", "k1", ""), |request, prefer| with_header(request, "prefer", prefer)),
         );
         fixture.work.wait_started(1).await;
         if seconds > 0 {
@@ -123,7 +123,7 @@ async fn prefer_header_overrides_the_wait_time_of_the_route() {
             fixture.clock.advance(SECOND / 10);
         }
         let reply = pending.await.unwrap();
-        addresses(&reply);
+        expect_accepted(&reply);
         assert_eq!(
             (reply.header("preference-applied"), fixture.clock.monotonic() - started),
             (applied, seconds * SECOND)
@@ -179,9 +179,10 @@ async fn handler_gets_allowed_headers_and_caller_but_no_credentials() {
         ("x-tenant", "bob"),
         ("content-type", "a/b"),
     ];
-    let request = headers
-        .into_iter()
-        .fold(post("/echo/a%20b?c=d", "k1", "body"), |request, (name, value)| with(request, name, value));
+    let request =
+        headers.into_iter().fold(post("/echo/a%20b?c=d", "k1", "body"), |request, (name, value)| {
+            with_header(request, name, value)
+        });
     let accepted = server.fetch(request).await;
     let queue = einmal::store::queue::QueueName::new("http:reports").unwrap();
     let stored = fixture
@@ -195,8 +196,8 @@ async fn handler_gets_allowed_headers_and_caller_but_no_credentials() {
 
     server.start_worker();
     let result = fixture
-        .drive(server.fetch(with(
-            with(empty_request("GET", addresses(&accepted).1), "x-tenant", "bob"),
+        .drive(server.fetch(with_header(
+            with_header(empty_request("GET", expect_accepted(&accepted).1), "x-tenant", "bob"),
             "prefer",
             "wait=600",
         )))
@@ -213,7 +214,7 @@ async fn full_queue_refuses_new_requests_but_not_duplicates() {
     let server =
         fixture.serve(fixture.layer(), accept().bound(Bound { messages: 2, ..Bound::default() })).await;
     for key in ["k1", "k2", "k1"] {
-        addresses(&server.fetch(post("/reports", key, "")).await);
+        expect_accepted(&server.fetch(post("/reports", key, "")).await);
     }
     let refused = server.fetch(post("/reports", "k3", "")).await;
     assert_eq!((refused.code(), refused.header("retry-after")), ("full".to_owned(), Some("1")));

@@ -57,9 +57,9 @@ impl Clock for FastForwardClock {
 enum Step {
     Respond(http::Response<Body>),
     /// Close the connection without a response.
-    Gone,
+    Disconnect,
     /// Never respond.
-    Silent,
+    Hang,
 }
 
 fn respond(status: u16, headers: &[(&str, &str)], body: impl Into<Body>) -> Step {
@@ -70,12 +70,12 @@ fn respond(status: u16, headers: &[(&str, &str)], body: impl Into<Body>) -> Step
     Step::Respond(response.body(body.into()).unwrap())
 }
 
-fn running(after: &str) -> Step {
+fn accepted(after: &str) -> Step {
     let headers = [("operation-location", STATUS), ("location", RESULT), ("retry-after", after)];
     respond(202, &headers, format!("running {after}"))
 }
 
-fn done() -> Step {
+fn final_response() -> Step {
     respond(201, &[REPLAYED], "done")
 }
 
@@ -91,19 +91,19 @@ struct Mock {
 impl Mock {
     async fn serve(steps: impl IntoIterator<Item = Step>) -> Self {
         let steps = Arc::new(Mutex::new(VecDeque::from_iter(steps)));
-        let (see, seen) = watch::channel(Vec::new());
+        let (record_request, seen) = watch::channel(Vec::new());
         let left = Arc::clone(&steps);
         let router = Router::new().fallback(move |request: Request| {
             let step = left.lock().unwrap().pop_front().unwrap_or_else(|| respond(404, &[], ""));
             let (head, body) = request.into_parts();
-            see.send_modify(|seen| seen.push(head));
+            record_request.send_modify(|seen| seen.push(head));
             async move {
                 axum::body::to_bytes(body, usize::MAX).await.unwrap();
                 match step {
                     Step::Respond(response) => response,
                     // Ends the connection's task without printing a panic message.
-                    Step::Gone => std::panic::resume_unwind(Box::new(())),
-                    Step::Silent => std::future::pending().await,
+                    Step::Disconnect => std::panic::resume_unwind(Box::new(())),
+                    Step::Hang => std::future::pending().await,
                 }
             }
         });
@@ -143,14 +143,15 @@ async fn send(request: RequestBuilder) -> Response {
     tokio::time::timeout(10 * SECOND, request.send()).await.unwrap().unwrap()
 }
 
-async fn read(response: Response) -> String {
+async fn status_and_text(response: Response) -> String {
     format!("{} {}", response.status().as_u16(), response.text().await.unwrap())
 }
 
 #[tokio::test]
 async fn polls_obey_retry_after_and_wait_at_least_a_second() {
-    let mock = Mock::serve([running("3"), running("45"), running("0"), running("soon"), done()]).await;
-    assert_eq!(read(mock.pay().await).await, "201 done");
+    let mock =
+        Mock::serve([accepted("3"), accepted("45"), accepted("0"), accepted("soon"), final_response()]).await;
+    assert_eq!(status_and_text(mock.pay().await).await, "201 done");
     assert_eq!(mock.paths(), ["/pay", RESULT, RESULT, RESULT, RESULT]);
     assert_eq!(mock.waits(), [3, 45, 1, 1]);
 }
@@ -159,11 +160,11 @@ async fn polls_obey_retry_after_and_wait_at_least_a_second() {
 async fn replayed_response_ends_polling_regardless_of_status() {
     for status in [200, 202, 303, 404, 409, 422, 500, 503] {
         let stored = respond(status, &[REPLAYED, ("location", "/own"), ("retry-after", "1")], "stored");
-        let mock = Mock::serve([running("1"), stored]).await;
+        let mock = Mock::serve([accepted("1"), stored]).await;
         let response = send(mock.client(SameKey::default(), Policy::none()).post(&mock.url)).await;
         assert_eq!(response.headers()["location"], "/own");
         assert_eq!(response.content_length(), Some(6));
-        assert_eq!((read(response).await, mock.paths().len()), (format!("{status} stored"), 2));
+        assert_eq!((status_and_text(response).await, mock.paths().len()), (format!("{status} stored"), 2));
     }
 }
 
@@ -172,7 +173,7 @@ async fn poll_keeps_credentials_and_drops_operation_headers() {
     let mock = Mock::serve([]).await;
     let (status, result) = (format!("{}{STATUS}", mock.url), format!("{}{RESULT}", mock.url));
     let absolute = respond(202, &[("operation-location", &status), ("location", &result)], "");
-    mock.steps.lock().unwrap().extend([absolute, done()]);
+    mock.steps.lock().unwrap().extend([absolute, final_response()]);
     let same_key = SameKey::default().header_name("x-key".parse().unwrap());
     // A request with a streaming body cannot be retried, but its 202 can still be polled.
     let stream = reqwest::Body::wrap(String::from("100"));
@@ -180,7 +181,7 @@ async fn poll_keeps_credentials_and_drops_operation_headers() {
     for name in ["content-type", "content-digest", "if-match", "prefer"] {
         request = request.header(name, "x");
     }
-    assert_eq!(read(send(request).await).await, "201 done");
+    assert_eq!(status_and_text(send(request).await).await, "201 done");
     let poll = &mock.seen.borrow()[1];
     let mut names: Vec<_> = poll.headers.keys().map(http::HeaderName::as_str).collect();
     names.sort_unstable();
@@ -190,44 +191,46 @@ async fn poll_keeps_credentials_and_drops_operation_headers() {
 
 #[tokio::test]
 async fn failed_polls_do_not_count_as_attempts() {
-    let mut steps = vec![running("1"), respond(503, &[("retry-after", "7")], ""), Step::Gone, Step::Gone];
+    let mut steps =
+        vec![accepted("1"), respond(503, &[("retry-after", "7")], ""), Step::Disconnect, Step::Disconnect];
     steps.extend([408, 409, 429, 500, 502, 504].map(|status| respond(status, &[], "")));
-    steps.push(done());
+    steps.push(final_response());
     let mock = Mock::serve(steps).await;
     let none = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
     let response = send(mock.post(SameKey::default().attempts(1).unwrap().backoff(none))).await;
-    assert_eq!(read(response).await, "201 done");
+    assert_eq!(status_and_text(response).await, "201 done");
     assert_eq!(mock.waits(), [1, 7, 1, 1, 1, 1, 1, 1, 1, 1]);
 }
 
 #[tokio::test]
 async fn failed_polls_back_off() {
     let failures = (0..20).map(|_| respond(502, &[], ""));
-    let mock = Mock::serve([running("1")].into_iter().chain(failures).chain([done()])).await;
-    assert_eq!(read(mock.pay().await).await, "201 done");
+    let mock = Mock::serve([accepted("1")].into_iter().chain(failures).chain([final_response()])).await;
+    assert_eq!(status_and_text(mock.pay().await).await, "201 done");
     assert!(mock.waits().iter().any(|wait| *wait > 4), "{:?}", mock.waits());
 }
 
 #[tokio::test]
 async fn poll_that_times_out_is_retried() {
-    let mock = Mock::serve([running("1"), Step::Silent, done()]).await;
+    let mock = Mock::serve([accepted("1"), Step::Hang, final_response()]).await;
     let (response, ()) = tokio::join!(mock.pay(), mock.advance_at(2, MINUTE));
-    assert_eq!(read(response).await, "201 done");
+    assert_eq!(status_and_text(response).await, "201 done");
 }
 
 #[tokio::test]
 async fn request_timeout_applies_per_poll_and_the_last_202_stays_readable() {
     // By the time the first 202 is returned, its request timeout has long expired.
-    let mock = Mock::serve([running("1"), Step::Silent, respond(404, &[], "")]).await;
+    let mock = Mock::serve([accepted("1"), Step::Hang, respond(404, &[], "")]).await;
     let response = send(mock.post(SameKey::default()).timeout(SECOND)).await;
-    assert_eq!((read(response).await.as_str(), mock.paths().len()), ("202 running 1", 3));
+    assert_eq!((status_and_text(response).await.as_str(), mock.paths().len()), ("202 running 1", 3));
 }
 
 #[tokio::test]
 async fn response_without_the_replayed_header_is_not_final() {
     for status in [200, 202, 401, 403, 404] {
-        let mock = Mock::serve([running("1"), running("2"), respond(status, &[], ""), done()]).await;
-        assert_eq!(read(mock.pay().await).await, "202 running 2", "{status}");
+        let mock =
+            Mock::serve([accepted("1"), accepted("2"), respond(status, &[], ""), final_response()]).await;
+        assert_eq!(status_and_text(mock.pay().await).await, "202 running 2", "{status}");
     }
 }
 
@@ -235,16 +238,16 @@ async fn response_without_the_replayed_header_is_not_final() {
 async fn last_202_is_returned_when_follow_for_expires() {
     let limited = || SameKey::default().follow_for(MINUTE);
     // The next poll would be too late.
-    let mock = Mock::serve([running("30"), running("20"), running("15"), done()]).await;
+    let mock = Mock::serve([accepted("30"), accepted("20"), accepted("15"), final_response()]).await;
     let response = send(mock.post(limited())).await;
     assert!(response.headers()["operation-location"] == STATUS && response.headers()["location"] == RESULT);
-    assert_eq!((read(response).await.as_str(), mock.waits()), ("202 running 15", vec![30, 20]));
+    assert_eq!((status_and_text(response).await.as_str(), mock.waits()), ("202 running 15", vec![30, 20]));
     // The limit expires in the middle of a poll.
-    let mock = Mock::serve([running("50"), Step::Silent]).await;
+    let mock = Mock::serve([accepted("50"), Step::Hang]).await;
     let (response, ()) = tokio::join!(send(mock.post(limited())), mock.advance_at(2, 10 * SECOND));
-    assert_eq!(read(response).await, "202 running 50");
+    assert_eq!(status_and_text(response).await, "202 running 50");
     // The largest possible values do not overflow.
-    let mock = Mock::serve([running("1"), running("18446744073709551615")]).await;
+    let mock = Mock::serve([accepted("1"), accepted("18446744073709551615")]).await;
     assert_eq!(send(mock.post(SameKey::default().follow_for(Duration::MAX))).await.status(), 202);
 }
 
@@ -256,14 +259,14 @@ async fn only_a_202_with_both_addresses_is_followed() {
         assert!(mock.pay().await.status().is_success());
         assert_eq!(mock.paths(), ["/pay"]);
     }
-    let mock = Mock::serve([running("1"), running("2"), done()]).await;
+    let mock = Mock::serve([accepted("1"), accepted("2"), final_response()]).await;
     let switched_off = mock.post(SameKey::default().follow_for(Duration::ZERO));
     let response = send(switched_off).await;
     assert!(!response.headers()["location"].is_sensitive(), "the response must be unmodified");
-    assert_eq!(read(response).await, "202 running 1");
+    assert_eq!(status_and_text(response).await, "202 running 1");
     // A manual GET of the result address returns its 202 without further polling.
     let by_hand = mock.client(SameKey::default(), Policy::default()).get(format!("{}{RESULT}", mock.url));
-    assert_eq!(read(send(by_hand).await).await, "202 running 2");
+    assert_eq!(status_and_text(send(by_hand).await).await, "202 running 2");
 }
 
 #[tokio::test]
@@ -272,22 +275,22 @@ async fn another_origin_is_never_polled() {
     let there = format!("{}{RESULT}", other.url);
     for (status, result) in [(STATUS, &*there), (STATUS, &there["http:".len()..]), (&*there, RESULT)] {
         let foreign = || respond(202, &[("operation-location", status), ("location", result)], "foreign");
-        let mock = Mock::serve([foreign(), running("1"), foreign()]).await;
-        assert_eq!(read(mock.pay().await).await, "202 foreign");
-        assert_eq!(read(mock.pay().await).await, "202 running 1");
+        let mock = Mock::serve([foreign(), accepted("1"), foreign()]).await;
+        assert_eq!(status_and_text(mock.pay().await).await, "202 foreign");
+        assert_eq!(status_and_text(mock.pay().await).await, "202 running 1");
         assert!(other.paths().is_empty());
     }
     // An origin reached through a redirect is not polled either.
-    let other = Mock::serve([running("1")]).await;
+    let other = Mock::serve([accepted("1")]).await;
     let mock = Mock::serve([respond(307, &[("location", &other.url)], "")]).await;
-    assert_eq!(read(mock.pay().await).await, "202 running 1");
+    assert_eq!(status_and_text(mock.pay().await).await, "202 running 1");
     assert_eq!((mock.paths().len(), other.paths().len()), (1, 1));
 }
 
 #[tokio::test]
 async fn redirect_target_is_final_only_if_the_operation_has_ended() {
     let mock = Mock::serve([
-        running("1"),
+        accepted("1"),
         respond(302, &[("location", "/login")], ""),
         respond(200, &[], "who are you?"),
         respond(200, &[], r#"{"status":"running"}"#),
@@ -298,14 +301,14 @@ async fn redirect_target_is_final_only_if_the_operation_has_ended() {
     .await;
     let response = mock.pay().await;
     assert_eq!(response.url().path(), "/receipt");
-    assert_eq!(read(response).await, "200 receipt");
+    assert_eq!(status_and_text(response).await, "200 receipt");
     assert_eq!(mock.paths(), ["/pay", RESULT, "/login", STATUS, RESULT, "/receipt", STATUS]);
 }
 
 #[tokio::test]
 async fn operation_addresses_do_not_appear_in_debug_or_errors() {
-    for last in [respond(422, &[REPLAYED], ""), running("7200")] {
-        let response = Mock::serve([running("1"), last]).await.pay().await;
+    for last in [respond(422, &[REPLAYED], ""), accepted("7200")] {
+        let response = Mock::serve([accepted("1"), last]).await.pay().await;
         let shown = format!("{response:?} {:?}", response.error_for_status_ref().err());
         assert!(!shown.contains("s3cret") && shown.contains("/pay"), "{shown}");
     }
@@ -313,9 +316,11 @@ async fn operation_addresses_do_not_appear_in_debug_or_errors() {
 
 #[tokio::test]
 async fn redirect_refused_by_reqwest_ends_polling() {
-    let mock = Mock::serve([running("1"), respond(303, &[REPLAYED, ("location", "/own")], ""), done()]).await;
+    let mock =
+        Mock::serve([accepted("1"), respond(303, &[REPLAYED, ("location", "/own")], ""), final_response()])
+            .await;
     let client = mock.client(SameKey::default(), Policy::custom(|attempt| attempt.error("none wanted")));
-    assert_eq!(read(send(client.post(&mock.url)).await).await, "202 running 1");
+    assert_eq!(status_and_text(send(client.post(&mock.url)).await).await, "202 running 1");
 }
 
 /// Numbers each request in a header, like a middleware that renews a token. It fails on the second request.
@@ -340,9 +345,9 @@ impl Middleware for Numbering {
 
 #[tokio::test]
 async fn inner_middleware_sees_each_poll_and_may_fail() {
-    let mock = Mock::serve([running("1"), done()]).await;
+    let mock = Mock::serve([accepted("1"), final_response()]).await;
     let client = ClientBuilder::from_client(mock.client(SameKey::default(), Policy::default()));
     let client = client.with(Numbering(AtomicU32::new(0))).build();
-    assert_eq!(read(send(client.post(&mock.url)).await).await, "201 done");
+    assert_eq!(status_and_text(send(client.post(&mock.url)).await).await, "201 done");
     assert_eq!(mock.seen.borrow()[1].headers["x-nth"], "2");
 }

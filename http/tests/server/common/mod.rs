@@ -32,7 +32,7 @@ pub fn store(clock: &ManualClock) -> TestStore {
 }
 
 /// Returns the messages queued for the destination `out`.
-pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
+pub async fn outbox_messages(store: &impl DedupStore) -> Vec<Outgoing> {
     let page =
         store.queue().unwrap().list(&QueueName::new("out").unwrap(), ListKind::Waiting, None, 100).await;
     page.unwrap().entries.iter().map(|listed| Outgoing::from_listed(listed).unwrap()).collect()
@@ -47,13 +47,13 @@ pub fn layer(clock: &ManualClock, store: &TestStore) -> IdempotencyLayerBuilder 
 #[derive(Clone)]
 pub struct GatedHandler {
     pub started: watch::Sender<usize>,
-    pub ended: Arc<AtomicUsize>,
-    go: Arc<Semaphore>,
+    pub effects: Arc<AtomicUsize>,
+    gate: Arc<Semaphore>,
 }
 
 impl Default for GatedHandler {
     fn default() -> Self {
-        Self { started: watch::Sender::new(0), ended: Arc::default(), go: Arc::new(Semaphore::new(0)) }
+        Self { started: watch::Sender::new(0), effects: Arc::default(), gate: Arc::new(Semaphore::new(0)) }
     }
 }
 
@@ -61,13 +61,13 @@ impl GatedHandler {
     /// Waits to be released, then performs one effect and returns its number, starting at 1.
     pub async fn run(&self) -> usize {
         self.started.send_modify(|started| *started += 1);
-        self.go.acquire().await.unwrap().forget();
-        self.ended.fetch_add(1, Ordering::SeqCst) + 1
+        self.gate.acquire().await.unwrap().forget();
+        self.effects.fetch_add(1, Ordering::SeqCst) + 1
     }
 
     /// Allows `runs` more runs to finish.
     pub fn release(&self, runs: usize) {
-        self.go.add_permits(runs);
+        self.gate.add_permits(runs);
     }
 
     pub async fn wait_started(&self, runs: usize) {
@@ -75,7 +75,7 @@ impl GatedHandler {
     }
 
     pub fn effects(&self) -> usize {
-        self.ended.load(Ordering::SeqCst)
+        self.effects.load(Ordering::SeqCst)
     }
 }
 

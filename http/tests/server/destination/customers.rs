@@ -45,14 +45,17 @@ impl Endpoints for EndpointRegistry {
 
 /// Returns a builder with this guard. It trusts only the test certificate, because loading the system's roots is
 /// slow.
-pub(super) fn guarded(registry: &Arc<EndpointRegistry>, guard: AddressGuard) -> WebhookDestinationBuilder {
+pub(super) fn builder_with_guard(
+    registry: &Arc<EndpointRegistry>,
+    guard: AddressGuard,
+) -> WebhookDestinationBuilder {
     WebhookDestination::to_endpoints(Arc::clone(registry))
         .guard(guard)
         .tls(Tls::default().trust_only(CERTIFICATE))
 }
 
 fn customers(registry: &Arc<EndpointRegistry>) -> WebhookDestinationBuilder {
-    guarded(registry, AddressGuard::default().allow("127.0.0.1").unwrap())
+    builder_with_guard(registry, AddressGuard::default().allow("127.0.0.1").unwrap())
 }
 
 #[tokio::test]

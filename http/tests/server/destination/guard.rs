@@ -8,11 +8,11 @@ use std::sync::Mutex;
 
 use einmal_http::webhook::RefusedUrl;
 
-use super::customers::{EndpointRegistry, guarded};
+use super::customers::{EndpointRegistry, builder_with_guard};
 use super::*;
 
 /// Adds a fake resolver to `guard`. Also returns a function that sets the resolved addresses, and a lookup counter.
-fn resolving(guard: AddressGuard) -> (AddressGuard, impl Fn(&[&str]), Arc<AtomicUsize>) {
+fn with_fake_resolver(guard: AddressGuard) -> (AddressGuard, impl Fn(&[&str]), Arc<AtomicUsize>) {
     let (resolved, lookups) = (Arc::<Mutex<Vec<IpAddr>>>::default(), Arc::<AtomicUsize>::default());
     let (read, counted) = (Arc::clone(&resolved), Arc::clone(&lookups));
     let guard = guard.resolver(move |_| {
@@ -26,7 +26,7 @@ fn resolving(guard: AddressGuard) -> (AddressGuard, impl Fn(&[&str]), Arc<Atomic
 
 #[tokio::test]
 async fn non_public_addresses_are_refused_in_every_notation() {
-    let (guard, _, lookups) = resolving(AddressGuard::default());
+    let (guard, _, lookups) = with_fake_resolver(AddressGuard::default());
     for (kind, hosts) in [
         (
             "loopback",
@@ -66,7 +66,7 @@ async fn non_public_addresses_are_refused_in_every_notation() {
 #[tokio::test]
 async fn every_resolved_address_must_be_public_or_allowed() {
     let guard = AddressGuard::default().allow(" 10.1.0.0/16\n").unwrap().allow("fd00::1").unwrap();
-    let (guard, resolved, _) = resolving(guard.https_only(true));
+    let (guard, set_resolved, _) = with_fake_resolver(guard.https_only(true));
     for (addresses, expected) in [
         (&["11.0.0.0", "2a00::1"][..], Ok(())),
         (&["11.0.0.0", "10.2.0.1"], Err(RefusedUrl::NotPublic("private"))),
@@ -75,7 +75,7 @@ async fn every_resolved_address_must_be_public_or_allowed() {
         (&["fd00::2"], Err(RefusedUrl::NotPublic("unique-local"))),
         (&[], Err(RefusedUrl::Unresolved)),
     ] {
-        resolved(addresses);
+        set_resolved(addresses);
         assert_eq!(guard.check(" https://hooks.test/\n").await, expected, "{addresses:?}");
     }
     assert_eq!(guard.check("http://10.1.0.1/").await, Err(RefusedUrl::NotHttps));
@@ -100,13 +100,14 @@ async fn dns_rebinding_to_loopback_is_refused() {
     let inside = Mock::new().await;
     let public = Mock::bind(&format!("127.0.0.2:{}", inside.address.port()), None).await;
     let url = format!("http://hooks.test:{}/", inside.address.port());
-    let (guard, resolved, lookups) = resolving(AddressGuard::default().allow("127.0.0.2").unwrap());
-    resolved(&["127.0.0.2"]);
+    let (guard, set_resolved, lookups) =
+        with_fake_resolver(AddressGuard::default().allow("127.0.0.2").unwrap());
+    set_resolved(&["127.0.0.2"]);
     assert_eq!(guard.check(&url).await, Ok(()));
 
-    let destination = guarded(&EndpointRegistry::new([("ann", url)]), guard).build().unwrap();
+    let destination = builder_with_guard(&EndpointRegistry::new([("ann", url)]), guard).build().unwrap();
     for addresses in [&["127.0.0.1"][..], &["127.0.0.2", "127.0.0.1"], &["::ffff:127.0.0.1"]] {
-        resolved(addresses);
+        set_resolved(addresses);
         let refused = deliver(&destination, message_with("200").address("ann")).await.unwrap_err();
         assert!(
             refused.blame() == ErrorClass::Failed && refused.to_string().contains("loopback"),
@@ -115,7 +116,7 @@ async fn dns_rebinding_to_loopback_is_refused() {
     }
     assert_eq!((inside.connections(), public.connections()), (0, 0));
 
-    resolved(&["127.0.0.2"]);
+    set_resolved(&["127.0.0.2"]);
     lookups.store(0, Ordering::SeqCst);
     assert_eq!(error_class(&destination, message_with("200").address("ann")).await, None);
     assert_eq!((lookups.load(Ordering::SeqCst), inside.connections(), public.requests()), (1, 0, 1));
@@ -127,11 +128,15 @@ async fn next_address_is_tried_when_a_connection_is_refused() {
     let mock = Mock::new().await;
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 2], mock.address.port()).into()).unwrap();
-    let (guard, resolved, _) = resolving(AddressGuard::default().allow("127.0.0.0/8").unwrap());
-    resolved(&["127.0.0.2", "127.0.0.1"]);
+    let (guard, set_resolved, _) = with_fake_resolver(AddressGuard::default().allow("127.0.0.0/8").unwrap());
+    set_resolved(&["127.0.0.2", "127.0.0.1"]);
     let registry = EndpointRegistry::new([("ann", format!("http://hooks.test:{}/", mock.address.port()))]);
     assert_eq!(
-        error_class(&guarded(&registry, guard).build().unwrap(), message_with("200").address("ann")).await,
+        error_class(
+            &builder_with_guard(&registry, guard).build().unwrap(),
+            message_with("200").address("ann")
+        )
+        .await,
         None
     );
 }

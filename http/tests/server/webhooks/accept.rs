@@ -13,16 +13,16 @@ use super::compatibility::{hex, sha256};
 use super::*;
 
 /// Returns a provider whose body is a list of events or a ping, and whose acknowledgement is 204.
-fn lists() -> Provider {
-    let lists = Provider::custom("lists", |webhook| match &**webhook.body {
+fn batch_provider() -> Provider {
+    let batch_provider = Provider::custom("lists", |webhook| match &**webhook.body {
         b"ping" => Ok(Verified::Challenge("pong".to_owned())),
         b"forged" => Err(Refused::Signature),
         _ => webhook.events("", |event| event.id_at("/id")),
     });
-    lists.received(Received::empty(StatusCode::NO_CONTENT))
+    batch_provider.received(Received::empty(StatusCode::NO_CONTENT))
 }
 
-fn list(ids: impl IntoIterator<Item = u32>) -> Request<Full<Bytes>> {
+fn batch_request(ids: impl IntoIterator<Item = u32>) -> Request<Full<Bytes>> {
     post("/hook", "none", ids.into_iter().map(|id| json!({ "id": id })).collect::<Value>().to_string())
 }
 
@@ -37,7 +37,7 @@ fn github_request(id: &str, body: String) -> Request<Full<Bytes>> {
         .unwrap()
 }
 
-struct Accepting {
+struct AcceptFixture {
     clock: ManualClock,
     store: TestStore,
     work: GatedHandler,
@@ -48,7 +48,7 @@ struct Accepting {
     worker: Option<JobWorker>,
 }
 
-impl Accepting {
+impl AcceptFixture {
     async fn new(
         provider: Provider,
         change: impl FnOnce(WebhookReceiverBuilder) -> WebhookReceiverBuilder,
@@ -99,7 +99,7 @@ impl Accepting {
     }
 
     /// Runs until the queue is empty, and returns the number of handled events.
-    async fn drained(&self) -> usize {
+    async fn run_until_empty(&self) -> usize {
         self.work.release(10_000);
         while self.waiting().await > 0 {
             for _ in 0..8 {
@@ -113,43 +113,51 @@ impl Accepting {
 
 #[tokio::test]
 async fn webhook_and_duplicates_are_acknowledged_while_the_handler_runs() {
-    let mut fixture = Accepting::new(lists(), |builder| builder).await;
+    let mut fixture = AcceptFixture::new(batch_provider(), |builder| builder).await;
     fixture.start_worker();
-    assert_eq!(fixture.status(list([1])).await, 204);
+    assert_eq!(fixture.status(batch_request([1])).await, 204);
     fixture.work.wait_started(1).await;
     assert_eq!(
-        (fixture.status(list([1])).await, fixture.status(post("/hook", "none", "forged")).await),
+        (fixture.status(batch_request([1])).await, fixture.status(post("/hook", "none", "forged")).await),
         (204, 401)
     );
     assert_eq!(
-        (fixture.drained().await, fixture.status(list([1])).await, fixture.drained().await),
+        (
+            fixture.run_until_empty().await,
+            fixture.status(batch_request([1])).await,
+            fixture.run_until_empty().await
+        ),
         (1, 204, 1)
     );
 }
 
 #[tokio::test]
 async fn batch_is_stored_in_one_write_and_each_event_runs_once() {
-    let mut fixture = Accepting::new(lists(), |builder| builder).await;
-    assert_eq!(fixture.status(list(0..300)).await, 204);
+    let mut fixture = AcceptFixture::new(batch_provider(), |builder| builder).await;
+    assert_eq!(fixture.status(batch_request(0..300)).await, 204);
     fixture.store.faults().at(Method::SettleMany, 1, Fault::ErrorBefore);
-    assert_eq!((fixture.status(list(0..1000)).await, fixture.waiting().await), (503, 300));
+    assert_eq!((fixture.status(batch_request(0..1000)).await, fixture.waiting().await), (503, 300));
     let writes = fixture.store.faults().calls(Method::SettleMany);
-    assert_eq!((fixture.status(list((0..1000).chain([999]))).await, fixture.waiting().await), (204, 1000));
+    assert_eq!(
+        (fixture.status(batch_request((0..1000).chain([999]))).await, fixture.waiting().await),
+        (204, 1000)
+    );
     assert_eq!(fixture.store.faults().calls(Method::SettleMany), writes + 1);
     fixture.start_worker();
-    assert_eq!(fixture.drained().await, 1000);
+    assert_eq!(fixture.run_until_empty().await, 1000);
 }
 
 #[tokio::test]
 async fn failing_event_is_retried_30_times_and_dead_letters_stay_in_the_store() {
     let mut fixture =
-        Accepting::new(lists(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
+        AcceptFixture::new(batch_provider(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload))
+            .await;
     let events = json!([{ "id": 1, "fails": 12 }, { "id": 2, "panics": true }, { "no": "id" }, { "id": 1, "other": "content" }]);
     for body in [events.to_string(), "no list".to_owned()] {
         assert_eq!(fixture.status(post("/hook", "none", body)).await, 204);
     }
     fixture.start_worker();
-    assert_eq!(fixture.drained().await, 1);
+    assert_eq!(fixture.run_until_empty().await, 1);
     let dead_letters = fixture.jobs.dead_letters(10).await.unwrap();
     let dead_letters: Vec<_> =
         dead_letters.iter().map(|dead_letter| (&*dead_letter.reason, dead_letter.history.failures)).collect();
@@ -158,28 +166,35 @@ async fn failing_event_is_retried_30_times_and_dead_letters_stay_in_the_store() 
 
 #[tokio::test]
 async fn recover_is_called_for_an_interrupted_event() {
-    let mut fixture =
-        Accepting::new(lists(), |builder| builder.recover(async |_| Ok(Recovered::Done(Answer::none()))))
-            .await;
+    let mut fixture = AcceptFixture::new(batch_provider(), |builder| {
+        builder.recover(async |_| Ok(Recovered::Done(HandlerReply::none())))
+    })
+    .await;
     assert_eq!(fixture.status(post("/hook", "none", r#"[{"id":1,"panics":true}]"#)).await, 204);
     fixture.start_worker();
     assert_eq!(
-        (fixture.drained().await, fixture.work.effects(), fixture.jobs.dead_letters(1).await.unwrap().len()),
+        (
+            fixture.run_until_empty().await,
+            fixture.work.effects(),
+            fixture.jobs.dead_letters(1).await.unwrap().len()
+        ),
         (0, 1, 0)
     );
 }
 
 #[tokio::test]
 async fn full_queue_gives_503_but_duplicates_and_handshakes_succeed() {
-    let fixture =
-        Accepting::new(lists(), |builder| builder.bound(Bound { messages: 3, ..Bound::default() })).await;
-    assert_eq!(fixture.status(list(0..3)).await, 204);
-    let refused = fetch(fixture.server, list(2..4)).await;
+    let fixture = AcceptFixture::new(batch_provider(), |builder| {
+        builder.bound(Bound { messages: 3, ..Bound::default() })
+    })
+    .await;
+    assert_eq!(fixture.status(batch_request(0..3)).await, 204);
+    let refused = fetch(fixture.server, batch_request(2..4)).await;
     assert_eq!(
         (refused.code(), refused.header("retry-after"), fixture.waiting().await),
         ("full".to_owned(), Some("1"), 3)
     );
-    assert_eq!(fixture.status(list(0..2)).await, 204);
+    assert_eq!(fixture.status(batch_request(0..2)).await, 204);
     fixture.store.faults().down(true);
     assert_eq!(fetch(fixture.server, post("/hook", "none", "ping")).await.body, "pong");
 }
@@ -188,7 +203,7 @@ async fn full_queue_gives_503_but_duplicates_and_handshakes_succeed() {
 async fn github_gets_reserve_capacity_and_lost_webhooks_are_counted() {
     let recorder = DebuggingRecorder::new();
     let _recording = metrics::set_default_local_recorder(&recorder);
-    let mut fixture = Accepting::new(Provider::github(["hush"]).unwrap(), |builder| {
+    let mut fixture = AcceptFixture::new(Provider::github(["hush"]).unwrap(), |builder| {
         builder.bound(Bound { messages: 2, ..Bound::default() })
     })
     .await;
@@ -209,7 +224,7 @@ async fn github_gets_reserve_capacity_and_lost_webhooks_are_counted() {
     assert_eq!(value("einmal_queue_filled_ratio"), &DebugValue::Gauge(2.0.into()));
     fixture.start_worker();
     assert_eq!(
-        (fixture.drained().await, fixture.handled.lock().unwrap().contains(&json!({ "n": 3 }))),
+        (fixture.run_until_empty().await, fixture.handled.lock().unwrap().contains(&json!({ "n": 3 }))),
         (4, true),
         "the form-encoded payload must be decoded"
     );
@@ -217,39 +232,42 @@ async fn github_gets_reserve_capacity_and_lost_webhooks_are_counted() {
 
 #[tokio::test]
 async fn body_of_the_maximum_size_is_stored() {
-    let fixture = Accepting::new(Provider::github(["hush"]).unwrap(), |builder| builder).await;
+    let fixture = AcceptFixture::new(Provider::github(["hush"]).unwrap(), |builder| builder).await;
     assert_eq!(fixture.status(github_request("1", "x".repeat(25 << 20))).await, 200);
     assert_eq!(fixture.waiting().await, 1);
 }
 
 #[tokio::test]
 async fn wait_and_accept_modes_deduplicate_against_each_other() {
-    let mut fixture = Accepting::new(lists(), |builder| builder).await;
+    let mut fixture = AcceptFixture::new(batch_provider(), |builder| builder).await;
     let gate = GatedHandler::default();
     let held = gate.clone();
     let handler = move |_: Context| {
         let gate = held.clone();
         async move { if gate.run().await == 1 { Ok(()) } else { Err(Failure::retry("no")) } }
     };
-    let waits = WebhookReceiver::builder(lists(), "events")
+    let wait_mode = WebhookReceiver::builder(batch_provider(), "events")
         .clock(fixture.clock.shared())
         .build(fixture.store.clone(), handler)
         .unwrap();
-    let waits = serve(Router::new().route_service("/hook", waits)).await;
-    for (id, ends) in [(1, 204), (2, 500)] {
-        let first = send(waits, list([id]));
+    let wait_mode = serve(Router::new().route_service("/hook", wait_mode)).await;
+    for (id, status) in [(1, 204), (2, 500)] {
+        let first = send(wait_mode, batch_request([id]));
         gate.wait_started(id as usize).await;
         assert_eq!(
-            fetch(fixture.server, list([id])).await.code(),
+            fetch(fixture.server, batch_request([id])).await.code(),
             "in-progress",
             "the first delivery can still fail"
         );
         gate.release(1);
-        assert_eq!((first.await.unwrap().status.as_u16(), fixture.status(list([id])).await), (ends, 204));
+        assert_eq!(
+            (first.await.unwrap().status.as_u16(), fixture.status(batch_request([id])).await),
+            (status, 204)
+        );
     }
     fixture.start_worker();
     assert_eq!(
-        (fixture.drained().await, fixture.handled.lock().unwrap().clone()),
+        (fixture.run_until_empty().await, fixture.handled.lock().unwrap().clone()),
         (1, vec![json!({ "id": 2 })])
     );
 }
@@ -265,6 +283,6 @@ fn settings_incompatible_with_accept_mode_are_rejected_at_build() {
     let slack = || Provider::slack(["hush"]).unwrap();
     assert_eq!(build(WebhookReceiver::builder(slack(), "e")), Err("provider"));
     assert_eq!(build(WebhookReceiver::builder(slack().not_reading(), "e")), Ok(()));
-    assert_eq!(build(WebhookReceiver::builder(lists(), "e").mode(Mode::Observe)), Err("mode"));
-    assert_eq!(build(WebhookReceiver::builder(lists(), "e").max_body(32 << 20)), Err("max_body"));
+    assert_eq!(build(WebhookReceiver::builder(batch_provider(), "e").mode(Mode::Observe)), Err("mode"));
+    assert_eq!(build(WebhookReceiver::builder(batch_provider(), "e").max_body(32 << 20)), Err("max_body"));
 }

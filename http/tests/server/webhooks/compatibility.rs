@@ -166,15 +166,16 @@ async fn retention_covers_redeliveries_unless_the_policy_sets_it() {
 #[tokio::test]
 async fn unprocessable_event_is_dead_lettered_or_refused_with_its_cause() {
     let strict = |builder: WebhookReceiverBuilder| builder.fingerprint(FingerprintPolicy::RawPayload);
-    let with = Fixture::with(Provider::cloud_events_from_anyone(), strict).await;
-    with.work.release(10);
+    let with_queue = Fixture::with(Provider::cloud_events_from_anyone(), strict).await;
+    with_queue.work.release(10);
     let handler = |context: Context| async move {
         context.json::<serde_json::Value>()?.get("ok").map(drop).ok_or(Failure::retry("no"))
     };
-    let without = strict(WebhookReceiver::builder(Provider::cloud_events_from_anyone(), "other"));
-    let without =
-        serve(Router::new().route_service("/hook", without.build(with.store.clone(), handler).unwrap()))
-            .await;
+    let without_queue = strict(WebhookReceiver::builder(Provider::cloud_events_from_anyone(), "other"));
+    let without_queue = serve(
+        Router::new().route_service("/hook", without_queue.build(with_queue.store.clone(), handler).unwrap()),
+    )
+    .await;
     let (one, batch) = ("application/cloudevents+json", "application/cloudevents-batch+json");
     let table = [
         (one, r#"{"id":"1","source":"s","ok":1}"#, 200, ""),
@@ -187,15 +188,18 @@ async fn unprocessable_event_is_dead_lettered_or_refused_with_its_cause() {
         (batch, r#"[{"id":"3"},{"id":"4","source":"s"}]"#, 500, "send it again"),
     ];
     for (dead_letters, (kind, body, status, cause)) in table.into_iter().enumerate() {
-        assert_eq!(fetch(with.server, request(&[("content-type", kind)], body)).await.status, StatusCode::OK);
-        assert_eq!(with.dead_letters.published().len(), dead_letters, "{body}");
-        let reply = fetch(without, request(&[("content-type", kind)], body)).await;
+        assert_eq!(
+            fetch(with_queue.server, request(&[("content-type", kind)], body)).await.status,
+            StatusCode::OK
+        );
+        assert_eq!(with_queue.dead_letters.published().len(), dead_letters, "{body}");
+        let reply = fetch(without_queue, request(&[("content-type", kind)], body)).await;
         assert!(reply.status == status && String::from_utf8_lossy(&reply.body).contains(cause), "{reply:?}");
     }
 }
 
 /// Builds an unsigned webhook with one event per ID.
-fn several(ids: &[&str]) -> Request<Full<Bytes>> {
+fn batch_request(ids: &[&str]) -> Request<Full<Bytes>> {
     let events: Vec<String> = ids.iter().map(|id| format!(r#"{{"id":"{id}"}}"#)).collect();
     let request = Request::post("/hook").header("host", "test").header("content-type", "application/json");
     request.body(Full::new(Bytes::from(format!("[{}]", events.join(","))))).unwrap()
@@ -207,7 +211,7 @@ async fn custom_provider_can_split_a_body_into_events() {
     let fixture = Fixture::new(provider).await;
     fixture.work.release(10);
     for (ids, effects) in [(&["a", "b"][..], 2), (&["a", "d"], 3), (&["d", "b", "a"], 3), (&[], 3)] {
-        assert_eq!(fetch(fixture.server, several(ids)).await.status, StatusCode::OK);
+        assert_eq!(fetch(fixture.server, batch_request(ids)).await.status, StatusCode::OK);
         assert_eq!(fixture.work.effects(), effects, "{ids:?}");
     }
 }

@@ -35,7 +35,7 @@ async fn async_check_gives_503_when_unavailable_or_timed_out() {
         assert_eq!(reply.code(), "not-checked");
     }
     receiver.assert_accepted(&hook("hush"), 1).await;
-    let without_id = hook("hush").changed("id", "nr").header("x-trace", "1");
+    let without_id = hook("hush").replacing("id", "nr").header("x-trace", "1");
     assert_eq!(receiver.dead_letter_headers(&without_id, &["token", "x-trace"]).await, ["x-trace"]);
     assert!(!Webhook::is_equal(b"", b""));
 }
@@ -77,10 +77,10 @@ fn invalid_provider_is_rejected_at_build() {
 }
 
 /// The example provider from docs/webhooks.md.
-fn documented(token: &'static [u8]) -> Provider {
+fn documented_provider(token: &'static [u8]) -> Provider {
     let check = move |webhook: &Webhook<'_>| {
-        let fits = Webhook::is_equal(token, webhook.header("acme-token")?.as_bytes());
-        if fits { Ok(()) } else { Err(Refused::Signature) }
+        let is_valid = Webhook::is_equal(token, webhook.header("acme-token")?.as_bytes());
+        if is_valid { Ok(()) } else { Err(Refused::Signature) }
     };
     let acme = Provider::custom("acme", move |webhook| {
         check(webhook)?;
@@ -100,9 +100,11 @@ fn documented(token: &'static [u8]) -> Provider {
 
 #[tokio::test]
 async fn handshake_works_by_get_and_by_json_post() {
-    let receiver = RecordingReceiver::new(Ok(documented(b"hush"))).await;
-    let (get, ping) =
-        (TestWebhook::new("").by("GET").query("challenge=a%20b"), TestWebhook::new(r#"{"type":"ping"}"#));
+    let receiver = RecordingReceiver::new(Ok(documented_provider(b"hush"))).await;
+    let (get, ping) = (
+        TestWebhook::new("").with_method("GET").query("challenge=a%20b"),
+        TestWebhook::new(r#"{"type":"ping"}"#),
+    );
     for (hook, body, kind) in [(get, "a b", "text/plain"), (ping, r#"{"pong":true}"#, "application/json")] {
         receiver.assert_refused(&hook.clone().header("acme-token", "other"), "signature").await;
         let reply = receiver.handshake(&hook.header("acme-token", "hush")).await;

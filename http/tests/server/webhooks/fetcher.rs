@@ -12,7 +12,7 @@ use super::*;
 const CERTIFICATE: &str = include_str!("../destination/hooks.test.pem");
 
 /// Starts a server that serves `/key?a=1` and redirects every other path to it. Returns the port.
-async fn host() -> u16 {
+async fn serve_key() -> u16 {
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("../destination/hooks.test.key")).unwrap();
     let chain = vec![CertificateDer::from_pem_slice(CERTIFICATE.as_bytes()).unwrap()];
     let tls = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
@@ -36,7 +36,7 @@ async fn host() -> u16 {
 
 #[tokio::test]
 async fn fetch_requires_a_trusted_host_status_200_and_a_short_body() {
-    let port = host().await;
+    let port = serve_key().await;
     let guard = AddressGuard::default().allow("127.0.0.1").unwrap();
     let guard = guard.resolver(|_| async { Ok(vec![[127, 0, 0, 1].into()]) });
     let fetcher = HttpsFetcher::with(&Tls::default().trust_only(CERTIFICATE), guard).unwrap();

@@ -47,7 +47,7 @@ impl TestWebhook {
         self
     }
 
-    pub(super) fn by(self, method: &'static str) -> Self {
+    pub(super) fn with_method(self, method: &'static str) -> Self {
         Self { method, ..self }
     }
 
@@ -60,7 +60,7 @@ impl TestWebhook {
     }
 
     /// Returns a copy with `from` replaced by `to` in the body and headers.
-    pub(super) fn changed(&self, from: &str, to: &str) -> Self {
+    pub(super) fn replacing(&self, from: &str, to: &str) -> Self {
         let mut other = Self { body: self.body.replace(from, to), ..self.clone() };
         other.headers.iter_mut().for_each(|(_, value)| *value = value.replace(from, to));
         assert!(
@@ -84,11 +84,14 @@ impl RecordingReceiver {
     pub(super) async fn new(provider: Result<Provider, einmal::InvalidSetting>) -> Self {
         let (clock, dead_letters, handled) =
             (ManualClock::new(), MemoryDeadLetters::default(), Arc::new(Mutex::default()));
-        let (store, noted): (_, Arc<Mutex<Vec<_>>>) = (store(&clock), Arc::clone(&handled));
+        let (store, recorded): (_, Arc<Mutex<Vec<_>>>) = (store(&clock), Arc::clone(&handled));
         let handler = move |context: Context| {
             let id = context.key().id().as_str().to_owned();
-            noted.lock().unwrap().push((id, serde_json::from_slice(context.payload()).unwrap_or_default()));
-            std::future::ready(Ok::<_, Failure>(Answer::bytes("result")))
+            recorded
+                .lock()
+                .unwrap()
+                .push((id, serde_json::from_slice(context.payload()).unwrap_or_default()));
+            std::future::ready(Ok::<_, Failure>(HandlerReply::bytes("result")))
         };
         let builder = WebhookReceiver::builder(provider.unwrap(), "test").clock(clock.shared());
         let receiver = builder.dead_letters(dead_letters.clone()).build(store.clone(), handler).unwrap();
@@ -125,14 +128,15 @@ impl RecordingReceiver {
 
     /// Asserts that `hook` gets a 401 that mentions `cause`, and causes no claim or dead letter.
     pub(super) async fn assert_refused(&self, hook: &TestWebhook, cause: &str) {
-        let traces = || (self.store.faults().calls(Method::ClaimMany), self.dead_letters.published().len());
-        let before = traces();
+        let side_effects =
+            || (self.store.faults().calls(Method::ClaimMany), self.dead_letters.published().len());
+        let before = side_effects();
         let reply = self.fetch(hook).await;
         assert!(
             reply.status == 401 && String::from_utf8_lossy(&reply.body).contains(cause),
             "{reply:?} {hook:?}"
         );
-        assert_eq!(traces(), before);
+        assert_eq!(side_effects(), before);
     }
 
     /// Sends a handshake while the store is down, asserts that it succeeds, and returns the response.

@@ -16,13 +16,13 @@ fn meta_webhook(entries: Value) -> TestWebhook {
 async fn meta_verifies_signatures_and_the_get_handshake() {
     let receiver = RecordingReceiver::new(Provider::meta(["old", "hush\n"], " typed\n")).await;
     let hook = TestWebhook::self_made("meta");
-    receiver.assert_refused(&hook.changed("hello", "hallo"), "signature").await;
+    receiver.assert_refused(&hook.replacing("hello", "hallo"), "signature").await;
     assert_eq!(receiver.assert_accepted(&hook, 1).await.status, 200);
     assert_eq!(receiver.ids(), ["10/text:wamid.A"]);
     assert_eq!(receiver.payloads(), [serde_json::from_str::<Value>(&hook.body).unwrap()]);
 
     let handshake_request =
-        |query: &str| TestWebhook::new("").by("GET").query(&format!("hub.challenge=115&{query}"));
+        |query: &str| TestWebhook::new("").with_method("GET").query(&format!("hub.challenge=115&{query}"));
     let reply = receiver.handshake(&handshake_request("hub.mode=subscribe&hub.verify_token=typed")).await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"115"[..]));
     receiver
@@ -30,7 +30,7 @@ async fn meta_verifies_signatures_and_the_get_handshake() {
         .await;
     receiver.assert_refused(&handshake_request("hub.mode=subscribe"), "hub.verify_token").await;
     receiver.assert_refused(&handshake_request("hub.mode=other&hub.verify_token=typed"), "hub.mode").await;
-    assert_eq!(receiver.status(&handshake_request("").by("PUT")).await, 405);
+    assert_eq!(receiver.status(&handshake_request("").with_method("PUT")).await, 405);
 }
 
 #[tokio::test]
@@ -85,13 +85,13 @@ async fn adyen_verifies_the_signature_of_each_item() {
     let mut failed = item.clone();
     failed["NotificationRequestItem"]["success"] = json!("false");
     for forged in
-        [hook.changed("1130", "1"), batch(json!([item, failed])), batch(json!([])), TestWebhook::new("{")]
+        [hook.replacing("1130", "1"), batch(json!([item, failed])), batch(json!([])), TestWebhook::new("{")]
     {
         receiver.assert_refused(&forged, "signature").await;
     }
     assert_eq!(receiver.assert_accepted(&hook, 1).await.body, "[accepted]");
     assert_eq!(receiver.payloads(), std::slice::from_ref(&item));
-    receiver.assert_accepted(&hook.changed("2019-05-06", "2019-05-07"), 0).await;
+    receiver.assert_accepted(&hook.replacing("2019-05-06", "2019-05-07"), 0).await;
 
     // The test signs this item; it is not a published vector.
     let key: Vec<u8> =
@@ -103,7 +103,7 @@ async fn adyen_verifies_the_signature_of_each_item() {
     receiver.assert_accepted(&batch(json!([failed, item])), 1).await;
 
     let platform = TestWebhook::self_made("adyen platform");
-    receiver.assert_refused(&platform.changed("created", "updated"), "signature").await;
+    receiver.assert_refused(&platform.replacing("created", "updated"), "signature").await;
     receiver.assert_accepted(&platform, 1).await;
 }
 
@@ -113,7 +113,7 @@ async fn hubspot_verifies_the_url_and_separates_events_with_one_event_id() {
         ("cfc68c0b-4b4e-4ef8-b764-95350e4ea479", "https://webhook.site/335453f5-94b3-49d9-b684-a55354d4b8df");
     let receiver = RecordingReceiver::new(Provider::hubspot([secret], format!("{url}?to=a\n"))).await;
     let hook = TestWebhook::published("hubspot");
-    receiver.assert_refused(&hook.changed("CREATED", "DELETED"), "signature").await;
+    receiver.assert_refused(&hook.replacing("CREATED", "DELETED"), "signature").await;
     receiver.assert_refused(&hook.clone().query("to=b"), "signature").await;
     receiver.assert_refused(&hook.clone().later(Duration::from_secs(301)), "away from").await;
     receiver.assert_accepted(&hook, 1).await;
@@ -141,7 +141,7 @@ async fn hubspot_verifies_the_url_and_separates_events_with_one_event_id() {
 async fn zoom_handshake_is_signed_only_after_verification() {
     let receiver = RecordingReceiver::new(Provider::zoom(["old", "hush\n"])).await;
     let hook = TestWebhook::self_made("zoom");
-    receiver.assert_refused(&hook.changed("completed", "deleted"), "signature").await;
+    receiver.assert_refused(&hook.replacing("completed", "deleted"), "signature").await;
     receiver.assert_refused(&hook.clone().later(3 * HOUR), "away from").await;
     receiver.assert_accepted(&hook, 1).await;
     receiver
@@ -150,7 +150,7 @@ async fn zoom_handshake_is_signed_only_after_verification() {
     receiver.assert_accepted(&TestWebhook::self_made("zoom later"), 1).await;
 
     let handshake_request = TestWebhook::self_made("zoom validation");
-    receiver.assert_refused(&handshake_request.changed("\"plain\"", "\"v0:1:{}\""), "signature").await;
+    receiver.assert_refused(&handshake_request.replacing("\"plain\"", "\"v0:1:{}\""), "signature").await;
     let reply = receiver.handshake(&handshake_request).await;
     let wanted = json!({ "plainToken": "plain", "encryptedToken": hex(sha256("hush", "plain")) });
     assert_eq!(serde_json::from_slice::<Value>(&reply.body).unwrap(), wanted);
@@ -163,7 +163,7 @@ const DISCORD: &str = include_str!("vectors/discord.hex");
 async fn discord_gets_204_for_valid_and_401_for_invalid_signatures() {
     let receiver = RecordingReceiver::new(Provider::discord([DISCORD])).await;
     let (hook, ping) = (TestWebhook::self_made("discord"), TestWebhook::self_made("discord ping"));
-    receiver.assert_refused(&hook.changed("AUTHORIZED", "DEAUTHORIZED"), "signature").await;
+    receiver.assert_refused(&hook.replacing("AUTHORIZED", "DEAUTHORIZED"), "signature").await;
     receiver.assert_refused(&hook.clone().later(HOUR), "away from").await;
     receiver.assert_refused(&ping.clone().header("x-signature-ed25519", &"00".repeat(64)), "signature").await;
     let pong = receiver.handshake(&ping).await;
@@ -178,19 +178,20 @@ async fn discord_interaction_gets_the_handler_result() {
     let receiver = RecordingReceiver::new(Provider::discord_interactions([DISCORD])).await;
     let (ping, command) =
         (TestWebhook::self_made("discord interaction ping"), TestWebhook::self_made("discord command"));
-    receiver.assert_refused(&ping.changed("\"5\"", "\"4\""), "signature").await;
+    receiver.assert_refused(&ping.replacing("\"5\"", "\"4\""), "signature").await;
     assert_eq!(receiver.handshake(&ping).await.body, r#"{"type":1}"#);
     assert_eq!(receiver.assert_accepted(&command, 1).await.body, "result");
-    let deaf =
+    let ignores_result =
         RecordingReceiver::new(Provider::discord_interactions([DISCORD]).map(Provider::not_reading)).await;
-    assert_eq!(deaf.assert_accepted(&command, 1).await.body, "");
+    assert_eq!(ignores_result.assert_accepted(&command, 1).await.body, "");
 }
 
 #[tokio::test]
 async fn event_grid_validation_requires_the_token() {
     let receiver = RecordingReceiver::new(Provider::event_grid(["a+b/c=\n"])).await;
     let handshake_request = TestWebhook::published("event grid validation");
-    let options = TestWebhook::new("").by("OPTIONS").header("webhook-request-origin", "eventgrid.azure.net");
+    let options =
+        TestWebhook::new("").with_method("OPTIONS").header("webhook-request-origin", "eventgrid.azure.net");
     for hook in [&handshake_request, &options, &TestWebhook::new(r#"[{"id":"1"}]"#)] {
         for query in ["", "token=", "token=a", "token=a+b/c=&token=a"] {
             receiver.assert_refused(&hook.clone().query(query), "token").await;

@@ -10,7 +10,7 @@ struct Host {
     /// The document to serve. `None` makes the fetch fail, and `SILENT` makes it hang.
     serves: Mutex<Option<String>>,
     requested_urls: Mutex<Vec<String>>,
-    confirms_nothing: bool,
+    fails_confirmations: bool,
 }
 
 const SILENT: &str = "silent";
@@ -25,7 +25,7 @@ impl Host {
     }
 
     /// Returns the URLs requested since the last call.
-    fn requested_urls(&self) -> Vec<String> {
+    fn take_requested_urls(&self) -> Vec<String> {
         std::mem::take(&mut self.requested_urls.lock().unwrap())
     }
 }
@@ -35,7 +35,7 @@ impl Fetch for Host {
     async fn get(&self, url: &str, _: usize) -> Result<Bytes, FetchError> {
         self.requested_urls.lock().unwrap().push(url.to_owned());
         let served =
-            self.serves.lock().unwrap().clone().filter(|_| !(self.confirms_nothing && url.contains('?')));
+            self.serves.lock().unwrap().clone().filter(|_| !(self.fails_confirmations && url.contains('?')));
         match served.ok_or("down")? {
             silent if silent == SILENT => std::future::pending().await,
             document => Ok(document.into()),
@@ -62,8 +62,8 @@ async fn sendgrid_redelivery_with_the_original_signature_is_accepted() {
     for key in [format!("{SENDGRID}\n"), format!("\"{}\"", pem.replace("\r\n", "\\n")), pem] {
         let (receiver, hook) =
             (RecordingReceiver::new(Provider::sendgrid([key])).await, TestWebhook::published("sendgrid"));
-        receiver.assert_refused(&hook.changed("dropped", "delivered"), "signature").await;
-        receiver.assert_refused(&hook.changed("1600112502", "1600112503"), "signature").await;
+        receiver.assert_refused(&hook.replacing("dropped", "delivered"), "signature").await;
+        receiver.assert_refused(&hook.replacing("1600112502", "1600112503"), "signature").await;
         receiver.assert_refused(&hook.clone().later(49 * HOUR), "away from").await;
         receiver.assert_accepted(&hook.later(24 * HOUR), 1).await;
         assert_eq!(receiver.ids(), ["ZHJvcC0xMDk5NDkxOS1MUnpYbF9OSFN0T0doUTRrb2ZTbV9BLTA"]);
@@ -82,15 +82,15 @@ async fn paypal_certificate_must_come_from_a_paypal_host() {
         ("/certs/", "/certs/../"),
         ("1d93a270", "1d93a270?a"),
     ] {
-        receiver.assert_refused(&hook.changed(from, to), "certificate").await;
+        receiver.assert_refused(&hook.replacing(from, to), "certificate").await;
     }
     receiver.assert_refused(&hook.clone().later(5 * 24 * HOUR), "away from").await;
-    assert_eq!(host.requested_urls(), [""; 0]);
-    receiver.assert_refused(&hook.changed("30.11", "99.11"), "signature").await;
+    assert_eq!(host.take_requested_urls(), [""; 0]);
+    receiver.assert_refused(&hook.replacing("30.11", "99.11"), "signature").await;
     receiver.assert_accepted(&hook.clone().later(3 * 24 * HOUR), 1).await;
     assert_eq!(receiver.ids(), ["WH-7MU294299R542214K-4N1831857K851783H"]);
     assert_eq!(
-        host.requested_urls(),
+        host.take_requested_urls(),
         ["https://api.sandbox.paypal.com/v1/notifications/certs/CERT-360caa42-fca2a594-1d93a270"]
     );
 
@@ -110,7 +110,7 @@ async fn sns_accepts_only_configured_topics() {
     for (from, to) in
         [("https:", "http:"), ("sns.us-west-2.", "sns.s3-us-west-2."), (".pem", "/../a.pem"), (".pem", "")]
     {
-        receiver.assert_refused(&hook.changed(from, to), "certificate").await;
+        receiver.assert_refused(&hook.replacing(from, to), "certificate").await;
     }
     receiver.assert_refused(&hook.clone().later(25 * HOUR), "away from").await;
     receiver
@@ -123,30 +123,31 @@ async fn sns_accepts_only_configured_topics() {
         .await
         .assert_refused(&hook, "topic")
         .await;
-    assert_eq!(host.requested_urls(), [""; 0]);
+    assert_eq!(host.take_requested_urls(), [""; 0]);
     for hook in [hook, TestWebhook::published("sns sha256")] {
-        receiver.assert_refused(&hook.changed("This message", "That message"), "signature").await;
+        receiver.assert_refused(&hook.replacing("This message", "That message"), "signature").await;
         receiver.assert_accepted(&hook.later(HOUR), 1).await;
     }
     assert_eq!(
         receiver.ids(),
         ["26858270-545e-5848-82a2-e05566af3dcf", "9d2c5580-b61d-550c-8583-37a582870907"]
     );
-    assert_eq!(host.requested_urls().len(), 1);
+    assert_eq!(host.take_requested_urls().len(), 1);
 }
 
 #[tokio::test]
 async fn sns_subscription_is_confirmed_only_with_valid_signature_and_host() {
     let (host, hook) = (Host::new(SNS), TestWebhook::published("sns subscription"));
-    let visited =
-        |host: &Host| host.requested_urls().into_iter().filter(|url| url.contains("?Action=Confirm")).count();
+    let visited = |host: &Host| {
+        host.take_requested_urls().into_iter().filter(|url| url.contains("?Action=Confirm")).count()
+    };
     let receiver = RecordingReceiver::new(Provider::sns([TOPIC], Arc::clone(&host))).await;
-    receiver.assert_refused(&hook.changed("Token=2", "Token=3"), "signature").await;
+    receiver.assert_refused(&hook.replacing("Token=2", "Token=3"), "signature").await;
     assert_eq!(visited(&host), 0);
     receiver.handshake(&hook).await;
     assert_eq!(visited(&host), 1);
 
-    let failing = Host { confirms_nothing: true, ..Host::default() };
+    let failing = Host { fails_confirmations: true, ..Host::default() };
     failing.serve(Some(SNS));
     assert_eq!(RecordingReceiver::new(Provider::sns([TOPIC], failing)).await.status(&hook).await, 503);
 
@@ -171,12 +172,12 @@ async fn pubsub_token_must_match_audience_and_service_account() {
     receiver.assert_refused(&TestWebhook::self_made("pubsub other algorithm"), "signature").await;
     receiver.assert_refused(&hook.clone().later(2 * HOUR), "away from").await;
     receiver.assert_refused(&TestWebhook::new(&hook.body), "authorization").await;
-    assert_eq!(host.requested_urls(), [""; 0]);
+    assert_eq!(host.take_requested_urls(), [""; 0]);
     // This changes `"typ":"JWT"` to `"typ":"JWU"` in the token's header.
-    receiver.assert_refused(&hook.changed("IkpXVCJ9", "IkpXVSJ9"), "signature").await;
+    receiver.assert_refused(&hook.replacing("IkpXVCJ9", "IkpXVSJ9"), "signature").await;
     receiver.assert_accepted(&hook.later(HOUR), 1).await;
     assert_eq!(receiver.ids(), ["projects/p/subscriptions/s/20"]);
-    assert_eq!(host.requested_urls(), ["https://www.googleapis.com/oauth2/v3/certs"]);
+    assert_eq!(host.take_requested_urls(), ["https://www.googleapis.com/oauth2/v3/certs"]);
 }
 
 #[tokio::test]
@@ -187,7 +188,7 @@ async fn unknown_google_key_is_fetched_at_most_once_a_minute() {
     for _ in 0..3 {
         receiver.assert_refused(&hook, "signature").await;
     }
-    assert_eq!(host.requested_urls().len(), 1);
+    assert_eq!(host.take_requested_urls().len(), 1);
     for (served, status) in [(None, 503), (Some(JWKS), 200)] {
         host.serve(served);
         receiver.clock.advance(Duration::from_secs(60));
@@ -211,7 +212,7 @@ async fn failed_key_fetch_gives_503() {
         assert_eq!((reply.status.as_u16(), reply.code().as_str()), (503, "not-checked"));
         host.serve(Some(PAYPAL));
         assert_eq!(
-            (receiver.status(&hook).await, host.requested_urls().len()),
+            (receiver.status(&hook).await, host.take_requested_urls().len()),
             (503, 1),
             "a failed fetch must not be retried immediately"
         );
@@ -229,7 +230,7 @@ async fn cached_key_is_refreshed_after_an_hour_and_usable_for_a_day() {
     for (after, status, fetches) in [(HOUR / 2, 200, 1), (HOUR, 200, 1), (23 * HOUR, 503, 1)] {
         receiver.clock.advance(after);
         assert_eq!(
-            (receiver.status(&hook).await, host.requested_urls().len()),
+            (receiver.status(&hook).await, host.take_requested_urls().len()),
             (status, fetches),
             "{after:?}"
         );
@@ -239,20 +240,20 @@ async fn cached_key_is_refreshed_after_an_hour_and_usable_for_a_day() {
 #[tokio::test]
 async fn unknown_keys_do_not_block_cached_keys_and_the_cache_is_bounded() {
     let (host, hook) = (Host::new(PAYPAL), TestWebhook::published("paypal"));
-    let other = |nr: u32| hook.changed("1d93a270", &nr.to_string());
+    let other = |nr: u32| hook.replacing("1d93a270", &nr.to_string());
     let receiver = paypal(&host).await;
     receiver.assert_accepted(&hook, 1).await;
     host.serve(None);
     for nr in 0..40 {
         assert_eq!(receiver.status(&other(nr)).await, 503);
     }
-    host.requested_urls();
+    host.take_requested_urls();
     host.serve(Some(SILENT));
     receiver.clock.advance(2 * HOUR);
     let waiting = [receiver.start(&other(40)), receiver.start(&other(41))];
     // Wait for three timers: the timeouts of two checks and of one fetch.
     receiver.clock.wait_for_sleepers(3).await;
-    assert_eq!((receiver.status(&hook).await, host.requested_urls().len()), (200, 1));
+    assert_eq!((receiver.status(&hook).await, host.take_requested_urls().len()), (200, 1));
     for reply in waiting {
         assert_eq!(advance_clock_until_done(&receiver.clock, reply).await.status, 503);
     }
@@ -261,9 +262,9 @@ async fn unknown_keys_do_not_block_cached_keys_and_the_cache_is_bounded() {
     for nr in 100..133 {
         assert_eq!(receiver.status(&other(nr)).await, 200);
     }
-    host.requested_urls();
+    host.take_requested_urls();
     for (nr, fetches) in [(101, 0), (100, 1)] {
-        assert_eq!((receiver.status(&other(nr)).await, host.requested_urls().len()), (200, fetches));
+        assert_eq!((receiver.status(&other(nr)).await, host.take_requested_urls().len()), (200, fetches));
     }
 }
 

@@ -15,10 +15,10 @@ use serde_json::Value;
 
 use crate::webhook::fetch::{Fetch, KeyCache};
 use crate::webhook::providers::token::bearer;
-use crate::webhook::providers::{AsyncCheck, Check, Provider, decoded};
+use crate::webhook::providers::{AsyncCheck, Check, Provider, decode_all};
 use crate::webhook::{Refused, Verified, Webhook};
 
-const KEYS: &str = "https://www.googleapis.com/oauth2/v3/certs";
+const JWKS_URL: &str = "https://www.googleapis.com/oauth2/v3/certs";
 const ISSUERS: [&str; 2] = ["https://accounts.google.com", "accounts.google.com"];
 
 impl Provider {
@@ -47,7 +47,7 @@ impl Provider {
             let text = text.strip_prefix("serviceAccount:").unwrap_or(text);
             (text.matches('@').count() == 1 && !text.contains('{')).then(|| text.to_owned())
         };
-        let accounts = decoded("service_accounts", service_accounts, problem, address)?;
+        let accounts = decode_all("service_accounts", service_accounts, problem, address)?;
         let google = Google { audience, accounts, keys: KeyCache::new(fetch, read_keys) };
         Ok(Self::new("pubsub", Check::AsyncCheck(Arc::new(google))).with_pubsub_defaults())
     }
@@ -93,22 +93,28 @@ impl AsyncCheck for Google {
         const UNREADABLE: Refused = Refused::Header("authorization");
         let (signed, signature) = bearer(webhook)?.rsplit_once('.').ok_or(UNREADABLE)?;
         let (head, claims) = signed.split_once('.').ok_or(UNREADABLE)?;
-        let (head, claims): (Head, Claims) = part(head).zip(part(claims)).ok_or(UNREADABLE)?;
+        let (head, claims): (Head, Claims) =
+            decode_segment(head).zip(decode_segment(claims)).ok_or(UNREADABLE)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| UNREADABLE)?;
         if head.alg != "RS256" {
             return Err(Refused::Signature);
         }
         // Check the claims first, so that a token for another endpoint causes no fetch.
-        self.allows(&claims, webhook, provider.tolerance)?;
-        let keys = self.keys.get(KEYS, |keys| keys.iter().any(|key| key.id == head.kid), clock).await?;
+        self.check_claims(&claims, webhook, provider.tolerance)?;
+        let keys = self.keys.get(JWKS_URL, |keys| keys.iter().any(|key| key.id == head.kid), clock).await?;
         let key = keys.iter().find(|key| key.id == head.kid).ok_or(Refused::Signature)?;
         let verified = key.public.verify(&RSA_PKCS1_2048_8192_SHA256, signed.as_bytes(), &signature);
-        verified.map(|()| super::message(webhook)).map_err(|_| Refused::Signature)
+        verified.map(|()| super::identify_message(webhook)).map_err(|_| Refused::Signature)
     }
 }
 
 impl Google {
-    fn allows(&self, claims: &Claims, webhook: &Webhook<'_>, tolerance: Duration) -> Result<(), Refused> {
+    fn check_claims(
+        &self,
+        claims: &Claims,
+        webhook: &Webhook<'_>,
+        tolerance: Duration,
+    ) -> Result<(), Refused> {
         if !ISSUERS.contains(&claims.iss.as_str()) {
             return Err(Refused::Unexpected("issuer"));
         }
@@ -119,12 +125,12 @@ impl Google {
             return Err(Refused::Unexpected("service account"));
         }
         // Google reuses a token for its whole one-hour lifetime, so accept any time between `iat` and `exp`.
-        let nearest = webhook.seconds().max(claims.iat).min(claims.exp);
-        webhook.signed_near(nearest, tolerance)
+        let nearest = webhook.arrival_seconds().max(claims.iat).min(claims.exp);
+        webhook.check_signing_time(nearest, tolerance)
     }
 }
 
-fn part<T: DeserializeOwned>(text: &str) -> Option<T> {
+fn decode_segment<T: DeserializeOwned>(text: &str) -> Option<T> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
 }
 
