@@ -26,12 +26,14 @@ struct Confirmation {
     target: String,
     /// A digest of the state that the page shows. The action runs only if the state still matches.
     digest: String,
+    /// The link of the cancel button.
     cancel: String,
     is_destructive: bool,
 }
 
 impl Confirmation {
     fn page(self, context: &RequestContext) -> Response {
+        // A submitted form reaches this page only if its digest no longer matches.
         let is_outdated = context.form.get("digest").is_some();
         let body = html! {
             form.card.narrow method="post" action=(self.target) {
@@ -65,8 +67,8 @@ fn redirect_with_notice(page: &str, params: Params, action: &str) -> Response {
     Redirect::to(&params.with("did", action).link(page)).into_response()
 }
 
-/// Renders the notice for a redirect from [`redirect_with_notice`]. Anyone can craft such a link, so only known actions and numbers
-/// are read from it.
+/// Renders the notice for a redirect from [`redirect_with_notice`]. Anyone can craft such a link, so only known
+/// actions and numbers are read from it.
 pub(crate) fn notice(query: &Params) -> Markup {
     let number = |name| query.number(name).ok().flatten().filter(|dead_letters| *dead_letters > 0);
     let dead_letters = count(number("n").unwrap_or_default(), "dead letter");

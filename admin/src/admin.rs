@@ -18,6 +18,7 @@ pub struct Admin {
     operator: Operator,
     name: String,
     tokens: Vec<Token>,
+    /// The roles whose tokens may view payloads.
     payloads: Vec<Role>,
     is_behind_middleware: bool,
     hosts: Vec<String>,
@@ -27,7 +28,7 @@ pub struct Admin {
 pub(crate) struct Site {
     pub(crate) operator: Operator,
     pub(crate) name: String,
-    /// `None` if the user's own middleware authenticates requests.
+    /// `None` if the application's own middleware authenticates requests.
     pub(crate) tokens: Option<Tokens>,
     pub(crate) hosts: Hosts,
 }
@@ -89,8 +90,8 @@ impl Admin {
 
     /// Allows requests for this host name or address, on any port and from any peer. Call it once per host.
     ///
-    /// For other hosts, the request's `Host` must be loopback. The peer must be loopback too, if the server provides
-    /// [`ConnectInfo<SocketAddr>`](axum::extract::ConnectInfo).
+    /// Any other request must have a loopback `Host`. If the server provides
+    /// [`ConnectInfo<SocketAddr>`](axum::extract::ConnectInfo), such a request must also come from a loopback peer.
     pub fn host(mut self, host: impl Into<String>) -> Self {
         self.hosts.push(host.into());
         self

@@ -1,4 +1,5 @@
-//! The dead-letter filter: parses it from a query string, and renders it as chips and as a form.
+//! The dead-letter filter: parses it from a query string, and renders it as a row of small labels (chips) and as a
+//! form.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -61,8 +62,8 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
 /// that arrive after its confirmation page.
 pub(crate) fn read_pinned(context: &RequestContext) -> Result<(Filter, Params), Problem> {
     let (filter, now) = (read(context)?, context.operator().now());
-    // A confirmed action keeps the time of its confirmation page, which a process with a different clock may have
-    // rendered.
+    // A confirmed action uses the end time from its confirmation page unchanged, even if that time seems to be in the
+    // future. A process with a different clock may have rendered the page.
     let is_confirmed = context.form.get("digest").is_some();
     let until = filter.until.map_or(now, |until| if is_confirmed { until } else { until.min(now) });
     let since = filter.since.map(rfc3339).unwrap_or_default();

@@ -32,8 +32,11 @@
 //!
 //! The router does not provide TLS. To serve it beyond loopback, put it behind a proxy that does.
 
-// `middleware` checks each request with `origin` and `tokens`, and creates its `context`. `pages` read the store, and
-// `actions` change it. Both render HTML with `layout`, `components` and `text`.
+// The main modules:
+//
+// - `middleware` checks each request, using `origin` and `tokens`, and creates its `RequestContext`.
+// - `pages` contains the handlers that read the store, and `actions` those that change it.
+// - `layout`, `components` and `text` render the HTML.
 mod access;
 mod actions;
 mod admin;

@@ -76,6 +76,7 @@ pub(crate) async fn log_in(State(site): State<Arc<Site>>, request: Request) -> R
 }
 
 pub(crate) async fn log_out(State(site): State<Arc<Site>>, request: Request) -> Response {
+    // An empty value with a lifetime of 0 seconds deletes the cookie.
     with_cookie(&site, &request.into_parts().0, "", 0, "overview")
 }
 

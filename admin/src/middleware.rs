@@ -31,7 +31,7 @@ const SECURITY_HEADERS: [(&str, &str); 7] = [
     ("x-frame-options", "DENY"),
     ("x-content-type-options", "nosniff"),
     ("cache-control", "no-store"),
-    // With `no-referrer`, browsers send `Origin: null` with a form.
+    // Not `no-referrer`: with that policy, browsers submit forms with `Origin: null`, which fails the origin check.
     ("referrer-policy", "same-origin"),
     ("cross-origin-opener-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
@@ -86,6 +86,7 @@ fn access(site: &Site, request: &Parts) -> Option<Access> {
     }
 }
 
+/// Reads and parses a form body, within the size and time limits.
 pub(crate) async fn form(body: Body) -> Result<Params, Problem> {
     match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY)).await {
         Ok(Ok(bytes)) => Ok(Params::parse(&bytes)),

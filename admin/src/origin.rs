@@ -1,4 +1,4 @@
-//! Checks a request's `Host` against DNS rebinding, and its `Origin` against cross-site request forgery.
+//! Checks a request's `Host` to prevent DNS rebinding, and its `Origin` to prevent cross-site request forgery.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -49,6 +49,7 @@ pub(crate) fn host(request: &Parts) -> Option<&str> {
     }
 }
 
+/// Returns the lowercase name or address in a `Host` value, without the port.
 fn host_name(host: &str) -> Option<String> {
     let authority = host.parse::<Authority>().ok().filter(|_| !host.contains('@'))?;
     Some(authority.host().trim_matches(['[', ']']).to_ascii_lowercase())

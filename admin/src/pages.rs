@@ -1,4 +1,4 @@
-//! The pages that display the store's state. Changes are in `actions`.
+//! The pages that display the store's state. The handlers that change it are in the `actions` module.
 
 pub(crate) mod audit;
 pub(crate) mod dead_letter;

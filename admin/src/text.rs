@@ -9,11 +9,12 @@ use einmal::Timestamp;
 use einmal::operator::is_unseen;
 use maud::{Markup, html};
 
-/// Renders text for a table or heading. The limit is high enough for a whole message ID.
+/// Renders up to 300 characters of text for a table or heading. That is enough for a whole message ID.
 pub(crate) fn short_text(text: impl AsRef<[u8]>) -> Markup {
     render(text.as_ref(), 300, false)
 }
 
+/// Renders up to 2,000 characters of text, such as an error message or a header value.
 pub(crate) fn long_text(text: impl AsRef<[u8]>) -> Markup {
     render(text.as_ref(), 2_000, false)
 }
@@ -69,6 +70,7 @@ pub(crate) fn count(count: u64, noun: &str) -> String {
     format!("{} {noun}{}", number(count), if count == 1 { "" } else { "s" })
 }
 
+/// Formats a duration in a single unit, rounded down: `90 s`, `5 min`, `3 h` or `4 days`.
 pub(crate) fn format_duration(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ ..120 => format!("{seconds}\u{a0}s"),
@@ -78,6 +80,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     }
 }
 
+/// Formats a number of seconds as a duration, or returns a dash if it is absent or invalid.
 pub(crate) fn format_seconds(seconds: Option<f64>) -> String {
     seconds
         .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())

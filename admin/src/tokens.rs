@@ -23,6 +23,7 @@ pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 #[derive(Clone)]
 pub(crate) struct Token {
     hash: [u8; 32],
+    /// Whether the token is long enough and consists of visible ASCII.
     is_valid: bool,
     role: Role,
 }
@@ -53,6 +54,7 @@ impl Token {
 
 pub(crate) struct Tokens {
     tokens: Vec<Token>,
+    /// The roles that may view payloads.
     payloads: Vec<Role>,
 }
 

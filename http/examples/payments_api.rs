@@ -110,6 +110,7 @@ async fn main() -> Result<()> {
     Ok(store.close().await?)
 }
 
+/// Serves the API until Ctrl-C. `paid` is the number of payments that are already recorded.
 async fn serve(builder: IdempotencyLayerBuilder, port: u16, paid: u64) -> Result<()> {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
     let address = listener.local_addr()?;
@@ -163,6 +164,7 @@ fn print_commands(server: SocketAddr) {
     println!("# Of two concurrent requests, one gets 409:\n{concurrent} & {concurrent}");
     println!("# Disconnect after a second, then retry:\n{interrupted} -m 1; sleep 3; {interrupted}");
 
+    // Builds a shell command that starts a payout and saves its status URL in `$OP`.
     let start_payout_command = |key| {
         format!(
             r#"OP=$(curl -s {} | sed 's/.*"operation":"\([^"]*\).*/\1/')"#,

@@ -3,8 +3,12 @@
 //! Every request to such a route is stored first, even if the client waits for the result. The handler therefore sees
 //! the same request and has the same guarantees, whatever the client's `Prefer` header says.
 
-// `admission` stores a request in the format of `stored_request`, and waits as long as `prefer` asks. A worker
-// executes it through `runner`. The client polls the `operations` service at an `address` to get the `status`.
+// The steps of an operation, by module:
+//
+// 1. `admission` stores the request, in the format that `stored_request` defines.
+// 2. `prefer` parses how long the client wants to wait for the result.
+// 3. `runner` runs the handler in a worker.
+// 4. `operations` serves the client's polls. `address` builds the URLs, and `status` builds the responses.
 mod address;
 mod admission;
 mod config;
@@ -42,7 +46,7 @@ pub struct Accepting<S> {
     /// Serves the status and result of operations. Mount it at the path given to [`Accept::new`], behind the same
     /// authentication but not behind the layer.
     pub operations: Operations,
-    /// Runs the handlers. With a shared store, a process may leave this to other processes.
+    /// Runs the handlers. With a shared store, a process need not run its worker if another process runs one.
     pub worker: JobWorker,
 }
 

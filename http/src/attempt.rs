@@ -1,14 +1,16 @@
 //! One attempt at a request: claim the key, run the handler, store the response.
 //!
-//! This wraps the handler in `Idempotent::run_claimed`. A response that is not stored counts as an error of the work
-//! there, which releases the claim. The layer therefore has no attempt limit, backoff or dead letters.
+//! The handler runs inside `Idempotent::run_claimed`. A response that must not be stored is reported to that method
+//! as an error, which releases the claim. Retries are left to the client, so the layer has no attempt limit, backoff
+//! or dead letters.
 //!
-//! The handler runs on its own task, because a server drops the request future when the client disconnects, possibly
-//! in the middle of an effect. The task is spawned at the start. Moving the handler only on disconnect would make
-//! task-locals vanish halfway through, in a way that tests would not show.
+//! By default the handler runs on its own task, because a server drops the request future when the client
+//! disconnects, possibly in the middle of an effect. The task is spawned before the handler starts. If the handler
+//! were moved to a task only on disconnect, its task-locals would vanish halfway through, which tests would rarely
+//! show.
 //!
-//! The handler permit is acquired after the claim, so that stored responses are replayed even when all permits are in
-//! use.
+//! The handler permit (`max_running`) is acquired after the claim, so that stored responses are replayed even when
+//! all permits are in use.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -84,11 +86,12 @@ where
     match result_or_is_panic {
         Ok(result) => result,
         Err(true) => {
-            // Only a handler without a claim panics up to here. With a claim, `attempt` catches the panic so that the
-            // 500 can be stored.
+            // Only the panic of a handler without a claim reaches this point. With a claim, `attempt` catches the
+            // panic so that the 500 can be stored.
             tracing::error!(%key, "the handler panicked");
             AttemptResult::Refused(problem::panicked())
         }
+        // The task was cancelled, which means that the runtime is shutting down.
         Err(false) => AttemptResult::Refused(problem::draining()),
     }
 }
@@ -142,8 +145,8 @@ where
         result
     };
     if is_detached {
-        // The claim is also made on the task. If it were cancelled while waiting for the store, it would have no
-        // owner.
+        // The key is also claimed on the spawned task. If a disconnect could cancel the call to the store, the key
+        // might end up claimed with no handler running.
         Started::Detached(tokio::spawn(attempt.instrument(tracing::Span::current())))
     } else {
         Started::Inline(Box::pin(attempt))
@@ -152,7 +155,7 @@ where
 
 /// The reason why a claim is released without a stored response.
 enum ReleaseReason {
-    /// The policy does not store the response, or the inner service failed.
+    /// The response policy does not select the response, or the inner service failed.
     NotStored,
     /// `max_running` handlers are already running.
     Busy,
@@ -160,6 +163,7 @@ enum ReleaseReason {
     StillWriting,
 }
 
+/// Claims the key and runs the handler, or returns the stored response or the reason for a refusal.
 async fn attempt<S, B, R>(
     route: &Route,
     key: &DedupKey,
@@ -190,6 +194,7 @@ where
         let Some(call) = call_slot.take() else { return Err(ReleaseReason::Busy) };
         let Call { mut inner, parts, body } = *call;
         let mut release_on_drop = ReleaseOnDrop::new(route, &claim);
+        // With an inbox, a transaction conflict runs the handler again, which needs a copy of the request.
         let retry_copy =
             route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.clone_buffered())));
         let mut request = Request::from_parts(parts, body);
@@ -207,6 +212,7 @@ where
                 recorded
             }
         };
+        // The handler has finished, so disarm the guard.
         release_on_drop.0 = None;
         let effect = match (record, writes) {
             (Some(record), Some(writes)) => {

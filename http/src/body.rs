@@ -12,7 +12,9 @@ use http_body::{Frame, SizeHint};
 ///
 /// It yields any buffered bytes first, followed by the unread remainder of the original body.
 pub struct Body<B> {
+    /// The buffered bytes.
     read: Option<Bytes>,
+    /// The unread remainder of the original body.
     rest: Option<Pin<Box<B>>>,
     /// Boxed because trailers are rare and a `HeaderMap` is large.
     trailers: Option<Box<HeaderMap>>,
@@ -24,6 +26,7 @@ impl<B> Body<B> {
         Self { read: None, rest: Some(Box::pin(body)), trailers: None }
     }
 
+    /// Creates a fully buffered body.
     pub(crate) fn whole(bytes: Bytes) -> Self {
         Self { read: Some(bytes).filter(|bytes| !bytes.is_empty()), rest: None, trailers: None }
     }
@@ -136,6 +139,7 @@ pub(crate) async fn read<B: http_body::Body<Data = Bytes>>(
     }
 }
 
+/// Returns `TooLong` with a body that yields `chunks` and then `rest`.
 fn partial<B>(chunks: Chunks, rest: Pin<Box<B>>, trailers: Option<Box<HeaderMap>>) -> ReadResult<B> {
     let read = Some(chunks.join()).filter(|bytes| !bytes.is_empty());
     ReadResult::TooLong(Body { read, rest: Some(rest), trailers })

@@ -1,4 +1,4 @@
-//! The settings of the idempotency layer, and their builder. `route` validates them.
+//! The settings of the idempotency layer, and their builder. `Route::new` validates them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -28,6 +28,7 @@ pub(crate) enum ScopeRule {
     Resolver(Arc<ScopeResolver>),
 }
 
+/// The layer's settings. The builder's methods document the fields.
 #[derive(Clone)]
 pub(crate) struct Config {
     pub(crate) store: Arc<dyn DedupStore>,

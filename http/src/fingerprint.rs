@@ -115,8 +115,9 @@ impl Fingerprints {
         Fingerprint::custom(Fingerprint::FIRST_CUSTOM_VERSION, &hash.finalize())
     }
 
-    /// Encodes which parts are compared. This is hashed too, so that requests to routes with different settings never
-    /// match. Otherwise the second request could get the first one's response.
+    /// Encodes which of method, path, query and body are compared, and how the body is compared. This byte is hashed
+    /// too, so that requests to routes that differ in these settings never match. Otherwise the second request could
+    /// get the first one's response.
     const fn selection_byte(self) -> u8 {
         self.method as u8 | (self.path as u8) << 1 | (self.query as u8) << 2 | (self.body as u8) << 3
     }

@@ -1,7 +1,7 @@
 //! The inbox: a transaction that commits a handler's writes together with its stored response.
 //!
-//! The transaction begins only when the handler first uses it, because database connections are scarce. It is rolled
-//! back if the response is not stored, so the response policy decides about both.
+//! The transaction begins only when the handler first uses it, because database connections are scarce. The response
+//! policy decides two things together: whether the response is stored, and whether the transaction is committed.
 
 use std::fmt;
 use std::ops::DerefMut;
@@ -19,16 +19,25 @@ use tokio::sync::{Mutex, MutexGuard};
 /// A layer built with [`builder_in_tx`](crate::IdempotencyLayer::builder_in_tx) adds this extension to requests whose
 /// method requires a key. With axum, add an argument such as `Extension<Inbox<SledStore>>` to the handler.
 ///
-/// The handler's writes are committed together with the response, before the client receives it. They are rolled back
-/// if the response is not [stored](crate::ResponsePolicy), the handler panics, or the claim is lost. They are also
-/// rolled back if another transaction has changed the data that the handler read. The handler then runs again
-/// immediately, which the client does not notice.
+/// # When the writes are committed
 ///
-/// The writes are committed even if the response is too large to store. Under
-/// [`Everything`](crate::ResponsePolicy::Everything), they are also committed with a 500.
+/// The writes are committed if the handler returns a response that the [`ResponsePolicy`](crate::ResponsePolicy)
+/// selects for storage. The commit happens before the client receives the response.
 ///
-/// In the modes [`Observe` and `Off`](einmal::Mode), and for a request that [passes](crate::MissingKey::Pass) without
-/// a key, the writes are committed without a stored response.
+/// | situation | the writes are |
+/// |---|---|
+/// | the policy selects the response; [`Everything`](crate::ResponsePolicy::Everything) also selects a 500 | committed |
+/// | the policy selects the response, but its body cannot be stored, for example because it is too large | committed; the status is still recorded, so a duplicate does not run again |
+/// | the policy does not select the response, or the response has [`DoNotKeep`](crate::DoNotKeep) | rolled back |
+/// | the handler panics | rolled back, even if the policy stores the resulting 500 |
+/// | the claim is lost, or a guard from [`tx`](Inbox::tx) still exists when the handler returns | rolled back |
+/// | another transaction has changed data that the handler read | rolled back; the handler runs again, which the client does not notice |
+///
+/// The policy also decides for a request that runs without a claim, although no response is stored for it. This
+/// applies to every request in [`Off`](einmal::Mode::Off) mode, to the requests that
+/// [`Observe`](einmal::Mode::Observe) mode runs although `Enforce` would not, and to a request that
+/// [passes](crate::MissingKey::Pass) without a key. In `Off` mode or without a key, a conflict with another
+/// transaction gives 503 instead of a second run.
 pub struct Inbox<S: TransactionalStore>(Arc<InboxInner<S>>);
 
 struct InboxInner<S: TransactionalStore> {
@@ -45,6 +54,7 @@ enum TxState<T> {
     Begun(T),
     /// The store failed to begin the transaction.
     BeginFailed(StoreError),
+    /// The handler has responded, and the transaction was taken for the commit.
     Closed,
 }
 
@@ -90,8 +100,8 @@ impl<S: TransactionalStore> Inbox<S> {
         Ok(())
     }
 
-    /// Locks the state without waiting. A handler that deadlocked on its own guard would keep its key claimed
-    /// forever.
+    /// Locks the state, or fails if it is already locked. Waiting could deadlock a handler on its own guard, which
+    /// would keep its key claimed forever.
     fn lock(&self) -> Result<MutexGuard<'_, TxState<S::Tx>>, StoreError> {
         self.0
             .tx
@@ -129,8 +139,9 @@ pub(crate) trait InboxFactory: Send + Sync {
 
 /// A handler's uncommitted writes. Dropping them without a commit rolls them back.
 pub(crate) trait PendingWrites: Send + Sync {
-    /// Returns the effect that commits the writes together with `record`. Returns `None` if the transaction is still
-    /// in use, because a commit would then include only part of the writes.
+    /// Ends the handler's access, and returns the effect that commits the writes together with `record`, the encoded
+    /// response. Returns `None` if the transaction is still in use, because a commit would then include only part of
+    /// the writes.
     fn commit_effect(&self, record: Bytes) -> Option<Effect>;
 
     /// Returns the error that the handler ran into, if the store rather than the handler caused it.

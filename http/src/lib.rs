@@ -43,17 +43,17 @@
 //! | a duplicate of a request whose response was too large or too slow to store | 410 `response-not-kept`; the handler does not run again |
 //! | the store fails, the store or outbox is full, too many handlers are running, or the server is shutting down | 503 `store-unavailable`, `full`, `busy`, `draining`, with `retry-after` |
 //! | the transaction ([`Inbox`]) or [messages](IdempotencyLayerBuilder::outbox) could not be committed | 503 `not-committed` with `retry-after` |
-//! | the handler panicked | 500 `handler-panicked`, replayed to duplicates if the [policy](ResponsePolicy) stores a 500 |
-//! | the response body failed | 500 `response-broken`; duplicates are treated as after a response that was too large |
+//! | the handler panicked | 500 `handler-panicked`, replayed to duplicates if the [response policy](ResponsePolicy) stores a 500 |
+//! | the response body failed | 500 `response-broken`; duplicates get 410 `response-not-kept` |
 //!
 //! The layer's own responses are `application/problem+json` with a `code` member. They never contain the key.
 //!
 //! # When a handler runs again
 //!
-//! A response that is [not stored](ResponsePolicy) releases its key. By default 5xx responses are not stored, so a
-//! handler that fails after its effect runs again. For payments, use [`ResponsePolicy::Everything`]. A handler also
-//! runs again if its process dies. The effect then happens once only if the callee deduplicates by
-//! [`Operation::downstream_key`], or if the effect is a write to the layer's own store.
+//! If the [response policy](ResponsePolicy) does not select a response for storage, the key is released. By default
+//! 5xx responses are not selected, so a handler that fails after its effect runs again. For payments, use
+//! [`ResponsePolicy::Everything`]. A handler also runs again if its process dies. The effect then happens once only
+//! if the callee deduplicates by [`Operation::downstream_key`], or if the effect is a write to the layer's own store.
 //!
 //! # Effects that happen exactly once
 //!

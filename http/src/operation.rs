@@ -53,9 +53,10 @@ impl Operation {
     /// Returns whether this is the first time that a request with this key reaches a handler, as far as the store
     /// knows.
     ///
-    /// If an earlier attempt was interrupted or its response was not stored, its effect may have happened. An
-    /// embedded store has no record of an attempt that died with its process. For an accepted request, a run that was
-    /// interrupted by a shutdown counts only if the route [recovers](crate::Accept::recover).
+    /// If an earlier attempt was interrupted or its response was not stored, its effect may have happened. Two kinds
+    /// of earlier attempt are not counted. An embedded store has no record of an attempt that died with its process.
+    /// For an accepted request, a run that a shutdown interrupted is counted only if the route
+    /// [recovers](crate::Accept::recover).
     #[must_use]
     pub const fn is_first_attempt(&self) -> bool {
         self.first

@@ -1,7 +1,7 @@
 //! The outbox for HTTP handlers: messages that are stored together with the response.
 //!
-//! Outbox messages are committed like inbox writes, through the same `PendingWrites` trait. A route without an outbox
-//! therefore has no overhead for it.
+//! Outbox messages are committed like inbox writes, through the same `PendingWrites` trait, so a route without an
+//! outbox needs no extra code path for them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,9 +22,11 @@ impl IdempotencyLayerBuilder {
     /// argument to the handler. The request's `traceparent` is propagated to the messages.
     ///
     /// Messages are stored in one write with the response and any [`Inbox`](crate::Inbox) writes. They are discarded
-    /// if the response is not [stored](crate::ResponsePolicy), the handler panics, or the handler has to run again.
-    /// If a request runs without a claim, its messages are stored separately, before the response is sent. If they
-    /// cannot be stored, the client gets 503.
+    /// if the [response policy](crate::ResponsePolicy) does not select the response, the handler panics, or the
+    /// handler has to run again.
+    ///
+    /// A request that runs without a claim has no stored response. Its messages are still stored before the response
+    /// is sent, and the client gets 503 if that fails.
     ///
     /// While the outbox is full, no handler starts. New requests get 503 regardless of
     /// [`on_store_error`](Self::on_store_error), but stored responses are still replayed.

@@ -20,8 +20,8 @@ pub(crate) struct RecordedResponse<R, E> {
 }
 
 impl Route {
-    /// Records a response if the policy stores it. The body is buffered before the client gets any of it, so that
-    /// storing does not depend on the client reading.
+    /// Records a response if the response policy selects it. The body is buffered before the client gets any of it,
+    /// so that the response is stored even if the client never reads it.
     pub(crate) async fn record_by_policy<R, E>(&self, response: Response<R>) -> RecordedResponse<R, E>
     where
         R: http_body::Body<Data = Bytes>,
@@ -72,7 +72,7 @@ impl Route {
     }
 
     /// Returns the record for a response whose body is not stored. Headers are included only for long-running
-    /// operations, whose clients never saw the original response.
+    /// operations, because their clients never see the original response.
     fn record_without_body(&self, parts: &response::Parts) -> Bytes {
         let with_headers = self.acceptor.as_ref().map(|_| replay::write(parts, &self.replay_headers, None));
         with_headers

@@ -65,7 +65,7 @@ struct Head<'a> {
     status: u16,
     #[serde(borrow)]
     headers: Vec<(&'a str, &'a [u8])>,
-    /// Whether the body follows. It is omitted if it was too large or did not end.
+    /// Whether the body follows. The body is omitted if it was too large or did not end.
     whole: bool,
 }
 
@@ -73,6 +73,7 @@ struct Head<'a> {
 pub(crate) fn write(parts: &response::Parts, allowed: &[HeaderName], body: Option<&Bytes>) -> Bytes {
     let headers = parts.headers.iter().filter(|(name, _)| allowed.contains(name));
     let headers: Vec<_> = headers.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+    // The 4 and the 8 below estimate the length prefixes and fixed fields. They affect only the initial capacity.
     let headers_len: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
     let head = Head { status: parts.status.as_u16(), headers, whole: body.is_some() };
     let body = body.map(AsRef::as_ref).unwrap_or_default();

@@ -10,8 +10,9 @@ use http::{StatusCode, response};
 
 /// Selects which responses are stored and replayed to duplicates.
 ///
-/// A response that is not stored releases its key, so the next request with that key runs the handler again. An error
-/// from the inner service also releases the key, under every policy.
+/// If the policy does not select a response, its key is released, so the next request with that key runs the handler
+/// again. An error from the inner service also releases the key, under every policy. A selected response never
+/// releases its key, even if it is [too large to store](crate::IdempotencyLayerBuilder::max_response_body).
 ///
 /// A panic in the handler gives a 500, which is treated like any other 500, because the effect may have happened.
 ///
@@ -45,6 +46,7 @@ impl ResponsePolicy {
         Self::Custom(Arc::new(stores))
     }
 
+    /// Returns whether the policy selects this response for storage.
     pub(crate) fn stores(&self, response: &response::Parts) -> bool {
         let status = response.status;
         if status.is_informational() || response.extensions.get::<DoNotKeep>().is_some() {

@@ -26,7 +26,7 @@ pub(crate) struct Route {
     /// The scope of all callers of an unscoped layer. It is the bare prefix, so it cannot collide with a caller's
     /// scope.
     pub(crate) shared_scope: Scope,
-    /// The prefix, as the `scope` label of metrics.
+    /// The key prefix, which metrics use as their `scope` label.
     pub(crate) label: Arc<str>,
     pub(crate) replay_headers: Arc<[HeaderName]>,
     pub(crate) max_response: usize,
@@ -113,6 +113,7 @@ impl Route {
 }
 
 impl Config {
+    /// Returns the core crate's `Policy` settings for this layer: lease, retention and maximum result size.
     pub(crate) fn policy(&self, max_response: usize) -> PolicyBuilder {
         let policy = Policy::builder().lease(self.lease).retention(self.retention);
         policy.max_result(max_response).only_process(self.only_process)

@@ -10,7 +10,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::timeout::with_timeout;
 
-/// The set of running handlers. Clones share the same set.
+/// The set of running handlers, and a token that is cancelled when a drain starts. Clones share both.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tasks(TaskTracker, CancellationToken);
 

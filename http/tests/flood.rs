@@ -13,9 +13,10 @@ use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use tower::{Layer, ServiceExt, service_fn};
 
-/// The test uses 30,000 keys in total. A million would take minutes in a debug build.
+// The test uses 30,000 keys in total. A million would take minutes in a debug build.
 const ROUNDS: usize = 10;
 const CLIENTS: usize = 2;
+/// The number of keys per client and round.
 const KEYS: usize = 1500;
 
 /// Returns the resident memory of this process in KiB, or 0 if it is unavailable.

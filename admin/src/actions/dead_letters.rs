@@ -1,5 +1,5 @@
 //! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
-//! that were confirmed, or to none.
+//! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
 use einmal::operator::{Filter, Preview, RedriveOptions, Selection};
 use maud::{Markup, html};
@@ -156,6 +156,7 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
     work.await.map_err(interrupted)?
 }
 
+/// Renders what a redrive would do, as one count for each kind of dead letter.
 fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
     let all = [
         ("run", preview.run, "will run again."),

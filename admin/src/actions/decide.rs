@@ -14,7 +14,7 @@ use crate::params::Params;
 use crate::problem::Problem;
 
 const DEFAULT_FORCE_WINDOW: &str = "24h";
-/// The actions and their button labels. The duration of `Force` is a placeholder that the form replaces.
+/// The actions and their button labels. The duration in `Force` is a placeholder for the value entered in the form.
 const DECISIONS: [(Decision, &str); 4] = [
     (Decision::Release, "Release"),
     (Decision::Fail, "Fail"),

@@ -13,6 +13,7 @@ use crate::text::{count, long_text, number, payload_block, relative_time_and_dat
 
 const MAX_HEADERS: usize = 200;
 
+/// Shows the dead letter without its payload and header values.
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     Ok(page(&context, &find(&context).await?, false))
 }

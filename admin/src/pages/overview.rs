@@ -14,8 +14,8 @@ use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
 use crate::text::{count, date, format_seconds, long_text, number, short_text};
 
-/// How long the initial page load waits for worker reports. The first reports take two seconds, so only `live.js`
-/// waits for them.
+/// How long the initial page load waits for worker reports. The first reports take two seconds to arrive, so the page
+/// is shown without them, and `live.js` fetches them with `?wait=1`.
 const WORKER_REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
@@ -52,6 +52,7 @@ fn dead_letter_count(queue: &Queue) -> u64 {
     queue.dead_letters.values().sum()
 }
 
+/// Renders the row of key figures at the top of the page.
 fn figures(overview: &Overview, reports: Option<&[Report]>) -> Markup {
     let from_reports = |text: fn(&[Report]) -> String| reports.map_or_else(|| "…".to_owned(), text);
     let queues = &overview.queues;

@@ -84,6 +84,7 @@ impl Fixture {
         self.admin().router().unwrap()
     }
 
+    /// Returns the IDs of the archived dead letters, or of the unarchived ones if `archived` is `false`.
     pub(crate) async fn dead_letter_ids(&self, archived: bool) -> Vec<String> {
         let dead_letters =
             self.operator.dead_letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
@@ -122,6 +123,7 @@ pub(crate) fn unauthenticated(method: &str, path: &str) -> Builder {
     Request::builder().method(method).uri(path).header("host", "localhost:7411")
 }
 
+/// Builds a GET with the token that may perform every action.
 pub(crate) fn get(path: &str) -> Builder {
     with_header(unauthenticated("GET", path), "authorization", &format!("Bearer {TOKEN}"))
 }
@@ -172,7 +174,7 @@ impl Reply {
     }
 }
 
-/// Loads the confirmation page at `path` and confirms it.
+/// Loads the confirmation page at `path` and confirms it. `extra_fields` is appended to the form body.
 pub(crate) async fn confirm(router: &Router, path: &str, extra_fields: &str) -> Reply {
     let (path, body) = send(router, get(path), "").await.confirm_request();
     send(router, post(&path), &format!("{body}{extra_fields}")).await

@@ -22,6 +22,7 @@ use tokio::sync::OnceCell;
 use crate::config::Config;
 use crate::problem::{self, Problem};
 
+/// The length of the truncated MAC in an address, in bytes.
 const MAC_LEN: usize = 16;
 /// Appended to the status address to form the result address.
 pub(super) const RESULT_SUFFIX: &str = "/result";
@@ -31,6 +32,7 @@ pub(super) struct Addresses {
     /// The base path or URL, without a trailing slash.
     base: String,
     idempotent: Idempotent<Arc<dyn DedupStore>>,
+    /// The key in the store under which the MAC secret is saved.
     secret_key: DedupKey,
     secret: OnceCell<Hmac<Sha256>>,
 }
@@ -54,6 +56,7 @@ impl Addresses {
             Scope::new("einmal/addresses").map_err(invalid_name)?,
             MessageId::new(queue).map_err(invalid_name)?,
         );
+        // The secret is stored as the result of a one-time run. The retention is the maximum of ten years.
         let policy = Policy::builder()
             .lease(Duration::from_secs(3))
             .retention(Duration::from_secs(10 * 365 * 24 * 3600));

@@ -50,12 +50,13 @@ pub(crate) async fn accept<R>(
     };
     let mut response = match &final_status {
         Some(status) => acceptor.result_response(route, &address, status),
-        // This client does not expect a 202 and would treat it as the final response.
+        // This client does not expect a 202 and would treat it as the final response, so it gets 409 instead.
         None if max_wait.is_none() => {
             problem::in_progress(acceptor.settings.retry_after).response(route.config.type_base.as_deref())
         }
         None => acceptor.accepted_response(&address),
     };
+    // The result is always read from the store, but for the first request it is not a replay.
     if is_first {
         response.headers_mut().remove(REPLAYED);
     }

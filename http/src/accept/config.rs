@@ -26,8 +26,9 @@ use crate::route::Route;
 use crate::{IdempotencyLayer, IdempotencyLayerBuilder};
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// Attempts added to the handler's own when `recover` is set. The system that `recover` queries can be unavailable,
-/// and an operation that it reports as not done must still run.
+/// The number of attempts that are added to the handler's attempts when `recover` is set. They are needed because the
+/// system that `recover` queries can be unavailable, and because the handler must still run if `recover` reports that
+/// the operation was not done.
 const RECOVER_ATTEMPTS: u32 = 9;
 
 /// When to respond to a request that has no `Prefer` header.
@@ -123,8 +124,8 @@ impl Accept {
         self
     }
 
-    /// Stores the caller's identity, as returned by `extract`, in JSON, and adds it to the extensions of the
-    /// handler's request.
+    /// Stores the caller's identity as JSON with the request, and adds it to the extensions of the handler's request.
+    /// `extract` reads the identity from the original request.
     ///
     /// No other extension of the original request reaches the handler. Keep secrets out of `T`, and make sure that
     /// new versions of `T` can deserialize values that are already stored.
@@ -142,7 +143,8 @@ impl Accept {
     /// [`Settings::recover`](einmal::Settings::recover).
     ///
     /// The function gets the same request as the handler, including its [`Operation`](crate::Operation) and caller.
-    /// If the function fails, it is called up to ten times in total. After that the operation ends as `interrupted`.
+    /// If the function fails, it is called again: setting it adds nine attempts, so by default it is called up to ten
+    /// times. After that the operation ends as `interrupted`.
     pub fn recover<F, Fut>(mut self, recover: F) -> Self
     where
         F: Fn(Request<Bytes>) -> Fut + Send + Sync + 'static,
@@ -161,9 +163,9 @@ impl Accept {
         self
     }
 
-    /// Runs the handler up to `attempts` times (1 to 1,000), until it returns a response that the
-    /// [policy](crate::ResponsePolicy) would store. The last attempt's response is final in any case. The default is
-    /// one attempt.
+    /// Runs the handler up to `attempts` times (1 to 1,000), until it returns a response that the [response
+    /// policy](crate::ResponsePolicy) selects. The last attempt's response is final in any case. The default is one
+    /// attempt.
     pub const fn retries(mut self, attempts: u32, backoff: Backoff) -> Self {
         (self.attempts, self.backoff) = (attempts, backoff);
         self
@@ -175,7 +177,7 @@ impl Accept {
         self
     }
 
-    /// The released name of [`time_limit`](Self::time_limit).
+    /// The former name of [`time_limit`](Self::time_limit), retained for compatibility.
     #[doc(hidden)]
     pub const fn max_run(self, max_run: Duration) -> Self {
         self.time_limit(max_run)
@@ -227,12 +229,13 @@ impl IdempotencyLayerBuilder {
     /// worker calls the returned service with the stored request, which has no credentials, so add authentication
     /// afterwards.
     ///
-    /// Every response is final and is stored. The handler's inbox writes and outbox messages are committed with it
-    /// only if the [policy](Self::responses) would store that response.
+    /// The response of the last attempt is always stored as the operation's result, even if the [response
+    /// policy](Self::responses) does not select it. The policy still decides whether the handler's inbox writes and
+    /// outbox messages are committed with it.
     ///
     /// # Errors
-    /// Fails in the same cases as [`build`](Self::build), and if the store has no queue or the retention is below 24
-    /// h.
+    /// Fails in the same cases as [`build`](Self::build), if the store has no queue, or if the retention is shorter
+    /// than a day.
     pub fn build_accepting<S, R>(
         self,
         mut accept: Accept,

@@ -26,6 +26,8 @@ type OperationResponse = Response<Body<Empty<Bytes>>>;
 ///
 /// With axum: `router.nest_service("/operations", operations)`.
 ///
+/// The 202 for an operation names two URLs, in its `Operation-Location` and `Location` headers.
+///
 /// | request | response |
 /// |---|---|
 /// | `GET` on `Operation-Location` | 200 with JSON, whose `status` is `running`, `succeeded`, `failed`, `interrupted` or `canceled` |

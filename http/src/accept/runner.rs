@@ -22,12 +22,13 @@ use crate::operation::Operation;
 use crate::replay;
 use crate::route::Route;
 
-/// How long after its acceptance, and how often, a request is retried if this process has no route for it.
+/// How long after its acceptance a request is still retried if this process has no route for it.
 const MISSING_ROUTE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// The interval between those retries.
 const MISSING_ROUTE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A request extension that marks a stored request. The layer passes such a request through and sets the flag, which
-/// distinguishes a 404 from the router from a 404 from the handler.
+/// A request extension that marks a stored request. The layer passes such a request through, and sets the flag. The
+/// flag tells the worker whether a 404 came from the handler or from a router that has no such route.
 #[derive(Clone, Default)]
 pub(crate) struct StoredRequestMarker(Arc<AtomicBool>);
 
@@ -90,8 +91,8 @@ where
             return Err(Failure::cancelled());
         }
         let is_stored_by_policy = route.config.responses.stores(&parts);
-        // A synchronous client would retry after a store outage, so retry here too, unless a second run needs
-        // recovery first.
+        // If the handler failed because the store was unavailable, retry, as a synchronous client would. The
+        // exception is a route on which a second run needs recovery first.
         if let Some(store_failure) = writes
             .as_ref()
             .filter(|_| !is_stored_by_policy && !self.acceptor.settings.needs_recovery())

@@ -13,8 +13,8 @@ use crate::problem::{self, Problem};
 use crate::replay::{self, REPLAYED};
 use crate::route::Route;
 
-/// The header that marks the result of a long-running operation whose body was too large to store. The result has its
-/// status and headers, but no body.
+/// The header that marks the result of a long-running operation whose body was not stored, for example because it was
+/// too large. The result has its status and headers, but no body.
 pub const BODY_NOT_KEPT: HeaderName = HeaderName::from_static("idempotent-body-not-kept");
 const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-location");
 
@@ -37,6 +37,7 @@ impl Acceptor {
     ) -> Response<Body<R>> {
         let mut response = match final_response(status) {
             None => return self.accepted_response(address),
+            // The boolean says whether the body was stored.
             Some(Ok((response, true))) => response,
             Some(Ok((mut response, false))) => {
                 let headers = response.headers_mut();
@@ -67,7 +68,7 @@ impl Acceptor {
                 let error = problem.json(route.config.type_base.as_deref());
                 match status {
                     Status::Done(_) => json!({ "status": "succeeded" }),
-                    // Polling clients that know this state spell it with one "l".
+                    // Polling clients expect the American spelling, with one "l".
                     Status::Cancelled => json!({ "status": "canceled" }),
                     Status::Interrupted => json!({ "status": "interrupted", "error": error }),
                     _ => json!({ "status": "failed", "error": error }),
@@ -159,6 +160,7 @@ fn finished_status(response: &Response<Body<()>>, is_complete: bool) -> Value {
     json!({ "status": "failed", "response": head, "error": error })
 }
 
+/// Returns a JSON response with the operation's two addresses and `fields`.
 fn document<R>(code: StatusCode, address: &str, fields: impl Serialize) -> Response<Body<R>> {
     #[derive(Serialize)]
     struct Document<'a, M> {

@@ -59,6 +59,8 @@ impl Follower<'_> {
         })
     }
 
+    /// Polls until there is a final response. Returns `None` if a poll is refused, or the next poll would be too
+    /// late.
     async fn until_final(
         &self,
         mut addresses: Addresses,
@@ -110,8 +112,8 @@ impl Follower<'_> {
         }
         let status = response.status();
         if *response.url() != addresses.result {
-            // reqwest followed a redirect, whose headers are lost. It was either the stored response or a proxy's
-            // redirect.
+            // reqwest followed a redirect, so the redirect's own headers are lost. The redirect was either the stored
+            // response or came from a proxy. The status document tells which.
             if self.has_ended(&addresses.status, extensions).await {
                 return PollResult::Redirected(response);
             }

@@ -58,11 +58,12 @@ use super::retryable::{is_permanent, is_replayed, is_transient};
 ///   and similar headers. It has neither the body nor the query. A 202 that points to a different origin (scheme,
 ///   host, port) is not followed.
 /// - **Timeouts.** The timeout of the request or client applies to each poll separately.
-/// - **Redirects.** reqwest follows a stored redirect before any middleware sees it. The target's response is
-///   returned only if `operation-location` reports that the operation has ended, so a proxy's login page is not
-///   mistaken for the result. reqwest follows the redirect from the result address, always with GET. For a different
-///   origin it drops `authorization` and `cookie`, but keeps custom headers and sends the result address as
-///   `referer`. With `redirect::Policy::none()`, none of this happens and you get the stored redirect itself.
+/// - **Redirects.** If the stored response is a redirect, reqwest follows it before any middleware sees it. The
+///   target's response is returned only if `operation-location` reports that the operation has ended, so that a
+///   proxy's login page is not mistaken for the result. reqwest requests the target with GET, because the poll was a
+///   GET. For a different origin it drops `authorization` and `cookie`, but keeps custom headers and sends the result
+///   address as `referer`. With `redirect::Policy::none()`, none of this happens and you get the stored redirect
+///   itself.
 /// - **Order.** Middleware added after this one sees each poll, so add request signing and token renewal there.
 ///   Middleware added before it sees one request and its final response.
 ///

@@ -9,11 +9,11 @@ use einmal::{
 
 use super::OperationKey;
 
-/// Generates one random key per operation and saves it in a store. With a durable store, the operation is sent with
-/// the same key after a restart.
+/// Stored idempotency keys: generates one random key per operation and saves it in a store. With a durable store, the
+/// operation is sent with the same key after a restart.
 ///
-/// A key is deleted when its operation is [confirmed](Self::confirmed), or when the policy's retention expires. Set
-/// the retention to be longer than you keep retrying.
+/// A key is deleted when its operation is [confirmed](Self::confirmed), or when the retention in the [`Settings`]
+/// expires. Choose a retention that is longer than the time for which you retry.
 #[doc(alias = "StoredKeys")]
 #[derive(Debug)]
 pub struct KeptKeys<S> {

@@ -38,7 +38,8 @@ impl Provider {
         Self::custom("cloudevents", extract_events).with_cloud_events_defaults()
     }
 
-    /// Enables CloudEvents handling with the limits of Pub/Sub, on which many senders are built.
+    /// Enables CloudEvents handling. The redelivery period and body limit are those of Google Pub/Sub, on which many
+    /// senders are built.
     fn with_cloud_events_defaults(mut self) -> Self {
         (self.cloud_events, self.repeats_for, self.max_body) = (true, 7 * DAY, 10 << 20);
         self

@@ -48,7 +48,7 @@ const MAX_NAME: usize = 255;
 /// | response | [single URL](Self::to) | [customer endpoints](Self::to_endpoints) |
 /// |---|---|---|
 /// | 2xx | delivered | delivered |
-/// | none, 429, 502, 503, 504 | the destination is paused | the message is postponed; the endpoint gets one request at a time |
+/// | no response, 429, 502, 503, 504 | the destination is paused | the message is postponed; the endpoint gets one request at a time |
 /// | a redirect, 401, 403, 404, 405 | the destination is paused | the attempt fails, and the message is retried |
 /// | 410 | dead letter; other messages wait until a restart | dead letter; [`Endpoints::gone`] is called |
 /// | any other | the attempt fails, and the message is retried | the attempt fails, and the message is retried |
@@ -102,7 +102,7 @@ impl DeliveryFailure {
 
 impl WebhookDestination {
     /// The default delivery policy: a 15 s timeout, 64 concurrent deliveries, and retries for 3 days with a backoff
-    /// from 5 s to 6 h. A message that waits this long does not fail the relay's readiness.
+    /// from 5 s to 6 h. Messages that wait for a retry never fail the relay's readiness check.
     pub const POLICY: DeliveryPolicy = DeliveryPolicy {
         time_limit: Duration::from_secs(15),
         at_once: 64,
@@ -137,8 +137,8 @@ impl WebhookDestination {
         Err(failure.undelivered(Undelivered::down))
     }
 
-    /// Delivers to the endpoint that the message names. It never returns `down`, which would pause all customers'
-    /// webhooks.
+    /// Delivers to the endpoint that the message names. It never returns `Undelivered::down`, which would pause all
+    /// customers' webhooks.
     async fn deliver_to_named(
         &self,
         (endpoints, limiters): (&dyn Endpoints, &Limiters),
@@ -282,7 +282,7 @@ impl Destination for WebhookDestination {
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
-        // Time out slightly before the relay does, because the relay would mark the whole destination as down.
+        // Time out slightly before the relay does, because the relay's own timeout would pause the whole destination.
         let limit = self.policy.time_limit;
         let deadline = self.clock.monotonic() + limit - (limit / 5).min(Duration::from_secs(1));
         match &self.to {

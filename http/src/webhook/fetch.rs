@@ -15,6 +15,7 @@ use super::providers::{DAY, HOUR};
 use super::verify::Refused;
 use crate::timeout::with_timeout;
 
+/// The maximum size of a fetched document.
 const MAX_LEN: usize = 64 * 1024;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of cached documents, and of remembered failures.
@@ -58,8 +59,8 @@ pub(super) struct KeyCache<T> {
     read: fn(&[u8]) -> Option<T>,
     /// Cached documents, oldest first.
     cached: Mutex<VecDeque<CacheEntry<T>>>,
-    /// Recent failures. This lock is held during a fetch. Failures are stored separately, so that they cannot evict
-    /// keys.
+    /// The URL and time of each recent failure. This lock is held during a fetch. Failures are stored apart from the
+    /// documents, so that they cannot evict keys.
     failed: tokio::sync::Mutex<VecDeque<(String, Duration)>>,
 }
 
@@ -143,6 +144,7 @@ impl<T: Send + Sync> KeyCache<T> {
     }
 }
 
+/// Appends `new`, and drops the oldest entry if there are already `MAX_ENTRIES`.
 fn push<T>(bounded: &mut VecDeque<T>, new: T) {
     if bounded.len() >= MAX_ENTRIES {
         bounded.pop_front();

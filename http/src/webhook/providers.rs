@@ -1,5 +1,5 @@
-//! `Provider`, which describes how a webhook sender signs its requests and where it puts the event ID. The simple
-//! presets are here, and the others have a module each.
+//! `Provider`, which describes how a webhook sender signs its requests and where it puts the event ID. A preset is a
+//! constructor for one well-known sender. The simple presets are here, and the others have a module each.
 //!
 //! GitHub, Shopify and Twilio do not sign their IDs. A hash of the body is no substitute, because it would merge two
 //! distinct events with equal bodies.
@@ -91,6 +91,7 @@ pub struct Provider {
     pub(crate) max_body: usize,
     body_as_id: bool,
     strict_json: bool,
+    /// The minute in which the warning about a fallback ID was last logged. See `legacy_json`.
     warned_in_minute: Arc<AtomicU64>,
     /// The content type of the response body that the sender reads, or `None` if it ignores the handler's result.
     pub(crate) result_content_type: Option<&'static str>,
@@ -330,8 +331,8 @@ impl Provider {
     }
 }
 
-/// Decodes each of `texts` with `read`, after removing quotes and all whitespace. Fails if there is none, or one is
-/// invalid.
+/// Decodes each of `texts` with `read`, after removing quotes and all whitespace. Fails if `texts` is empty, or if a
+/// text is empty or invalid.
 fn decode_all<T: AsRef<str>, K>(
     field: &'static str,
     texts: impl IntoIterator<Item = T>,

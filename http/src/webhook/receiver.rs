@@ -46,12 +46,12 @@ use crate::tasks::Tasks;
 /// |---|---|
 /// | the event is done, now or earlier | 200 or the provider's [acknowledgement](Provider::received); the stored result if the sender [reads](Provider::reading) it |
 /// | the event failed permanently or is invalid, and its dead letter is published | the acknowledgement |
-/// | the same, without a dead-letter queue | 400 or 422, with the cause |
-/// | another delivery of the event is in progress | 503 with `retry-with_retry_after`; never 200, because that delivery can still fail |
+/// | the event is invalid or has used up its attempts, and there is no dead-letter queue | 400 or 422, with the cause |
+/// | another delivery of the event is in progress | 503 with `retry-after`; never 200, because that delivery can still fail |
 /// | the handler failed | 500; the next delivery runs the handler again |
-/// | the store failed, or the server is shutting down | 503 with `retry-with_retry_after` |
+/// | the store failed, or the server is shutting down | 503 with `retry-after` |
 /// | the signature or timestamp is invalid | 401; nothing is claimed |
-/// | a key cannot be fetched | 503 with `retry-with_retry_after`; nothing is claimed |
+/// | a key cannot be fetched | 503 with `retry-after`; nothing is claimed |
 /// | a handshake | the response that it expects; nothing is claimed |
 /// | the body is too large or truncated | 413 or 400; nothing is claimed |
 ///
@@ -157,6 +157,8 @@ where
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
     // 3. Store or handle the events, and respond to the sender.
+    // In `accept` mode, a webhook whose sender does not retry is lost if it is refused. Such a webhook is accepted
+    // even during a drain.
     let is_only_delivery = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
     let (headers, origin) =
         (forwarded_headers(provider, &parts.headers), origin::from_path(parts.uri.path()));
@@ -237,6 +239,7 @@ fn handle_other_method<B>(endpoint: &ReceiverState, parts: &Parts) -> Result<Res
     }))
 }
 
+/// Converts an event to the `Delivery` that the core crate processes.
 fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
     let mut headers = headers.to_vec();
     if let Some(own) = event.content_type {

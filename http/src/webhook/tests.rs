@@ -22,6 +22,7 @@ struct Case {
     uri: &'static str,
     headers: Vec<(&'static str, String)>,
     body: &'static str,
+    /// The time of arrival in Unix seconds, or 0 if the sender signs no timestamp.
     at: u64,
     id: Option<&'static str>,
 }

@@ -154,7 +154,8 @@ impl Webhook<'_> {
         json::read(self.body).ok()
     }
 
-    /// Checks the signature's timestamp, given in Unix seconds. This assumes that the sender signs each retry again.
+    /// Checks the signature's timestamp, given in Unix seconds. `header` names the header that it came from, for the
+    /// error. The check assumes that the sender signs each retry again.
     ///
     /// # Errors
     /// Fails if `seconds` is not a number, or differs from the time of arrival by more than `tolerance`.
@@ -167,6 +168,7 @@ impl Webhook<'_> {
         self.at.as_micros() / 1_000_000
     }
 
+    /// Checks that the signing time, in Unix seconds, is within `tolerance` of the time of arrival.
     pub(super) fn check_signing_time(&self, seconds: u64, tolerance: Duration) -> Result<(), Refused> {
         let off = Duration::from_secs(self.arrival_seconds().abs_diff(seconds));
         if off > tolerance { Err(Refused::Time { off, tolerance }) } else { Ok(()) }

@@ -177,6 +177,7 @@ fn json(reply: &Reply) -> Value {
     serde_json::from_slice(&reply.body).unwrap()
 }
 
+/// Asserts that `reply` is a 202, and returns its status address and its result address.
 fn expect_accepted(reply: &Reply) -> (&str, &str) {
     assert_eq!(reply.status, StatusCode::ACCEPTED, "{reply:?}");
     (reply.header("operation-location").unwrap(), reply.header("location").unwrap())

@@ -75,8 +75,8 @@ impl Script {
     }
 }
 
-/// A proxy hook that, if `true`, closes the connection instead of forwarding the response. The server has responded by
-/// then, so the effect has happened.
+/// A proxy hook that closes the connection instead of forwarding the response, if its field is `true`. The server has
+/// responded by then, so the effect has happened.
 struct DropResponse(bool);
 
 impl Hook for DropResponse {

@@ -35,8 +35,8 @@ const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 const OTHER_SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A webhook endpoint whose response is selected by the payload: a status with an optional `retry-after`, or a
-/// keyword such as `silence`.
+/// A mock webhook endpoint. The request's payload selects the response: it is either a status with an optional
+/// `retry-after`, or a keyword such as `silence`.
 #[derive(Clone)]
 struct Mock {
     address: SocketAddr,
@@ -123,6 +123,7 @@ fn message_with(text: &str) -> Message {
     Message::to("out").payload(text.to_owned())
 }
 
+/// Encodes `messages` as queue entries by sending them through an outbox.
 async fn entries(messages: impl IntoIterator<Item = Message>) -> Vec<Entry> {
     let scope = Scope::new("test").unwrap();
     let settings = Settings::new(scope.clone()).outbox(Outbox::new(["out"]));

@@ -25,7 +25,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Starts a server whose handler writes a row, and then behaves as the request body selects.
+    /// Starts a server whose handler writes a row. The request body selects what the handler does next; see `pay`.
     async fn new(change: impl FnOnce(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder) -> Self {
         let (clock, work, directory) =
             (ManualClock::new(), GatedHandler::default(), tempfile::tempdir().unwrap());

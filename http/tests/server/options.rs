@@ -76,7 +76,7 @@ async fn other_methods_and_headers_can_be_added() {
     }
 }
 
-/// This happens when both a router and a nested router have the layer. The inner layer must not wait for the outer
+/// Layers are nested when both a router and a nested router have one. The inner layer must not wait for the outer
 /// layer's claim.
 #[tokio::test]
 async fn nested_layer_defers_to_the_outer_layer() {

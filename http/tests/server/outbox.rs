@@ -41,7 +41,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Starts a server whose handler sends the request body as a message, and then behaves as that body selects.
+    /// Starts a server whose handler sends the request body as a message. The handler then panics if the body is
+    /// `panics`, responds with 500 if it is `fails`, and otherwise responds with 200.
     async fn new(change: impl FnOnce(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder) -> Self {
         let (clock, work, senders) =
             (ManualClock::new(), GatedHandler::default(), Arc::<Mutex<Vec<_>>>::default());
@@ -62,6 +63,7 @@ impl Fixture {
         outbox_messages(self.store.inner()).await
     }
 
+    /// Asserts that the senders of all finished requests refuse further messages.
     fn assert_closed(&self) {
         for sender in &*self.senders.lock().unwrap() {
             assert_eq!(sender.send(message("late")), Err(SendError::Closed));

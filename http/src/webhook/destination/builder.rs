@@ -51,7 +51,7 @@ impl WebhookDestinationBuilder {
     }
 
     /// Sets the delivery policy. The default is [`WebhookDestination::POLICY`]. A request times out slightly before
-    /// the policy's time limit: earlier by a fifth, but by at most 1 s.
+    /// the policy's time limit. The margin is a fifth of that limit, but at most 1 s.
     pub const fn policy(mut self, policy: DeliveryPolicy) -> Self {
         self.policy = policy;
         self
@@ -64,8 +64,8 @@ impl WebhookDestinationBuilder {
         self
     }
 
-    /// Sets the maximum number of concurrent requests to one customer endpoint. It must be less than the policy's
-    /// `at_once`, and defaults to an eighth of it.
+    /// Sets the maximum number of concurrent requests to one customer endpoint. It must be less than the delivery
+    /// policy's concurrency (`at_once`), and defaults to an eighth of that.
     pub const fn per_endpoint(mut self, requests: usize) -> Self {
         self.per_endpoint = Some(requests);
         self

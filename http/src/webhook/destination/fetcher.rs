@@ -18,8 +18,8 @@ use crate::webhook::{Fetch, FetchError};
 pub struct HttpsFetcher(Arc<Transport>);
 
 impl HttpsFetcher {
-    /// Creates a fetcher that trusts the system's roots. It allows private addresses, because SNS has one behind a
-    /// VPC endpoint.
+    /// Creates a fetcher that trusts the system's roots. It allows private addresses, because the SNS host resolves
+    /// to a private address behind a VPC endpoint.
     ///
     /// # Errors
     /// Fails if the system has no root certificates.
@@ -34,6 +34,7 @@ impl HttpsFetcher {
     pub fn with(tls: &Tls, guard: AddressGuard) -> Result<Self, InvalidSetting> {
         tls.check(None)?;
         let tls = Some(transport::connector(tls)?);
+        // Fetches are rare, so no idle connections are pooled.
         Ok(Self(Arc::new(Transport::new(guard.https_only(true), tls, 0, Arc::new(SystemClock)))))
     }
 }

@@ -18,8 +18,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::endpoint::Url;
 use super::with_deadline;
 
-/// Idle limiters are evicted when the map holds twice this many entries. An evicted endpoint is at worst called a
-/// little early.
+/// Controls the size of the limiter map. When the map holds twice this many entries, idle limiters are evicted until
+/// half this many remain. An evicted endpoint is at worst called a little early.
 const MAX_IDLE_LIMITERS: usize = 10_000;
 /// The maximum time for which messages wait for an endpoint's permits. It equals the interval at which the relay
 /// polls for due messages.
@@ -49,7 +49,7 @@ struct LimiterState {
     last_acquired_at: Duration,
     /// The number of messages that wait for a permit, and their shared deadline.
     waiters: (usize, Duration),
-    /// Set when waiters time out. Until then, the rest of the backlog is postponed without waiting.
+    /// Until this time, messages are postponed without waiting for a permit. It is set when a waiter times out.
     no_waiting_before: Duration,
     /// The moving average of the delivery time.
     latency: Option<Duration>,
@@ -58,8 +58,8 @@ struct LimiterState {
     /// The end of the pause requested by `Retry-After`.
     paused_until: Duration,
     is_unavailable: bool,
-    /// The digest of the URL that responded with 410, and when that expires. It does not expire until the user has
-    /// been notified.
+    /// The digest of the URL that responded with 410, and the time at which the 410 is forgotten. That time is `None`
+    /// until `Endpoints::gone` has succeeded.
     gone: Option<([u8; 32], Option<Duration>)>,
 }
 
@@ -187,6 +187,7 @@ impl EndpointPermit<'_> {
         (self.limiters.clock.monotonic(), lock(&self.limiter.state))
     }
 
+    /// Records that the endpoint responded: updates its latency, and marks it as available.
     pub(super) fn record_response(&self) {
         let (now, mut state) = self.state();
         let took = now.saturating_sub(self.since);

@@ -35,6 +35,7 @@ use super::{AddressGuard, RefusedUrl, with_deadline};
 /// The size and time limits for draining a response body. The body is read only so that the connection can be reused.
 const MAX_BODY: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_millis(100);
+/// The maximum size of a response's status line and headers.
 const MAX_HEAD: usize = 64 * 1024;
 /// Connections are not reused after being idle this long, because a NAT or firewall may have dropped them silently.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -241,12 +242,14 @@ async fn drive_while<T>(
     future.await
 }
 
+/// Builds the TLS connector from the trusted roots and the client certificate in `tls`.
 pub(super) fn connector(tls: &Tls) -> Result<TlsConnector, InvalidSetting> {
     let invalid = |problem: &str| InvalidSetting::new("tls", problem);
     let certificates = |pem: &str| {
         let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
         read.ok().filter(|read| !read.is_empty()).ok_or_else(|| invalid("has a malformed certificate"))
     };
+    // `false`: a root set with `Tls::trust` replaces the system's roots instead of adding to them.
     let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
     for own in trusted.own.map(certificates).transpose()?.unwrap_or_default() {
         roots.add(own).map_err(|_| invalid("has a malformed certificate"))?;

@@ -45,8 +45,8 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
         provider.check_hmac(decode_base64(signature), &[webhook.body])?;
         return Ok(Verified::Event(ids::from_object(webhook, &[])));
     }
-    // A body without items has no signature. Refuse it, so that an unauthenticated request cannot create a dead
-    // letter.
+    // A body without items has no signature. Refuse it, so that an unauthenticated request cannot create a
+    // dead letter.
     let mut events = webhook.split_events("/notificationItems").unwrap_or_default();
     if events.is_empty() {
         return Err(Refused::Signature);

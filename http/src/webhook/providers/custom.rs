@@ -84,8 +84,8 @@ impl Provider {
         self
     }
 
-    /// Sets the acknowledgement that stops the sender from redelivering. It must be a 2xx. The default is 200 without
-    /// a body.
+    /// Sets the acknowledgement: the response that tells the sender that a webhook was received, so that it stops
+    /// redelivering. It must be a 2xx. The default is 200 without a body.
     #[doc(alias = "acknowledgement")]
     #[must_use]
     pub fn received(mut self, response: Answer) -> Self {
@@ -101,8 +101,9 @@ impl Provider {
         self
     }
 
-    /// Sets how long the sender keeps redelivering an event. The default for a custom provider is 30 days. Unless the
-    /// policy sets a retention, the retention is one day longer than this, and at least 7 days.
+    /// Sets the sender's retry window: how long it keeps redelivering an event. The default for a custom provider is
+    /// 30 days. Unless the receiver's [policy](crate::webhook::WebhookReceiverBuilder::policy) sets a retention, the
+    /// retention is one day longer than this window, and at least 7 days.
     #[doc(alias = "retry_window")]
     #[must_use]
     pub const fn repeats_for(mut self, time: Duration) -> Self {
@@ -110,7 +111,8 @@ impl Provider {
         self
     }
 
-    /// Sends the handler's result as the response body, with this content type. Duplicates get the same body.
+    /// Declares that the sender reads the handler's result. The result is sent as the response body, with this
+    /// content type. Duplicates get the same body.
     #[doc(alias = "respond_with_result")]
     #[must_use]
     pub const fn reading(mut self, content_type: &'static str) -> Self {

@@ -28,6 +28,7 @@ impl Provider {
         let pong = received.clone();
         let discord = ed25519_provider("discord", public_keys, move |webhook| {
             match webhook.id_at("/type").as_deref() {
+                // Type 0 is `PING`.
                 Some("0") => Verified::Handshake(pong.clone()),
                 _ => Verified::Event(ids::from_object(webhook, &[])),
             }
@@ -44,6 +45,7 @@ impl Provider {
         public_keys: impl IntoIterator<Item = T>,
     ) -> Result<Self, InvalidSetting> {
         let classify = |webhook: &Webhook<'_>| match webhook.id_at("/type").as_deref() {
+            // For interactions, type 1 is `PING`, and type 1 in the response is `PONG`.
             Some("1") => Verified::Handshake(Answer::json(r#"{"type":1}"#)),
             _ => Verified::Event(webhook.id_at("/id")),
         };
@@ -52,6 +54,7 @@ impl Provider {
     }
 }
 
+/// Creates a provider that verifies Discord's signature, and then calls `classify` to tell events from handshakes.
 fn ed25519_provider<T: AsRef<str>>(
     name: &str,
     public_keys: impl IntoIterator<Item = T>,

@@ -13,8 +13,9 @@ use super::Provider;
 use crate::webhook::{Refused, Verified, Webhook};
 
 tokio::task_local! {
-    /// Present while a check runs with the old behaviour, and set to true if that hides a member. This is a
-    /// task-local because adding a field to `Webhook` would be a breaking change.
+    /// Present only while a check runs with the behaviour of the old versions. It is set to `true` if the check asks
+    /// for a member that those versions could not find. This is a task-local because adding a field to `Webhook`
+    /// would be a breaking change.
     static MEMBER_WAS_HIDDEN: Arc<AtomicBool>;
 }
 
@@ -36,8 +37,8 @@ impl Provider {
         self
     }
 
-    /// Verifies a webhook. If the body has a byte order mark and the old behaviour gives different IDs, the old IDs
-    /// win.
+    /// Verifies a webhook. If the body has a byte order mark and the old versions would have given its events
+    /// different IDs, those old IDs are returned.
     pub(in crate::webhook) async fn verify(
         &self,
         webhook: &Webhook<'_>,
@@ -75,6 +76,7 @@ impl Provider {
 
     /// Logs that a fallback ID was used, at most once a minute.
     fn warn_about_fallback(&self, webhook: &Webhook<'_>, problem: &str) {
+        // Add 1, because 0 means that no warning has been logged yet.
         let minute = webhook.arrival_seconds() / 60 + 1;
         if self.warned_in_minute.swap(minute, Ordering::Relaxed) != minute {
             tracing::warn!(

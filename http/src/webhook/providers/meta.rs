@@ -70,8 +70,8 @@ fn split_entry(mut entry: Object) -> Vec<Part> {
     let mut parts = Vec::new();
     for (list, item) in take_arrays(&mut entry, &["changes", "messaging", "standby"]) {
         let mut add = |id: Option<String>, item: Value| {
-            // Messenger items have their own timestamp. Two changes may differ only in their entry's timestamp, so
-            // include it.
+            // A Messenger item has its own timestamp, but a change has none. Two changes may differ only in their
+            // entry's timestamp, so a change's ID includes that timestamp.
             let time = entry.get("time").filter(|_| list == "changes");
             let id = id.unwrap_or_else(|| ids::from_content(json!([list, time, item])));
             parts.push((id, with_member(&entry, list, json!([item]))));
@@ -103,8 +103,8 @@ fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
         };
         let mut value = with_member(&value, list, json!([item]));
         if !contacts.is_empty() {
-            // Handlers read the first contact, so keep only the matching one. If its number is formatted differently,
-            // keep all.
+            // Handlers read the first contact, so keep only the contact whose number matches this event. If none
+            // matches, for example because the number is formatted differently, keep all.
             let all = contacts.iter().map(|(_, contact)| contact);
             let number = text("from").or_else(|| text("recipient_id"));
             let own =

@@ -67,7 +67,7 @@ impl Provider {
     }
 }
 
-/// Returns the forms of `url` that Twilio may have signed. It drops credentials, and depending on the product it
+/// Returns the forms of `url` that Twilio may have signed. Twilio drops credentials, and depending on the product it
 /// keeps, adds or drops the port.
 fn variants(url: &str) -> Option<Vec<String>> {
     let given = unquoted(url).split(['?', '#']).next()?;

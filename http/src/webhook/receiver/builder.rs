@@ -52,7 +52,8 @@ impl WebhookReceiver {
 fn default_policy(has_dead_letters: bool, max_result: usize) -> Policy {
     let backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
     let policy = Policy::builder().max_result(max_result).backoff(backoff);
-    // Without a dead-letter queue, an event that failed permanently could never be run again.
+    // Without a dead-letter queue, an event that failed permanently could never be run again, so use the highest
+    // allowed limits.
     let policy = if has_dead_letters { policy } else { policy.max_attempts(1000).max_crashes(1000) };
     policy.build().unwrap_or_default()
 }
@@ -97,8 +98,8 @@ pub struct WebhookReceiverBuilder {
 impl WebhookReceiverBuilder {
     /// Sets the dead-letter queue for events that fail permanently, have no ID, cannot be read, or conflict.
     ///
-    /// Without one, such events get a 4xx with the reason, and an event that the handler fails or rejects runs again
-    /// on every redelivery.
+    /// Without one, an event that has no ID, cannot be read or conflicts gets a 4xx with the reason. An event that
+    /// the handler fails or rejects gets 500, and runs again on every redelivery.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
         self.dead_letters = Some(Arc::new(dead_letters));
         self
@@ -106,8 +107,9 @@ impl WebhookReceiverBuilder {
 
     /// Sets the handler's timeouts and limits, replacing the default policy.
     ///
-    /// The default is that of [`Policy`] without a backoff, because the sender has its own. Without
-    /// [`dead_letters`](Self::dead_letters), the default failure and crash limits are at their maximum.
+    /// In `wait` mode, the default is that of [`Policy`] without a backoff, because the sender has its own. Without
+    /// [`dead_letters`](Self::dead_letters), the default failure and crash limits are at their maximum. For `accept`
+    /// mode, see [`build_accepting`](Self::build_accepting).
     ///
     /// Unless the policy sets a retention, the retention outlasts the sender's redeliveries: 7 days in general, 8 for
     /// CloudEvents, Meta and Pub/Sub, and 31 for Adyen and custom providers.
@@ -143,7 +145,7 @@ impl WebhookReceiverBuilder {
     /// Sets the queue capacity in [`accept`](Self::build_accepting) mode, by default a million events and 1 GiB.
     ///
     /// A warning is logged when the queue is half full, and senders get 503 when it is full. For a sender that does
-    /// not [retry](Provider::comes_back), the same capacity again is held in reserve.
+    /// not [retry](Provider::comes_back), the queue may grow to twice this capacity.
     #[doc(alias = "capacity")]
     pub const fn bound(mut self, bound: Bound) -> Self {
         self.bound = bound;
@@ -162,8 +164,8 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// Sets the maximum body size in bytes. The default is 1 MiB, or more for providers that send more, such as 25
-    /// MiB for GitHub and 10 MiB for CloudEvents and custom providers.
+    /// Sets the maximum body size in bytes. The default is 1 MiB, or more for providers that send more. For example,
+    /// it is 25 MiB for GitHub, and 10 MiB for CloudEvents and custom providers.
     pub const fn max_body(mut self, bytes: usize) -> Self {
         self.max_body = bytes;
         self
@@ -175,10 +177,10 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// Declares that an event ID means the same event on every path by which webhooks reach this endpoint.
+    /// Declares that an event ID means the same event, whichever URL path (origin) its webhook arrives on.
     ///
-    /// Without it, Einmal warns when verified webhooks for one endpoint name arrive on two paths: they may come from two
-    /// senders that number their events independently.
+    /// Without this setting, Einmal warns when verified webhooks for one endpoint name arrive on two paths: they may
+    /// come from two senders that number their events independently.
     pub const fn shared_across_origins(mut self) -> Self {
         self.is_shared_across_origins = true;
         self
@@ -342,6 +344,8 @@ impl WebhookReceiverBuilder {
         if self.is_shared_across_origins { identify.shared_across_origins() } else { identify }
     }
 
+    /// Returns the configured policy or `default`, with a retention that outlasts the sender's redeliveries unless
+    /// the policy sets one.
     fn policy_or(&self, default: Policy) -> Policy {
         self.policy
             .unwrap_or(default)

@@ -4,7 +4,8 @@
 use einmal::Origin;
 use sha2::{Digest, Sha256};
 
-/// Longer path segments are replaced by a short hash, because they may be tokens.
+/// The longest path segment that is shown unchanged. A longer segment may be a token, so it is replaced by a short
+/// hash.
 const MAX_SEGMENT_LEN: usize = 15;
 
 pub(super) fn from_path(path: &str) -> Origin {

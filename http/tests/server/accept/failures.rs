@@ -107,6 +107,7 @@ async fn run_interrupted_by_shutdown_is_retried_recovered_or_parked() {
             }
         }
     };
+    // Each case has the settings, the final status, a part of the result's body, and the number of handler runs.
     let cases = [
         (accept(), "succeeded", "effect 1", 2),
         (accept().recover(recover), "succeeded", "found slow", 1),

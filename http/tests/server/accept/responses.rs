@@ -96,6 +96,7 @@ async fn waiting_client_gets_an_ordinary_synchronous_response() {
 
 #[tokio::test]
 async fn prefer_header_overrides_the_wait_time_of_the_route() {
+    // Each case has the route's setting, `Prefer`, the seconds until the 202, and `Preference-Applied`.
     let cases = [
         (Respond::WhenDone, Some("respond-async"), 0, Some("respond-async")),
         (Respond::WhenDone, Some("wait=0"), 0, Some("wait=0")),

@@ -70,6 +70,7 @@ fn respond(status: u16, headers: &[(&str, &str)], body: impl Into<Body>) -> Step
     Step::Respond(response.body(body.into()).unwrap())
 }
 
+/// Responds with a 202 that has both addresses, and `after` as its `retry-after`.
 fn accepted(after: &str) -> Step {
     let headers = [("operation-location", STATUS), ("location", RESULT), ("retry-after", after)];
     respond(202, &headers, format!("running {after}"))

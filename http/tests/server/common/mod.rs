@@ -43,7 +43,7 @@ pub fn layer(clock: &ManualClock, store: &TestStore) -> IdempotencyLayerBuilder 
     IdempotencyLayer::builder(store.clone()).unscoped().clock(clock.shared())
 }
 
-/// A handler body that blocks until the test releases it, and counts its effects.
+/// The work of a test handler. Each run blocks until the test releases it, and then counts as one effect.
 #[derive(Clone)]
 pub struct GatedHandler {
     pub started: watch::Sender<usize>,

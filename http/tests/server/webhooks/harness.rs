@@ -55,6 +55,7 @@ impl TestWebhook {
         Self { query: format!("?{query}"), ..self }
     }
 
+    /// Delays the webhook's arrival without changing its signature.
     pub(super) fn later(self, by: Duration) -> Self {
         Self { at: self.at + by.as_secs(), ..self }
     }
@@ -114,7 +115,8 @@ impl RecordingReceiver {
         self.fetch(hook).await.status.as_u16()
     }
 
-    /// Sends `hook` twice, and asserts that both are acknowledged and that exactly `new` events are handled.
+    /// Sends `hook` twice, and asserts that both deliveries are acknowledged and that the handler runs for exactly
+    /// `new` events.
     pub(super) async fn assert_accepted(&self, hook: &TestWebhook, new: usize) -> Reply {
         let before = self.ids().len();
         let (first, again) = (self.fetch(hook).await, self.fetch(hook).await);

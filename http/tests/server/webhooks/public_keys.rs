@@ -10,6 +10,7 @@ struct Host {
     /// The document to serve. `None` makes the fetch fail, and `SILENT` makes it hang.
     serves: Mutex<Option<String>>,
     requested_urls: Mutex<Vec<String>>,
+    /// Makes SNS subscription confirmations fail, while certificates are still served.
     fails_confirmations: bool,
 }
 
