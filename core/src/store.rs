@@ -61,7 +61,8 @@ pub struct Stats {
     /// The size on disk in bytes, or `None` if the store has no disk or the size is unknown.
     pub bytes_on_disk: Option<u64>,
     /// How many more keys fit before the store or its fullest scope reaches its limit, or `None` if that is unknown.
-    // Not serialized, because released programs read this struct from a worker's socket.
+    // Not serialized, because earlier versions of the `einmal` command read this struct from a worker's socket, and
+    // could not decode an extra field.
     #[serde(skip)]
     pub keys_left: Option<u64>,
 }
@@ -157,6 +158,8 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
 
     /// Applies a transition, such as a lease renewal or a completion, to each claimed key. Returns one response per
     /// request, in order.
+    ///
+    /// In the store's API, to "settle" means to write such a transition. No broker is involved.
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>>;
 
     /// Makes the [`Started`](Transition::Started) transitions of these claims survive a power loss. A store needs to
@@ -209,8 +212,8 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// Returns an error if the store failed. The record may or may not have been deleted.
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError>;
 
-    /// Resets `key` so that its handler runs again, as a new generation. The reset record expires unless it is
-    /// claimed within `retention`. The request is refused if the key has a live claim.
+    /// Resets `key` so that its handler runs again, as a new [generation](Record::generation). The reset record
+    /// expires unless it is claimed within `retention`. The request is refused if the key has a live claim.
     ///
     /// # Errors
     /// Returns an error if the store failed. The record may or may not have been reset.

@@ -5,6 +5,7 @@
 
 // The modules, in a good reading order:
 //
+// - `fences`: the allocation of fencing tokens.
 // - `encoding` and `chunks`: the format on disk.
 // - `key_table`: the keys in memory.
 // - `shared_state`: the operations on one key, under its lock.
@@ -13,9 +14,11 @@
 // - `wal`: the write-ahead log in front of the database.
 // - `journal`: which handlers were running when the process died.
 // - `purge` and `disk_usage`: expiry and the limit on disk space.
+// - `listing`: paging through the records.
 // - `tx` and `view`: the inbox.
 // - `queue` and `accept`: the queue.
-// - `open`, `config`, `offline` and `socket`: opening, settings and access for tools.
+// - `open` and `config`: opening a store, and its settings.
+// - `offline` and `socket`: access for tools, to a closed store and to an open store respectively.
 // - `disk` and `engine`: the traits that `store/sled` and `store/fjall` implement.
 
 mod accept;
@@ -189,7 +192,8 @@ impl<E: Engine> EmbeddedStore<E> {
         }
     }
 
-    /// Returns a read-only view of one of the trees that handlers write to through [`EmbeddedTx`].
+    /// Returns a read-only view of one of the trees (named key-value maps) that handlers write to through
+    /// [`EmbeddedTx`].
     ///
     /// # Errors
     /// Returns an error unless the name `tree` has 1 to 255 bytes.

@@ -9,8 +9,8 @@ use crate::message::id::Scope;
 /// Returns the sizes of the successive purges that a claim runs when it hits a key limit. The caller stops once the
 /// key fits or no expired records remain.
 ///
-/// The sizes grow because a small purge is enough for a full store, but the expired records of one full scope may
-/// come after those of all other scopes.
+/// The sizes grow from 64 to 4,096. A small purge is enough for a full store, but the expired records of one full
+/// scope may come after those of all other scopes.
 pub(crate) fn purge_batch_sizes() -> impl Iterator<Item = usize> + Send {
     std::iter::successors(Some(64), |step| Some((step * 8).min(4096))).take(256)
 }

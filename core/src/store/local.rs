@@ -1,8 +1,11 @@
 //! The state that all users of a store share within one process, across all of its handles.
 //!
-//! `key_table` tracks which keys this process holds, and `handle` routes claims through it. `maintenance` purges
-//! expired records, `forecast` warns before the store is full, `writes` tracks outcomes that are not stored yet, and
-//! `origins` detects scopes that are fed from several sources.
+//! - `key_table` tracks which keys this process holds.
+//! - `store_handle` routes claims through that table.
+//! - `maintenance` purges expired records.
+//! - `forecast` warns before the store is full.
+//! - `writes` tracks outcomes that are not stored yet.
+//! - `origins` detects scopes that receive messages from several sources.
 
 mod forecast;
 mod key_table;
@@ -43,8 +46,8 @@ struct State {
 }
 
 impl LocalState {
-    /// Where the store reports its own health issues, such as a server setting that breaks a guarantee. They appear in
-    /// the health of every worker and relay that uses the store.
+    /// Returns the cell in which the store reports its own health issues, such as a server setting that breaks a
+    /// guarantee. They appear in the health of every worker and relay that uses the store.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         &self.0.health

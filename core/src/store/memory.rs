@@ -108,7 +108,7 @@ impl Eq for ExpiryCheck {}
 struct Entry {
     record: Box<Record>,
     /// The time of this key's entry in the expiry heap, which is at or before the record's expiry. Updates usually
-    /// extend the record's life, and then leave the heap entry unchanged, so each key is in the heap once.
+    /// extend the record's life, and then leave the heap entry unchanged, so each key has one valid heap entry.
     check_at: Timestamp,
 }
 

@@ -11,6 +11,8 @@
 //!                         └─key is blocked─▶ blocked ─take─▶ done, dead letter, or blocked again
 //! ```
 //!
+//! An entry is *accepted* if it was stored together with its dedup key, to be run later by a worker, as a job is.
+//!
 //! An ordering key is *blocked* when its first entry has to be retried later. The later entries of that key wait
 //! behind it, while other keys continue.
 
@@ -37,7 +39,7 @@ pub use take::{
     EntryLocation, MAX_RUN, Shard, ShardAssignment, ShardLease, Take, Taken, TakenBatch, Verdict,
 };
 
-// The released names of these items.
+// The names that these types had in earlier versions, kept for compatibility.
 #[doc(hidden)]
 pub use self::{
     EntryLocation as Place, ListKind as Which, NoteRequest as Noting, QueueChanges as Attached,
@@ -71,11 +73,11 @@ pub use self::{
 /// - **Time.** All times are measured by the store's clock.
 #[async_trait]
 pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
-    /// Works like [`settle_many`](crate::DedupStore::settle_many), and also applies the queue changes that are
-    /// attached to each request, in the same atomic write.
+    /// Works like [`settle_many`](crate::DedupStore::settle_many), and also applies the [`QueueChanges`] that
+    /// accompany each request, in the same atomic write.
     ///
-    /// The attached changes are applied only if the request changes its record, so not if the request is refused or
-    /// was already applied. `Started` and `Renew` requests never have attachments.
+    /// The queue changes are applied only if the request changes its record, so not if the request is refused or was
+    /// already applied. `Started` and `Renew` requests never have queue changes.
     async fn settle_with(
         &self,
         requests: Vec<(SettleRequest, QueueChanges)>,
@@ -169,7 +171,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         Ok(self.note(id, NoteRequest::Read).await?.is_some_and(|progress| progress.cancel))
     }
 
-    /// Stores a dead letter for a message that was never in the queue, such as a message from a broker.
+    /// Stores ("buries") a dead letter for a message that was never in the queue, such as a message from a broker.
     ///
     /// # Errors
     /// Returns an error if the store failed.
@@ -201,8 +203,8 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         limit: usize,
     ) -> Result<Page, StoreError>;
 
-    /// Moves the dead letters with these numbers to the end of the queue, in the given order, and returns how many
-    /// were found. They keep their IDs, but their history and age are reset.
+    /// Requeues ("resends") the dead letters with these numbers, and returns how many were found. They move to the
+    /// end of the queue in the given order. They keep their IDs, but their history and age are reset.
     ///
     /// # Errors
     /// Returns an error if the store failed.

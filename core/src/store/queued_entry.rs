@@ -1,7 +1,8 @@
 //! The entry in the store's queue that a delivery was read from.
 //!
-//! This is all that the flow knows about jobs, accepted requests and redriven dead letters. The key of such a delivery does not
-//! expire while its entry waits, and the entry is removed in the write that stores the outcome.
+//! Jobs, accepted requests and redriven dead letters are all delivered from the store's queue, and this type is all
+//! that the message flow knows about them. The key of such a delivery does not expire while its entry waits, and the
+//! entry is removed in the write that stores the outcome.
 
 use std::time::Duration;
 

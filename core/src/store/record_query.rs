@@ -15,9 +15,11 @@ pub enum State {
     InProgress,
     /// The lease has expired, and no other worker has taken the key over.
     Interrupted,
-    /// The key is waiting for its next attempt.
+    /// The claim has ended without an outcome, or the key was accepted or forced. The key is waiting for its next
+    /// attempt.
     Released,
-    /// The dead letter is pending: the operation failed permanently, but its dead letter is not published yet.
+    /// The dead letter is pending ("owed"): the operation failed permanently, but its dead letter is not published
+    /// yet.
     #[doc(alias = "DeadLetterPending")]
     Owed,
     /// The operation failed permanently, and its dead letter has been published.

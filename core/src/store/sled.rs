@@ -25,12 +25,12 @@ pub use super::embedded::{Durability, WritePoint};
 ///
 /// [Opening](EmbeddedStore::open) the store can modify its files in two ways:
 ///
-/// - If sled cannot read its log to the end, it discards the rest. Copy the directory before you try to recover a
-///   damaged store.
+/// - If sled cannot read its own log, the file `db`, to the end, it discards the rest. Copy the directory before you
+///   try to recover a damaged store.
 /// - A snapshot that sled did not finish writing is renamed to `einmal.aside.*`.
 ///
-/// If only single bytes of the log are damaged, the log is left unchanged, and [`export`](EmbeddedStore::export)
-/// repairs it.
+/// If only single bytes of that file are damaged, opening fails and leaves the file unchanged, and
+/// [`export`](EmbeddedStore::export) repairs it.
 pub type SledStore = EmbeddedStore<Sled>;
 
 /// The settings of a [`SledStore`].

@@ -1,7 +1,9 @@
-//! Einmal's own records, such as the audit log, stored in queues whose names start with `einmal:`.
+//! Einmal's own records, such as the audit log, stored in queues whose names start with `einmal:`. Also has the names
+//! of other queues that Einmal creates, and a cursor over any queue's entries.
 //!
-//! A queue's dead-letter list works as a table: rows can be appended, listed in order and removed, and no consumer takes them.
-//! So no store needs to know about these records. All names and encodings here are released formats.
+//! A queue's dead-letter list works as a table: rows can be appended, listed in order and removed, and no consumer
+//! takes them. No store therefore needs to know about these records. Existing stores contain these names and
+//! encodings, so they must not change.
 //!
 //! | queue | one row is | encoding |
 //! |---|---|---|
@@ -12,7 +14,8 @@
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
 //! | `einmal:redrives:<queue>` | a redrive: a waiting entry while it runs, and a row once it has ended | JSON; progress in the entry's note |
 //!
-//! [`QueueStore::look`](super::queue::QueueStore::look) hides these queues. Only [`TimedStore::all_counts`] includes them.
+//! [`QueueStore::look`](super::queue::QueueStore::look) hides these queues, except within [`with_internal_queues`],
+//! which [`TimedStore::all_counts`] uses.
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
@@ -35,8 +38,9 @@ pub(crate) const REDRIVES_PREFIX: &str = "einmal:redrives:";
 const PAGE_SIZE: usize = 512;
 
 tokio::task_local! {
-    /// Set while Einmal itself reads queue statistics. A second trait method would not do: a user's store wrapper that was
-    /// written before it existed forwards only `look`, and redrives through that wrapper would stop working.
+    /// Set while Einmal itself reads queue statistics, so that `look` includes the internal queues. A separate trait
+    /// method would not work: a store wrapper that a user wrote for an earlier version would forward only `look`, and
+    /// redrives through that wrapper would stop working.
     static SHOWS_INTERNAL: ();
 }
 
@@ -80,6 +84,7 @@ fn prefixed(prefix: &str, name: &str) -> QueueName {
     QueueName::checked(joined)
 }
 
+/// Returns the statistics of `queue` from the statistics of `all` queues.
 pub(crate) fn find<'a>(all: &'a [Counts], queue: &QueueName) -> Option<&'a Counts> {
     all.iter().find(|counts| counts.queue == *queue)
 }
@@ -193,6 +198,7 @@ impl TimedStore {
         self.call(with_internal_queues(async { queue.look().await })).await
     }
 
+    /// Returns a cursor over one list of `queue`. The cursor is empty if the store has no queues.
     pub(crate) fn rows(&self, queue: QueueName, which: ListKind) -> Rows<'_> {
         Rows { store: self, queue, which, buffer: VecDeque::new(), after: self.queue().map(|_| None) }
     }

@@ -110,6 +110,7 @@ mod tests {
     use super::*;
 
     #[derive(Debug)]
+    /// A clock that holds the wall time and the monotonic time.
     struct ManualClock(Mutex<(Timestamp, Duration)>);
 
     impl Clock for ManualClock {

@@ -1,4 +1,5 @@
-//! A store handle that applies one timeout to every call, for code outside the path of a message.
+//! [`TimedStore`], a store handle with a timeout for its calls. Queue operations and administrative calls use it, but
+//! claims and outcomes do not. The timeout applies only to futures that are passed to [`TimedStore::call`].
 
 use std::ops::Deref;
 use std::sync::Arc;

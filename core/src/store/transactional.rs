@@ -68,8 +68,8 @@ pub trait TransactionalStore: DedupStore {
         result: Option<Bytes>,
     ) -> Result<TxAnswer, StoreError>;
 
-    /// Commits the handler's writes without an outcome, regardless of the state of its claim. Einmal uses this only
-    /// in the [modes](crate::Mode) that do not enforce deduplication.
+    /// Commits the handler's writes alone, without an outcome and regardless of the state of its claim. Einmal uses
+    /// this only in the [modes](crate::Mode) that do not enforce deduplication.
     ///
     /// Returns `false` if data that the handler read has changed in the meantime. Nothing was written in that case,
     /// and the handler should run again.
@@ -112,8 +112,8 @@ pub trait TransactionalStore: DedupStore {
         ))
     }
 
-    /// Sets a savepoint before the handler with this number runs in a [shared
-    /// transaction](crate::PolicyBuilder::shared_tx).
+    /// Sets a savepoint before a handler runs in a [shared transaction](crate::PolicyBuilder::shared_tx). `number` is
+    /// the zero-based position of that handler among those that share the transaction.
     ///
     /// # Errors
     /// Returns an error if the transaction is no longer usable.

@@ -18,8 +18,10 @@ use einmal::{
 
 use super::{Config, Store};
 
+/// The environment variables that tell the child process what to do, and where its store is.
 const ROLE: &str = "EINMAL_TEST_ROLE";
 const PATH: &str = "EINMAL_TEST_PATH";
+/// The number of keys in one ordered group.
 const GROUP: u32 = 20;
 
 fn key(id: impl ToString) -> DedupKey {
@@ -257,7 +259,7 @@ async fn a_group_is_durable_as_a_prefix_across_a_kill() {
     for _ in 0..3 {
         let groups = run_and_kill("complete groups", dir.path(), 100);
         let store = open(dir.path()).await;
-        // Check the acknowledged groups, and the group that each task had in flight.
+        // Check the acknowledged groups, and the group that each of the child's 16 tasks had in flight.
         let run = groups[0].split('-').next().unwrap().to_owned();
         let last = |task: u32| {
             let task_ids = groups.iter().filter_map(|id| id.strip_prefix(&format!("{run}-{task}-")));
@@ -286,6 +288,7 @@ async fn a_group_is_durable_as_a_prefix_across_a_kill() {
 async fn a_message_that_kills_its_process_ends_as_a_crash_loop() {
     let dir = tempfile::tempdir().unwrap();
     let runs: Vec<_> = (0..4).map(|_| run_until_abort("start and die", dir.path()).join("")).collect();
+    // Each run prints its number of earlier interruptions, and whether the message runs in isolation.
     assert_eq!(runs, ["0 false", "1 false", "2 true", "3 true"]);
     let store = open(dir.path()).await;
     assert_eq!(store.expired_claims(9).await.unwrap().len(), 1);

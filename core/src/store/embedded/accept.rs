@@ -21,10 +21,12 @@ use crate::store::queue::{AcceptAnswer, AcceptRequest, accept};
 struct AcceptedKey {
     write: Write,
     record: Record,
+    /// Whether the key had no record before, so that undoing the reservation must remove the key.
     is_new: bool,
 }
 
 enum AcceptFailure {
+    /// A key has a write in flight. Retry when the receiver completes.
     Wait(oneshot::Receiver<()>),
     Error(StoreError),
 }
@@ -58,6 +60,7 @@ impl StoreHandle {
             match failure {
                 AcceptFailure::Wait(write_finished) => drop(write_finished.await),
                 AcceptFailure::Error(error) => {
+                    // A full store purges expired records and tries again. Any other error is returned.
                     let batch_size =
                         batch_sizes.next().filter(|_| more && error.kind() == StoreErrorKind::Full);
                     more = self.purge(batch_size.ok_or(error)?).await?.more;

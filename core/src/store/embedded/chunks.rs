@@ -51,8 +51,8 @@ fn chunk_count(result: &[u8]) -> u8 {
     u8::try_from(result.len().div_ceil(CHUNK)).unwrap_or(u8::MAX)
 }
 
-/// Adds the writes to `batch` that replace the record of `key`, or delete it if `stored` is `None`. `old_chunks` is
-/// the number of chunks that the previous record has.
+/// Adds the writes to `batch` that replace the record of `key` with `stored`, or delete the record if `stored` is
+/// `None`. `old_chunks` is the number of chunks that the previous record has.
 pub(super) fn stage(batch: &mut Batch, key: &DedupKey, old_chunks: u8, stored: Option<EncodedRecord>) {
     let EncodedRecord { record, result } = match stored {
         Some(stored) => stored,

@@ -28,6 +28,9 @@ pub enum Durability {
 }
 
 /// A stage in writing a batch to disk. See [`EmbeddedConfigBuilder::probe`].
+///
+/// In the names of the variants, "flush" is the write to the log file, and "move" is the later copy from the log into
+/// the database.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePoint {

@@ -1,5 +1,6 @@
-//! The storage traits below the writer. They are small, so that any ordered key-value database can implement them,
-//! and so that tests can substitute a disk that fails, blocks or counts calls.
+//! The storage traits that the writer thread and all reads use, and helpers for database errors. The traits are
+//! small, so that any ordered key-value database can implement them, and so that tests can substitute a disk that
+//! fails, blocks or counts calls.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -44,7 +45,7 @@ pub trait Database: Disk {
     }
 }
 
-/// A database with a write-ahead log in front of it. The writer thread writes to this.
+/// A database with a write-ahead log in front of it. The writer thread sends all of its batches through this trait.
 pub(crate) trait Log: Disk {
     /// Makes the writes visible to readers. They become durable atomically with the next [`Log::sync`].
     fn apply(&self, batch: Batch) -> Result<(), StoreError>;

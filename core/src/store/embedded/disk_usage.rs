@@ -47,6 +47,7 @@ impl DiskUsage {
         }
     }
 
+    /// Counts `bytes` as written, and measures the files if a measurement is due.
     pub(super) fn wrote(&self, bytes: usize, disk: &dyn Disk, keys: usize) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         if self.unmeasured_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes)

@@ -1,8 +1,10 @@
 //! The on-disk format of the embedded store: the layout of its keys and the encoding of its values.
 //!
-//! All data is in one tree, and the first byte of a key identifies its kind. Every value that Einmal owns starts with
-//! a version byte, so that a newer release can read older data and an older release can recognize newer data and
-//! refuse it.
+//! All data is in one key space of the database, and the first byte of a key identifies its kind. The *trees* that
+//! handlers write to are key prefixes within that key space.
+//!
+//! Every value that Einmal owns starts with a version byte, so that a newer release can read older data and an older
+//! release can recognize newer data and refuse it.
 //!
 //! Values are encoded with postcard, whose format is compact, documented and stable.
 
@@ -48,6 +50,7 @@ pub(crate) struct StoreMetadata {
     pub(super) epoch: u64,
     /// The number of the batch that wrote this metadata.
     pub(crate) batch: u64,
+    /// The state of the store's clock, from which it resumes after a restart.
     pub(super) mark: TimeMark,
 }
 
@@ -142,7 +145,9 @@ pub(crate) enum KeyKind<'a> {
     Chunk(&'a [u8]),
     Expiry,
     Count(&'a [u8]),
+    /// A value that a handler wrote.
     StoreHandle(&'a [u8]),
+    /// The last sequence number that `append` assigned in a tree.
     Appended(&'a [u8]),
     /// A row of a [queue](ordered).
     Queue(&'a [u8]),
@@ -194,6 +199,7 @@ pub(super) fn due_at(expiry_key: &[u8]) -> Option<Timestamp> {
 pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timestamp, Vec<u8>)> {
     const SPAN: std::time::Duration = std::time::Duration::from_millis(100);
     due.sort_unstable_by_key(|(at, _)| *at);
+    // Each element holds the earliest expiry time, the latest expiry time, and the encoded list.
     let mut lists: Vec<(Timestamp, Timestamp, Vec<u8>)> = Vec::new();
     for (at, key) in due {
         match lists.last_mut() {

@@ -23,6 +23,7 @@ impl FenceAllocator {
         Self { epoch, issued: AtomicU64::new(0) }
     }
 
+    /// Creates an allocator that has already issued this many tokens.
     #[cfg(test)]
     pub(super) const fn after(epoch: u64, issued: u64) -> Self {
         Self { epoch, issued: AtomicU64::new(issued) }

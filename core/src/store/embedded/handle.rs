@@ -48,7 +48,7 @@ struct UnsentWrites<'a> {
     permit: mpsc::Permit<'a, WriterJob>,
     writes: Vec<Write>,
     items: Vec<usize>,
-    /// The total size of the attached queue entries.
+    /// The total size of the queue entries that are written with these writes.
     bytes: usize,
 }
 
@@ -65,6 +65,7 @@ impl UnsentWrites<'_> {
 }
 
 impl StoreHandle {
+    /// Reserves a slot in the writer's queue.
     pub(super) async fn permit(&self) -> Result<mpsc::Permit<'_, WriterJob>, StoreError> {
         match self.jobs.reserve().await {
             Ok(permit) => Ok(permit),
@@ -72,6 +73,7 @@ impl StoreHandle {
         }
     }
 
+    /// Waits for the writer's response to a job.
     pub(super) async fn write_status(
         &self,
         write_status: oneshot::Receiver<Result<WriteStatus, StoreError>>,
@@ -109,6 +111,7 @@ impl StoreHandle {
         let (mut batch_sizes, mut more) = (None, true);
         loop {
             match self.shared.claim(request, self.shared.time.now()) {
+                // A claim is never written to the database, so `Step::Write` does not occur.
                 Ok(Step::Done(response) | Step::Write(response, _)) => return Ok(response),
                 Ok(Step::Wait(write_finished)) => {
                     let _ = write_finished.await;
@@ -197,6 +200,7 @@ impl StoreHandle {
         }
     }
 
+    /// Removes up to `limit` expired records. Also poisons the store if its files have been deleted.
     pub(super) async fn purge(&self, limit: usize) -> Result<Purged, StoreError> {
         let _guard = self.purging.lock().await;
         let permit = self.permit().await?;

@@ -10,8 +10,8 @@
 //! sync the file before the handler runs.
 //!
 //! The header holds the number of the last durable batch. If the database reports an older batch, it has lost data,
-//! and the store refuses to open. A missing or invalid journal is an error for the same reason. An operator can
-//! override that by replacing the journal with an empty file.
+//! and the store refuses to open. A missing or invalid journal is an error too, because that check would be
+//! impossible. An operator can override the error by replacing the journal with an empty file.
 //!
 //! The file is not preallocated, because appending a slot costs no more than overwriting one. A slot never crosses a
 //! page boundary, so killing the process cannot tear it.
@@ -39,6 +39,7 @@ const HEADER_LEN: usize = 4096;
 /// The size of a slot. An encoded key has at most 547 bytes, and a started record, which has no result or failure
 /// reason, has at most 150.
 const SLOT_LEN: usize = 1024;
+/// The first byte of a slot that holds a marker.
 const USED: u8 = 1;
 /// A buffer for clearing up to 32 adjacent slots with one write.
 static ZEROES: [u8; 32 * SLOT_LEN] = [0; 32 * SLOT_LEN];
@@ -55,16 +56,20 @@ pub(super) struct Journal {
 
 #[derive(Debug, Default)]
 struct FreeSlots {
+    /// The slots that have been cleared and can be reused.
     slots: Vec<u32>,
+    /// The first slot beyond the end of the file.
     next: u32,
 }
 
 /// The contents of the journal at the time it was opened.
 #[derive(Debug, Default)]
 pub(crate) struct JournalContents {
+    /// The number of the last durable batch.
     pub(crate) batch: u64,
     /// The epoch, or 0 if none is recorded. It is needed only when the database can no longer be read.
     pub(super) epoch: u64,
+    /// The start markers.
     pub(super) started: Vec<(Slot, DedupKey, Record)>,
 }
 
@@ -158,6 +163,7 @@ impl Journal {
         // Adjacent slots are cleared with one write, which costs a tenth of clearing them separately.
         for run in slots.chunk_by(|slot, next| slot.0 + 1 == next.0) {
             for slots in run.chunks(ZEROES.len() / SLOT_LEN) {
+                // The write ends with the first byte of the last slot, which is that slot's `USED` flag.
                 let (Some(first), len) = (slots.first(), (slots.len() - 1) * SLOT_LEN + 1) else { continue };
                 let zeroes = ZEROES.get(..len).unwrap_or(&ZEROES);
                 // A failure is harmless. The next open recognizes these markers as stale, because the records on disk

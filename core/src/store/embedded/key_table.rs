@@ -48,7 +48,8 @@ pub(super) type Shard = KeyMap<TableEntry>;
 #[derive(Debug)]
 pub(super) struct KeyTable {
     shards: Vec<Mutex<Shard>>,
-    /// A fallback that avoids a panicking index operation. It is never used in practice.
+    /// The shard that `lock` would use if its index were out of range, which cannot happen. It avoids an index
+    /// operation that could panic.
     spare: Mutex<Shard>,
 }
 

@@ -2,7 +2,8 @@
 //! table, and then the keys on disk, in the database's order.
 //!
 //! A key that has any record on disk is listed in the second phase. It therefore appears on exactly one page, even if
-//! an operator's write temporarily moves it into the key table.
+//! an operator's write temporarily moves it into the key table. The exception is a query for claimed keys, which
+//! needs only the first phase.
 
 use std::sync::Arc;
 

@@ -47,9 +47,9 @@ fn open<E: Engine>(
     Ok((disk, recovered.err()))
 }
 
-/// Returns an epoch for a store that has lost its own: the number of ten-minute intervals since 1970. This exceeds
-/// the lost epoch unless the store was opened more often than that. The value fits into the epoch's 24 bits until the
-/// year 2288.
+/// Returns an epoch (the upper bits of the fencing tokens) for a store that has lost its own: the number of
+/// ten-minute intervals since 1970. This exceeds the lost epoch unless the store was opened more times than that
+/// number. The value fits into the epoch's 24 bits until the year 2288.
 fn epoch_from_wall_time(now: Timestamp) -> u64 {
     now.as_micros() / 600_000_000
 }

@@ -1,5 +1,5 @@
-//! Opens or creates an embedded store. A directory is opened only if it contains an intact Einmal store, and no data
-//! is ever deleted.
+//! Opens or creates an embedded store. A directory is opened only if it contains an intact Einmal store, and no
+//! confirmed data is ever deleted.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -40,7 +40,7 @@ pub(super) const UNFINISHED_MARKER: &str = "einmal.unfinished";
 pub(super) const SOCKET: &str = "einmal.sock";
 pub(super) const SOCKET_STAGING_DIR: &str = "einmal.sock.d";
 
-/// How often locking is tried, and the delay between tries. Another handle in this process may still be closing.
+/// How many times locking is tried, and the delay between tries. Another handle in this process may still be closing.
 const LOCK_TRIES: u32 = 40;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -92,8 +92,8 @@ pub(super) fn open<E: Engine>(
     let counts = read_counts(&*disk)?
         .ok_or_else(|| base.error(StoreErrorKind::Corrupt, "its key counts cannot be decoded"))?;
     let (journal, journaled) = Journal::open(&base.path, creating)?;
-    // Ignore the journal of an interrupted creation: fjall's files were just recreated, and no write was ever
-    // confirmed.
+    // Ignore the journal of an interrupted creation. The database's files may have just been recreated, and no write
+    // was ever confirmed.
     if !creating && journaled.batch > metadata.batch {
         let detail = format!(
             "writes have been lost: batch {} was durable, but the database ends at batch {}",
@@ -132,6 +132,7 @@ pub(super) fn open<E: Engine>(
 
     let keys = counts.iter().map(|(scope, count)| (scope.clone(), usize::try_from(*count).unwrap_or(0)));
     let in_memory = KeyCounts::new(base.max_keys, base.max_keys_per_scope, keys.collect());
+    // Like the fencing tokens of claims, those of queue leases have the epoch in their upper 24 bits.
     let queues = Queues::open(&BatchOverlay(&*disk, &mut Batch::new()), Fence::new(metadata.epoch << 40))
         .map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
     let log = WriteAheadLog::start(&base, disk).map_err(io("its write-ahead log cannot be created"))?;
@@ -149,6 +150,7 @@ pub(super) fn open<E: Engine>(
         base,
     };
     restore_interrupted_claims(&shared, journaled)?;
+    // Starting from the epoch keeps the keys of expiry lists unique across restarts.
     let last_list_id = metadata.epoch << 40;
     Ok(Writer {
         shared: Arc::new(shared),

@@ -30,7 +30,9 @@ pub(super) struct PurgePlan {
     pub(super) index: Batch,
     /// The keys to add to the index again, with the time at which to check them next.
     pub(super) relisted: Vec<(Timestamp, DedupKey)>,
+    /// The keys of `writes`, for fast lookup.
     planned: HashSet<DedupKey>,
+    /// Whether planning stopped at a limit, so that more expired records may remain.
     pub(super) more: bool,
     /// The error that ended planning early, if any.
     pub(super) failed: Option<StoreError>,

@@ -1,7 +1,8 @@
 //! The [`QueueStore`] implementation of the embedded store.
 //!
-//! Each call runs on the writer thread as part of a batch, and returns once that batch is durable. `take` therefore
-//! never returns an entry that a crash could undo. A batch that changes nothing is not synced.
+//! Each call except `is_cancelled` goes through the writer thread as part of a batch, and returns once that batch is
+//! durable. `take` therefore never returns an entry that a crash could undo. A batch that changes nothing is not
+//! synced.
 
 use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -32,7 +33,9 @@ type Result<T> = std::result::Result<T, StoreError>;
 pub(super) enum QueueChange {
     /// Messages that a handler sent. This is by far the most common case, so it is not boxed.
     Sent(Arc<[Entry]>),
+    /// Messages that a handler sent, together with the removal of the entry that the handler processed.
     QueueChanges(Box<QueueChanges>),
+    /// The entry of a key that is being accepted.
     Accepted(Box<Entry>),
 }
 
@@ -115,6 +118,8 @@ impl Rows for BatchOverlay<'_> {
 }
 
 impl<E: Engine> EmbeddedStore<E> {
+    /// Runs `call` on the writer thread, and waits until its changes are durable. `bytes` is the size of the entries
+    /// that it adds.
     async fn access<T: Send + 'static>(
         &self,
         bytes: usize,

@@ -167,8 +167,8 @@ impl SharedState {
                     // The key is being forgotten, purged or forced. It is not claimed, and will be available shortly.
                     return Ok(Step::Wait(waiters.join()));
                 }
-                // The claim's result is being written. Until that is durable, the key is neither done nor free to
-                // take over.
+                // The claim's outcome or failure is being written. Until that is durable, the key is neither finished
+                // nor free to take over.
                 let retry_after = RETRY_DURING_WRITE.min(request.rules.lease);
                 return Ok(Step::Done(ClaimAnswer::InProgress { retry_after }));
             }
@@ -304,6 +304,7 @@ impl SharedState {
         })
     }
 
+    /// Passes the key's record to `decide`, and begins the write if `decide` returns a change.
     fn change<A>(
         &self,
         key: &DedupKey,

@@ -200,6 +200,7 @@ impl Effects {
     }
 }
 
+/// Returns the value of `key`, taking the writes in the pending `batch` into account.
 fn current(shared: &SharedState, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
     match batch.get(key) {
         Some(value) => Ok(value.clone()),

@@ -5,6 +5,9 @@
 //! are flushed, after which that file is overwritten from the start. Unflushed writes are also held in memtables,
 //! which reads check first.
 //!
+//! In this module, to *flush* means to copy batches from the log into the database. This is unrelated to
+//! `Durability::Flush`, which appends to the log without syncing it.
+//!
 //! Batches are numbered. The database stores the number of the last batch that it contains completely, and that
 //! number is written last in each flush. After a crash, recovery replays all later batches. Replaying a batch twice
 //! is harmless.
@@ -47,6 +50,7 @@ pub(super) struct WriteAheadLog {
     log: Mutex<LogFiles>,
     flusher: Arc<Flusher>,
     thread: Option<JoinHandle<()>>,
+    /// The length of the active file at which the log switches to the other file.
     rotate_at: u64,
     /// The size of the log files.
     disk_bytes: AtomicU64,

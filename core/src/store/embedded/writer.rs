@@ -64,6 +64,7 @@ pub(super) struct Writer {
     pub(super) counts: HashMap<Scope, u64>,
     /// The last sequence number that `append` assigned, per tree.
     pub(super) appended: HashMap<String, u64>,
+    /// The sequence number in the key of the last expiry list.
     pub(super) last_list_id: u64,
     pub(super) queues: Queues,
 }
@@ -76,7 +77,9 @@ pub(super) struct PendingBatch {
     written: Vec<Vec<Write>>,
     /// Keys to add to the expiry index although their records do not change.
     relisted_keys: Vec<(Timestamp, DedupKey)>,
+    /// The new record counts of the scopes that this batch changes.
     counted: HashMap<Scope, u64>,
+    /// The new append sequence numbers of the trees that this batch appends to.
     pub(super) appended: HashMap<String, u64>,
     /// The error from a failed queue operation. If it is set, no part of the batch may be written.
     failed: Option<StoreError>,
@@ -206,6 +209,7 @@ impl Writer {
         (written.map(publish), waiting)
     }
 
+    /// Runs a queue operation on the pending batch, unless an earlier queue operation of that batch has failed.
     fn with_queues(
         &mut self,
         pending: &mut PendingBatch,
@@ -218,6 +222,7 @@ impl Writer {
         }
     }
 
+    /// Adds the record changes and their queue changes to the pending batch, and updates its record counts.
     fn stage(&mut self, pending: &mut PendingBatch, mut writes: Vec<Write>) {
         let mut queue_changes = writes.iter_mut().filter_map(|write| write.queue_change.take());
         self.with_queues(pending, |access| {
@@ -246,7 +251,9 @@ impl Writer {
         let PendingBatch { mut batch, written, relisted_keys, counted, appended, .. } = pending;
         let due = written.iter().flatten();
         let due = due.filter_map(|write| Some((write.next.expires_at()?, &write.key)));
-        // An accepted key does not expire, so it enters the expiry index only when its outcome is written.
+        // An accepted key does not expire, so it enters the expiry index only when its outcome is written. Its expiry
+        // time is `UNTIL_OUTCOME` after its acceptance, so any time beyond three quarters of that span counts as
+        // "never".
         let never = self.shared.time.now().after(UNTIL_OUTCOME / 4 * 3);
         let due = due
             .filter(|(at, _)| *at < never)
@@ -328,6 +335,7 @@ impl WriterJob {
         }
     }
 
+    /// Returns the number of record changes and the number of bytes that this job writes.
     fn size(&self) -> (usize, usize) {
         let writes = self.writes();
         let len = |write: &Write| {

@@ -13,8 +13,8 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, io_cause};
 use crate::store::embedded::encoding;
 
-/// The backlog of background work at which a flush waits. fjall itself stalls writers at 4 memtables and 20 tables,
-/// but then waits forever if its background thread has died.
+/// The limits on fjall's backlog of background work. At either limit, a flush of the write-ahead log waits. fjall
+/// itself stalls writers at 4 memtables and 20 tables, but then waits forever if its background thread has died.
 const MAX_SEALED_MEMTABLES: usize = 2;
 const MAX_L0_TABLES: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -117,7 +117,7 @@ impl Database for FjallDisk {
     }
 }
 
-/// Returns the space that a file really uses. A new journal is a sparse file with a length of 64 MiB.
+/// Returns the space that a file really uses. A new journal of fjall is a sparse file with a length of 64 MiB.
 #[cfg(unix)]
 fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     std::os::unix::fs::MetadataExt::blocks(metadata) * 512

@@ -1,7 +1,7 @@
 //! Verifies the checksums of fjall's tree roots and table trailers before fjall opens them.
 //!
 //! fjall uses these structures without checking their checksums first. On damaged data it may panic while holding
-//! locks, or try to allocate as much memory as a corrupt length says, and either aborts the process. The data blocks
+//! locks, or try to allocate as much memory as a damaged length says, and either aborts the process. The data blocks
 //! need no check here, because fjall verifies them before use.
 
 use std::fs::{self, File};
@@ -18,6 +18,7 @@ const TRAILER_MAGIC: [u8; 6] = *b"SFA!\x01\0";
 /// that version's tables. Other tables are ignored, because a crash can leave orphans, which fjall deletes.
 pub(super) fn check_tree(folder: &Path) -> io::Result<()> {
     let read = |name: &str| fs::read(folder.join(name)).map_err(|error| in_file(name, &error));
+    // The root holds the number of the version file (8 bytes), that file's checksum (16 bytes), and a zero byte.
     let root: [u8; 25] = read("current")?.try_into().map_err(|_| in_file("current", &damaged()))?;
     let mut rest = root.as_slice();
     let name = format!("v{}", u64::from_le_bytes(next(&mut rest)?));
@@ -35,6 +36,7 @@ pub(super) fn check_tree(folder: &Path) -> io::Result<()> {
 
 /// Reads the file's table of contents, and verifies its checksum.
 fn contents(mut file: impl Read + Seek) -> io::Result<Vec<u8>> {
+    // The trailer has 38 bytes: the magic bytes (6), a checksum (16), an offset (8) and a length (8).
     file.seek(SeekFrom::End(-38))?;
     let end: [u8; 38] = next(&mut file)?;
     let mut end = end.as_slice();
@@ -45,7 +47,7 @@ fn contents(mut file: impl Read + Seek) -> io::Result<Vec<u8>> {
     let (offset, len) = (u64::from_le_bytes(next(&mut end)?), u64::from_le_bytes(next(&mut end)?));
     file.seek(SeekFrom::Start(offset))?;
     let mut found = Vec::new();
-    // Read at most to the end of the file, in case the length is corrupt.
+    // Read at most to the end of the file, in case the length is damaged.
     file.take(len).read_to_end(&mut found)?;
     if xxh3_128(&found) == checksum { Ok(found) } else { Err(damaged()) }
 }
@@ -74,8 +76,8 @@ fn tables(version: &[u8]) -> io::Result<Vec<u64>> {
         for _ in 0..runs {
             for _ in 0..u32::from_le_bytes(next(&mut version)?) {
                 ids.push(u64::from_le_bytes(next(&mut version)?));
-                // Skip the sequence number and the table's checksum. Verifying that would mean reading the whole
-                // table.
+                // Skip the sequence number and the table's checksum. Verifying the checksum would mean reading the
+                // whole table.
                 let _: [u8; 25] = next(&mut version)?;
             }
         }

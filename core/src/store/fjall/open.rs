@@ -33,7 +33,7 @@ const LOCK: &str = "einmal.lock";
 /// would use almost all of a typical process limit.
 const OPEN_FILES: usize = 256;
 
-/// One thread for flushes, and one for compaction.
+/// The number of fjall's background threads: one for flushes, and one for compaction.
 const THREADS: usize = 2;
 
 /// Returns whether fjall's version file and the root of each tree exist. If one is missing, fjall silently recreates
@@ -102,7 +102,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         base.error(kind, &detail).with_source(error)
     })?;
     if creating {
-        // fjall syncs all of its directories except for the last entry of this one.
+        // fjall syncs its directories, but does not sync `keyspaces` after adding the last entry to it.
         sync_directory(&database.join("keyspaces")).map_err(io)?;
     }
     Ok(FjallDisk { db, keyspace, has_hash_prefixes, path: database, _lock: lock })

@@ -1,4 +1,5 @@
-//! Tests that are specific to fjall: damaged or partly created files, and failures of its background threads.
+//! Tests that are specific to fjall: damaged, partly created, locked, foreign and legacy databases, failures of its
+//! background threads, and its minimum `max_bytes`.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 /// A store that will be full within this time is reported.
 const HORIZON: Duration = Duration::from_secs(4 * 3600);
-/// The rate is measured over this period, so that a short burst raises no warning for long.
+/// The period over which the growth rate is measured. It is long enough that a short burst causes no lasting warning.
 const WINDOW: Duration = Duration::from_secs(600);
+/// No warning is returned until the samples cover this period.
 const MIN_WINDOW: Duration = Duration::from_secs(60);
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 
@@ -17,7 +18,8 @@ pub(super) struct Forecast(VecDeque<(Duration, u64)>);
 impl Forecast {
     /// Records a sample, and returns a warning if the store is full or will be soon.
     ///
-    /// The number of keys stops growing after one `retention`, because keys then expire as fast as they are added.
+    /// Only a limit that would be reached within `retention` is reported. After that time the number of keys stops
+    /// growing, because keys expire as fast as they are added.
     #[allow(clippy::cast_precision_loss, reason = "it is an estimate")]
     pub(super) fn update(&mut self, now: Duration, keys_left: u64, retention: Duration) -> Option<String> {
         const ADVICE: &str = "raise `max_keys` and `max_keys_per_scope` to the message rate times the retention, or shorten the retention";

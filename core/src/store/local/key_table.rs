@@ -10,7 +10,8 @@ use crate::claim::{ClaimAnswer, ClaimRequest, Token};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, KeyMap};
 
-/// How many unconfirmed claims are remembered, and for how long. That should be until their messages are redelivered.
+/// How many unconfirmed claims are remembered, and for how long. A claim should be remembered until its message is
+/// redelivered.
 const MAX_UNCONFIRMED: usize = 10_000;
 const UNCONFIRMED_TTL: Duration = Duration::from_secs(3600);
 
@@ -30,8 +31,8 @@ struct Holder {
     lease: Duration,
     /// Whether the store has granted the claim.
     holds: bool,
-    /// Cancelled when the claim is granted or ends. It is created only if another task waits for the key, which is
-    /// rare.
+    /// A signal for other tasks that wait for the key. It is cancelled when the claim is granted or ends. It is
+    /// created only when a task waits, which is rare.
     changed: Option<CancellationToken>,
 }
 
@@ -63,7 +64,7 @@ struct Unconfirmed {
 
 /// Why a claim is not sent to the store.
 pub(super) enum Contended {
-    /// This process holds the key.
+    /// This process holds the key. Contains the response for the duplicate.
     Held(Box<ClaimAnswer>),
     /// Another task is claiming the key. Try again when the token is cancelled.
     Reserved(CancellationToken),
@@ -87,12 +88,15 @@ impl Table {
         })
     }
 
-    /// Reserves the right to claim a key at the store. If an earlier claim of the key is unconfirmed, its token is
-    /// reused. The store then recognizes that claim, and nothing has to wait for its lease to expire.
+    /// Reserves the right to claim a key at the store. Returns `false` if this process already holds the key or is
+    /// claiming it.
+    ///
+    /// If an earlier claim of the key is unconfirmed, its token is reused. The store then recognizes that claim, and
+    /// nothing has to wait for its lease to expire.
     ///
     /// A key that this process holds is never claimed again. After an outage longer than the lease, the store would
-    /// grant it while its outcome is still in flight. Two claims of one key are never sent concurrently either,
-    /// because a delayed one could arrive after the other's lease has expired.
+    /// grant the key while its outcome is still in flight. Two claims of one key are never sent concurrently either,
+    /// because a delayed claim could arrive after the lease of the other claim has expired.
     pub(super) fn reserve(&mut self, request: &mut ClaimRequest, now: impl FnOnce() -> Duration) -> bool {
         let Entry::Vacant(free) = self.holders.entry(request.key.clone()) else { return false };
         if !self.unconfirmed.is_empty()
@@ -125,7 +129,7 @@ impl Table {
     pub(super) fn unconfirmed(&mut self, key: &DedupKey, now: Duration) {
         let Some(mut holder) = self.holders.remove(key) else { return };
         if self.unconfirmed.len() >= MAX_UNCONFIRMED {
-            // At worst, a message whose claim is forgotten waits for one lease.
+            // At worst, a message whose claim is dropped from this table waits until that claim's lease has expired.
             self.unconfirmed.clear();
         }
         self.unconfirmed.insert(key.clone(), Unconfirmed { token: holder.token, since: now });

@@ -1,5 +1,5 @@
-//! The background task that purges expired records and updates the store's gauges and health. Each store has one per
-//! process, from its first use until its last user is dropped.
+//! The background task that purges expired records and updates the store's gauges and health. Each store has one such
+//! task per process. It runs from the store's first use until the last [`StoreHandle`] is dropped.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -12,17 +12,20 @@ use crate::error::{StoreError, StoreErrorKind, timeout_error};
 use crate::health::HealthGauges;
 use crate::names;
 
+/// The delay before each round of purging and measuring.
 const INTERVAL: Duration = Duration::from_secs(1);
 const BETWEEN_BATCHES: Duration = Duration::from_millis(20);
-/// A concurrent claim can wait for one batch, so batches are small. With 1,000, the 99th percentile of claim latency
-/// doubled.
+/// The maximum number of records that one purge call removes. A concurrent claim may have to wait for one such batch,
+/// so batches are small. With 1,000, the 99th percentile of claim latency doubled.
 const BATCH: usize = 250;
-/// The number of batches in one round, so that a large backlog of expired records does not starve the gauges.
+/// The maximum number of batches in one round, so that a large backlog of expired records does not delay the update
+/// of the gauges.
 const BATCHES: usize = 100;
 /// The timeout of each call to the store.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A purge that has failed for this long is a health issue. A shorter failure is a store outage like any other.
+/// How long purging must keep failing before that is reported as a health issue. Shorter failures are only logged.
 const PURGE_ISSUE_AFTER: Duration = Duration::from_secs(5);
+// The names of the health issues that this task reports.
 const PURGE: &str = "purge";
 pub(super) const UNAVAILABLE: &str = "store unavailable";
 const CAPACITY: &str = "capacity";
@@ -35,8 +38,10 @@ pub(super) struct Maintenance {
 
 #[derive(Default)]
 struct MaintenanceState {
-    /// Weak references, so that the store closes when its last user is dropped.
+    /// The handles that use the store. The references are weak, so that the store closes when the last handle is
+    /// dropped.
     users: Vec<Weak<StoreHandle>>,
+    /// The error of the last round of purging, if it failed.
     failed: Option<StoreError>,
 }
 
@@ -66,7 +71,8 @@ impl Maintenance {
     }
 }
 
-/// Marks the task as running. If the task ends with its runtime or its last user, the next call starts another.
+/// A guard that marks the task as running. If the task ends, because its runtime has shut down or the last handle was
+/// dropped, the next call to `Maintenance::begin` starts a new task.
 struct MaintenanceTask(LocalState);
 
 impl Drop for MaintenanceTask {
@@ -77,7 +83,7 @@ impl Drop for MaintenanceTask {
 }
 
 impl MaintenanceTask {
-    /// Returns a live user of the store, preferably one whose mode is not `Off`.
+    /// Returns a live handle to the store, preferably a handle whose mode is not `Off`.
     fn user(&self) -> Option<Arc<StoreHandle>> {
         let users: Vec<_> = self.0.0.maintenance.lock().users.iter().filter_map(Weak::upgrade).collect();
         users.iter().find(|user| user.mode.get().uses_store()).or(users.first()).cloned()
@@ -90,7 +96,7 @@ impl MaintenanceTask {
 
     /// Purges a round of expired records.
     async fn purge(&self, clock: &dyn Clock) -> Result<(), StoreError> {
-        // Look the user up for each call, so that the task does not keep it alive in between.
+        // Look up a handle for each call, so that the task does not keep the store open in between.
         let user = || self.user().filter(|user| user.mode.get().uses_store());
         for _ in 0..BATCHES {
             let Some(user) = user() else { return Ok(()) };
@@ -135,7 +141,7 @@ async fn run(task: MaintenanceTask) {
         let error = task.purge(&*clock).await.err();
         task.0.0.maintenance.lock().failed.clone_from(&error);
         let responds = task.measure(&*clock, &mut forecast).await;
-        // The program that closed the store needs no warning about it.
+        // A store that the program has closed on purpose needs no warning.
         if let Some(error) = error.filter(|error| error.kind() != StoreErrorKind::Closed) {
             metrics::counter!(names::PURGE_ERRORS).increment(1);
             let now = clock.monotonic();

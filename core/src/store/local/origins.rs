@@ -1,8 +1,10 @@
-//! Detects a scope that is fed from two origins, where a message of one can be taken for a duplicate of the other's.
+//! Detects a scope that receives messages from two origins (topics or queues, each on a particular broker). A message
+//! from one origin could then be mistaken for a duplicate of a message from the other.
 //!
-//! Each flow and job queue has a [`Tracker`], which sees every message and passes each distinct `feed` to the store's
-//! `registry` once per interval. The registry compares the feeds of this process, and exchanges them with other processes
-//! through a `table` in the store. No message waits for that exchange.
+//! A *feed* is a pair of a scope and one of its origins. Each flow and job queue has a [`Tracker`], which sees every
+//! message and passes each distinct feed to the store's [`Registry`] once per *interval*: a tenth of the retention,
+//! between one second and ten minutes. The registry compares the feeds of this process, and exchanges them with other
+//! processes through a system table in the store. No message waits for that exchange.
 
 mod feed;
 mod registry;
@@ -26,7 +28,7 @@ use crate::mode::ModeSwitch;
 use crate::store::local::StoreHandle;
 
 const HEALTH_ISSUE: &str = "mixed_origins";
-/// Further feeds of one tracker are ignored.
+/// The maximum number of feeds that one tracker records. Further feeds are ignored.
 const MAX_FEEDS: usize = 1024;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -37,8 +39,8 @@ pub(crate) struct Tracker {
     clock: Arc<dyn Clock>,
     mode: ModeSwitch,
     retention: Duration,
-    /// The user has declared that equal IDs mean the same operation. The feeds are still recorded, for other users of
-    /// the scope who have not declared that.
+    /// Whether the user has declared that equal IDs mean the same operation in all origins. The feeds are still
+    /// recorded, because other consumers of the scope may not have declared that.
     is_shared: bool,
     state: RwLock<TrackerState>,
 }
@@ -57,7 +59,7 @@ pub(crate) struct Arrival<'a> {
     pub(crate) scope: &'a Scope,
     pub(crate) position: &'a Position,
     pub(crate) origin: Option<&'a Origin>,
-    /// Whether its ID contains the name of its topic or queue.
+    /// Whether the message's ID contains the name of its topic or queue.
     pub(crate) id_has_source: bool,
 }
 
@@ -97,13 +99,14 @@ impl Tracker {
         }
     }
 
-    /// Reports mixed origins as degraded, until the keys of the other origins have expired.
+    /// Marks `health` as degraded while a scope has mixed origins, which lasts until the keys from the other origins
+    /// have expired.
     pub(crate) fn update_health(&self, health: &HealthCell) {
         let (now, state) =
             (self.clock.monotonic(), self.state.read().unwrap_or_else(PoisonError::into_inner));
         let live = state.feeds.iter().filter(|(_, expires)| !self.is_shared && now < **expires);
         match self.store.local().origins().describe_mix(live.map(|(feed, _)| &**feed), now) {
-            // The registry has logged it.
+            // The registry has already logged the warning.
             Some(reason) => drop(health.degrade_quietly(HEALTH_ISSUE, reason)),
             None => health.clear(HEALTH_ISSUE),
         }
@@ -119,7 +122,8 @@ impl Tracker {
     fn record(&self, arrival: &Arrival<'_>) {
         let now = self.clock.monotonic();
         let interval = (self.retention / 10).clamp(Duration::from_secs(1), MAX_INTERVAL);
-        // The messages that follow within the interval are not recorded, and the stored row may be half an interval old.
+        // Add two intervals to the feed's lifetime. Later messages in this interval are not recorded, and the row in
+        // the store may be half an interval old.
         let feed = Arc::new(Feed::new(arrival, self.retention.saturating_add(2 * interval)));
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         if now >= state.interval_end {

@@ -19,8 +19,8 @@ use crate::mode::ModeSwitch;
 use crate::policy::Policy;
 use crate::store::{DedupStore, missing_response};
 
-/// Wraps a store for one user. Claims consult this process's key table first, and all other calls go to the store
-/// directly.
+/// Wraps a store for one flow, relay or job queue. Claims consult this process's key table first, and all other calls
+/// go to the store directly.
 #[derive(Debug)]
 pub(crate) struct StoreHandle {
     store: Arc<dyn DedupStore>,
@@ -90,9 +90,13 @@ impl StoreHandle {
     /// Claims the keys of one ordered group, or unordered keys. A granted key stays locked in this process until
     /// [`unlock`](Self::unlock) is called.
     ///
-    /// If another task here holds or is claiming a key, the response is `Behind` for that key and the rest of its
-    /// group. The first key of a group, and a single key, instead wait for that claim and get the response that the
-    /// store would give. A duplicate within a group gets its response from the original, and does not stop the group.
+    /// If another task in this process holds or is claiming a key, the response is `Behind` for that key and the rest
+    /// of its group. There are two exceptions:
+    ///
+    /// - The first key of a group, or the only key of a call, waits until the other task's claim is decided. It then
+    ///   gets the response that the store would give.
+    /// - A key that duplicates an earlier key of its group gets a response derived from that earlier key's response,
+    ///   and does not stop the group.
     pub(crate) async fn claim_many(
         &self,
         mut requests: Vec<ClaimRequest>,
@@ -173,13 +177,16 @@ struct Reserved<'a> {
 
 /// Whether a request is sent to the store.
 enum Reservation {
+    /// The key is reserved for this request, which is sent.
     Own(DedupKey),
-    /// The request duplicates an earlier one in its group.
+    /// The request is not sent, because it duplicates the request at this index of its group.
     DuplicateOf(usize),
+    /// The request is not sent, because its key is already held or being claimed in this process.
     None,
 }
 
 impl Reserved<'_> {
+    /// Inserts the responses for the requests that were not sent, and records the store's responses in the key table.
     fn complete(
         mut self,
         mut responses: Vec<Result<ClaimAnswer, StoreError>>,

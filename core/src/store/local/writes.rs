@@ -1,4 +1,5 @@
-//! The writes of this process that the store has not accepted yet.
+//! Tracks the writes of this process that the store has not confirmed yet: the backlog of outcomes, and the errors of
+//! writes that are being retried.
 //!
 //! They are tracked per store and not per worker, because they can outlive the worker that started them, and because a
 //! duplicate in any other worker waits for them.
@@ -10,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::error::{StoreError, StoreErrorKind};
 
-/// At this size of the backlog, no new key is claimed.
+/// The maximum size of the backlog. Once it is reached, no new key is claimed.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// The approximate memory that an outcome takes in addition to its result and its outbox messages.
 const OVERHEAD_BYTES: usize = 4096;
@@ -44,12 +45,14 @@ impl PendingWrites {
         self.backlog.borrow().outcomes
     }
 
+    /// Waits until the backlog is empty.
     pub(crate) async fn backlog_drained(&self) {
         // This fails only without a sender, and `self` holds the sender.
         drop(self.backlog.subscribe().wait_for(|backlog| backlog.outcomes == 0).await);
     }
 
-    /// A finished outcome is never dropped, so the limit is applied before new work starts.
+    /// Returns a `Full` error if the backlog has reached its limit. Callers check this before they start new work,
+    /// because a finished outcome is never dropped.
     pub(crate) fn check_capacity(&self) -> Result<(), StoreError> {
         let Backlog { outcomes, bytes } = *self.backlog.borrow();
         if bytes < MAX_BYTES {
@@ -68,7 +71,7 @@ impl PendingWrites {
         Retrying(self, self.errors().insert(error))
     }
 
-    /// The error of a write that is being retried.
+    /// Returns the error of any one of the writes that are being retried.
     pub(crate) fn error(&self) -> Option<StoreError> {
         self.errors().iter().next().map(|(_, error)| error.clone())
     }
@@ -78,6 +81,7 @@ impl PendingWrites {
     }
 }
 
+/// A guard that counts one outcome towards the backlog. It holds the outcome's size in bytes.
 pub(crate) struct InBacklog(Arc<PendingWrites>, usize);
 
 impl Drop for InBacklog {
@@ -89,6 +93,7 @@ impl Drop for InBacklog {
     }
 }
 
+/// A guard that marks one write as being retried. It holds the index of the write's error in `errors`.
 pub(crate) struct Retrying<'a>(&'a PendingWrites, usize);
 
 impl Drop for Retrying<'_> {

@@ -21,6 +21,7 @@ use crate::store::queue::{
 
 type Result<T> = std::result::Result<T, StoreError>;
 
+/// The in-memory state of the queues, and their rows.
 #[derive(Default)]
 pub(super) struct MemoryQueues(Mutex<(Queues, BTreeMap<Vec<u8>, Bytes>)>);
 

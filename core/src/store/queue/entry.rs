@@ -1,4 +1,4 @@
-//! Queue entries, and their names, IDs and delivery history.
+//! Queue entries with their queue names, IDs and delivery history, and the queue changes that accompany an outcome.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::claim::Fence;
 use crate::error::InvalidSetting;
 use crate::message::id::{DedupKey, MAX_LEN, check};
 
-/// The maximum number of bytes that one operation can send. Only the body of a [job](crate::jobs::MAX_JOB) can be
-/// larger.
+/// The maximum total size of the messages that one operation can send through the outbox, in bytes. Only the body of
+/// a [job](crate::jobs::MAX_JOB) can be larger.
 pub const MAX_BYTES: usize = 16 << 20;
 
-/// The name of a queue: 1 to 255 bytes without control characters. The queue of a destination is named after the
-/// destination.
+/// The name of a queue: 1 to 255 bytes without control characters. The queue of an outbox destination is named after
+/// the destination.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueueName(Arc<str>);
 
@@ -131,7 +131,8 @@ pub struct Entry {
     pub queue: QueueName,
     /// The ID of the entry. A store does not check IDs for uniqueness.
     pub id: EntryId,
-    /// An evenly distributed hash of the ordering key, or of the ID if the message has no ordering key.
+    /// The *order hash*: an evenly distributed hash of the ordering key, or of the ID if the message has no ordering
+    /// key.
     pub order: u64,
     /// How long the entry is delayed before it joins the end of the queue.
     pub delay: Duration,

@@ -17,13 +17,13 @@ pub struct Counts {
     pub queue: QueueName,
     /// The number of entries that are ready, blocked or delayed.
     pub waiting: u64,
-    /// The total size of their bodies.
+    /// The total size of the bodies of those waiting entries, in bytes.
     pub bytes: u64,
     /// The age of the oldest entry that is ready or blocked.
     pub oldest: Option<Duration>,
     /// The number of dead letters for each reason. No count is 0.
     pub dead: BTreeMap<String, u64>,
-    /// The total size of the dead letters' bodies.
+    /// The total size of the dead letters' bodies, in bytes.
     pub dead_bytes: u64,
     /// Whether a worker or relay has a live lease on the queue.
     pub is_held: bool,
@@ -98,9 +98,9 @@ pub struct Listed {
     pub body: Bytes,
     /// The age, as in [`Taken::age`](super::Taken::age). It is zero while the entry is delayed.
     pub age: Duration,
-    /// The failures so far.
+    /// The unsuccessful delivery attempts so far.
     pub history: History,
-    /// The reason, if this is a dead letter.
+    /// The reason for dead-lettering the entry, if it is a dead letter.
     pub reason: Option<String>,
 }
 

@@ -1,9 +1,12 @@
 //! The queue implementation that the in-memory, sled and fjall stores share. It runs on any ordered key-value map
 //! with a single writer.
 //!
-//! `layout` defines the keys and values, `lists` moves entries between their states, and `blocked` tracks the blocked
-//! ordering keys. Only this process can access the map, so each queue has a single shard, and leases exist only in
-//! memory.
+//! - `layout` defines the keys and values.
+//! - `lists` moves entries between their states.
+//! - `blocked` tracks the blocked ordering keys.
+//! - `recount` rebuilds the counters after an incomplete import.
+//!
+//! Only this process can access the map, so each queue has a single shard, and leases exist only in memory.
 //!
 //! A queue leaves many tombstones behind, and a database scan has to step over each of them. Every scan therefore
 //! starts at or just before a row that is known to exist, and requests no more rows than the counters say there are.
@@ -90,6 +93,7 @@ pub(crate) fn progress(rows: &dyn Rows, id: EntryId) -> Result<Option<Progress>>
 }
 
 impl QueueAccess<'_> {
+    /// Returns the lists of `queue`, which are created if necessary, together with the rows.
     fn lists(&mut self, queue: &QueueName) -> (&mut QueueLists, &mut dyn Rows) {
         (self.queues.lists.entry(queue.clone()).or_insert_with(|| QueueLists::new(queue)), self.rows)
     }
@@ -103,6 +107,7 @@ impl QueueAccess<'_> {
         self.queues.lists.iter_mut().try_for_each(|(name, lists)| lists.save(self.rows, name))
     }
 
+    /// Adds the entries that a handler sent, and removes the entry that it processed.
     pub(crate) fn attach(&mut self, QueueChanges { entries, done }: QueueChanges) -> Result<()> {
         let now = self.now;
         for entry in &*entries {
@@ -212,7 +217,7 @@ impl QueueAccess<'_> {
         lists.page(self.rows, which, after, limit, self.now)
     }
 
-    /// Removes dead letters, and returns how many were found. They are requeued if `resend` is set, and deleted
+    /// Removes dead letters, and returns how many were found. They are requeued if `requeue` is set, and deleted
     /// otherwise.
     pub(crate) fn remove_dead_letters(
         &mut self,

@@ -36,7 +36,7 @@ pub struct ShardLease {
 /// A holder's shard assignment for one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardAssignment {
-    /// The leases on the shards that it holds.
+    /// The leases on the shards that the holder has.
     pub leases: Vec<ShardLease>,
     /// Whether a `take` on these shards would return or move any entry. A store that is unsure returns `true`, unless
     /// the queue is empty.
@@ -70,7 +70,7 @@ pub struct TakenBatch {
     pub more: bool,
 }
 
-/// The position of an entry in its queue, and the fencing token under which it was taken.
+/// The location of an entry in its queue, and the fencing token under which it was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct EntryLocation {
     /// The shard that contains the entry.
@@ -85,7 +85,7 @@ pub struct EntryLocation {
 /// An entry that was taken from a queue for delivery.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Taken {
-    /// The position to pass to [`finish`](super::QueueStore::finish).
+    /// The entry's location, to pass to [`finish`](super::QueueStore::finish).
     pub place: EntryLocation,
     /// The ID of the entry.
     pub id: EntryId,
@@ -104,7 +104,7 @@ impl fmt::Debug for Taken {
     }
 }
 
-/// The disposition of an entry after a delivery attempt.
+/// The disposition ("verdict") of an entry after a delivery attempt.
 #[doc(alias = "Disposition")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -118,7 +118,7 @@ pub enum Verdict {
         /// The new history of the entry.
         history: History,
     },
-    /// The entry becomes a dead letter, and the later entries of its key continue.
+    /// The entry is dead-lettered ("buried"), and the later entries of its key continue.
     #[doc(alias = "DeadLetter")]
     Bury {
         /// A short reason code, by which the statistics group dead letters.

@@ -57,6 +57,7 @@ impl Database for SledDisk {
     fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
         // Sort, because adjacent keys share a page.
         writes.sort_unstable_by_key(|(key, _)| *key);
+        // Write and sync all other keys first, and then the key `last`.
         for is_last in [false, true] {
             catch_panic(|| {
                 for (key, value) in writes.iter().filter(|(key, _)| (*key == last) == is_last) {

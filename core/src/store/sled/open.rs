@@ -1,5 +1,5 @@
-//! Opens the sled database of a store. Nothing is deleted, but unfinished snapshots are renamed; see
-//! [`quarantine_snapshots`].
+//! Opens the sled database of a store, and repairs its file for an export. Nothing is deleted, but unfinished
+//! snapshots are renamed; see [`quarantine_snapshots`].
 
 use std::fs::{self, File};
 use std::io;
@@ -17,8 +17,8 @@ use crate::store::embedded::journal::write_at;
 const QUARANTINE_PREFIX: &str = "einmal.aside.";
 
 /// sled's segment size. sled stores a page that exceeds a quarter of a segment in a separate file, which it never
-/// syncs. A page has at most 17 entries, and ours have at most 9 KiB each, so this size keeps every page in the main
-/// file.
+/// syncs. A page has at most 17 entries, and Einmal's entries have at most 9 KiB each, so this size keeps every page
+/// in the main file.
 pub(super) const SEGMENT: usize = 1 << 20;
 
 pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
@@ -125,7 +125,7 @@ fn is_contended(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::WouldBlock
 }
 
-/// Returns whether the error is a disk failure, as opposed to corruption. A truncated file counts as corruption.
+/// Returns whether the error is a disk failure, as opposed to damaged files. A truncated file counts as damage.
 fn is_io(error: &StoreError) -> bool {
     let source = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
     source.is_some_and(|io| io.kind() != io::ErrorKind::UnexpectedEof)

@@ -1,4 +1,4 @@
-//! Detects single damaged bytes in sled's log, and computes their original values.
+//! Detects single damaged bytes in sled's own log (the file `db`), and computes their original values.
 //!
 //! sled treats a message with a wrong checksum as the end of its log, and overwrites everything after it. The log is
 //! therefore checked before sled opens it. If exactly one byte is wrong, the checksum reveals its position and its
@@ -59,6 +59,7 @@ pub(super) fn find(mut file: &File, from: u64) -> io::Result<Vec<(u64, u8)>> {
 /// Returns a segment's offset in the log, if its header is intact.
 fn log_offset(segment: &[u8]) -> Option<u64> {
     let (checksum, rest) = segment.get(..SEGMENT_HEADER_LEN)?.split_first_chunk()?;
+    // sled stores the offset with its lower 63 bits inverted.
     let log_offset = u64::from_le_bytes(*rest.first_chunk()?) ^ (u64::MAX >> 1);
     (u32::from_le_bytes(*checksum) == !crc32fast::hash(rest)).then_some(log_offset)
 }
@@ -112,7 +113,9 @@ fn repair(
 }
 
 struct Message {
+    /// The length of the header.
     header: usize,
+    /// The length of the header and the body.
     len: usize,
     /// The XOR of the stored checksum and the computed checksum. It is 0 if the message is intact.
     checksum_diff: u32,
@@ -160,6 +163,7 @@ impl Message {
 
 /// Parses one of sled's variable-length integers (1 to 9 bytes), and returns it with the remaining bytes.
 fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    // The first byte selects the form. The constants are those of sled's encoding.
     match bytes {
         [only @ ..=240, rest @ ..] => Some(((*only).into(), rest)),
         [high @ ..=248, low, rest @ ..] => {

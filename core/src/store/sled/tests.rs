@@ -1,4 +1,4 @@
-//! Tests that are specific to sled: syncing its file, unfinished snapshots, and damaged files.
+//! Tests that are specific to sled: writing and syncing its file, unfinished snapshots, and damaged or foreign files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -54,7 +54,7 @@ fn batch_number_is_written_after_all_other_keys() {
     assert_eq!(seen.join().unwrap(), keys.len());
 }
 
-/// Fills a store in two sessions, so that sled has written a snapshot.
+/// Fills a store, and reopens it halfway so that sled writes a snapshot.
 async fn twice_opened(path: &Path, keys: usize) {
     fill(path, 0..keys / 2).await;
     fill(path, keys / 2..keys).await;

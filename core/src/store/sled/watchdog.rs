@@ -92,7 +92,8 @@ mod tests {
 
     use super::*;
 
-    /// A fake database whose first flush hangs until a second flush wakes it, like sled's.
+    /// A fake database whose first flush hangs until a second flush wakes it, like sled's. It holds the number of
+    /// flushes, whether a write has failed, and the wake-up signal.
     #[derive(Clone, Default)]
     struct LostWakeup(Arc<(AtomicUsize, Mutex<bool>, Condvar)>);
 

@@ -1,4 +1,4 @@
-//! Tests of writing, clearing and reading the start markers in the journal.
+//! Tests of writing, clearing and reading the start markers, and of opening a missing or invalid journal.
 
 use super::*;
 use crate::claim::{ClaimRequest, Fence, Rules, Token, state};

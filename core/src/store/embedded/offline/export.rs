@@ -26,7 +26,7 @@ pub struct Exported {
     /// A description of each part of the store that could not be read and is missing from the export. This is empty
     /// if the export is complete.
     pub missing: Vec<String>,
-    /// The number of damaged bytes that were repaired in the store's own files, using their checksums.
+    /// The number of damaged bytes that were repaired ("mended") in the store's own files, using their checksums.
     #[doc(alias = "repaired")]
     pub mended: u64,
 }

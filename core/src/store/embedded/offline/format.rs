@@ -37,6 +37,7 @@ pub(super) const START_MARKER: u8 = b'n';
 /// Key: the key of a queue row, without its first byte. Value: the row. Version 0.1.0 does not know this tag, and
 /// refuses an export that contains it.
 pub(super) const QUEUE: u8 = b'q';
+/// The tag of the trailer frame.
 const END: u8 = b'z';
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,6 +51,7 @@ pub(super) struct ExportHeader {
 pub(super) struct ExportSummary {
     pub(super) records: u64,
     pub(super) user_entries: u64,
+    /// The number of trees that have an append counter.
     pub(super) appended: u64,
     pub(super) start_markers: u64,
     /// A description of each part of the store that is missing from the export.
@@ -147,7 +149,8 @@ impl<R: Read> ExportReader<R> {
         Ok((source, header.ok_or_else(|| damaged("has no valid header"))?))
     }
 
-    /// Reads the next frame. At the end of the export, verifies the checksum and returns `Ok(Err(summary))`.
+    /// Reads the next frame and returns `Ok(Ok(frame))`. At the end of the export, verifies the checksum and returns
+    /// `Ok(Err(summary))`.
     pub(super) fn next(&mut self) -> Result<Result<Frame, ExportSummary>, StoreError> {
         let before = self.checksum.clone();
         let frame = self.frame()?;

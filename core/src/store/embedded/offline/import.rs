@@ -118,7 +118,9 @@ struct Importer<'a> {
     undecodable_at: Timestamp,
     batch: Batch,
     bytes: usize,
+    /// The keys in `batch` with their expiry times, for the expiry index.
     due: Vec<(Timestamp, DedupKey)>,
+    /// The number of expiry lists written so far, which makes their keys unique.
     lists: u64,
     scopes: HashMap<Scope, u64>,
     start_markers: Vec<(DedupKey, Record)>,
@@ -190,6 +192,7 @@ impl<'a> Importer<'a> {
         self.disk.write_durably(changes(&std::mem::take(&mut self.batch)), &[])
     }
 
+    /// Writes the key counts and the last batch. Returns the start markers, which belong in the journal.
     fn end(mut self) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         for (scope, count) in std::mem::take(&mut self.scopes) {
             self.put(encoding::count_key(scope.as_str()), encoding::encode(&count)?)?;

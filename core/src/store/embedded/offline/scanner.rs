@@ -48,8 +48,9 @@ impl<'a> Scanner<'a> {
 
     /// Moves the cursor to the nearest readable key after a damaged range, and returns whether there is one.
     ///
-    /// The search probes keys that share a long prefix with the last key first. When a probe succeeds, it refines the
-    /// result by probing longer keys just before it.
+    /// The search tries to scan from made-up keys, beginning with those that share the longest prefix with the last
+    /// key that was read. When such a scan succeeds, the search tries longer keys that sort just before the
+    /// successful key, to get closer to the end of the damage.
     fn skip_damage(&mut self) -> bool {
         for len in (0..=self.after.len()).rev() {
             let mut prefix = self.after.get(..len).unwrap_or_default().to_vec();
@@ -72,6 +73,7 @@ impl<'a> Scanner<'a> {
         false
     }
 
+    /// Returns the lowest byte, from `min_byte` upwards, for which a scan after `prefix` plus that byte succeeds.
     fn first_readable(&self, prefix: &[u8], min_byte: u8) -> Option<u8> {
         (min_byte..=u8::MAX).find(|next| self.disk.scan(&[], &[prefix, &[*next]].concat(), 1).is_ok())
     }
@@ -119,6 +121,7 @@ mod tests {
         }
     }
 
+    /// Scans a disk with 5,000 keys, and returns the result of [`scan_all`].
     fn scan_with_damage(broken: Vec<Range<u32>>) -> (usize, usize, bool) {
         let entries = (0..5000).map(|number| (key(number), Bytes::new())).collect();
         scan_all(&DamagedDisk { entries, broken, unreadable: false })

@@ -27,7 +27,8 @@ pub struct Verified {
     pub scopes: u64,
     /// The number of entries in the trees that handlers write to.
     pub user_entries: u64,
-    /// The number of handlers that had started but not finished when the store was last open.
+    /// The number of start markers ("notes"): handlers that had started but not finished when the store was last
+    /// open.
     pub notes: u64,
     /// The size on disk in bytes, if it is known.
     pub bytes_on_disk: Option<u64>,

@@ -97,6 +97,7 @@ impl SocketStore {
         self.pool.run_blocking(move |pool| pool.exchange(&frame(&request)?)).await
     }
 
+    /// Sends a batch request with this number of `items`. If the whole request fails, each item gets the error.
     async fn request_many<T: DeserializeOwned + Send + 'static>(
         &self,
         items: usize,

@@ -16,6 +16,7 @@ const STAGED_NAME: &str = "s";
 #[derive(Debug)]
 pub(super) struct SocketFile {
     pub(super) directory: PathBuf,
+    /// The device and inode numbers of the file.
     identity: (u64, u64),
 }
 

@@ -23,7 +23,8 @@ use crate::store::embedded::{EmbeddedStore, Engine, thread};
 use crate::store::system_tables::with_internal_queues;
 use crate::store::{DedupStore, no_queue_error};
 
-/// Enough for three clients at full concurrency. Each connection costs the worker a thread and a file descriptor.
+/// The maximum number of connections, which is enough for three clients at full concurrency. Each connection costs
+/// the worker a thread and a file descriptor.
 pub(super) const MAX_CONNECTIONS: usize = 96;
 /// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -36,6 +37,7 @@ pub(in crate::store::embedded) struct SocketServer {
 }
 
 struct Server {
+    /// Returns a handle to the store, or `None` if its last handle has been dropped.
     store: Box<dyn Fn() -> Option<Box<dyn DedupStore>> + Send + Sync>,
     welcome: Welcome,
     /// `None` once the server has been stopped.

@@ -91,6 +91,7 @@ async fn garbage_closes_its_connection_and_slow_clients_block_nothing() {
     let store = open(dir.path()).await;
     let (hello, stats) = (frame(&GREETING).unwrap(), frame(&Request::Stats).unwrap());
     let other_version = frame(&Greeting { version: 0, ..GREETING }).unwrap();
+    // In order: not this protocol, a wrong version, a frame that is too long, an unknown request, and trailing bytes.
     let all: [[&[u8]; 2]; 5] = [
         [b"GET / HTTP/1.1\r\n", b""],
         [&other_version, &stats],

@@ -121,6 +121,7 @@ async fn failed_read_in_any_call_poisons_the_store() {
 
 #[tokio::test]
 async fn failed_write_poisons_the_store() {
+    // The faults, by index: `apply` fails, `sync` fails, and `sync` panics.
     for failing in 0..3 {
         let dir = tempfile::tempdir().unwrap();
         let (store, faults) = open_with_faults(dir.path(), |config| config);

@@ -1,4 +1,5 @@
-//! Tests of opening a directory that is locked, damaged, partly created, or not an Einmal store.
+//! Tests of opening a directory that is locked, damaged, partly created, or not an Einmal store, and of deleting the
+//! files of an open store.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,6 +25,7 @@ pub(crate) async fn error(path: &Path) -> StoreError {
     error
 }
 
+/// Returns the name and size of each entry in the directory `path`.
 pub(crate) fn files(path: &Path) -> BTreeMap<std::ffi::OsString, u64> {
     let entries = fs::read_dir(path).unwrap().map(Result::unwrap);
     entries.map(|entry| (entry.file_name(), entry.metadata().unwrap().len())).collect()
@@ -157,6 +159,7 @@ async fn database_older_than_its_journal_is_not_opened() {
     fill(dir.path(), 0..3).await;
     let journal_path = dir.path().join("einmal.started");
     let mut bytes = fs::read(&journal_path).unwrap();
+    // These bytes of the header hold the number of the last durable batch.
     bytes[8..16].copy_from_slice(&1000u64.to_be_bytes());
     fs::write(&journal_path, &bytes).unwrap();
     let error = error(dir.path()).await;

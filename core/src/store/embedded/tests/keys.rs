@@ -1,4 +1,5 @@
-//! Tests of claims, batch calls, fencing tokens and store limits.
+//! Tests of claims, batch calls, fencing tokens and store limits, and a randomized comparison with the in-memory
+//! store.
 
 use super::*;
 use crate::claim::{Failing, Standing};

@@ -43,6 +43,7 @@ async fn results_of_any_length_round_trip_and_leave_no_chunks_behind() {
             assert!(matches!(record.phase, crate::claim::Phase::Completed(outcome)
                 if outcome.result == StoredResult::Kept(bytes(len))));
         }
+        // The chunks of the four results that are too long to be stored inline.
         assert_eq!(entries(&store, b'p').len(), 2 + 3 + 13 + 128);
         assert!(entries(&store, b'r').iter().all(|(_, value)| value.len() < CHUNK + 200));
         store.close().await.unwrap();

@@ -132,6 +132,7 @@ async fn client_does_not_keep_the_store_open_and_reconnects_to_the_next_worker()
     let mut store = open(dir.path()).await;
     let client = connect(dir.path()).await;
     complete(&store, 1).await;
+    // Each round closes or drops the store, and may call the client while no worker has the store open.
     for (closes, calls_while_closed) in [(true, true), (true, false), (false, true)] {
         join_all((0..4).map(async |_| client.stats().await.unwrap())).await;
         if closes {

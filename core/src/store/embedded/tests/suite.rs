@@ -43,7 +43,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// How long a test waits for the writer thread to reach a given point.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A clock that advances only when the test says so.
+/// A clock that advances only when the test says so. It holds the wall time and the monotonic time.
 #[derive(Debug)]
 struct ManualClock(StdMutex<(Timestamp, Duration)>);
 
@@ -116,6 +116,7 @@ struct FaultyDisk {
     faults: Arc<DiskFaults>,
 }
 
+/// Returns an error with the OS error code 28, which is `ENOSPC`.
 fn disk_full_error() -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, "no space left")
         .with_source(std::io::Error::from_raw_os_error(28))
@@ -213,6 +214,7 @@ pub(crate) async fn acquire(store: &Store, key: &DedupKey) -> Claim {
     }
 }
 
+/// Claims the key `id`, and completes it with the result `ok`.
 pub(crate) async fn complete(store: &Store, id: impl ToString) {
     let claim = acquire(store, &key(id)).await;
     assert!(applied(&store.complete(&claim, Some(Bytes::from_static(b"ok"))).await.unwrap()));
@@ -235,7 +237,8 @@ fn write_raw(store: &Store, mut batch: Batch) {
     disk.sync(Durability::Fsync).unwrap();
 }
 
-/// Returns the entries on disk whose keys start with the byte `kind`.
+/// Returns the entries on disk whose keys start with the byte `kind`: `r` for records, `p` for result chunks, `e` for
+/// expiry lists, or `c` for key counts.
 fn entries(store: &Store, kind: u8) -> Vec<Entry> {
     store.handle.shared.disk().unwrap().scan(&[kind], &[], 100_000).unwrap()
 }

@@ -60,15 +60,18 @@ impl LogFiles {
         self.file = file;
     }
 
+    /// Returns the number of bytes that have been written to the active file since it became active.
     pub(super) const fn len(&self) -> u64 {
         self.offset
     }
 
+    /// Returns the total size of both files, including preallocated space.
     pub(super) const fn size(&self) -> u64 {
         let [file, other] = self.sizes;
         file + other
     }
 
+    /// Encodes `batch` as a frame in memory. The next call to `write` appends it to the active file.
     pub(super) fn add(&mut self, number: u64, batch: &Batch) {
         let head = self.next.len();
         self.next.resize(head + HEADER_LEN, 0);

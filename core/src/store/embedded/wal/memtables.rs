@@ -11,7 +11,8 @@ use crate::error::StoreError;
 use crate::store::embedded::disk::{Batch, Change, Database, Entry, changes};
 use crate::store::embedded::encoding;
 
-/// The active memtable mirrors the active log file. The immutable memtable is being flushed to the database.
+/// The two memtables. The active memtable mirrors the active log file. The immutable memtable is being flushed to the
+/// database.
 #[derive(Debug, Default)]
 pub(super) struct Memtables(RwLock<MemtablePair>);
 
@@ -21,6 +22,8 @@ struct MemtablePair {
     immutable: Arc<Memtable>,
 }
 
+/// The unflushed writes of one log file.
+///
 /// Records are in a hash map, because they are read by key and every new message causes a miss. All other entries are
 /// in an ordered map, because they are scanned.
 #[derive(Debug, Default)]

@@ -16,8 +16,8 @@ use crate::store::embedded::tests::Any;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// An in-memory database. Writes block while it is held. When it is set to fail, it applies only the first half of
-/// each write.
+/// An in-memory database. Writes block between `hold(true)` and `hold(false)`. When it is set to fail, it applies
+/// only the first half of each write.
 #[derive(Clone, Debug, Default)]
 struct MapDatabase(Arc<MapState>);
 
@@ -100,6 +100,7 @@ impl Drop for LogFixture {
 }
 
 impl LogFixture {
+    /// Starts a log that rotates at `log_bytes`. `seed` determines the random batches.
     fn begin(path: &Path, log_bytes: u64, seed: u64) -> Self {
         let map = MapDatabase::default();
         let wal = WriteAheadLog::start(&base(path, log_bytes), Arc::new(map.clone())).unwrap();

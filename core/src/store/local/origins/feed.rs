@@ -10,26 +10,32 @@ use super::Arrival;
 /// The maximum number of origins that a warning names.
 const MAX_NAMED: usize = 4;
 
-/// One origin that feeds one scope. Its JSON is a stored format.
+/// One origin whose messages go into one scope. It is stored as JSON, so its field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Feed {
     scope: String,
     /// The name of the topic or queue.
     source: String,
+    /// Whether the source has offsets, as a topic does and a queue does not.
     is_log: bool,
+    /// Whether the message IDs contain the name of the source.
     id_has_source: bool,
-    /// The kind of its [`Origin`](crate::Origin), if it has one.
+    /// The kind of the feed's [`Origin`](crate::Origin), if it has one.
     kind: Option<String>,
+    /// The locations of that `Origin`, which identify the broker.
     locations: Vec<String>,
+    /// The origin's own advice on how to separate it from other origins. It replaces the default advice in the
+    /// warning.
     separated_by: Option<String>,
-    /// How long its keys can stay in the store after the feed was recorded.
+    /// How long the feed's keys can stay in the store after the feed was recorded.
     pub(super) lifetime: Duration,
 }
 
-/// Feeds can have equal keys only if they have the same key space.
+/// The set of keys that a feed can produce. The keys of two feeds can collide only if their key spaces are equal.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct KeySpace {
     scope: String,
+    /// The feed's `is_log` and `source`, if its message IDs contain the source.
     source: Option<(bool, String)>,
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::feed::{Feed, KeySpace};
 
 const MAX_KEY_SPACES: usize = 4096;
-/// The limit for one key space. Two feeds are enough to detect mixed origins.
+/// The maximum number of this process's feeds in one key space. Two feeds are enough to detect mixed origins.
 const MAX_LOCAL_FEEDS: usize = 16;
 /// The number of distinct warnings that are remembered, so that each is logged only once.
 const MAX_WARNINGS: usize = 256;
@@ -19,23 +19,27 @@ pub(crate) struct Registry(Mutex<RegistryState>);
 struct RegistryState {
     /// The key spaces that this process writes to.
     key_spaces: HashMap<KeySpace, Vec<Known>>,
+    /// The feeds that still have to be written to the store.
     unwritten: HashSet<Arc<Feed>>,
+    /// Whether the next exchange must also read the feeds of other processes.
     must_read: bool,
     read_at: Duration,
+    /// Whether the task that exchanges feeds with the store is running.
     is_exchanging: bool,
+    /// The warnings that have been logged.
     warned: HashSet<String>,
 }
 
 struct Known {
     feed: Arc<Feed>,
     expires: Duration,
-    /// When this process last decided to write it to the store; `None` for a feed of other processes.
+    /// When this process last decided to write the feed to the store, or `None` for a feed of another process.
     recorded_at: Option<Duration>,
-    /// Set if it feeds this process, and the user has not declared the origins as shared.
+    /// Whether the feed belongs to this process, and the user has not declared the origins as shared.
     warns: bool,
 }
 
-/// The next writes to and read from the store.
+/// The work of one exchange with the store: the feeds to write, and whether to read the stored feeds afterwards.
 pub(super) struct Exchange {
     pub(super) write: Vec<Arc<Feed>>,
     pub(super) read: bool,
@@ -112,7 +116,7 @@ impl Registry {
         state.must_read |= failed.read;
     }
 
-    /// Records that the exchange task was dropped before it finished. The next new feed starts another.
+    /// Records that the exchange task was dropped before it finished. The next new feed starts another task.
     pub(super) fn abandon_exchange(&self) {
         self.lock().is_exchanging = false;
     }
@@ -130,6 +134,7 @@ impl RegistryState {
     }
 }
 
+/// Adds `feed` to the known feeds or extends its expiry time, and returns its entry.
 fn merge<'a>(all: &'a mut Vec<Known>, feed: &Arc<Feed>, expires: Duration) -> Option<&'a mut Known> {
     if all.iter().all(|known| known.feed != *feed) {
         all.push(Known { feed: Arc::clone(feed), expires, recorded_at: None, warns: false });

@@ -1,6 +1,7 @@
 //! Exchanges feeds with other processes, and with later runs of this one, through a system table.
 //!
-//! A process writes before it reads, so of two that start together at least one sees the other.
+//! A process writes its feeds before it reads the table. If two processes start together, at least one of them
+//! therefore sees the feeds of the other.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,6 +18,8 @@ use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 const ORIGINS: Table<Feed> = Table::new("origins");
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
+/// Starts the task that performs the pending exchanges. If no other process or later run could read the feeds, or the
+/// store has no queue to hold them, the pending work is discarded instead.
 pub(super) fn exchange_in_background(store: &Arc<StoreHandle>, clock: &Arc<dyn Clock>) {
     let (capabilities, local) = (store.capabilities(), store.local().clone());
     let is_private = !capabilities.durable && !capabilities.shared && store.local_state().is_some();
@@ -36,7 +39,9 @@ pub(super) fn exchange_in_background(store: &Arc<StoreHandle>, clock: &Arc<dyn C
     }
 }
 
-/// Returns `None` when the store is no longer used. The task must not keep an embedded store open while it waits.
+/// Performs exchanges until none is pending. Returns `None` if the store's handle was dropped first.
+///
+/// `store` is a weak reference, because the task must not keep an embedded store open while it waits.
 async fn exchange_all(local: &LocalState, store: &Weak<StoreHandle>, clock: &Arc<dyn Clock>) -> Option<()> {
     while let Some(mut next) = local.origins().next_exchange() {
         let Some(timed) =
@@ -63,7 +68,8 @@ async fn exchange_all(local: &LocalState, store: &Weak<StoreHandle>, clock: &Arc
     Some(())
 }
 
-/// Returns the stored feeds with their remaining lifetimes, if they were to be read.
+/// Writes the feeds in `next`. If `next.read` is set, also returns the stored feeds with their remaining lifetimes,
+/// and removes expired and superseded rows.
 async fn exchange(
     store: &TimedStore,
     next: &mut Exchange,
@@ -76,7 +82,7 @@ async fn exchange(
         return Ok(None);
     }
     let (mut newest, mut obsolete) = (HashMap::new(), Vec::new());
-    // Rows are ordered by number, so all processes retain the same one of several equal rows.
+    // Rows are ordered by number, so if a feed has several rows, every process retains the same row: the newest.
     for row in ORIGINS.read(store).await? {
         let Some(feed) = row.value else { continue };
         match feed.lifetime.checked_sub(row.age) {

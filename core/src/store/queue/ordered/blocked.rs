@@ -15,13 +15,17 @@ pub(super) struct BlockedKey {
     pub(super) until: Timestamp,
     /// The number of the key's first blocked entry.
     pub(super) first: u64,
+    /// The number of blocked entries that the key has.
     pub(super) entries: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct BlockedKeys {
+    /// The blocked keys, by their order hash.
     keys: HashMap<u64, BlockedKey>,
+    /// Each key's `until` and order hash.
     by_time: BTreeSet<(Timestamp, u64)>,
+    /// Each key's `first` and order hash.
     by_age: BTreeSet<(u64, u64)>,
 }
 
@@ -60,7 +64,7 @@ impl BlockedKeys {
         self.by_time.range(..=(now, u64::MAX)).filter_map(|&(_, order)| Some((order, self.get(order)?)))
     }
 
-    /// Returns the ordering hash and the number of the oldest blocked entry.
+    /// Returns the order hash and the entry number of the oldest blocked entry.
     pub(super) fn oldest(&self) -> Option<[u64; 2]> {
         self.by_age.first().map(|&(number, order)| [order, number])
     }

@@ -1,5 +1,5 @@
 //! The storage format of queues. Numbers in keys are big-endian. Each value is a version byte followed by postcard
-//! data.
+//! data. In the table, "order" is the hash of an ordering key, and "number" is an entry's sequence number.
 //!
 //! | key | value |
 //! |---|---|
@@ -36,8 +36,8 @@ pub(super) const BLOCKED_KEY: u8 = b'w';
 const CHUNK: u8 = b'p';
 
 const VERSION: u8 = 1;
-/// A longer body is split into chunks of this size, because sled never frees large values. The chunks keep their keys
-/// when the entry changes state.
+/// The size of a chunk. A longer body is split into chunks, because sled never frees large values. The chunks keep
+/// their keys when the entry changes state.
 const CHUNK_LEN: usize = 7 * 1024;
 
 /// An ordered key-value map in which writes are immediately visible to reads.
@@ -78,9 +78,13 @@ pub(super) struct QueueCounters {
     pub(super) last: u64,
     /// All ready entries have a higher number than this, so scans can start here.
     pub(super) ready_floor: u64,
+    /// The number of ready entries.
     pub(super) ready: u64,
+    /// The number of ready, blocked and delayed entries.
     pub(super) waiting: u64,
+    /// The total size of the bodies of the waiting entries.
     pub(super) bytes: u64,
+    /// The number of dead letters for each reason.
     pub(super) dead: BTreeMap<String, u64>,
     pub(super) dead_bytes: u64,
 }
@@ -92,11 +96,14 @@ pub(super) struct Row<B = Bytes> {
     pub(super) order: u64,
     /// The time from which the entry's age is measured.
     pub(super) at: Timestamp,
+    /// The length of the body.
     pub(super) len: u64,
     /// The entry number in the keys of the body's chunks, or `None` if the body is inline.
     chunked_under: Option<u64>,
+    /// Whether the entry has a row for its progress note, as accepted entries do.
     pub(super) has_note: bool,
     pub(super) history: History,
+    /// The reason for dead-lettering the entry, if it is a dead letter.
     pub(super) reason: Option<String>,
     #[serde(skip)]
     inline_body: B,
@@ -106,6 +113,7 @@ pub(super) struct Row<B = Bytes> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InlineEntry {
     pub(super) len: u64,
+    /// The ID under which the entry's progress note is stored, if it has one.
     pub(super) note: Option<EntryId>,
 }
 
@@ -234,6 +242,7 @@ pub(super) fn all(rows: &dyn Rows, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>>
     }
 }
 
+/// Encodes `value`, preceded by the version byte and followed by the raw bytes `tail`.
 pub(super) fn encode(value: &impl Serialize, tail: &[u8]) -> Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(64 + tail.len());
     bytes.push(VERSION);

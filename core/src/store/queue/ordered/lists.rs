@@ -22,11 +22,13 @@ const MAX_ROWS_PER_STEP: usize = 1024;
 pub(super) struct QueueLists {
     keys: KeyBuilder,
     counters: QueueCounters,
+    /// Whether `counters` is unchanged since it was last written.
     is_saved: bool,
-    /// The ready entries that `take` has returned. All other ready entries have numbers above `seen`. An entry with
-    /// an inline body can be removed without reading its row; with a large backlog, that read would cost a third of
-    /// the relay's throughput.
+    /// The ready entries that `take` has returned, by number. An entry with an inline body can be removed without
+    /// reading its row; with a large backlog, that read would cost a third of the relay's throughput.
     handed_out: BTreeMap<u64, Option<InlineEntry>>,
+    /// The highest entry number that `take` has read. All ready entries that are not in `handed_out` have higher
+    /// numbers.
     seen: u64,
     /// The due time and the number of the earliest delayed entry.
     next_due: Option<[u64; 2]>,
@@ -150,6 +152,7 @@ impl QueueLists {
         Ok(self.scan(rows, kind, key_parts, after, 1)?.pop())
     }
 
+    /// Returns the due time and the number of the first delayed entry whose key sorts after `after`.
     fn delayed_after(&self, rows: &dyn Rows, after: &[u8]) -> Result<Option<[u64; 2]>> {
         let found = rows.scan(&self.keys.key(DELAYED, &[]), after, 1)?.pop();
         found.map(|(key, value)| Ok([Row::read(&value)?.at.as_micros(), layout::number(&key)])).transpose()

@@ -11,7 +11,7 @@ use crate::clock::Timestamp;
 use crate::store::queue::QueueName;
 
 /// Rebuilds the counters and the blocked keys from the rows. Removes entries that cannot be read completely, and
-/// returns their number. All blocked keys become due immediately.
+/// returns how many were removed. All blocked keys become due immediately.
 pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
     let (mut all_counters, mut waits) =
         (BTreeMap::<QueueName, QueueCounters>::new(), BTreeMap::<Vec<u8>, BlockedKey>::new());

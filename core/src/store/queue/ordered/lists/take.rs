@@ -72,6 +72,7 @@ impl QueueLists {
         let limit = if self.counters.ready > 0 { taking.take.limit.div_ceil(2) } else { taking.take.limit };
         for (order, BlockedKey { first, entries, .. }) in self.blocked.due(taking.now) {
             let (mut after, mut left) = (first - 1, usize::try_from(entries).unwrap_or(MAX_RUN).min(MAX_RUN));
+            // The second condition avoids a scan if the key's only entry is one that the caller skips.
             while left > 0 && !(left == 1 && after < first && taking.skips(first)) {
                 let page = self.scan(rows, BLOCKED, &[order], after, left)?;
                 (after, left) = (page.last().ok_or_else(layout::undecodable)?.0, left - page.len());
@@ -104,6 +105,7 @@ impl QueueLists {
                 .unwrap_or(usize::MAX)
                 .saturating_sub(self.handed_out.len());
             let capacity = taking.take.limit.saturating_sub(taking.response.entries.len());
+            // Once too many entries have been moved, a limit of 0 ends the call and sets the `more` flag.
             if unseen == 0 || taking.is_full(if moved < MAX_ROWS_PER_STEP { taking.take.limit } else { 0 }) {
                 return Ok(());
             }
