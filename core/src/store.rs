@@ -256,9 +256,10 @@ pub trait DedupStoreExt: DedupStore {
     fn settle(
         &self,
         claim: &Claim,
-        verb: Transition,
+        transition: Transition,
     ) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
-        let responses = self.settle_many(vec![SettleRequest { claim: claim.clone(), verb, group: None }]);
+        let responses =
+            self.settle_many(vec![SettleRequest { claim: claim.clone(), verb: transition, group: None }]);
         async { only(responses.await) }
     }
 
@@ -409,13 +410,13 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
 mod tests {
     use super::*;
 
-    const fn generic<S: DedupStore>(_: &S) {}
+    const fn accept_any_store<S: DedupStore>(_: &S) {}
 
     #[test]
     fn store_works_as_trait_object_and_as_type_parameter() {
         let erased: Arc<dyn DedupStore> = Arc::new(memory::MemoryStore::default());
-        generic(&erased);
-        generic(&memory::MemoryStore::default());
+        accept_any_store(&erased);
+        accept_any_store(&memory::MemoryStore::default());
         assert_eq!(erased.capabilities().name, "memory");
     }
 }

@@ -124,11 +124,11 @@ impl<E: Engine> EmbeddedStore<E> {
     pub async fn open(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
         let path = config.path().to_owned();
         let (sender, opened) = oneshot::channel();
-        let opening = move || {
+        let open_store = move || {
             let _ = sender.send(E::open_store(config));
         };
-        thread("einmal-open", opening)?;
-        opened.await.unwrap_or_else(|_| Err(panicked::<E>(&path)))
+        spawn_thread("einmal-open", open_store)?;
+        opened.await.unwrap_or_else(|_| Err(open_panic_error::<E>(&path)))
     }
 
     /// Opens the store like [`EmbeddedStore::open`], but blocks the current thread.
@@ -137,8 +137,8 @@ impl<E: Engine> EmbeddedStore<E> {
     /// Fails like [`EmbeddedStore::open`].
     pub fn open_blocking(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
         let path = config.path().to_owned();
-        let opening = move || E::open_store(config);
-        thread("einmal-open", opening)?.join().unwrap_or_else(|_| Err(panicked::<E>(&path)))
+        let open_store = move || E::open_store(config);
+        spawn_thread("einmal-open", open_store)?.join().unwrap_or_else(|_| Err(open_panic_error::<E>(&path)))
     }
 
     pub(super) fn open_on_current_thread(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
@@ -148,7 +148,7 @@ impl<E: Engine> EmbeddedStore<E> {
     fn start(writer: Writer) -> Result<Self, StoreError> {
         let shared = Arc::clone(&writer.shared);
         let (jobs, queue) = mpsc::channel(MAX_QUEUED_JOBS);
-        let thread = thread("einmal-writer", move || writer.run(queue))?;
+        let thread = spawn_thread("einmal-writer", move || writer.run(queue))?;
         let thread = Mutex::new(Some(thread));
         let handle = StoreHandle {
             #[cfg(unix)]
@@ -186,7 +186,7 @@ impl<E: Engine> EmbeddedStore<E> {
             // The writer has finished or died, so this does not block for long.
             let _ = thread.join();
         }
-        match self.handle.shared.check() {
+        match self.handle.shared.check_usable() {
             Err(error) if error.kind() == StoreErrorKind::Poisoned => Err(error),
             _ => Ok(()),
         }
@@ -202,7 +202,7 @@ impl<E: Engine> EmbeddedStore<E> {
     }
 }
 
-fn thread<T: Send + 'static>(
+fn spawn_thread<T: Send + 'static>(
     name: &str,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, StoreError> {
@@ -211,7 +211,7 @@ fn thread<T: Send + 'static>(
     })
 }
 
-fn panicked<E: Engine>(path: &std::path::Path) -> StoreError {
+fn open_panic_error<E: Engine>(path: &std::path::Path) -> StoreError {
     let message = format!("the store {}: {} panicked while opening its files", path.display(), E::NAME);
     StoreError::new(StoreErrorKind::Corrupt, message)
 }
@@ -252,7 +252,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
 
     async fn sync_starts(&self, _claims: &[crate::claim::Claim]) -> Result<(), StoreError> {
         let shared = Arc::clone(&self.handle.shared);
-        shared.check()?;
+        shared.check_usable()?;
         if shared.base.durability == Durability::Flush {
             return Ok(());
         }
@@ -264,7 +264,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         let shared = &self.handle.shared;
-        shared.check()?;
+        shared.check_usable()?;
         let now = shared.time.now();
         let shard = shared.table.lock(key);
         let record = match shard.get(key) {
@@ -279,7 +279,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
     }
 
     async fn store_time(&self) -> Result<crate::Timestamp, StoreError> {
-        self.handle.shared.check().map(|()| self.handle.shared.time.now())
+        self.handle.shared.check_usable().map(|()| self.handle.shared.time.now())
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
@@ -294,7 +294,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
 
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         let shared = &self.handle.shared;
-        shared.check()?;
+        shared.check_usable()?;
         let now = shared.time.now();
         Ok(shared.table.find(limit, |record| record.is_lapsed(now)))
     }
@@ -305,7 +305,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
 
     async fn stats(&self) -> Result<Stats, StoreError> {
         let shared = &self.handle.shared;
-        shared.check()?;
+        shared.check_usable()?;
         let claims: usize = shared.table.shards().map(|shard| shard.len()).sum();
         Ok(Stats {
             keys: shared.counts.keys() as u64,

@@ -135,11 +135,11 @@ impl MemoryStore {
 
     fn claim_one(&self, request: &ClaimRequest, now: Timestamp) -> Result<ClaimAnswer, StoreError> {
         let mut response = self.keys.claim(request, now);
-        for step in purge_batch_sizes() {
+        for batch_size in purge_batch_sizes() {
             if !response.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Full) {
                 break;
             }
-            let more = self.keys.purge(now, step).more;
+            let more = self.keys.purge(now, batch_size).more;
             response = self.keys.claim(request, now);
             if !more {
                 break;
@@ -156,13 +156,13 @@ impl MemoryStore {
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let (now, mut groups) = (self.time.now(), Groups::default());
         let mut responses = Vec::with_capacity(requests.len());
-        for (index, SettleRequest { claim, verb, group }) in requests.iter().enumerate() {
+        for (index, SettleRequest { claim, verb: transition, group }) in requests.iter().enumerate() {
             let response = if groups.is_behind(*group) {
                 Ok(SettleAnswer::Refused(Refusal::Behind))
             } else {
                 let mut shard = self.keys.lock(&claim.key);
                 let (change, response) =
-                    state::settle(shard.record(&claim.key), claim, verb, now, self.config.max_value);
+                    state::settle(shard.record(&claim.key), claim, transition, now, self.config.max_value);
                 let side_write =
                     if matches!(change, state::Change::Keep) { Ok(()) } else { on_change(index) };
                 side_write.map(|()| shard.change(&claim.key, change, &self.keys)).map(|()| response)

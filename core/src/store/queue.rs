@@ -160,7 +160,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns [`Misuse`](crate::StoreErrorKind::Misuse) if the note is longer than [`MAX_NOTE`] bytes.
     #[doc(alias = "progress")]
-    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>, StoreError>;
+    async fn note(&self, id: EntryId, note_request: NoteRequest) -> Result<Option<Progress>, StoreError>;
 
     /// Returns whether cancellation of an accepted entry has been requested. This is called before every job, and MAY
     /// report a request that is not durable yet.
@@ -198,7 +198,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     async fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        list_kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page, StoreError>;

@@ -153,7 +153,7 @@ impl<T: Serialize + DeserializeOwned + Sync> Table<T> {
 pub(crate) struct Rows<'a> {
     store: &'a TimedStore,
     queue: QueueName,
-    which: ListKind,
+    list_kind: ListKind,
     buffer: VecDeque<Listed>,
     /// The start of the next page; `None` after the last page.
     after: Option<Option<Bytes>>,
@@ -162,7 +162,7 @@ pub(crate) struct Rows<'a> {
 impl Rows<'_> {
     pub(crate) async fn next(&mut self) -> Result<Option<Listed>, StoreError> {
         while let Some(after) = self.after.clone().filter(|_| self.buffer.is_empty()) {
-            let page = self.store.queue_store()?.list(&self.queue, self.which, after, PAGE_SIZE);
+            let page = self.store.queue_store()?.list(&self.queue, self.list_kind, after, PAGE_SIZE);
             let page = self.store.call(page).await?;
             (self.buffer, self.after) = (page.entries.into(), page.next.map(Some));
         }
@@ -199,8 +199,8 @@ impl TimedStore {
     }
 
     /// Returns a cursor over one list of `queue`. The cursor is empty if the store has no queues.
-    pub(crate) fn rows(&self, queue: QueueName, which: ListKind) -> Rows<'_> {
-        Rows { store: self, queue, which, buffer: VecDeque::new(), after: self.queue().map(|_| None) }
+    pub(crate) fn rows(&self, queue: QueueName, list_kind: ListKind) -> Rows<'_> {
+        Rows { store: self, queue, list_kind, buffer: VecDeque::new(), after: self.queue().map(|_| None) }
     }
 
     /// Removes dead letters or rows by number, and returns how many existed.

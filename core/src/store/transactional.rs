@@ -47,7 +47,7 @@ pub trait TransactionalStore: DedupStore {
     ///
     /// # Errors
     /// Fails like [`begin`](Self::begin).
-    async fn begin_for(&self, claim: &Claim, _max_run: Duration) -> Result<Self::Tx, StoreError> {
+    async fn begin_for(&self, claim: &Claim, _time_limit: Duration) -> Result<Self::Tx, StoreError> {
         self.begin(claim).await
     }
 
@@ -87,7 +87,7 @@ pub trait TransactionalStore: DedupStore {
     ///
     /// # Errors
     /// Returns an error if the transaction is no longer usable. The default implementation always returns an error.
-    async fn attach(&self, _tx: &mut Self::Tx, _attached: QueueChanges) -> Result<(), StoreError> {
+    async fn attach(&self, _tx: &mut Self::Tx, _queue_changes: QueueChanges) -> Result<(), StoreError> {
         Err(super::no_queue_error())
     }
 

@@ -19,10 +19,10 @@ use einmal::{
 use super::{Config, Store};
 
 /// The environment variables that tell the child process what to do, and where its store is.
-const ROLE: &str = "EINMAL_TEST_ROLE";
-const PATH: &str = "EINMAL_TEST_PATH";
+const ROLE_VAR: &str = "EINMAL_TEST_ROLE";
+const PATH_VAR: &str = "EINMAL_TEST_PATH";
 /// The number of keys in one ordered group.
-const GROUP: u32 = 20;
+const GROUP_SIZE: u32 = 20;
 
 fn key(id: impl ToString) -> DedupKey {
     DedupKey::new(Scope::new("orders").unwrap(), MessageId::new(id.to_string()).unwrap())
@@ -60,7 +60,7 @@ fn child(role: &str, path: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     // Test names do not include the crate name, so strip it from the module path.
     let test = concat!(module_path!(), "::child_process").split_once("::").unwrap().1;
-    command.args(["--exact", test, "--nocapture"]).env(ROLE, role).env(PATH, path);
+    command.args(["--exact", test, "--nocapture"]).env(ROLE_VAR, role).env(PATH_VAR, path);
     command.stdout(Stdio::piped()).stderr(Stdio::null());
     command
 }
@@ -72,12 +72,12 @@ fn run_until_abort(role: &str, path: &Path) -> Vec<String> {
     acknowledged(output.stdout.lines().map(Result::unwrap))
 }
 
-/// Kills a child after it has printed `enough` lines, and returns all operations that it acknowledged.
-fn run_and_kill(role: &str, path: &Path, enough: usize) -> Vec<String> {
+/// Kills a child after it has printed `min_lines` lines, and returns all operations that it acknowledged.
+fn run_and_kill(role: &str, path: &Path, min_lines: usize) -> Vec<String> {
     let mut child = child(role, path).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     let mut output = Vec::new();
-    while output.len() < enough {
+    while output.len() < min_lines {
         output.push(lines.next().expect("the child must keep running until it is killed"));
     }
     child.kill().unwrap();
@@ -101,7 +101,7 @@ fn acknowledge(detail: &str) {
 /// nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child_process() {
-    let (Ok(role), Ok(path)) = (std::env::var(ROLE), std::env::var(PATH)) else { return };
+    let (Ok(role), Ok(path)) = (std::env::var(ROLE_VAR), std::env::var(PATH_VAR)) else { return };
     println!();
     let store = open(Path::new(&path)).await;
     match role.as_str() {
@@ -156,7 +156,7 @@ async fn child_process() {
                 async move {
                     let grouped =
                         |index| ClaimRequest { group: Some(1), ..request(key(format!("{id}-{index}"))) };
-                    let claims = store.claim_many((0..GROUP).map(grouped).collect()).await;
+                    let claims = store.claim_many((0..GROUP_SIZE).map(grouped).collect()).await;
                     let complete = |response| match response {
                         Ok(ClaimAnswer::Acquired(claim)) => SettleRequest {
                             claim,
@@ -268,13 +268,13 @@ async fn a_group_is_durable_as_a_prefix_across_a_kill() {
         let in_flight: Vec<_> = (0..16).map(|task| format!("{run}-{task}-{}", last(task))).collect();
         for id in &groups {
             assert!(
-                is_completed(&store, &format!("{id}-{}", GROUP - 1)).await,
+                is_completed(&store, &format!("{id}-{}", GROUP_SIZE - 1)).await,
                 "{id} was acknowledged but is not completed"
             );
         }
         for id in groups.iter().chain(&in_flight) {
             let mut durable = Vec::new();
-            for index in 0..GROUP {
+            for index in 0..GROUP_SIZE {
                 durable.push(is_completed(&store, &format!("{id}-{index}")).await);
             }
             assert!(durable.is_sorted_by(|a, b| a >= b), "{id} has a gap: {durable:?}");

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::handle::StoreHandle;
 use super::key_table::TableEntry;
-use super::queue::QueueChange;
+use super::queue::QueueWrite;
 use super::shared_state::{SharedState, Write};
 use super::writer::WriterJob;
 use crate::claim::Record;
@@ -39,7 +39,7 @@ impl From<StoreError> for AcceptFailure {
 
 impl StoreHandle {
     pub(super) async fn accept(&self, requests: &[AcceptRequest]) -> Result<Vec<AcceptAnswer>, StoreError> {
-        let (mut batch_sizes, mut more) = (purge_batch_sizes(), true);
+        let (mut batch_sizes, mut more_expired) = (purge_batch_sizes(), true);
         loop {
             let (permit, now, mut accepted) = (self.permit().await?, self.shared.time.now(), Vec::new());
             let responses = requests.iter().map(|request| self.shared.accept(request, now, &mut accepted));
@@ -62,8 +62,8 @@ impl StoreHandle {
                 AcceptFailure::Error(error) => {
                     // A full store purges expired records and tries again. Any other error is returned.
                     let batch_size =
-                        batch_sizes.next().filter(|_| more && error.kind() == StoreErrorKind::Full);
-                    more = self.purge(batch_size.ok_or(error)?).await?.more;
+                        batch_sizes.next().filter(|_| more_expired && error.kind() == StoreErrorKind::Full);
+                    more_expired = self.purge(batch_size.ok_or(error)?).await?.more;
                 }
             }
         }
@@ -77,7 +77,7 @@ impl SharedState {
         now: Timestamp,
         accepted: &mut Vec<AcceptedKey>,
     ) -> Result<AcceptAnswer, AcceptFailure> {
-        self.check()?;
+        self.check_usable()?;
         let (key, fence) = (&request.key, self.fences.next()?);
         if let Some(earlier) = accepted.iter().find(|earlier| earlier.write.key == *key) {
             return Ok(accept(Some(&earlier.record), request, now, fence).1);
@@ -94,14 +94,16 @@ impl SharedState {
         };
         let is_new = old.is_none();
         if is_new {
-            self.disk_usage.check(|| self.counts.keys()).map_err(|error| error.with_scope(key.scope()))?;
+            self.disk_usage
+                .check_capacity(|| self.counts.keys())
+                .map_err(|error| error.with_scope(key.scope()))?;
             self.counts.add(key.scope())?;
             // Insert an expired placeholder: readers treat the key as absent, and claims wait for the write.
             let record = Record { expires_at: Timestamp::MIN, ..record.clone() };
             shard.insert(key.clone(), TableEntry { record, on_disk: None, slot: None, write: None });
         }
         let mut write = self.begin_write(&mut shard, key, Change::Put(record.clone()))?;
-        write.queue_change = Some(QueueChange::Accepted(Box::new(request.entry.clone())));
+        write.queue_write = Some(QueueWrite::Accepted(Box::new(request.entry.clone())));
         accepted.push(AcceptedKey { write, record, is_new });
         Ok(response)
     }

@@ -13,7 +13,7 @@ use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
 
 /// The maximum size of a chunk, in bytes. Results up to this size are stored inline.
-pub(super) const CHUNK: usize = 8 * 1024;
+pub(super) const CHUNK_LEN: usize = 8 * 1024;
 
 /// The version byte of a record whose result is chunked. The number of chunks follows it.
 const CHUNKED_VERSION: u8 = 2;
@@ -32,13 +32,13 @@ impl EncodedRecord {
         else {
             return Ok(Self { record: encoding::encode_record(record)?, result: Bytes::new() });
         };
-        if result.len() <= CHUNK {
+        if result.len() <= CHUNK_LEN {
             return Ok(Self { record: encoding::encode_record(record)?, result: Bytes::new() });
         }
-        let without = Outcome { result: StoredResult::Kept(Bytes::new()), at: *at, attempt: *attempt };
-        let record = Record { phase: Phase::Completed(without), ..record.clone() };
-        let front = vec![CHUNKED_VERSION, chunk_count(result)];
-        Ok(Self { record: encoding::append(front, &record)?, result: result.clone() })
+        let without_result = Outcome { result: StoredResult::Kept(Bytes::new()), at: *at, attempt: *attempt };
+        let record = Record { phase: Phase::Completed(without_result), ..record.clone() };
+        let header = vec![CHUNKED_VERSION, chunk_count(result)];
+        Ok(Self { record: encoding::append(header, &record)?, result: result.clone() })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -48,7 +48,7 @@ impl EncodedRecord {
 
 fn chunk_count(result: &[u8]) -> u8 {
     // The longest allowed result has 128 chunks.
-    u8::try_from(result.len().div_ceil(CHUNK)).unwrap_or(u8::MAX)
+    u8::try_from(result.len().div_ceil(CHUNK_LEN)).unwrap_or(u8::MAX)
 }
 
 /// Adds the writes to `batch` that replace the record of `key` with `stored`, or delete the record if `stored` is
@@ -63,7 +63,7 @@ pub(super) fn stage(batch: &mut Batch, key: &DedupKey, old_chunks: u8, stored: O
         }
     };
     batch.insert(encoding::record_key(key), Some(record));
-    for (index, chunk) in (0..).zip(result.chunks(CHUNK)) {
+    for (index, chunk) in (0..).zip(result.chunks(CHUNK_LEN)) {
         batch.insert(encoding::chunk_key(key, index), Some(chunk.to_vec()));
     }
     (chunk_count(&result)..old_chunks)
@@ -86,7 +86,7 @@ pub(super) fn join(
     record: &mut Record,
     chunks: u8,
 ) -> Result<bool, StoreError> {
-    let mut joined = BytesMut::with_capacity(usize::from(chunks) * CHUNK);
+    let mut joined = BytesMut::with_capacity(usize::from(chunks) * CHUNK_LEN);
     for index in 0..chunks {
         let Some(chunk) = disk.get(&encoding::chunk_key(key, index))? else { return Ok(false) };
         joined.extend_from_slice(&chunk);

@@ -51,7 +51,7 @@ pub enum WritePoint {
 pub(crate) struct Probe(Option<Arc<dyn Fn(WritePoint) + Send + Sync>>);
 
 impl Probe {
-    pub(crate) fn pass(&self, point: WritePoint) {
+    pub(crate) fn call_at(&self, point: WritePoint) {
         if let Some(probe) = &self.0 {
             probe(point);
         }

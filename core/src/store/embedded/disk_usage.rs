@@ -48,7 +48,7 @@ impl DiskUsage {
     }
 
     /// Counts `bytes` as written, and measures the files if a measurement is due.
-    pub(super) fn wrote(&self, bytes: usize, disk: &dyn Disk, keys: usize) {
+    pub(super) fn count_written(&self, bytes: usize, disk: &dyn Disk, keys: usize) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         if self.unmeasured_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes)
             >= MEASURE_EVERY_BYTES
@@ -58,7 +58,7 @@ impl DiskUsage {
     }
 
     /// Returns a `Full` error if there is no space for another key. `keys` returns the current number of keys.
-    pub(super) fn check(&self, keys: impl FnOnce() -> usize) -> Result<(), StoreError> {
+    pub(super) fn check_capacity(&self, keys: impl FnOnce() -> usize) -> Result<(), StoreError> {
         let (used_bytes, max) = (self.used_bytes.load(Ordering::Relaxed), self.max_bytes);
         if used_bytes < max || keys() < self.keys_at_last_growth.load(Ordering::Relaxed) {
             return Ok(());

@@ -41,7 +41,7 @@ pub(super) const FORMAT_KEY: &[u8] = b"mformat";
 pub(crate) const METADATA_KEY: &[u8] = b"mstate";
 
 /// The maximum size of one expiry list, in bytes. sled is slow to free larger values.
-const MAX_LIST: usize = 8 * 1024;
+const MAX_LIST_BYTES: usize = 8 * 1024;
 
 /// The store's own metadata, which is rewritten with every batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,8 +97,8 @@ pub(super) fn chunk_key(key: &DedupKey, index: u8) -> Vec<u8> {
 }
 
 /// Rebuilds a full key from the suffix in [`KeyKind::Chunk`].
-pub(super) fn chunk_key_from_suffix(key_and_number: &[u8]) -> Vec<u8> {
-    prefixed(CHUNK, key_and_number)
+pub(super) fn chunk_key_from_suffix(key_and_index: &[u8]) -> Vec<u8> {
+    prefixed(CHUNK, key_and_index)
 }
 
 pub(super) fn count_key(scope: &str) -> Vec<u8> {
@@ -124,7 +124,7 @@ pub(super) fn user_key(tree: &str, key: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Rebuilds a full key from the suffix in [`KeyKind::StoreHandle`].
+/// Rebuilds a full key from the suffix in [`KeyKind::User`].
 pub(super) fn user_key_from_suffix(tree_and_key: &[u8]) -> Vec<u8> {
     prefixed(USER, tree_and_key)
 }
@@ -146,7 +146,7 @@ pub(crate) enum KeyKind<'a> {
     Expiry,
     Count(&'a [u8]),
     /// A value that a handler wrote.
-    StoreHandle(&'a [u8]),
+    User(&'a [u8]),
     /// The last sequence number that `append` assigned in a tree.
     Appended(&'a [u8]),
     /// A row of a [queue](ordered).
@@ -163,7 +163,7 @@ pub(crate) fn kind(key: &[u8]) -> KeyKind<'_> {
         [CHUNK, rest @ ..] => KeyKind::Chunk(rest),
         [EXPIRY, ..] => KeyKind::Expiry,
         [COUNT, rest @ ..] => KeyKind::Count(rest),
-        [USER, rest @ ..] => KeyKind::StoreHandle(rest),
+        [USER, rest @ ..] => KeyKind::User(rest),
         [APPENDED, rest @ ..] => KeyKind::Appended(rest),
         [ordered::PREFIX, rest @ ..] => KeyKind::Queue(rest),
         _ => KeyKind::Unknown,
@@ -192,8 +192,8 @@ pub(super) fn due_at(expiry_key: &[u8]) -> Option<Timestamp> {
     Some(Timestamp::from_micros(u64::from_be_bytes(*at)))
 }
 
-/// Groups keys into encoded expiry lists of at most about `MAX_LIST` bytes. Each list is returned with the latest
-/// expiry time of its keys.
+/// Groups keys into encoded expiry lists of at most about `MAX_LIST_BYTES` bytes. Each list is returned with the
+/// latest expiry time of its keys.
 ///
 /// Keys that expire within `SPAN` of each other share a list, so a batch with a single retention produces one list.
 pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timestamp, Vec<u8>)> {
@@ -204,7 +204,7 @@ pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timesta
     for (at, key) in due {
         match lists.last_mut() {
             Some((first, last, list))
-                if at.since(*first) <= SPAN && list.len() + key.encoded_len() < MAX_LIST =>
+                if at.since(*first) <= SPAN && list.len() + key.encoded_len() < MAX_LIST_BYTES =>
             {
                 *last = at;
                 push(list, key);
@@ -221,7 +221,7 @@ pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timesta
 }
 
 /// Encodes `keys` as an expiry list, in the given order.
-pub(super) fn list(keys: &[DedupKey]) -> Vec<u8> {
+pub(super) fn encode_list(keys: &[DedupKey]) -> Vec<u8> {
     let mut list = vec![VALUE_VERSION];
     for key in keys {
         push(&mut list, key);
@@ -394,7 +394,7 @@ mod tests {
         assert_eq!(decode_list(&lists[0].1).unwrap(), [key(1), key(2)]);
         let keys: Vec<_> = (0..4096).map(key).collect();
         let many = expiry_lists(keys.iter().map(|key| (at(5), key)).collect());
-        assert!(many.iter().all(|(_, list)| list.len() <= MAX_LIST + 547));
+        assert!(many.iter().all(|(_, list)| list.len() <= MAX_LIST_BYTES + 547));
         assert_eq!(many.iter().map(|(_, list)| decode_list(list).unwrap().len()).sum::<usize>(), 4096);
         assert_eq!(due_at(&expiry_key(at(77), 3)), Some(at(77)));
     }

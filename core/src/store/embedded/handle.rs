@@ -8,8 +8,8 @@ use std::thread::JoinHandle;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use super::purge::PurgePlan;
-use super::queue::QueueChange;
-use super::shared_state::{SharedState, Step, Write, closed};
+use super::queue::QueueWrite;
+use super::shared_state::{SharedState, Step, Write, closed_error};
 use super::writer::{MAX_BYTES, MAX_WRITES, WriteStatus, WriterJob};
 use crate::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Transition};
 use crate::error::{StoreError, StoreErrorKind};
@@ -69,7 +69,7 @@ impl StoreHandle {
     pub(super) async fn permit(&self) -> Result<mpsc::Permit<'_, WriterJob>, StoreError> {
         match self.jobs.reserve().await {
             Ok(permit) => Ok(permit),
-            Err(_) => Err(self.shared.check().err().unwrap_or_else(closed)),
+            Err(_) => Err(self.shared.check_usable().err().unwrap_or_else(closed_error)),
         }
     }
 
@@ -79,8 +79,9 @@ impl StoreHandle {
         write_status: oneshot::Receiver<Result<WriteStatus, StoreError>>,
     ) -> Result<WriteStatus, StoreError> {
         write_status.await.unwrap_or_else(|_| {
-            let gone = || StoreError::new(StoreErrorKind::Poisoned, "the store's writer thread has stopped");
-            Err(self.shared.check().err().unwrap_or_else(gone))
+            let writer_stopped =
+                || StoreError::new(StoreErrorKind::Poisoned, "the store's writer thread has stopped");
+            Err(self.shared.check_usable().err().unwrap_or_else(writer_stopped))
         })
     }
 
@@ -117,10 +118,11 @@ impl StoreHandle {
                     let _ = write_finished.await;
                 }
                 Err(error) if error.kind() == StoreErrorKind::Full => {
-                    let step = batch_sizes.get_or_insert_with(purge_batch_sizes).next().filter(|_| more);
-                    let Some(step) = step else { return Err(error) };
+                    let batch_size =
+                        batch_sizes.get_or_insert_with(purge_batch_sizes).next().filter(|_| more);
+                    let Some(batch_size) = batch_size else { return Err(error) };
                     // Boxed, because this path is rare and would otherwise double the size of every claim future.
-                    more = Box::pin(self.purge(step)).await?.more;
+                    more = Box::pin(self.purge(batch_size)).await?.more;
                     self.shared.disk_usage.measure(&*self.shared.disk()?, self.shared.counts.keys());
                 }
                 Err(error) => return Err(error),
@@ -128,22 +130,22 @@ impl StoreHandle {
         }
     }
 
-    /// Applies a batch of transitions. `attached` is either empty or has one element per request.
+    /// Applies a batch of transitions. `queue_changes` is either empty or has one element per request.
     pub(super) async fn settle_many(
         &self,
         requests: Vec<SettleRequest>,
-        attached: Vec<QueueChanges>,
+        queue_changes: Vec<QueueChanges>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let mut groups = Groups::default();
         let mut responses = Vec::with_capacity(requests.len());
-        let (mut unsent, mut sent, mut attached) = (None, Vec::new(), attached.into_iter());
+        let (mut unsent, mut sent, mut queue_changes) = (None, Vec::new(), queue_changes.into_iter());
         for (item, request) in requests.iter().enumerate() {
-            let attached = attached.next().filter(|attached| !attached.is_empty());
+            let queue_changes = queue_changes.next().filter(|queue_changes| !queue_changes.is_empty());
             let response = if groups.is_behind(request.group) {
                 Ok(SettleAnswer::Refused(Refusal::Behind))
             } else {
                 let position = (item, requests.len() - item);
-                self.settle(position, request, attached, &mut unsent, &mut sent).await
+                self.settle(position, request, queue_changes, &mut unsent, &mut sent).await
             };
             groups.saw_settle(request.group, &response);
             responses.push(response);
@@ -167,15 +169,15 @@ impl StoreHandle {
         &'a self,
         (item, remaining): (usize, usize),
         request: &SettleRequest,
-        attached: Option<QueueChanges>,
+        queue_changes: Option<QueueChanges>,
         unsent: &mut Option<UnsentWrites<'a>>,
         sent: &mut Vec<SentWrites>,
     ) -> Result<SettleAnswer, StoreError> {
         // `Started` and `Renew` bypass the writer. They must not wait for a sync, because a lease depends on them.
-        let writes = !matches!(request.verb, Transition::Started | Transition::Renew);
+        let needs_writer = !matches!(request.verb, Transition::Started | Transition::Renew);
         loop {
             sent.extend(unsent.take_if(|unsent| unsent.is_full()).map(UnsentWrites::send));
-            if writes && unsent.is_none() {
+            if needs_writer && unsent.is_none() {
                 let (permit, capacity) = (self.permit().await?, remaining.min(MAX_WRITES));
                 let (writes, items) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
                 *unsent = Some(UnsentWrites { permit, writes, items, bytes: 0 });
@@ -189,8 +191,8 @@ impl StoreHandle {
                 }
                 Step::Write(response, mut write) => {
                     if let Some(unsent) = unsent {
-                        unsent.bytes += attached.as_ref().map_or(0, QueueChanges::bytes);
-                        write.queue_change = attached.map(QueueChange::from_attached);
+                        unsent.bytes += queue_changes.as_ref().map_or(0, QueueChanges::bytes);
+                        write.queue_write = queue_changes.map(QueueWrite::from_changes);
                         unsent.writes.push(write);
                         unsent.items.push(item);
                     }
@@ -204,7 +206,7 @@ impl StoreHandle {
     pub(super) async fn purge(&self, limit: usize) -> Result<Purged, StoreError> {
         let _guard = self.purging.lock().await;
         let permit = self.permit().await?;
-        self.shared.check()?;
+        self.shared.check_usable()?;
         // Deleted files are detected here because a worker purges every second.
         if self.shared.journal.is_deleted() || self.shared.disk()?.is_deleted() {
             let deleted =

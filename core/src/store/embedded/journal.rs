@@ -78,12 +78,12 @@ impl Journal {
     /// [cleared](Journal::clear). If `creating` is set, a missing or invalid file is replaced by a new journal.
     pub(super) fn open(directory: &Path, creating: bool) -> Result<(Self, JournalContents), StoreError> {
         let path = directory.join(FILE_NAME);
-        let failed = |kind, detail: &str| {
+        let journal_error = |kind, detail: &str| {
             StoreError::new(kind, format!("the store {}: {FILE_NAME} {detail}", directory.display()))
         };
         let io = |error: io::Error| {
             let detail = format!("cannot be read or written ({error})");
-            failed(StoreErrorKind::Unavailable, &detail).with_source(error)
+            journal_error(StoreErrorKind::Unavailable, &detail).with_source(error)
         };
         let opened = OpenOptions::new().read(true).write(true).create(creating).truncate(false).open(path);
         let mut file = match opened {
@@ -91,7 +91,7 @@ impl Journal {
                 let detail = "is missing. To open the store anyway, create an empty file with that name. The store \
                     will then not know which handlers were interrupted, and cannot check that its \
                     latest writes are present";
-                return Err(failed(StoreErrorKind::Corrupt, detail));
+                return Err(journal_error(StoreErrorKind::Corrupt, detail));
             }
             opened => opened.map_err(io)?,
         };
@@ -107,7 +107,7 @@ impl Journal {
                 Default::default()
             }
             None => {
-                return Err(failed(
+                return Err(journal_error(
                     StoreErrorKind::Corrupt,
                     "is damaged or is not a journal of started handlers",
                 ));
@@ -194,23 +194,23 @@ impl Journal {
 /// Reads the journal in `directory` without modifying it. A missing file is an error, and an empty file yields empty
 /// contents.
 pub(crate) fn read_only(directory: &Path) -> Result<JournalContents, StoreError> {
-    let failed = |kind, detail: &str| {
+    let journal_error = |kind, detail: &str| {
         StoreError::new(kind, format!("the store {}: {FILE_NAME} {detail}", directory.display()))
     };
     match std::fs::read(directory.join(FILE_NAME)) {
         Ok(bytes) if bytes.is_empty() => Ok(JournalContents::default()),
         Ok(bytes) => match read(&bytes) {
             Some((contents, _)) => Ok(contents),
-            None => {
-                Err(failed(StoreErrorKind::Corrupt, "is damaged or is not a journal of started handlers"))
-            }
+            None => Err(journal_error(
+                StoreErrorKind::Corrupt,
+                "is damaged or is not a journal of started handlers",
+            )),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(failed(StoreErrorKind::Corrupt, "is missing"))
+            Err(journal_error(StoreErrorKind::Corrupt, "is missing"))
         }
-        Err(error) => {
-            Err(failed(StoreErrorKind::Unavailable, &format!("cannot be read ({error})")).with_source(error))
-        }
+        Err(error) => Err(journal_error(StoreErrorKind::Unavailable, &format!("cannot be read ({error})"))
+            .with_source(error)),
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::chunks::{self, CHUNK};
+use super::chunks::{self, CHUNK_LEN};
 use super::encoding::{self, KeyKind, RECORD};
 use super::shared_state::SharedState;
 use crate::claim::{Phase, Record};
@@ -35,7 +35,7 @@ pub(super) async fn list(shared: &Arc<SharedState>, query: RecordQuery) -> Resul
 
 impl SharedState {
     fn page(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
-        self.check()?;
+        self.check_usable()?;
         let (now, mut page) = (self.time.now(), RecordPage::default());
         if let Some(key) = pagination::exact_key(query) {
             let record = self.get_for_listing(&key)?.filter(|record| query.matches(&key, record, now));
@@ -88,7 +88,7 @@ impl SharedState {
                 if page.records.len() >= limit {
                     break;
                 }
-                page.records.extend(self.listed(query, &disk_key, &value, now)?);
+                page.records.extend(self.record_to_list(query, &disk_key, &value, now)?);
                 after.clear();
                 after.extend_from_slice(&disk_key);
             }
@@ -98,7 +98,7 @@ impl SharedState {
     }
 
     /// Converts a database entry into the record to list, or returns `None` if it does not match the query.
-    fn listed(
+    fn record_to_list(
         &self,
         query: &RecordQuery,
         disk_key: &[u8],
@@ -142,7 +142,7 @@ impl SharedState {
             let Some(chunk) = self.read_disk(|disk| disk.get(&encoding::chunk_key(key, last)))? else {
                 return Ok(None);
             };
-            *result = StoredResult::NotKept { len: (usize::from(last) * CHUNK + chunk.len()) as u64 };
+            *result = StoredResult::NotKept { len: (usize::from(last) * CHUNK_LEN + chunk.len()) as u64 };
         }
         Ok(Some(record))
     }

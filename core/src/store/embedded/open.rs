@@ -58,7 +58,7 @@ pub(super) fn open<E: Engine>(
             base.error(StoreErrorKind::Unavailable, &format!("{detail} ({error})")).with_source(error)
         }
     };
-    let failed = |detail: &str, e: StoreError| {
+    let with_context = |detail: &str, e: StoreError| {
         base.error(e.kind(), &format!("{detail}: {}", e.message())).with_source(e)
     };
     if base.path.join(UNFINISHED_MARKER).exists() {
@@ -77,7 +77,7 @@ pub(super) fn open<E: Engine>(
     let disk = open_database::<E>(&base)?;
     wal::recover(&base.path, &*disk).map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
 
-    let found = read_metadata(&*disk).map_err(|e| failed("its metadata cannot be read", e))?;
+    let found = read_metadata(&*disk).map_err(|e| with_context("its metadata cannot be read", e))?;
     let mut metadata = match found {
         MetadataLookup::Valid(metadata) => metadata,
         MetadataLookup::Empty if creating => StoreMetadata::default(),
@@ -119,7 +119,7 @@ pub(super) fn open<E: Engine>(
     ]);
     // The new epoch must be durable before it is used, so that fencing tokens never repeat.
     disk.write_durably(changes(&first), encoding::METADATA_KEY)
-        .map_err(|e| failed("its first batch cannot be written", e))?;
+        .map_err(|e| with_context("its first batch cannot be written", e))?;
     journal
         .record_batch(metadata.batch)
         .and_then(|()| journal.record_epoch(metadata.epoch))
@@ -131,7 +131,7 @@ pub(super) fn open<E: Engine>(
     drop(creation_lock);
 
     let keys = counts.iter().map(|(scope, count)| (scope.clone(), usize::try_from(*count).unwrap_or(0)));
-    let in_memory = KeyCounts::new(base.max_keys, base.max_keys_per_scope, keys.collect());
+    let key_counts = KeyCounts::new(base.max_keys, base.max_keys_per_scope, keys.collect());
     // Like the fencing tokens of claims, those of queue leases have the epoch in their upper 24 bits.
     let queues = Queues::open(&BatchOverlay(&*disk, &mut Batch::new()), Fence::new(metadata.epoch << 40))
         .map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
@@ -139,8 +139,8 @@ pub(super) fn open<E: Engine>(
     let disk = wrap(Arc::new(log));
     let shared = SharedState {
         engine: E::NAME,
-        disk_usage: DiskUsage::new(base.max_bytes, &*disk, in_memory.keys()),
-        counts: in_memory,
+        disk_usage: DiskUsage::new(base.max_bytes, &*disk, key_counts.keys()),
+        counts: key_counts,
         table: KeyTable::new(),
         journal,
         time,
@@ -201,15 +201,15 @@ pub(super) fn file_names(path: &Path) -> io::Result<Vec<OsString>> {
 /// Inspects the directory, and writes the creation marker if it is empty. Returns `Some(true)` if the store must be
 /// created, `Some(false)` if it exists, and `None` if the directory contains something else.
 fn prepare_directory<E: Engine>(path: &Path) -> io::Result<Option<bool>> {
-    let mut others = false;
+    let mut has_other_files = false;
     for name in file_names(path)? {
         // A newly formatted volume has `lost+found` at its root.
-        others |= name != CREATING_MARKER && name != journal::FILE_NAME && name != "lost+found";
+        has_other_files |= name != CREATING_MARKER && name != journal::FILE_NAME && name != "lost+found";
     }
     if path.join(CREATING_MARKER).try_exists()? {
         return Ok(Some(true));
     }
-    if others || path.join(journal::FILE_NAME).try_exists()? {
+    if has_other_files || path.join(journal::FILE_NAME).try_exists()? {
         return Ok(E::exists(path).then_some(false));
     }
     File::create_new(path.join(CREATING_MARKER))?.sync_all()?;
@@ -260,10 +260,10 @@ pub(super) fn read_metadata(disk: &dyn Disk) -> Result<MetadataLookup, StoreErro
 
 /// Reads the number of records in each scope. Returns `None` if the counts cannot be decoded.
 fn read_counts(disk: &dyn Disk) -> Result<Option<HashMap<Scope, u64>>, StoreError> {
-    const PAGE: usize = 1000;
+    const PAGE_SIZE: usize = 1000;
     let (mut counts, mut after) = (HashMap::new(), Vec::new());
     loop {
-        let page = disk.scan(&[encoding::COUNT], &after, PAGE)?;
+        let page = disk.scan(&[encoding::COUNT], &after, PAGE_SIZE)?;
         let Some((last, _)) = page.last() else { return Ok(Some(counts)) };
         after = last.to_vec();
         for (key, value) in page {

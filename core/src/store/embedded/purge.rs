@@ -19,7 +19,7 @@ use crate::message::id::DedupKey;
 const CHECKS_PER_REMOVAL: usize = 4;
 const MIN_CHECKS: usize = 1024;
 /// The number of expiry lists to read per scan.
-const PAGE: usize = 64;
+const LISTS_PER_SCAN: usize = 64;
 
 /// The changes that one purge will write.
 #[derive(Debug, Default)]
@@ -50,9 +50,9 @@ enum KeyCheck {
 impl PurgePlan {
     pub(super) fn make(shared: &SharedState, limit: usize, now: Timestamp) -> Self {
         let mut plan = Self::default();
-        let lapsed = shared.table.expired(limit.saturating_add(1), now);
-        plan.more = lapsed.len() > limit;
-        for key in lapsed.iter().take(limit) {
+        let expired_claims = shared.table.expired(limit.saturating_add(1), now);
+        plan.more = expired_claims.len() > limit;
+        for key in expired_claims.iter().take(limit) {
             match shared.expire(key, now) {
                 Ok(Step::Write(_, write)) => plan.remove(write),
                 Ok(Step::Done(_) | Step::Wait(_)) => {}
@@ -72,7 +72,7 @@ impl PurgePlan {
         let mut checks_left = limit.saturating_mul(CHECKS_PER_REMOVAL).max(MIN_CHECKS);
         let mut after = Vec::new();
         'lists: loop {
-            let page = shared.read_disk(|disk| disk.scan(&[encoding::EXPIRY], &after, PAGE))?;
+            let page = shared.read_disk(|disk| disk.scan(&[encoding::EXPIRY], &after, LISTS_PER_SCAN))?;
             let Some((last, _)) = page.last() else { break };
             after = last.to_vec();
             for (list_key, list) in page {
@@ -103,7 +103,7 @@ impl PurgePlan {
                     remaining = rest;
                 }
                 if remaining.len() < keys.len() {
-                    let rest = (!remaining.is_empty()).then(|| encoding::list(remaining));
+                    let rest = (!remaining.is_empty()).then(|| encoding::encode_list(remaining));
                     self.index.insert(list_key.to_vec(), rest);
                 }
                 if self.more {
@@ -126,15 +126,15 @@ impl PurgePlan {
         }
         // The key is claimed, so its record on disk is outdated. Keep it indexed, because no other list covers it
         // until the claim writes a new record.
-        let held_until = shared.table.lock(key).get(key).map(|entry| entry.record.expires_at);
-        if let Some(expires_at) = held_until {
+        let claim_expires_at = shared.table.lock(key).get(key).map(|entry| entry.record.expires_at);
+        if let Some(expires_at) = claim_expires_at {
             return Ok(KeyCheck::RetryAt(expires_at.max(now.after(Duration::from_secs(1)))));
         }
         if self.writes.len() >= limit {
             return match shared.read_without_chunks(key) {
                 Ok(Some((record, _))) if record.is_expired(now) => Ok(KeyCheck::PlanFull),
                 Ok(_) => Ok(KeyCheck::Handled),
-                Err(error) => undecodable(error, now),
+                Err(error) => retry_if_undecodable(error, now),
             };
         }
         match shared.expire(key, now) {
@@ -144,7 +144,7 @@ impl PurgePlan {
             }
             Ok(Step::Done(_)) => Ok(KeyCheck::Handled),
             Ok(Step::Wait(_)) => Ok(KeyCheck::RetryAt(now.after(Duration::from_secs(1)))),
-            Err(error) => undecodable(error, now),
+            Err(error) => retry_if_undecodable(error, now),
         }
     }
 
@@ -159,7 +159,7 @@ impl PurgePlan {
 }
 
 /// Keeps an undecodable record and checks it again in an hour, because a newer version may be able to read it.
-fn undecodable(error: StoreError, now: Timestamp) -> Result<KeyCheck, StoreError> {
+fn retry_if_undecodable(error: StoreError, now: Timestamp) -> Result<KeyCheck, StoreError> {
     if error.kind() == StoreErrorKind::Undecodable {
         return Ok(KeyCheck::RetryAt(now.after(Duration::from_secs(3600))));
     }

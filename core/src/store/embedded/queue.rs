@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use super::EmbeddedStore;
 use super::disk::{Batch, Disk};
 use super::engine::Engine;
-use super::shared_state::closed;
+use super::shared_state::closed_error;
 use super::writer::WriterJob;
 use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
@@ -30,28 +30,28 @@ type Result<T> = std::result::Result<T, StoreError>;
 
 /// A queue change that is written atomically with a key's record.
 #[derive(Debug)]
-pub(super) enum QueueChange {
+pub(super) enum QueueWrite {
     /// Messages that a handler sent. This is by far the most common case, so it is not boxed.
     Sent(Arc<[Entry]>),
     /// Messages that a handler sent, together with the removal of the entry that the handler processed.
-    QueueChanges(Box<QueueChanges>),
+    SentAndDone(Box<QueueChanges>),
     /// The entry of a key that is being accepted.
     Accepted(Box<Entry>),
 }
 
-impl QueueChange {
-    pub(super) fn from_attached(attached: QueueChanges) -> Self {
-        if attached.done.is_none() {
-            Self::Sent(attached.entries)
+impl QueueWrite {
+    pub(super) fn from_changes(queue_changes: QueueChanges) -> Self {
+        if queue_changes.done.is_none() {
+            Self::Sent(queue_changes.entries)
         } else {
-            Self::QueueChanges(Box::new(attached))
+            Self::SentAndDone(Box::new(queue_changes))
         }
     }
 
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Sent(entries) => entries.iter().map(|entry| entry.body.len()).sum(),
-            Self::QueueChanges(attached) => attached.bytes(),
+            Self::SentAndDone(queue_changes) => queue_changes.bytes(),
             Self::Accepted(entry) => entry.body.len(),
         }
     }
@@ -59,7 +59,7 @@ impl QueueChange {
     pub(super) fn stage(self, access: &mut QueueAccess<'_>) -> Result<()> {
         match self {
             Self::Sent(entries) => access.attach(QueueChanges { entries, done: None }),
-            Self::QueueChanges(attached) => access.attach(*attached),
+            Self::SentAndDone(queue_changes) => access.attach(*queue_changes),
             Self::Accepted(entry) => access.accept(*entry),
         }
     }
@@ -130,20 +130,20 @@ impl<E: Engine> EmbeddedStore<E> {
             QueueCall(Box::new(move |access| call(access).map(|value| drop(response.send(value)))), bytes);
         self.handle.permit().await?.send(WriterJob::Queue { call, done });
         self.handle.write_status(write_status).await?;
-        receiver.await.map_err(|_| closed())
+        receiver.await.map_err(|_| closed_error())
     }
 }
 
 #[async_trait]
 impl<E: Engine> QueueStore for EmbeddedStore<E> {
     async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
-        let (requests, attached) = requests.into_iter().unzip();
-        self.handle.settle_many(requests, attached).await
+        let (requests, queue_changes) = requests.into_iter().unzip();
+        self.handle.settle_many(requests, queue_changes).await
     }
 
     async fn push(&self, entries: Vec<Entry>) -> Result<()> {
-        let attached = QueueChanges::from(entries);
-        self.access(attached.bytes(), |access| access.attach(attached)).await
+        let queue_changes = QueueChanges::from(entries);
+        self.access(queue_changes.bytes(), |access| access.attach(queue_changes)).await
     }
 
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
@@ -172,15 +172,15 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.access(0, move |access| access.finish(&queue, verdicts)).await
     }
 
-    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
-        ordered::check_note_len(&noting)?;
-        self.access(0, move |access| access.note(id, noting)).await
+    async fn note(&self, id: EntryId, note_request: NoteRequest) -> Result<Option<Progress>> {
+        ordered::check_note_len(&note_request)?;
+        self.access(0, move |access| access.note(id, note_request)).await
     }
 
     /// Reads on the caller's thread, because the writer thread would make it wait for the sync of unrelated writes.
     async fn is_cancelled(&self, id: EntryId) -> Result<bool> {
         let shared = &self.handle.shared;
-        shared.check()?;
+        shared.check_usable()?;
         let progress =
             shared.read_disk(|disk| ordered::progress(&BatchOverlay(disk, &mut Batch::new()), id))?;
         Ok(progress.is_some_and(|progress| progress.cancel))
@@ -197,21 +197,23 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     async fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        list_kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
         let queue = queue.clone();
-        self.access(0, move |access| access.list(&queue, which, after, limit)).await
+        self.access(0, move |access| access.list(&queue, list_kind, after, limit)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
+        let requeue = true;
         let queue = queue.clone();
-        self.access(0, move |access| access.remove_dead_letters(&queue, numbers, true)).await
+        self.access(0, move |access| access.remove_dead_letters(&queue, numbers, requeue)).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
+        let requeue = false;
         let queue = queue.clone();
-        self.access(0, move |access| access.remove_dead_letters(&queue, numbers, false)).await
+        self.access(0, move |access| access.remove_dead_letters(&queue, numbers, requeue)).await
     }
 }

@@ -14,7 +14,7 @@ use super::encoding;
 use super::fences::FenceAllocator;
 use super::journal::{Journal, Slot};
 use super::key_table::{KeyTable, Shard, TableEntry, Waiters};
-use super::queue::QueueChange;
+use super::queue::QueueWrite;
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, SettleAnswer,
     Transition, state,
@@ -70,7 +70,7 @@ pub(super) struct Write {
     pub(super) was_on_disk: Option<u8>,
     /// The new generation, if this write comes from `force`.
     pub(super) forced: Option<Fence>,
-    pub(super) queue_change: Option<QueueChange>,
+    pub(super) queue_write: Option<QueueWrite>,
 }
 
 /// The state of a key once its write is durable.
@@ -96,7 +96,7 @@ impl NextState {
 
 impl SharedState {
     /// Returns an error if the store is poisoned or closed.
-    pub(super) fn check(&self) -> Result<(), StoreError> {
+    pub(super) fn check_usable(&self) -> Result<(), StoreError> {
         self.fatal_error.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
@@ -113,7 +113,7 @@ impl SharedState {
 
     pub(super) fn disk(&self) -> Result<Arc<dyn Log>, StoreError> {
         let disk = self.disk.read().unwrap_or_else(PoisonError::into_inner).clone();
-        disk.ok_or_else(|| self.check().err().unwrap_or_else(closed))
+        disk.ok_or_else(|| self.check_usable().err().unwrap_or_else(closed_error))
     }
 
     /// Runs a read on the disk. A failed read poisons the store, just like a failed write. A database never recovers
@@ -131,7 +131,7 @@ impl SharedState {
         let found = self.read_disk(|disk| disk.get(&encoding::record_key(key)));
         let found = found.map_err(|error| error.with_key(key))?;
         let Some(bytes) = found else { return Ok(None) };
-        chunks::decode(&bytes).map(Some).ok_or_else(|| undecodable(key))
+        chunks::decode(&bytes).map(Some).ok_or_else(|| undecodable_error(key))
     }
 
     /// Reads a record from disk like [`Self::read_without_chunks`], but includes its full result.
@@ -145,7 +145,7 @@ impl SharedState {
         if chunks > 0 {
             let joined = self.read_disk(|disk| chunks::join(disk, key, &mut record, chunks));
             if !joined.map_err(|error| error.with_key(key))? {
-                return Err(undecodable(key));
+                return Err(undecodable_error(key));
             }
         }
         Ok(record)
@@ -156,7 +156,7 @@ impl SharedState {
         request: &ClaimRequest,
         now: Timestamp,
     ) -> Result<Step<ClaimAnswer>, StoreError> {
-        self.check()?;
+        self.check_usable()?;
         let key = &request.key;
         let mut shard = self.table.lock(key);
         let mut on_disk = None;
@@ -182,12 +182,14 @@ impl SharedState {
         let fence = self.fences.next()?;
         let is_new = old.is_none();
         if is_new {
-            self.disk_usage.check(|| self.counts.keys()).map_err(|error| error.with_scope(key.scope()))?;
+            self.disk_usage
+                .check_capacity(|| self.counts.keys())
+                .map_err(|error| error.with_scope(key.scope()))?;
             self.counts.add(key.scope())?;
         }
         let (change, response) = state::claim(old, request, now, fence);
         if let state::Change::Put(record) = change
-            && let Err(error) = self.hold(&mut shard, key, record, on_disk)
+            && let Err(error) = self.put_claim(&mut shard, key, record, on_disk)
         {
             if is_new {
                 self.counts.subtract(key.scope());
@@ -201,7 +203,7 @@ impl SharedState {
     ///
     /// A failure to write the marker poisons the store. Otherwise no handler could start, no later write would expose
     /// the disk failure, and the worker would wait forever.
-    fn hold(
+    fn put_claim(
         &self,
         shard: &mut Shard,
         key: &DedupKey,
@@ -238,10 +240,10 @@ impl SharedState {
     pub(super) fn settle(
         &self,
         claim: &Claim,
-        verb: &Transition,
+        transition: &Transition,
         now: Timestamp,
     ) -> Result<Step<SettleAnswer>, StoreError> {
-        self.check()?;
+        self.check_usable()?;
         let mut shard = self.table.lock(&claim.key);
         let read;
         let (old, on_disk) = match shard.get_mut(&claim.key) {
@@ -249,7 +251,7 @@ impl SharedState {
             Some(entry) => (Some(&entry.record), entry.on_disk),
             None => {
                 // Recognizing a retried completion requires comparing the full result.
-                let is_completion = matches!(verb, Transition::Complete { .. });
+                let is_completion = matches!(transition, Transition::Complete { .. });
                 read = if is_completion {
                     self.read(&claim.key)?
                 } else {
@@ -258,11 +260,11 @@ impl SharedState {
                 (read.as_ref().map(|(record, _)| record), read.as_ref().map(|(_, chunks)| *chunks))
             }
         };
-        let (change, response) = state::settle(old, claim, verb, now, self.base.max_value);
-        match (change, verb) {
+        let (change, response) = state::settle(old, claim, transition, now, self.base.max_value);
+        match (change, transition) {
             (state::Change::Keep, _) => Ok(Step::Done(response)),
             (state::Change::Put(record), Transition::Started | Transition::Renew) => {
-                self.hold(&mut shard, &claim.key, record, on_disk)?;
+                self.put_claim(&mut shard, &claim.key, record, on_disk)?;
                 Ok(Step::Done(response))
             }
             (change, _) => {
@@ -310,7 +312,7 @@ impl SharedState {
         key: &DedupKey,
         decide: impl FnOnce(Option<&Record>) -> (state::Change, A),
     ) -> Result<Step<A>, StoreError> {
-        self.check()?;
+        self.check_usable()?;
         let mut shard = self.table.lock(key);
         let read;
         let old = match shard.get_mut(key) {
@@ -337,8 +339,8 @@ impl SharedState {
         let (next, value) = match change {
             state::Change::Put(record) => {
                 let value = EncodedRecord::from_record(&record)?;
-                let is_held = matches!(record.phase, Phase::InProgress { .. });
-                let next = if is_held {
+                let is_claimed = matches!(record.phase, Phase::InProgress { .. });
+                let next = if is_claimed {
                     NextState::Claimed(Box::new(record))
                 } else {
                     NextState::Unclaimed(record.expires_at)
@@ -361,7 +363,7 @@ impl SharedState {
             shard
                 .insert(key.clone(), TableEntry { record, on_disk: was_on_disk, slot: None, write: waiters });
         }
-        Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None, queue_change: None })
+        Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None, queue_write: None })
     }
 
     /// Makes a durable write visible to other callers, and removes the key from the table unless it is still claimed.
@@ -409,11 +411,11 @@ impl SharedState {
     }
 }
 
-fn undecodable(key: &DedupKey) -> StoreError {
+fn undecodable_error(key: &DedupKey) -> StoreError {
     tracing::error!(%key, "a record cannot be decoded and is left unchanged");
     StoreError::new(StoreErrorKind::Undecodable, "the record cannot be decoded").with_key(key)
 }
 
-pub(super) fn closed() -> StoreError {
+pub(super) fn closed_error() -> StoreError {
     StoreError::new(StoreErrorKind::Closed, "the store has been closed")
 }

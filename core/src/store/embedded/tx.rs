@@ -66,7 +66,7 @@ pub(super) struct Effects {
     writes: Batch,
     appends: Vec<(String, Vec<u8>)>,
     /// The queue changes. The outbox limits their size, so they do not count towards the transaction's limits.
-    pub(super) attached: Vec<QueueChanges>,
+    pub(super) queue_changes: Vec<QueueChanges>,
     operations: usize,
     bytes: usize,
 }
@@ -83,18 +83,18 @@ impl EmbeddedTx {
     /// # Errors
     /// Returns an error if the store cannot be read or a limit is exceeded.
     pub fn get(&mut self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let full = full_key(tree, key)?;
-        if let Some(written) = self.effects.writes.get(&full) {
+        let disk_key = full_key(tree, key)?;
+        if let Some(written) = self.effects.writes.get(&disk_key) {
             return Ok(written.as_deref().map(Bytes::copy_from_slice));
         }
-        if let Some(read) = self.effects.reads.get(&full) {
+        if let Some(read) = self.effects.reads.get(&disk_key) {
             return Ok(read.clone());
         }
-        self.shared.check()?;
-        let found = self.shared.read_disk(|disk| disk.get(&full))?;
+        self.shared.check_usable()?;
+        let found = self.shared.read_disk(|disk| disk.get(&disk_key))?;
         let found = found.map(|value| Bytes::copy_from_slice(&value));
-        self.effects.count_operation(full.len() + found.as_ref().map_or(0, Bytes::len))?;
-        self.effects.reads.insert(full, found.clone());
+        self.effects.count_operation(disk_key.len() + found.as_ref().map_or(0, Bytes::len))?;
+        self.effects.reads.insert(disk_key, found.clone());
         Ok(found)
     }
 
@@ -103,10 +103,10 @@ impl EmbeddedTx {
     /// # Errors
     /// Returns an error if a limit is exceeded. The transaction is then unchanged.
     pub fn put(&mut self, tree: &str, key: &[u8], value: impl Into<Vec<u8>>) -> Result<(), StoreError> {
-        let (full, value) = (full_key(tree, key)?, value.into());
+        let (disk_key, value) = (full_key(tree, key)?, value.into());
         check_value(&value)?;
-        self.effects.count_operation(full.len() + value.len())?;
-        self.effects.writes.insert(full, Some(value));
+        self.effects.count_operation(disk_key.len() + value.len())?;
+        self.effects.writes.insert(disk_key, Some(value));
         Ok(())
     }
 
@@ -115,9 +115,9 @@ impl EmbeddedTx {
     /// # Errors
     /// Returns an error if a limit is exceeded. The transaction is then unchanged.
     pub fn remove(&mut self, tree: &str, key: &[u8]) -> Result<(), StoreError> {
-        let full = full_key(tree, key)?;
-        self.effects.count_operation(full.len())?;
-        self.effects.writes.insert(full, None);
+        let disk_key = full_key(tree, key)?;
+        self.effects.count_operation(disk_key.len())?;
+        self.effects.writes.insert(disk_key, None);
         Ok(())
     }
 
@@ -139,7 +139,7 @@ impl EmbeddedTx {
 
 impl Effects {
     pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.attached.iter().map(QueueChanges::bytes).sum::<usize>()
+        self.bytes + self.queue_changes.iter().map(QueueChanges::bytes).sum::<usize>()
     }
 
     fn count_operation(&mut self, bytes: usize) -> Result<(), StoreError> {
@@ -163,7 +163,7 @@ impl Effects {
     ) -> Result<WriteStatus, StoreError> {
         let shared = &*writer.shared;
         for (key, seen) in &self.reads {
-            if current(shared, &pending.batch, key)?.as_deref() != seen.as_deref() {
+            if current_value(shared, &pending.batch, key)?.as_deref() != seen.as_deref() {
                 return Ok(WriteStatus::Conflict);
             }
         }
@@ -177,13 +177,14 @@ impl Effects {
                 .copied();
             let mut number = match last {
                 Some(last) => last,
-                None => stored_number(shared, &tree)?,
+                None => stored_append_number(shared, &tree)?,
             };
             let key = loop {
-                number = number.checked_add(1).ok_or_else(|| exhausted(&tree))?;
+                number = number.checked_add(1).ok_or_else(|| appends_exhausted_error(&tree))?;
                 let key = encoding::user_key(&tree, &number.to_be_bytes());
                 // A `put` may have used this key.
-                let taken = writes.contains_key(&key) || current(shared, &pending.batch, &key)?.is_some();
+                let taken =
+                    writes.contains_key(&key) || current_value(shared, &pending.batch, &key)?.is_some();
                 if !taken {
                     break key;
                 }
@@ -201,14 +202,14 @@ impl Effects {
 }
 
 /// Returns the value of `key`, taking the writes in the pending `batch` into account.
-fn current(shared: &SharedState, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+fn current_value(shared: &SharedState, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
     match batch.get(key) {
         Some(value) => Ok(value.clone()),
         None => Ok(shared.read_disk(|disk| disk.get(key))?.map(Into::into)),
     }
 }
 
-fn stored_number(shared: &SharedState, tree: &str) -> Result<u64, StoreError> {
+fn stored_append_number(shared: &SharedState, tree: &str) -> Result<u64, StoreError> {
     let Some(bytes) = shared.read_disk(|disk| disk.get(&encoding::appended_key(tree)))? else { return Ok(0) };
     encoding::decode(&bytes).ok_or_else(|| {
         let message = format!("the append counter of the tree {tree:?} cannot be decoded");
@@ -216,7 +217,7 @@ fn stored_number(shared: &SharedState, tree: &str) -> Result<u64, StoreError> {
     })
 }
 
-fn exhausted(tree: &str) -> StoreError {
+fn appends_exhausted_error(tree: &str) -> StoreError {
     StoreError::new(StoreErrorKind::Full, format!("the tree {tree:?} has run out of keys after 2^64 appends"))
 }
 
@@ -251,7 +252,7 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
     type Tx = EmbeddedTx;
 
     async fn begin(&self, claim: &Claim) -> Result<EmbeddedTx, StoreError> {
-        self.handle.shared.check()?;
+        self.handle.shared.check_usable()?;
         let shared = Arc::clone(&self.handle.shared);
         Ok(EmbeddedTx { shared, key: claim.key.clone(), token: claim.token, effects: Effects::default() })
     }
@@ -266,10 +267,10 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
         if tx.key != claim.key || tx.token != claim.token || !Arc::ptr_eq(&tx.shared, shared) {
             return misuse("the transaction belongs to a different claim".to_owned());
         }
-        let verb = Transition::Complete { result };
+        let transition = Transition::Complete { result };
         loop {
             let permit = self.handle.permit().await?;
-            let (response, write) = match shared.settle(claim, &verb, shared.time.now())? {
+            let (response, write) = match shared.settle(claim, &transition, shared.time.now())? {
                 Step::Done(response) => return Ok(TxAnswer::Settled(response)),
                 Step::Wait(write_finished) => {
                     drop(permit);
@@ -291,8 +292,8 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
         self.commit_many(tx, Vec::new()).await
     }
 
-    async fn attach(&self, tx: &mut EmbeddedTx, attached: QueueChanges) -> Result<(), StoreError> {
-        tx.effects.attached.push(attached);
+    async fn attach(&self, tx: &mut EmbeddedTx, queue_changes: QueueChanges) -> Result<(), StoreError> {
+        tx.effects.queue_changes.push(queue_changes);
         Ok(())
     }
 
@@ -306,7 +307,7 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
             return misuse("the transaction belongs to a different store".to_owned());
         }
         let permit = self.handle.permit().await?;
-        shared.check()?;
+        shared.check_usable()?;
         let (now, mut writes) = (shared.time.now(), Vec::with_capacity(requests.len()));
         for request in &requests {
             match shared.settle(&request.claim, &request.verb, now) {

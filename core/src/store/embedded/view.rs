@@ -32,7 +32,7 @@ impl EmbeddedView {
     /// # Errors
     /// Returns an error if the store cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.shared.check()?;
+        self.shared.check_usable()?;
         let full = full_key(&self.tree, key)?;
         let found = self.shared.read_disk(|disk| disk.get(&full))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
@@ -44,7 +44,7 @@ impl EmbeddedView {
     /// # Errors
     /// Returns an error if the store cannot be read.
     pub fn scan(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.shared.check()?;
+        self.shared.check_usable()?;
         let prefix = encoding::user_prefix(&self.tree);
         let after = after.map(|key| encoding::user_key(&self.tree, key)).unwrap_or_default();
         let found = self.shared.read_disk(|disk| disk.scan(&prefix, &after, limit.min(MAX_PAGE)))?;

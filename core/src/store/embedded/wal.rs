@@ -113,14 +113,14 @@ impl WriteAheadLog {
     }
 
     fn write_and_sync(&self, log: &mut LogFiles, durability: Durability) -> io::Result<()> {
-        self.probe.pass(WritePoint::BeforeFlush);
+        self.probe.call_at(WritePoint::BeforeFlush);
         log.write()?;
         self.disk_bytes.store(log.size(), Ordering::Relaxed);
-        self.probe.pass(WritePoint::AfterFlush);
+        self.probe.call_at(WritePoint::AfterFlush);
         if durability == Durability::Fsync {
             log.sync()?;
         }
-        self.probe.pass(WritePoint::AfterSync);
+        self.probe.call_at(WritePoint::AfterSync);
         Ok(())
     }
 }
@@ -182,13 +182,13 @@ impl Drop for WriteAheadLog {
         self.flusher.flush_state().shutting_down = true;
         self.flusher.changed.notify_all();
         let ended = self.thread.take().map(JoinHandle::join);
-        let rest = || {
+        let flush_remaining = || {
             self.flusher.flush_state().check()?;
             self.flusher.flush_memtable(&self.flusher.memtables.rotate())
         };
-        let emptied = |()| lock(&self.log).clear().map_err(recover::log_io_error);
+        let clear_log = |()| lock(&self.log).clear().map_err(recover::log_io_error);
         if let Some(Ok(())) = ended
-            && let Err(error) = catch_panic("the database", rest).and_then(emptied)
+            && let Err(error) = catch_panic("the database", flush_remaining).and_then(clear_log)
         {
             tracing::warn!(%error, "the write-ahead log could not be flushed to the database; it will be replayed when the store is next opened");
         }
@@ -209,7 +209,7 @@ impl Flusher {
             drop(flush_state);
             let flushed = catch_panic("the database", || self.flush_memtable(&full));
             if flushed.is_ok() {
-                self.memtables.flushed();
+                self.memtables.discard_immutable();
             }
             flush_state = self.flush_state();
             match flushed {
@@ -228,10 +228,10 @@ impl Flusher {
         if changes.is_empty() {
             return Ok(());
         }
-        self.probe.pass(WritePoint::Moving);
+        self.probe.call_at(WritePoint::Moving);
         // The metadata is written last, because recovery skips all batches up to the number that it contains.
         self.disk.write_durably(changes, encoding::METADATA_KEY)?;
-        self.probe.pass(WritePoint::Moved);
+        self.probe.call_at(WritePoint::Moved);
         Ok(())
     }
 

@@ -18,8 +18,8 @@ use super::disk::{Batch, Log};
 use super::encoding::{self, StoreMetadata};
 use super::journal::Slot;
 use super::purge::PurgePlan;
-use super::queue::{BatchOverlay, QueueCall, QueueChange};
-use super::shared_state::{NextState, SharedState, Write, closed};
+use super::queue::{BatchOverlay, QueueCall, QueueWrite};
+use super::shared_state::{NextState, SharedState, Write, closed_error};
 use super::tx::Effects;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -78,7 +78,7 @@ pub(super) struct PendingBatch {
     /// Keys to add to the expiry index although their records do not change.
     relisted_keys: Vec<(Timestamp, DedupKey)>,
     /// The new record counts of the scopes that this batch changes.
-    counted: HashMap<Scope, u64>,
+    changed_counts: HashMap<Scope, u64>,
     /// The new append sequence numbers of the trees that this batch appends to.
     pub(super) appended: HashMap<String, u64>,
     /// The error from a failed queue operation. If it is set, no part of the batch may be written.
@@ -118,7 +118,7 @@ impl Writer {
     }
 
     fn process_jobs(&mut self, jobs: Vec<WriterJob>) {
-        if let Err(error) = self.shared.check() {
+        if let Err(error) = self.shared.check_usable() {
             jobs.into_iter().for_each(|job| refuse(job, &error));
             return self.shared.abandon_writes();
         }
@@ -173,11 +173,13 @@ impl Writer {
                     waiting.push((done, Ok(WriteStatus::Written)));
                 }
                 WriterJob::Commit { writes, mut effects, done } => {
-                    let attached = std::mem::take(&mut effects.attached);
+                    let queue_changes = std::mem::take(&mut effects.queue_changes);
                     let write_status = effects.stage(self, &mut pending);
                     if let Ok(WriteStatus::Written) = write_status {
                         self.with_queues(&mut pending, |access| {
-                            attached.into_iter().try_for_each(|attached| access.attach(attached))
+                            queue_changes
+                                .into_iter()
+                                .try_for_each(|queue_changes| access.attach(queue_changes))
                         });
                         self.stage(&mut pending, writes);
                     } else {
@@ -195,10 +197,11 @@ impl Writer {
             None => self.make_durable(pending),
         };
         let publish = |written: Vec<Vec<Write>>| {
-            let removes = written.iter().flatten().any(|write| matches!(write.next, NextState::Removed));
+            let removes_records =
+                written.iter().flatten().any(|write| matches!(write.next, NextState::Removed));
             let finished_slots =
                 written.into_iter().flatten().filter_map(|write| self.shared.finish_write(write)).collect();
-            if removes {
+            if removes_records {
                 // Clear the markers before notifying callers. A marker whose record was deleted would restore its
                 // claim after a crash.
                 self.shared.journal.clear(finished_slots);
@@ -224,9 +227,9 @@ impl Writer {
 
     /// Adds the record changes and their queue changes to the pending batch, and updates its record counts.
     fn stage(&mut self, pending: &mut PendingBatch, mut writes: Vec<Write>) {
-        let mut queue_changes = writes.iter_mut().filter_map(|write| write.queue_change.take());
+        let mut queue_writes = writes.iter_mut().filter_map(|write| write.queue_write.take());
         self.with_queues(pending, |access| {
-            queue_changes.try_for_each(|queue_change| queue_change.stage(access))
+            queue_writes.try_for_each(|queue_write| queue_write.stage(access))
         });
         for write in &mut writes {
             let value = write.value.take();
@@ -236,11 +239,11 @@ impl Writer {
                 continue;
             }
             let scope = write.key.scope();
-            if !pending.counted.contains_key(scope) {
+            if !pending.changed_counts.contains_key(scope) {
                 let count = self.counts.get(scope).copied().unwrap_or_default();
-                pending.counted.insert(scope.clone(), count);
+                pending.changed_counts.insert(scope.clone(), count);
             }
-            if let Some(count) = pending.counted.get_mut(scope) {
+            if let Some(count) = pending.changed_counts.get_mut(scope) {
                 *count = if is_put { count.saturating_add(1) } else { count.saturating_sub(1) };
             }
         }
@@ -248,7 +251,7 @@ impl Writer {
     }
 
     fn make_durable(&mut self, pending: PendingBatch) -> Result<Vec<Vec<Write>>, StoreError> {
-        let PendingBatch { mut batch, written, relisted_keys, counted, appended, .. } = pending;
+        let PendingBatch { mut batch, written, relisted_keys, changed_counts, appended, .. } = pending;
         let due = written.iter().flatten();
         let due = due.filter_map(|write| Some((write.next.expires_at()?, &write.key)));
         // An accepted key does not expire, so it enters the expiry index only when its outcome is written. Its expiry
@@ -262,7 +265,7 @@ impl Writer {
         for (at, list) in encoding::expiry_lists(due) {
             batch.insert(self.new_list_key(at), Some(list));
         }
-        for (scope, count) in &counted {
+        for (scope, count) in &changed_counts {
             let value = (*count > 0).then(|| encoding::encode(count)).transpose()?;
             batch.insert(encoding::count_key(scope.as_str()), value);
         }
@@ -274,9 +277,9 @@ impl Writer {
         let bytes = batch.iter().map(|(key, value)| key.len() + len(value)).sum();
         self.disk.apply(batch)?;
         self.disk.sync(self.shared.base.durability)?;
-        self.shared.disk_usage.wrote(bytes, &*self.disk, self.shared.counts.keys());
+        self.shared.disk_usage.count_written(bytes, &*self.disk, self.shared.counts.keys());
 
-        for (scope, count) in counted {
+        for (scope, count) in changed_counts {
             if count == 0 {
                 self.counts.remove(&scope);
             } else {
@@ -294,9 +297,9 @@ impl Writer {
 
     /// Rejects the remaining jobs and closes the files.
     fn shut_down(self, mut jobs: mpsc::Receiver<WriterJob>) {
-        let _ = self.shared.fatal_error.set(closed());
+        let _ = self.shared.fatal_error.set(closed_error());
         jobs.close();
-        let error = self.shared.check().err().unwrap_or_else(closed);
+        let error = self.shared.check_usable().err().unwrap_or_else(closed_error);
         while let Some(job) = jobs.blocking_recv() {
             refuse(job, &error);
         }
@@ -340,7 +343,7 @@ impl WriterJob {
         let writes = self.writes();
         let len = |write: &Write| {
             write.value.as_ref().map_or(0, EncodedRecord::len)
-                + write.queue_change.as_ref().map_or(0, QueueChange::bytes)
+                + write.queue_write.as_ref().map_or(0, QueueWrite::bytes)
         };
         let records: usize = writes.iter().map(len).sum();
         let more = match self {

@@ -129,10 +129,10 @@ fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
 }
 
 fn catch_panic<T>(call: impl FnOnce() -> fjall::Result<T>) -> Result<T, StoreError> {
-    disk::catch_panic("fjall", || call().map_err(failed))
+    disk::catch_panic("fjall", || call().map_err(to_store_error))
 }
 
-pub(super) fn failed(error: fjall::Error) -> StoreError {
+pub(super) fn to_store_error(error: fjall::Error) -> StoreError {
     use fjall::Error as Fjall;
     use fjall::LsmError as Tree;
     let (kind, detail) = match &error {

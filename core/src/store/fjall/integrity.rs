@@ -17,19 +17,20 @@ const TRAILER_MAGIC: [u8; 6] = *b"SFA!\x01\0";
 /// Checks the tree in `folder`: the version file that its root points to must be intact, and so must the trailers of
 /// that version's tables. Other tables are ignored, because a crash can leave orphans, which fjall deletes.
 pub(super) fn check_tree(folder: &Path) -> io::Result<()> {
-    let read = |name: &str| fs::read(folder.join(name)).map_err(|error| in_file(name, &error));
+    let read = |name: &str| fs::read(folder.join(name)).map_err(|error| with_file_name(name, &error));
     // The root holds the number of the version file (8 bytes), that file's checksum (16 bytes), and a zero byte.
-    let root: [u8; 25] = read("current")?.try_into().map_err(|_| in_file("current", &damaged()))?;
+    let root: [u8; 25] =
+        read("current")?.try_into().map_err(|_| with_file_name("current", &damaged_error()))?;
     let mut rest = root.as_slice();
-    let name = format!("v{}", u64::from_le_bytes(next(&mut rest)?));
-    let checksum = u128::from_le_bytes(next(&mut rest)?);
+    let name = format!("v{}", u64::from_le_bytes(read_array(&mut rest)?));
+    let checksum = u128::from_le_bytes(read_array(&mut rest)?);
     let version = read(&name)?;
     if rest != [0] || xxh3_128(&version) != checksum {
-        return Err(in_file(&name, &damaged()));
+        return Err(with_file_name(&name, &damaged_error()));
     }
     for id in tables(&version)? {
         let name = format!("tables/{id}");
-        File::open(folder.join(&name)).and_then(contents).map_err(|error| in_file(&name, &error))?;
+        File::open(folder.join(&name)).and_then(contents).map_err(|error| with_file_name(&name, &error))?;
     }
     Ok(())
 }
@@ -38,18 +39,19 @@ pub(super) fn check_tree(folder: &Path) -> io::Result<()> {
 fn contents(mut file: impl Read + Seek) -> io::Result<Vec<u8>> {
     // The trailer has 38 bytes: the magic bytes (6), a checksum (16), an offset (8) and a length (8).
     file.seek(SeekFrom::End(-38))?;
-    let end: [u8; 38] = next(&mut file)?;
+    let end: [u8; 38] = read_array(&mut file)?;
     let mut end = end.as_slice();
-    if next(&mut end)? != TRAILER_MAGIC {
-        return Err(damaged());
+    if read_array(&mut end)? != TRAILER_MAGIC {
+        return Err(damaged_error());
     }
-    let checksum = u128::from_le_bytes(next(&mut end)?);
-    let (offset, len) = (u64::from_le_bytes(next(&mut end)?), u64::from_le_bytes(next(&mut end)?));
+    let checksum = u128::from_le_bytes(read_array(&mut end)?);
+    let (offset, len) =
+        (u64::from_le_bytes(read_array(&mut end)?), u64::from_le_bytes(read_array(&mut end)?));
     file.seek(SeekFrom::Start(offset))?;
     let mut found = Vec::new();
     // Read at most to the end of the file, in case the length is damaged.
     file.take(len).read_to_end(&mut found)?;
-    if xxh3_128(&found) == checksum { Ok(found) } else { Err(damaged()) }
+    if xxh3_128(&found) == checksum { Ok(found) } else { Err(damaged_error()) }
 }
 
 /// Returns the IDs of the tables that a version file lists.
@@ -57,11 +59,11 @@ fn tables(version: &[u8]) -> io::Result<Vec<u64>> {
     let contents = contents(Cursor::new(version))?;
     let mut sections = contents.as_slice();
     // Skip the magic bytes and the number of sections.
-    let _: [u8; 8] = next(&mut sections)?;
+    let _: [u8; 8] = read_array(&mut sections)?;
     let offset = loop {
-        let (offset, _) = (u64::from_le_bytes(next(&mut sections)?), next::<8>(&mut sections)?);
-        let len = u16::from_le_bytes(next(&mut sections)?);
-        let (name, rest) = sections.split_at_checked(len.into()).ok_or_else(damaged)?;
+        let (offset, _) = (u64::from_le_bytes(read_array(&mut sections)?), read_array::<8>(&mut sections)?);
+        let len = u16::from_le_bytes(read_array(&mut sections)?);
+        let (name, rest) = sections.split_at_checked(len.into()).ok_or_else(damaged_error)?;
         if name == b"tables" {
             break offset;
         }
@@ -70,32 +72,32 @@ fn tables(version: &[u8]) -> io::Result<Vec<u64>> {
     let mut version = Cursor::new(version);
     version.set_position(offset);
     let mut ids = Vec::new();
-    let [levels] = next(&mut version)?;
+    let [levels] = read_array(&mut version)?;
     for _ in 0..levels {
-        let [runs] = next(&mut version)?;
+        let [runs] = read_array(&mut version)?;
         for _ in 0..runs {
-            for _ in 0..u32::from_le_bytes(next(&mut version)?) {
-                ids.push(u64::from_le_bytes(next(&mut version)?));
+            for _ in 0..u32::from_le_bytes(read_array(&mut version)?) {
+                ids.push(u64::from_le_bytes(read_array(&mut version)?));
                 // Skip the sequence number and the table's checksum. Verifying the checksum would mean reading the
                 // whole table.
-                let _: [u8; 25] = next(&mut version)?;
+                let _: [u8; 25] = read_array(&mut version)?;
             }
         }
     }
     Ok(ids)
 }
 
-fn next<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     from.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
-fn damaged() -> io::Error {
+fn damaged_error() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "the file is damaged")
 }
 
-fn in_file(name: &str, error: &io::Error) -> io::Error {
+fn with_file_name(name: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{name}: {error}"))
 }
 

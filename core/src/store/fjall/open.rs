@@ -8,7 +8,7 @@ use std::path::Path;
 use fjall::CompressionType;
 use fjall::config::CompressionPolicy;
 
-use super::disk::{FjallDisk, failed};
+use super::disk::{FjallDisk, to_store_error};
 use super::integrity;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::BaseConfig;
@@ -64,7 +64,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
             FOLDERS
                 .iter()
                 .try_for_each(|folder| integrity::check_tree(&database.join(folder)))
-                .map_err(|error| failed(error.into()))?;
+                .map_err(|error| to_store_error(error.into()))?;
         }
         let db = fjall::Database::builder(&database)
             .cache_size(base.cache_bytes)
@@ -72,7 +72,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
             .worker_threads(THREADS)
             .journal_compression(CompressionType::None)
             .open()
-            .map_err(failed)?;
+            .map_err(to_store_error)?;
         let has_hash_prefixes = creating || db.keyspace_exists(KEYSPACE);
         if !has_hash_prefixes && !db.keyspace_exists(LEGACY_KEYSPACE) {
             let detail = "the store's keyspace is missing from the fjall database";
@@ -86,7 +86,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         };
         let keyspace = db
             .keyspace(if has_hash_prefixes { KEYSPACE } else { LEGACY_KEYSPACE }, options)
-            .map_err(failed)?;
+            .map_err(to_store_error)?;
         Ok((db, keyspace, has_hash_prefixes))
     });
     let (db, keyspace, has_hash_prefixes) = opened.map_err(|error| {

@@ -35,7 +35,7 @@ fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Creates and closes a store with enough data that fjall has written tables.
-async fn with_tables(path: &Path, keys: usize) {
+async fn create_store_with_tables(path: &Path, keys: usize) {
     open_small(path).await.close().await.unwrap();
     let store = open_small(path).await;
     for id in 0..keys {
@@ -51,7 +51,7 @@ async fn with_tables(path: &Path, keys: usize) {
 }
 
 /// Returns damaged variants of a file's contents. `None` stands for deleting the file.
-fn damages(content: &[u8]) -> Vec<Option<Vec<u8>>> {
+fn damaged_variants(content: &[u8]) -> Vec<Option<Vec<u8>>> {
     let len = content.len();
     let changed = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = content.to_vec();
@@ -94,11 +94,11 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
     const KEYS: usize = 250;
     let dir = tempfile::tempdir().unwrap();
     let (original, path) = (dir.path().join("whole"), dir.path().join("damaged"));
-    with_tables(&original, KEYS).await;
+    create_store_with_tables(&original, KEYS).await;
     let all = files(&original);
     let mut errors = 0;
     for (name, content) in all.iter().filter(|(name, _)| name.starts_with("db")) {
-        for (number, damage) in damages(content).into_iter().enumerate() {
+        for (number, damage) in damaged_variants(content).into_iter().enumerate() {
             for (file, content) in &all {
                 let to = path.join(file);
                 fs::create_dir_all(to.parent().unwrap()).unwrap();

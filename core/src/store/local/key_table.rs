@@ -30,21 +30,21 @@ struct Holder {
     fingerprint: Option<Fingerprint>,
     lease: Duration,
     /// Whether the store has granted the claim.
-    holds: bool,
+    is_granted: bool,
     /// A signal for other tasks that wait for the key. It is cancelled when the claim is granted or ends. It is
     /// created only when a task waits, which is rare.
-    changed: Option<CancellationToken>,
+    change_signal: Option<CancellationToken>,
 }
 
 impl Holder {
-    fn change(&mut self) {
-        if let Some(changed) = self.changed.take() {
-            changed.cancel();
+    fn wake_waiters(&mut self) {
+        if let Some(change_signal) = self.change_signal.take() {
+            change_signal.cancel();
         }
     }
 
-    fn changed(&mut self) -> CancellationToken {
-        self.changed.get_or_insert_default().clone()
+    fn change_signal(&mut self) -> CancellationToken {
+        self.change_signal.get_or_insert_default().clone()
     }
 
     /// Returns the response that a store gives to a duplicate while the lease is live.
@@ -79,12 +79,12 @@ impl Keys {
 
 impl Table {
     /// Returns why [`reserve`](Table::reserve) would fail, if it would.
-    pub(super) fn conflict(&mut self, request: &ClaimRequest) -> Option<Contended> {
+    pub(super) fn contention(&mut self, request: &ClaimRequest) -> Option<Contended> {
         let holder = self.holders.get_mut(&request.key)?;
-        Some(if holder.holds {
+        Some(if holder.is_granted {
             Contended::Held(Box::new(holder.response(request)))
         } else {
-            Contended::Reserved(holder.changed())
+            Contended::Reserved(holder.change_signal())
         })
     }
 
@@ -106,38 +106,44 @@ impl Table {
             request.token = token;
         }
         let ClaimRequest { token, fingerprint, .. } = *request;
-        free.insert(Holder { token, fingerprint, lease: request.rules.lease, holds: false, changed: None });
+        free.insert(Holder {
+            token,
+            fingerprint,
+            lease: request.rules.lease,
+            is_granted: false,
+            change_signal: None,
+        });
         true
     }
 
     /// Records that the store has granted the claim of `key`.
-    pub(super) fn hold(&mut self, key: &DedupKey) {
+    pub(super) fn mark_granted(&mut self, key: &DedupKey) {
         if let Some(holder) = self.holders.get_mut(key) {
-            holder.holds = true;
-            holder.change();
+            holder.is_granted = true;
+            holder.wake_waiters();
         }
     }
 
     /// Removes the reservation of `key`, because its claim was not granted or has ended.
     pub(super) fn unlock(&mut self, key: &DedupKey) {
         if let Some(mut holder) = self.holders.remove(key) {
-            holder.change();
+            holder.wake_waiters();
         }
     }
 
     /// Records that the claim of `key` got no response.
-    pub(super) fn unconfirmed(&mut self, key: &DedupKey, now: Duration) {
+    pub(super) fn mark_unconfirmed(&mut self, key: &DedupKey, now: Duration) {
         let Some(mut holder) = self.holders.remove(key) else { return };
         if self.unconfirmed.len() >= MAX_UNCONFIRMED {
             // At worst, a message whose claim is dropped from this table waits until that claim's lease has expired.
             self.unconfirmed.clear();
         }
         self.unconfirmed.insert(key.clone(), Unconfirmed { token: holder.token, since: now });
-        holder.change();
+        holder.wake_waiters();
     }
 
     /// Returns a token that is cancelled when this process releases `key`, or `None` if it does not hold the key.
     pub(super) fn released(&mut self, key: &DedupKey) -> Option<CancellationToken> {
-        self.holders.get_mut(key).filter(|holder| holder.holds).map(Holder::changed)
+        self.holders.get_mut(key).filter(|holder| holder.is_granted).map(Holder::change_signal)
     }
 }

@@ -13,26 +13,26 @@ use crate::health::HealthGauges;
 use crate::names;
 
 /// The delay before each round of purging and measuring.
-const INTERVAL: Duration = Duration::from_secs(1);
-const BETWEEN_BATCHES: Duration = Duration::from_millis(20);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+const PAUSE_BETWEEN_BATCHES: Duration = Duration::from_millis(20);
 /// The maximum number of records that one purge call removes. A concurrent claim may have to wait for one such batch,
 /// so batches are small. With 1,000, the 99th percentile of claim latency doubled.
-const BATCH: usize = 250;
+const PURGE_BATCH_SIZE: usize = 250;
 /// The maximum number of batches in one round, so that a large backlog of expired records does not delay the update
 /// of the gauges.
-const BATCHES: usize = 100;
+const MAX_BATCHES_PER_ROUND: usize = 100;
 /// The timeout of each call to the store.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long purging must keep failing before that is reported as a health issue. Shorter failures are only logged.
 const PURGE_ISSUE_AFTER: Duration = Duration::from_secs(5);
 // The names of the health issues that this task reports.
-const PURGE: &str = "purge";
-pub(super) const UNAVAILABLE: &str = "store unavailable";
-const CAPACITY: &str = "capacity";
+const PURGE_ISSUE: &str = "purge";
+pub(super) const UNAVAILABLE_ISSUE: &str = "store unavailable";
+const CAPACITY_ISSUE: &str = "capacity";
 
 #[derive(Default)]
 pub(super) struct Maintenance {
-    runs: AtomicBool,
+    is_running: AtomicBool,
     state: Mutex<MaintenanceState>,
 }
 
@@ -40,9 +40,9 @@ pub(super) struct Maintenance {
 struct MaintenanceState {
     /// The handles that use the store. The references are weak, so that the store closes when the last handle is
     /// dropped.
-    users: Vec<Weak<StoreHandle>>,
+    handles: Vec<Weak<StoreHandle>>,
     /// The error of the last round of purging, if it failed.
-    failed: Option<StoreError>,
+    purge_error: Option<StoreError>,
 }
 
 impl Maintenance {
@@ -50,18 +50,18 @@ impl Maintenance {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn join(&self, user: &Arc<StoreHandle>) {
-        let users = &mut self.lock().users;
-        users.retain(|user| user.strong_count() > 0);
-        users.push(Arc::downgrade(user));
+    pub(super) fn register(&self, handle: &Arc<StoreHandle>) {
+        let handles = &mut self.lock().handles;
+        handles.retain(|handle| handle.strong_count() > 0);
+        handles.push(Arc::downgrade(handle));
     }
 
-    pub(super) fn failed(&self) -> Option<StoreError> {
-        self.lock().failed.clone()
+    pub(super) fn purge_error(&self) -> Option<StoreError> {
+        self.lock().purge_error.clone()
     }
 
-    pub(super) fn begin(&self, local: &LocalState) {
-        if self.runs.load(Ordering::Relaxed) || self.runs.swap(true, Ordering::Relaxed) {
+    pub(super) fn start(&self, local: &LocalState) {
+        if self.is_running.load(Ordering::Relaxed) || self.is_running.swap(true, Ordering::Relaxed) {
             return;
         }
         let task = MaintenanceTask(local.clone());
@@ -72,42 +72,44 @@ impl Maintenance {
 }
 
 /// A guard that marks the task as running. If the task ends, because its runtime has shut down or the last handle was
-/// dropped, the next call to `Maintenance::begin` starts a new task.
+/// dropped, the next call to `Maintenance::start` starts a new task.
 struct MaintenanceTask(LocalState);
 
 impl Drop for MaintenanceTask {
     fn drop(&mut self) {
-        [PURGE, UNAVAILABLE, CAPACITY].into_iter().for_each(|name| self.0.health().clear(name));
-        self.0.0.maintenance.runs.store(false, Ordering::Relaxed);
+        [PURGE_ISSUE, UNAVAILABLE_ISSUE, CAPACITY_ISSUE]
+            .into_iter()
+            .for_each(|name| self.0.health().clear(name));
+        self.0.0.maintenance.is_running.store(false, Ordering::Relaxed);
     }
 }
 
 impl MaintenanceTask {
     /// Returns a live handle to the store, preferably a handle whose mode is not `Off`.
-    fn user(&self) -> Option<Arc<StoreHandle>> {
-        let users: Vec<_> = self.0.0.maintenance.lock().users.iter().filter_map(Weak::upgrade).collect();
-        users.iter().find(|user| user.mode.get().uses_store()).or(users.first()).cloned()
+    fn handle(&self) -> Option<Arc<StoreHandle>> {
+        let handles: Vec<_> = self.0.0.maintenance.lock().handles.iter().filter_map(Weak::upgrade).collect();
+        handles.iter().find(|handle| handle.mode.get().uses_store()).or(handles.first()).cloned()
     }
 
     fn longest_retention(&self) -> Duration {
-        let users: Vec<_> = self.0.0.maintenance.lock().users.iter().filter_map(Weak::upgrade).collect();
-        users.iter().map(|user| user.retention).max().unwrap_or_default()
+        let handles: Vec<_> = self.0.0.maintenance.lock().handles.iter().filter_map(Weak::upgrade).collect();
+        handles.iter().map(|handle| handle.retention).max().unwrap_or_default()
     }
 
     /// Purges a round of expired records.
     async fn purge(&self, clock: &dyn Clock) -> Result<(), StoreError> {
         // Look up a handle for each call, so that the task does not keep the store open in between.
-        let user = || self.user().filter(|user| user.mode.get().uses_store());
-        for _ in 0..BATCHES {
-            let Some(user) = user() else { return Ok(()) };
-            let purged = timeout(clock, CALL_TIMEOUT, user.purge_expired(BATCH)).await;
-            drop(user);
+        let handle = || self.handle().filter(|handle| handle.mode.get().uses_store());
+        for _ in 0..MAX_BATCHES_PER_ROUND {
+            let Some(handle) = handle() else { return Ok(()) };
+            let purged = timeout(clock, CALL_TIMEOUT, handle.purge_expired(PURGE_BATCH_SIZE)).await;
+            drop(handle);
             let purged = purged.unwrap_or_else(|| Err(timeout_error(CALL_TIMEOUT)))?;
             metrics::counter!(names::PURGED).increment(purged.removed);
             if !purged.more {
                 break;
             }
-            clock.sleep(BETWEEN_BATCHES).await;
+            clock.sleep(PAUSE_BETWEEN_BATCHES).await;
         }
         Ok(())
     }
@@ -115,18 +117,18 @@ impl MaintenanceTask {
     /// Sets the store's gauges, and warns if it will be full soon. Returns false if the store did not respond.
     #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
     async fn measure(&self, clock: &dyn Clock, forecast: &mut Forecast) -> bool {
-        let Some(user) = self.user().filter(|user| user.mode.get().uses_store()) else {
-            self.0.health().clear(CAPACITY);
+        let Some(handle) = self.handle().filter(|handle| handle.mode.get().uses_store()) else {
+            self.0.health().clear(CAPACITY_ISSUE);
             return true;
         };
-        let Some(Ok(stats)) = timeout(clock, CALL_TIMEOUT, user.stats()).await else { return false };
+        let Some(Ok(stats)) = timeout(clock, CALL_TIMEOUT, handle.stats()).await else { return false };
         metrics::gauge!(names::LIVE_KEYS).set(stats.keys as f64);
         if let Some(bytes) = stats.bytes_on_disk {
             metrics::gauge!(names::BYTES_ON_DISK).set(bytes as f64);
         }
         if let Some(keys_left) = stats.keys_left {
             let warning = forecast.update(clock.monotonic(), keys_left, self.longest_retention());
-            self.0.health().set_degraded(CAPACITY, warning);
+            self.0.health().set_degraded(CAPACITY_ISSUE, warning);
         }
         true
     }
@@ -136,11 +138,11 @@ async fn run(task: MaintenanceTask) {
     let health = task.0.health();
     let (mut gauges, mut forecast, mut failing_since) =
         (HealthGauges::new(health, "store"), Forecast::default(), None);
-    while let Some(clock) = task.user().map(|user| Arc::clone(&user.clock)) {
-        clock.sleep(INTERVAL).await;
+    while let Some(clock) = task.handle().map(|handle| Arc::clone(&handle.clock)) {
+        clock.sleep(ROUND_INTERVAL).await;
         let error = task.purge(&*clock).await.err();
-        task.0.0.maintenance.lock().failed.clone_from(&error);
-        let responds = task.measure(&*clock, &mut forecast).await;
+        task.0.0.maintenance.lock().purge_error.clone_from(&error);
+        let is_reachable = task.measure(&*clock, &mut forecast).await;
         // A store that the program has closed on purpose needs no warning.
         if let Some(error) = error.filter(|error| error.kind() != StoreErrorKind::Closed) {
             metrics::counter!(names::PURGE_ERRORS).increment(1);
@@ -151,18 +153,20 @@ async fn run(task: MaintenanceTask) {
                 now
             });
             if now.saturating_sub(since) >= PURGE_ISSUE_AFTER {
-                let (name, other, problem) = match responds {
-                    true => {
-                        (PURGE, UNAVAILABLE, "expired records can't be purged, so the store will fill up")
-                    }
-                    false => (UNAVAILABLE, PURGE, "the store is unavailable"),
+                let (name, other, problem) = match is_reachable {
+                    true => (
+                        PURGE_ISSUE,
+                        UNAVAILABLE_ISSUE,
+                        "expired records can't be purged, so the store will fill up",
+                    ),
+                    false => (UNAVAILABLE_ISSUE, PURGE_ISSUE, "the store is unavailable"),
                 };
                 health.degrade_quietly(name, format!("{problem}: {error}"));
                 health.clear(other);
             }
         } else {
             failing_since = None;
-            [PURGE, UNAVAILABLE].into_iter().for_each(|name| health.clear(name));
+            [PURGE_ISSUE, UNAVAILABLE_ISSUE].into_iter().for_each(|name| health.clear(name));
         }
         gauges.update();
     }

@@ -47,13 +47,13 @@ impl StoreHandle {
         clock: Arc<dyn Clock>,
         mode: ModeSwitch,
     ) -> Arc<Self> {
-        let known = store.local_state().cloned();
-        let is_exclusive = policy.only_process() || (known.is_some() && !store.capabilities().shared);
-        let local = known.unwrap_or_default();
-        let user =
+        let local_state = store.local_state().cloned();
+        let is_exclusive = policy.only_process() || (local_state.is_some() && !store.capabilities().shared);
+        let local = local_state.unwrap_or_default();
+        let handle =
             Arc::new(Self { store, local, is_exclusive, retention: policy.rules().retention, clock, mode });
-        user.local.0.maintenance.join(&user);
-        user
+        handle.local.0.maintenance.register(&handle);
+        handle
     }
 
     /// Returns the underlying store.
@@ -67,7 +67,7 @@ impl StoreHandle {
 
     /// Returns whether the maintenance task has failed to reach the store for several seconds.
     pub(crate) fn is_unavailable(&self) -> bool {
-        self.health().has_issue(super::maintenance::UNAVAILABLE)
+        self.health().has_issue(super::maintenance::UNAVAILABLE_ISSUE)
     }
 
     pub(crate) fn health(&self) -> &HealthCell {
@@ -82,7 +82,7 @@ impl StoreHandle {
 
     /// Returns whether `other` certainly uses a different store.
     pub(crate) fn is_different_store(&self, other: &Self) -> bool {
-        let can_tell = |user: &Self| user.store.local_state().is_some();
+        let can_tell = |handle: &Self| handle.store.local_state().is_some();
         let are_shared = self.capabilities().shared && other.capabilities().shared;
         can_tell(self) && can_tell(other) && !are_shared && !Arc::ptr_eq(&self.local.0, &other.local.0)
     }
@@ -106,9 +106,9 @@ impl StoreHandle {
         let mut responses = loop {
             match self.reserve(&mut requests) {
                 Ok(_) if requests.is_empty() => break Vec::new(),
-                Ok(reserved) => break reserved.complete(self.store.claim_many(requests).await),
+                Ok(reserved) => break reserved.resolve(self.store.claim_many(requests).await),
                 Err(Contended::Held(response)) => break vec![Ok(*response)],
-                Err(Contended::Reserved(changed)) => changed.cancelled().await,
+                Err(Contended::Reserved(change_signal)) => change_signal.cancelled().await,
             }
         };
         responses.resize(count, Ok(ClaimAnswer::Behind));
@@ -119,8 +119,8 @@ impl StoreHandle {
     fn reserve(&self, requests: &mut Vec<ClaimRequest>) -> Result<Reserved<'_>, Contended> {
         let mut table = self.local.0.keys.lock();
         let head = requests.first().filter(|first| first.group.is_some() || requests.len() == 1);
-        if let Some(conflict) = head.and_then(|head| table.conflict(head)) {
-            return Err(conflict);
+        if let Some(contention) = head.and_then(|head| table.contention(head)) {
+            return Err(contention);
         }
         let mut reservations = Vec::with_capacity(requests.len());
         while let (earlier, [next, ..]) = requests.split_at_mut(reservations.len()) {
@@ -130,7 +130,7 @@ impl StoreHandle {
             reservations.push(if is_free {
                 Reservation::Own(next.key.clone())
             } else if next.group.is_none() {
-                Reservation::None
+                Reservation::Contended
             } else if let Some(first) = earlier.iter().rposition(is_same) {
                 Reservation::DuplicateOf(first)
             } else {
@@ -138,9 +138,9 @@ impl StoreHandle {
             });
         }
         drop(table);
-        let mut each = reservations.iter();
-        requests.retain(|_| matches!(each.next(), Some(Reservation::Own(_))));
-        Ok(Reserved { user: self, reservations })
+        let mut remaining = reservations.iter();
+        requests.retain(|_| matches!(remaining.next(), Some(Reservation::Own(_))));
+        Ok(Reserved { handle: self, reservations })
     }
 
     pub(crate) fn unlock(&self, key: &DedupKey) {
@@ -155,7 +155,7 @@ impl StoreHandle {
 
     /// Starts the task that purges expired records, unless it is already running.
     pub(crate) fn start_maintenance(&self) {
-        self.local.0.maintenance.begin(&self.local);
+        self.local.0.maintenance.start(&self.local);
     }
 
     pub(crate) const fn local(&self) -> &LocalState {
@@ -164,14 +164,14 @@ impl StoreHandle {
 
     /// Returns the error of the last purge, if it failed.
     pub(crate) fn maintenance_error(&self) -> Option<StoreError> {
-        self.local.0.maintenance.failed()
+        self.local.0.maintenance.purge_error()
     }
 }
 
 /// The reservations of claims in flight. If this is dropped without responses, they are remembered as unconfirmed,
 /// because the store may have granted them.
 struct Reserved<'a> {
-    user: &'a StoreHandle,
+    handle: &'a StoreHandle,
     reservations: Vec<Reservation>,
 }
 
@@ -182,18 +182,18 @@ enum Reservation {
     /// The request is not sent, because it duplicates the request at this index of its group.
     DuplicateOf(usize),
     /// The request is not sent, because its key is already held or being claimed in this process.
-    None,
+    Contended,
 }
 
 impl Reserved<'_> {
     /// Inserts the responses for the requests that were not sent, and records the store's responses in the key table.
-    fn complete(
+    fn resolve(
         mut self,
         mut responses: Vec<Result<ClaimAnswer, StoreError>>,
     ) -> Vec<Result<ClaimAnswer, StoreError>> {
         for at in 0..self.reservations.len() {
             match (self.reservations.get(at), responses.get(at)) {
-                (Some(Reservation::None), _) => responses.insert(at, Ok(ClaimAnswer::Behind)),
+                (Some(Reservation::Contended), _) => responses.insert(at, Ok(ClaimAnswer::Behind)),
                 (Some(&Reservation::DuplicateOf(original)), _) => {
                     let response = match responses.get(original) {
                         Some(Ok(ClaimAnswer::Acquired(claim))) => {
@@ -207,13 +207,13 @@ impl Reserved<'_> {
                 _ => {}
             }
         }
-        let mut table = self.user.local.0.keys.lock();
+        let mut table = self.handle.local.0.keys.lock();
         for (reservation, response) in self.reservations.drain(..).zip(&responses) {
             let Reservation::Own(key) = reservation else { continue };
             match response {
-                Ok(ClaimAnswer::Acquired(_)) => table.hold(&key),
+                Ok(ClaimAnswer::Acquired(_)) => table.mark_granted(&key),
                 Err(error) if error.kind() == StoreErrorKind::Unavailable => {
-                    table.unconfirmed(&key, self.user.clock.monotonic())
+                    table.mark_unconfirmed(&key, self.handle.clock.monotonic())
                 }
                 _ => table.unlock(&key),
             }
@@ -226,7 +226,7 @@ impl Drop for Reserved<'_> {
     fn drop(&mut self) {
         for reservation in &self.reservations {
             if let Reservation::Own(key) = reservation {
-                self.user.local.0.keys.lock().unconfirmed(key, self.user.clock.monotonic());
+                self.handle.local.0.keys.lock().mark_unconfirmed(key, self.handle.clock.monotonic());
             }
         }
     }

@@ -78,10 +78,10 @@ impl MemoryStore {
 #[async_trait]
 impl QueueStore for MemoryStore {
     async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
-        let (requests, mut attached): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
+        let (requests, mut queue_changes): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
         self.access(|access| {
             self.settle_all(&requests, |index| {
-                access.attach(attached.get_mut(index).map(std::mem::take).unwrap_or_default())
+                access.attach(queue_changes.get_mut(index).map(std::mem::take).unwrap_or_default())
             })
         })
     }
@@ -114,9 +114,9 @@ impl QueueStore for MemoryStore {
         self.access(|access| access.finish(queue, verdicts))
     }
 
-    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
-        ordered::check_note_len(&noting)?;
-        self.access(|access| access.note(id, noting))
+    async fn note(&self, id: EntryId, note_request: NoteRequest) -> Result<Option<Progress>> {
+        ordered::check_note_len(&note_request)?;
+        self.access(|access| access.note(id, note_request))
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
@@ -130,18 +130,20 @@ impl QueueStore for MemoryStore {
     async fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        list_kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
-        self.access(|access| access.list(queue, which, after, limit))
+        self.access(|access| access.list(queue, list_kind, after, limit))
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.access(|access| access.remove_dead_letters(queue, numbers, true))
+        let requeue = true;
+        self.access(|access| access.remove_dead_letters(queue, numbers, requeue))
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.access(|access| access.remove_dead_letters(queue, numbers, false))
+        let requeue = false;
+        self.access(|access| access.remove_dead_letters(queue, numbers, requeue))
     }
 }

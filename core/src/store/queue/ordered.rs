@@ -68,7 +68,7 @@ impl Queues {
         let mut lists = BTreeMap::new();
         for (name, counters) in layout::all(rows, &layout::COUNTERS_PREFIX)? {
             let name = std::str::from_utf8(&name).ok().and_then(|name| QueueName::new(name).ok());
-            let name = name.ok_or_else(layout::undecodable)?;
+            let name = name.ok_or_else(layout::undecodable_error)?;
             lists.insert(name.clone(), QueueLists::open(rows, &name, layout::decode(&counters)?)?);
         }
         Ok(Self { lists, leases: BTreeMap::new(), last_fence })
@@ -77,8 +77,8 @@ impl Queues {
 
 /// Rejects a note that is too long. Stores call this before they access the queue, so that an invalid request is not
 /// mistaken for a storage failure.
-pub(crate) fn check_note_len(noting: &NoteRequest) -> Result<()> {
-    match noting {
+pub(crate) fn check_note_len(note_request: &NoteRequest) -> Result<()> {
+    match note_request {
         NoteRequest::Write(note) if note.len() > MAX_NOTE => Err(StoreError::new(
             StoreErrorKind::Misuse,
             format!("a progress note can have at most {MAX_NOTE} bytes, but this one has {}", note.len()),
@@ -112,17 +112,19 @@ impl QueueAccess<'_> {
         let now = self.now;
         for entry in &*entries {
             let (lists, rows) = self.lists(&entry.queue);
-            lists.push(rows, entry, false, now)?;
+            let has_note = false;
+            lists.push(rows, entry, has_note, now)?;
         }
-        let Some((queue, place)) = done else { return Ok(()) };
+        let Some((queue, location)) = done else { return Ok(()) };
         let (lists, rows) = self.lists(&queue);
-        lists.finish(rows, place, Verdict::Done, now)
+        lists.finish(rows, location, Verdict::Done, now)
     }
 
     pub(crate) fn accept(&mut self, entry: Entry) -> Result<()> {
         let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
         rows.set(layout::note_key(entry.id), Some(layout::encode(&Progress::default(), &[])?));
-        lists.push(rows, &entry, true, now)
+        let has_note = true;
+        lists.push(rows, &entry, has_note, now)
     }
 
     pub(crate) fn hold(
@@ -131,7 +133,7 @@ impl QueueAccess<'_> {
         queues: Vec<(QueueName, Duration)>,
     ) -> Result<Vec<ShardAssignment>> {
         let now = self.now;
-        let holding = |(queue, left): (QueueName, Duration)| {
+        let assign = |(queue, left): (QueueName, Duration)| {
             let Queues { leases, last_fence, .. } = &mut *self.queues;
             let shard = match leases.get(&queue) {
                 Some(lease) if lease.holder == holder => Some(lease.shard),
@@ -145,13 +147,15 @@ impl QueueAccess<'_> {
                 .extend(shard.map(|shard| (queue.clone(), Lease { holder, shard, until: now.after(left) })));
             let (lists, rows) = self.lists(&queue);
             let leases = shard.into_iter().map(|shard| ShardLease { shard, left, surplus: false }).collect();
+            // Either this holder or another holder has the lease now.
+            let is_held = true;
             Ok(ShardAssignment {
                 leases,
                 due: shard.is_some() && lists.is_due(now),
-                counts: lists.counts(rows, queue, true, now)?,
+                counts: lists.counts(rows, queue, is_held, now)?,
             })
         };
-        queues.into_iter().map(holding).collect()
+        queues.into_iter().map(assign).collect()
     }
 
     pub(crate) fn release(&mut self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) {
@@ -174,19 +178,19 @@ impl QueueAccess<'_> {
         queue: &QueueName,
         verdicts: Vec<(EntryLocation, Verdict)>,
     ) -> Result<Vec<bool>> {
-        let apply = |(place, verdict): (EntryLocation, Verdict)| {
-            if !self.is_held(queue, place.shard) {
+        let apply = |(location, verdict): (EntryLocation, Verdict)| {
+            if !self.is_held(queue, location.shard) {
                 return Ok(false);
             }
             let (now, (lists, rows)) = (self.now, self.lists(queue));
-            lists.finish(rows, place, verdict, now).map(|()| true)
+            lists.finish(rows, location, verdict, now).map(|()| true)
         };
         verdicts.into_iter().map(apply).collect()
     }
 
-    pub(crate) fn note(&mut self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
+    pub(crate) fn note(&mut self, id: EntryId, note_request: NoteRequest) -> Result<Option<Progress>> {
         let Some(mut progress) = progress(self.rows, id)? else { return Ok(None) };
-        match noting {
+        match note_request {
             NoteRequest::Read => return Ok(Some(progress)),
             NoteRequest::Write(note) => progress.note = note,
             NoteRequest::Cancel => progress.cancel = true,
@@ -209,12 +213,12 @@ impl QueueAccess<'_> {
     pub(crate) fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        list_kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
         let Some(lists) = self.queues.lists.get(queue) else { return Ok(Page::default()) };
-        lists.page(self.rows, which, after, limit, self.now)
+        lists.page(self.rows, list_kind, after, limit, self.now)
     }
 
     /// Removes dead letters, and returns how many were found. They are requeued if `requeue` is set, and deleted
@@ -223,12 +227,12 @@ impl QueueAccess<'_> {
         &mut self,
         queue: &QueueName,
         numbers: Vec<u64>,
-        resend: bool,
+        requeue: bool,
     ) -> Result<u64> {
         let (now, (lists, rows)) = (self.now, self.lists(queue));
         numbers
             .into_iter()
-            .map(|number| lists.remove_dead_letter(rows, number, resend.then_some(now)).map(u64::from))
+            .map(|number| lists.remove_dead_letter(rows, number, requeue.then_some(now)).map(u64::from))
             .sum()
     }
 }

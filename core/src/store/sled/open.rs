@@ -33,7 +33,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
             Ok(true) => open_sled(base)?,
             Ok(false) => return Err(error),
             // Another process has opened the store in the meantime.
-            Err(held) if is_contended(&held) => return Err(locked(base).with_source(error)),
+            Err(held) if is_contended(&held) => return Err(locked_error(base).with_source(error)),
             Err(failed) => {
                 let path = base.path.display();
                 tracing::warn!(%path, error = %failed, "unfinished sled snapshots could not be renamed");
@@ -83,9 +83,10 @@ fn open_sled(base: &BaseConfig) -> Result<sled::Db, StoreError> {
     opened.map_err(|error| {
         if is_locked {
             // Omit sled's error, because it reads like a disk failure.
-            return locked(base);
+            return locked_error(base);
         }
-        let kind = if is_io(&error) { StoreErrorKind::Unavailable } else { StoreErrorKind::Corrupt };
+        let kind =
+            if is_disk_failure(&error) { StoreErrorKind::Unavailable } else { StoreErrorKind::Corrupt };
         let detail = format!("sled cannot open its files{}", io_cause(&error));
         base.error(kind, &detail).with_source(error)
     })
@@ -117,7 +118,7 @@ fn quarantine_snapshots(path: &Path) -> io::Result<bool> {
     Ok(moved)
 }
 
-fn locked(base: &BaseConfig) -> StoreError {
+fn locked_error(base: &BaseConfig) -> StoreError {
     base.error(StoreErrorKind::Locked, "is open elsewhere")
 }
 
@@ -126,7 +127,7 @@ fn is_contended(error: &io::Error) -> bool {
 }
 
 /// Returns whether the error is a disk failure, as opposed to damaged files. A truncated file counts as damage.
-fn is_io(error: &StoreError) -> bool {
+fn is_disk_failure(error: &StoreError) -> bool {
     let source = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
     source.is_some_and(|io| io.kind() != io::ErrorKind::UnexpectedEof)
 }

@@ -49,8 +49,8 @@ pub(super) fn find(mut file: &File, from: u64) -> io::Result<Vec<(u64, u8)>> {
             continue;
         };
         file.take(len - SEGMENT_HEADER_LEN as u64).read_to_end(&mut segment)?;
-        let is_read = |at: &usize| log_offset.saturating_add(*at as u64) >= from;
-        flipped.extend(repair_messages(&mut segment, log_offset / len).into_iter().filter(is_read));
+        let is_replayed = |at: &usize| log_offset.saturating_add(*at as u64) >= from;
+        flipped.extend(repair_messages(&mut segment, log_offset / len).into_iter().filter(is_replayed));
         found.extend(flipped.into_iter().filter_map(|at| Some((start + at as u64, *segment.get(at)?))));
     }
     Ok(found)
@@ -127,9 +127,9 @@ impl Message {
     fn at(bytes: &[u8], segment: u64) -> Option<Self> {
         let (checksum, checksummed) = bytes.split_first_chunk()?;
         let (_, rest) = checksummed.split_first().filter(|(kind, _)| **kind != 0)?;
-        let (len, rest) = number(rest)?;
-        let (_, rest) = number(rest).filter(|(of, _)| *of == segment)?;
-        let (_, rest) = number(rest)?;
+        let (len, rest) = varint(rest)?;
+        let (_, rest) = varint(rest).filter(|(of, _)| *of == segment)?;
+        let (_, rest) = varint(rest)?;
         let (header, body) = (bytes.len() - rest.len(), rest.get(..usize::try_from(len).ok()?)?);
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(body);
@@ -162,7 +162,7 @@ impl Message {
 }
 
 /// Parses one of sled's variable-length integers (1 to 9 bytes), and returns it with the remaining bytes.
-fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     // The first byte selects the form. The constants are those of sled's encoding.
     match bytes {
         [only @ ..=240, rest @ ..] => Some(((*only).into(), rest)),

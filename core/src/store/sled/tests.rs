@@ -55,7 +55,7 @@ fn batch_number_is_written_after_all_other_keys() {
 }
 
 /// Fills a store, and reopens it halfway so that sled writes a snapshot.
-async fn twice_opened(path: &Path, keys: usize) {
+async fn fill_with_snapshot(path: &Path, keys: usize) {
     fill(path, 0..keys / 2).await;
     fill(path, keys / 2..keys).await;
 }
@@ -73,7 +73,7 @@ async fn unfinished_snapshot_is_quarantined() {
     const KEYS: usize = 40;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path();
-    twice_opened(path, KEYS).await;
+    fill_with_snapshot(path, KEYS).await;
     let (snapshot, intact) = contents(path, "snap.").pop_last().unwrap();
     let later = "snap.0FFFFFFFFFFFFFFF.generating".to_owned();
     let half = intact[..intact.len() / 2].to_vec();
@@ -131,7 +131,7 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let intact = dir.path().join("whole");
     // sled writes a snapshot when it is reopened, so the snapshot covers the first half of the keys.
-    twice_opened(&intact, KEYS).await;
+    fill_with_snapshot(&intact, KEYS).await;
     let snapshots = files(&intact).into_keys().filter(|name| name.to_str().unwrap().starts_with("snap."));
     let mut names: Vec<_> = snapshots.map(|name| name.into_string().unwrap()).collect();
     assert!(!names.is_empty());

@@ -45,10 +45,10 @@ impl<E: Engine> EmbeddedStore<E> {
     pub fn export(config: &EmbeddedConfig<E>, to: impl Write) -> Result<Exported, StoreError> {
         // The error is ignored, because opening the store next fails for the same reason and reports it.
         let mended = E::repair(&config.base.path).unwrap_or(0);
-        let (disk, damage) = super::open(config)?;
+        let (disk, log_error) = super::open(config)?;
         let mut totals = ExportSummary::default();
         let disk: Arc<dyn Disk> =
-            match damage.map(|_| SalvagedDisk::read(&config.base.path, Arc::clone(&disk))) {
+            match log_error.map(|_| SalvagedDisk::read(&config.base.path, Arc::clone(&disk))) {
                 None => disk,
                 Some(Ok((salvaged, missing))) => {
                     missing.into_iter().for_each(|batches| totals.add_missing(batches));
@@ -87,7 +87,7 @@ impl<E: Engine> EmbeddedStore<E> {
                         writer.frame(format::RECORD, key, &value)?;
                     }
                     KeyKind::Chunk(chunk) => writer.frame(format::CHUNK, chunk, &value)?,
-                    KeyKind::StoreHandle(key) => {
+                    KeyKind::User(key) => {
                         totals.user_entries += 1;
                         writer.frame(format::USER, key, &value)?;
                     }

@@ -136,17 +136,17 @@ impl<R: Read> ExportReader<R> {
         match magic.split_last() {
             Some((&VERSION, MAGIC)) => {}
             Some((version, MAGIC)) => {
-                return Err(damaged(&format!(
+                return Err(damaged_error(&format!(
                     "has format version {version}, which this version of Einmal cannot read"
                 )));
             }
-            _ => return Err(damaged("is not in Einmal's export format")),
+            _ => return Err(damaged_error("is not in Einmal's export format")),
         }
         let frame = source.frame()?;
         let header = Some(frame)
             .filter(|frame| frame.tag == HEADER)
             .and_then(|header| encoding::decode(&header.value));
-        Ok((source, header.ok_or_else(|| damaged("has no valid header"))?))
+        Ok((source, header.ok_or_else(|| damaged_error("has no valid header"))?))
     }
 
     /// Reads the next frame and returns `Ok(Ok(frame))`. At the end of the export, verifies the checksum and returns
@@ -157,14 +157,14 @@ impl<R: Read> ExportReader<R> {
         if frame.tag != END {
             return Ok(Ok(frame));
         }
-        let end: ExportTrailer =
-            encoding::decode(&frame.value).ok_or_else(|| damaged("has a trailer that cannot be decoded"))?;
+        let end: ExportTrailer = encoding::decode(&frame.value)
+            .ok_or_else(|| damaged_error("has a trailer that cannot be decoded"))?;
         if end.checksum != <[u8; 32]>::from(before.finalize()) {
-            return Err(damaged("is damaged: its checksum does not match"));
+            return Err(damaged_error("is damaged: its checksum does not match"));
         }
         match self.from.read(&mut [0]) {
             Ok(0) => Ok(Err(end.totals)),
-            Ok(_) => Err(damaged("has extra data after its trailer")),
+            Ok(_) => Err(damaged_error("has extra data after its trailer")),
             Err(error) => Err(read_error(error)),
         }
     }
@@ -181,14 +181,14 @@ impl<R: Read> ExportReader<R> {
     fn bytes(&mut self, len: [u8; 4]) -> Result<Vec<u8>, StoreError> {
         let len = Some(u32::from_be_bytes(len)).filter(|len| *len <= MAX_LEN);
         let len = len.and_then(|len| usize::try_from(len).ok());
-        let mut bytes = vec![0; len.ok_or_else(|| damaged("contains an invalid length"))?];
+        let mut bytes = vec![0; len.ok_or_else(|| damaged_error("contains an invalid length"))?];
         self.read(&mut bytes)?;
         Ok(bytes)
     }
 
     fn read(&mut self, bytes: &mut [u8]) -> Result<(), StoreError> {
         self.from.read_exact(bytes).map_err(|error| match error.kind() {
-            ErrorKind::UnexpectedEof => damaged("ends too early"),
+            ErrorKind::UnexpectedEof => damaged_error("ends too early"),
             _ => read_error(error),
         })?;
         self.checksum.update(bytes);
@@ -196,7 +196,7 @@ impl<R: Read> ExportReader<R> {
     }
 }
 
-pub(super) fn damaged(detail: &str) -> StoreError {
+pub(super) fn damaged_error(detail: &str) -> StoreError {
     StoreError::new(StoreErrorKind::Corrupt, format!("the export {detail}"))
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io::Read;
 
 use super::epoch_from_wall_time;
-use super::format::{self, ExportReader, ExportSummary, damaged};
+use super::format::{self, ExportReader, ExportSummary, damaged_error};
 use super::new_store::NewStore;
 use crate::claim::Record;
 use crate::clock::Timestamp;
@@ -84,9 +84,9 @@ impl<E: Engine> EmbeddedStore<E> {
             }
         };
         let Importer { ref totals, .. } = importer;
-        let same = |a: &ExportSummary| (a.records, a.user_entries, a.appended, a.start_markers);
-        if same(totals) != same(&summary) {
-            return Err(damaged("does not contain the number of entries that its trailer states"));
+        let entry_counts = |a: &ExportSummary| (a.records, a.user_entries, a.appended, a.start_markers);
+        if entry_counts(totals) != entry_counts(&summary) {
+            return Err(damaged_error("does not contain the number of entries that its trailer states"));
         }
         if incomplete == Incomplete::Refuse && !summary.missing.is_empty() {
             let detail = format!(
@@ -121,7 +121,7 @@ struct Importer<'a> {
     /// The keys in `batch` with their expiry times, for the expiry index.
     due: Vec<(Timestamp, DedupKey)>,
     /// The number of expiry lists written so far, which makes their keys unique.
-    lists: u64,
+    list_count: u64,
     scopes: HashMap<Scope, u64>,
     start_markers: Vec<(DedupKey, Record)>,
     totals: ExportSummary,
@@ -135,7 +135,7 @@ impl<'a> Importer<'a> {
             batch: Batch::new(),
             bytes: 0,
             due: Vec::new(),
-            lists: 0,
+            list_count: 0,
             scopes: HashMap::new(),
             start_markers: Vec::new(),
             totals: ExportSummary::default(),
@@ -146,9 +146,9 @@ impl<'a> Importer<'a> {
         let format::Frame { tag, key, value } = frame;
         match tag {
             format::RECORD => {
-                let key = DedupKey::decode(&key).ok_or_else(|| damaged("contains an invalid key"))?;
-                let ends = chunks::decode(&value).map(|(record, _)| record.expires_at);
-                self.due.push((ends.unwrap_or(self.undecodable_at), key.clone()));
+                let key = DedupKey::decode(&key).ok_or_else(|| damaged_error("contains an invalid key"))?;
+                let expires_at = chunks::decode(&value).map(|(record, _)| record.expires_at);
+                self.due.push((expires_at.unwrap_or(self.undecodable_at), key.clone()));
                 *self.scopes.entry(key.scope().clone()).or_default() += 1;
                 self.totals.records += 1;
                 self.put(encoding::record_key(&key), value)
@@ -165,11 +165,12 @@ impl<'a> Importer<'a> {
             }
             format::START_MARKER => {
                 let marker = DedupKey::decode(&key).zip(encoding::decode(&value));
-                self.start_markers.push(marker.ok_or_else(|| damaged("contains an invalid start marker"))?);
+                self.start_markers
+                    .push(marker.ok_or_else(|| damaged_error("contains an invalid start marker"))?);
                 self.totals.start_markers += 1;
                 Ok(())
             }
-            _ => Err(damaged("contains a kind of data that this version of Einmal does not know")),
+            _ => Err(damaged_error("contains a kind of data that this version of Einmal does not know")),
         }
     }
 
@@ -185,8 +186,8 @@ impl<'a> Importer<'a> {
     fn apply(&mut self) -> Result<(), StoreError> {
         let due = std::mem::take(&mut self.due);
         for (at, list) in encoding::expiry_lists(due.iter().map(|(at, key)| (*at, key)).collect()) {
-            self.lists += 1;
-            self.batch.insert(encoding::expiry_key(at, self.lists), Some(list));
+            self.list_count += 1;
+            self.batch.insert(encoding::expiry_key(at, self.list_count), Some(list));
         }
         self.bytes = 0;
         self.disk.write_durably(changes(&std::mem::take(&mut self.batch)), &[])

@@ -79,9 +79,9 @@ fn survives_reset(name: &str) -> bool {
 
 fn archive_old_files(path: &Path) -> io::Result<PathBuf> {
     fs::create_dir_all(path)?;
-    let free = |number: &u32| !path.join(format!("{ARCHIVE_PREFIX}{number}")).exists();
+    let is_unused = |number: &u32| !path.join(format!("{ARCHIVE_PREFIX}{number}")).exists();
     let number = (1..=u32::MAX)
-        .find(free)
+        .find(is_unused)
         .ok_or_else(|| io::Error::other("no unused name is left for the directory of old files"))?;
     let old = path.join(format!("{ARCHIVE_PREFIX}{number}"));
     fs::create_dir(&old)?;

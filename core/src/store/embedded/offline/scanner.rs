@@ -3,7 +3,7 @@
 use crate::error::StoreError;
 use crate::store::embedded::disk::{Disk, Entry};
 
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 
 /// The maximum number of bytes that are appended to a key while searching for the end of a damaged range.
 const MAX_DEPTH: usize = 64;
@@ -20,7 +20,7 @@ pub(super) struct Scanner<'a> {
 
 impl<'a> Scanner<'a> {
     pub(super) fn new(disk: &'a dyn Disk) -> Self {
-        Self { disk, after: Vec::new(), limit: PAGE, gaps: Vec::new(), gave_up: false }
+        Self { disk, after: Vec::new(), limit: PAGE_SIZE, gaps: Vec::new(), gave_up: false }
     }
 
     /// Returns the next page, or `None` at the end.
@@ -33,7 +33,7 @@ impl<'a> Scanner<'a> {
                     let (last, _) = page.last()?;
                     self.after = last.to_vec();
                     // Grow back to the full page size after a gap.
-                    self.limit = (self.limit * 2).min(PAGE);
+                    self.limit = (self.limit * 2).min(PAGE_SIZE);
                     return Some(page);
                 }
                 Err(_) if self.limit > 1 => self.limit /= 2,
@@ -93,7 +93,7 @@ mod tests {
     #[derive(Debug)]
     struct DamagedDisk {
         entries: BTreeMap<Vec<u8>, Bytes>,
-        broken: Vec<Range<u32>>,
+        damaged_ranges: Vec<Range<u32>>,
         unreadable: bool,
     }
 
@@ -108,10 +108,10 @@ mod tests {
         fn scan(&self, _: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
             let range = (Bound::Excluded(after.to_vec()), Bound::Unbounded);
             let found: Vec<_> = self.entries.range(range).take(limit).collect();
-            let is_broken = |entry: &Vec<u8>| {
-                self.broken.iter().any(|range| (key(range.start)..key(range.end)).contains(entry))
+            let is_damaged = |entry: &Vec<u8>| {
+                self.damaged_ranges.iter().any(|range| (key(range.start)..key(range.end)).contains(entry))
             };
-            if self.unreadable || found.iter().any(|(entry, _)| is_broken(entry)) {
+            if self.unreadable || found.iter().any(|(entry, _)| is_damaged(entry)) {
                 return Err(StoreError::new(StoreErrorKind::Corrupt, "a page is damaged"));
             }
             Ok(found.into_iter().map(|(key, value)| (Bytes::copy_from_slice(key), value.clone())).collect())
@@ -122,9 +122,9 @@ mod tests {
     }
 
     /// Scans a disk with 5,000 keys, and returns the result of [`scan_all`].
-    fn scan_with_damage(broken: Vec<Range<u32>>) -> (usize, usize, bool) {
+    fn scan_with_damage(damaged_ranges: Vec<Range<u32>>) -> (usize, usize, bool) {
         let entries = (0..5000).map(|number| (key(number), Bytes::new())).collect();
-        scan_all(&DamagedDisk { entries, broken, unreadable: false })
+        scan_all(&DamagedDisk { entries, damaged_ranges, unreadable: false })
     }
 
     /// Returns the number of entries read, the number of gaps, and whether the scanner gave up.
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn scanner_reads_the_entries_around_damaged_ranges() {
-        let scan_with_one_gap = |broken| scan_with_damage(std::iter::once(broken).collect());
+        let scan_with_one_gap = |damaged_ranges| scan_with_damage(std::iter::once(damaged_ranges).collect());
         assert_eq!(scan_with_damage(vec![]), (5000, 0, false));
         assert_eq!(scan_with_one_gap(1234..1235), (4999, 1, false));
         assert_eq!(scan_with_damage(vec![1500..1600, 3000..3001]), (4899, 2, false));
@@ -148,7 +148,7 @@ mod tests {
         assert_eq!(scan_with_one_gap(4321..5000), (4321, 1, false));
         assert_eq!(scan_with_one_gap(0..5000), (0, 1, false));
         assert_eq!(
-            scan_all(&DamagedDisk { entries: BTreeMap::new(), broken: vec![], unreadable: true }),
+            scan_all(&DamagedDisk { entries: BTreeMap::new(), damaged_ranges: vec![], unreadable: true }),
             (0, 1, true)
         );
     }

@@ -50,9 +50,9 @@ impl<E: Engine> EmbeddedStore<E> {
     /// Returns an error if the directory has no store of this engine, or if the store is open elsewhere or cannot be
     /// opened.
     pub fn verify(config: &EmbeddedConfig<E>) -> Result<Verified, StoreError> {
-        let (disk, damage) = super::open(config)?;
+        let (disk, log_error) = super::open(config)?;
         let mut verifier = Verifier::default();
-        damage.iter().for_each(|damage| verifier.add_finding(damage.message().to_owned()));
+        log_error.iter().for_each(|log_error| verifier.add_finding(log_error.message().to_owned()));
         let metadata = match read_metadata(&*disk) {
             Ok(MetadataLookup::Valid(metadata)) => Some(metadata),
             Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) => {
@@ -101,7 +101,7 @@ struct Verifier {
     /// The expiry time of each record, by the hash of its key.
     expires_at: HashMap<u64, Timestamp>,
     /// The latest time under which each record appears in the expiry index, by the hash of its key.
-    listed: HashMap<u64, Timestamp>,
+    indexed_at: HashMap<u64, Timestamp>,
     /// The number of chunks that each record expects, minus the number of chunks found.
     chunks: HashMap<u64, i64>,
     stored_counts: HashMap<Scope, u64>,
@@ -144,8 +144,8 @@ impl Verifier {
             KeyKind::Expiry => match (encoding::due_at(key), encoding::decode_list(value)) {
                 (Some(due), Some(keys)) => {
                     for key in keys {
-                        let listed = self.listed.entry(self.hasher.hash_one(&key)).or_insert(due);
-                        *listed = due.max(*listed);
+                        let indexed_at = self.indexed_at.entry(self.hasher.hash_one(&key)).or_insert(due);
+                        *indexed_at = due.max(*indexed_at);
                     }
                 }
                 _ => self.add_finding("a list in the expiry index cannot be decoded".to_owned()),
@@ -156,7 +156,7 @@ impl Verifier {
                 }
                 _ => self.add_finding("the record count of a scope cannot be decoded".to_owned()),
             },
-            KeyKind::StoreHandle(_) => self.report.user_entries += 1,
+            KeyKind::User(_) => self.report.user_entries += 1,
             KeyKind::Appended(_) | KeyKind::Queue(_) | KeyKind::Metadata => {}
             KeyKind::Unknown => self.add_finding("an entry is of an unknown kind".to_owned()),
         }
@@ -166,7 +166,7 @@ impl Verifier {
         let unlisted = self
             .expires_at
             .iter()
-            .filter(|(key, expires_at)| self.listed.get(key).is_none_or(|due| due < expires_at));
+            .filter(|(key, expires_at)| self.indexed_at.get(key).is_none_or(|due| due < expires_at));
         let unlisted = unlisted.count();
         if unlisted > 0 {
             self.add_finding(format!(

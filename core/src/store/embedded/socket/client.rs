@@ -53,7 +53,7 @@ pub struct SocketStore {
 
 struct ConnectionPool {
     directory: PathBuf,
-    limit: Duration,
+    timeout: Duration,
     permits: Arc<Semaphore>,
     /// The idle connections, each with the time of its last use.
     idle: Mutex<Vec<(UnixStream, Duration)>>,
@@ -81,16 +81,16 @@ impl SocketStore {
         Self::connect_with_timeout(directory, CALL_TIMEOUT).await
     }
 
-    pub(super) async fn connect_with_timeout(directory: &Path, limit: Duration) -> Result<Option<Self>> {
+    pub(super) async fn connect_with_timeout(directory: &Path, timeout: Duration) -> Result<Option<Self>> {
         let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
         let permits = Arc::new(Semaphore::new(MAX_CALLS));
-        let pool = Arc::new(ConnectionPool { directory, limit, permits, idle: Mutex::default() });
-        let first = |pool: &ConnectionPool| {
+        let pool = Arc::new(ConnectionPool { directory, timeout, permits, idle: Mutex::default() });
+        let handshake = |pool: &ConnectionPool| {
             let Some((stream, capabilities)) = pool.open_connection()? else { return Ok(None) };
             pool.put_idle(stream);
             Ok(Some(capabilities))
         };
-        Ok(pool.run_blocking(first).await?.map(|capabilities| Self { pool, capabilities }))
+        Ok(pool.run_blocking(handshake).await?.map(|capabilities| Self { pool, capabilities }))
     }
 
     async fn request<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
@@ -124,14 +124,14 @@ impl ConnectionPool {
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let pool = Arc::clone(self);
-        let done = async {
+        let result = async {
             let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
             // The permit moves into the task, because the task keeps running if the caller is cancelled.
             let work = move || (work(&pool), permit).0;
             tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
         };
-        let done = tokio::time::timeout(self.limit, done).await.map_err(io::Error::from).flatten();
-        done.map_err(|error| self.failed(error))?
+        let result = tokio::time::timeout(self.timeout, result).await.map_err(io::Error::from).flatten();
+        result.map_err(|error| self.connection_error(error))?
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(UnixStream, Duration)>> {
@@ -156,14 +156,15 @@ impl ConnectionPool {
                 Some(stream) => (stream, true),
                 None => (self.open_connection()?.ok_or_else(no_worker)?.0, false),
             };
-            let mut connection = DeadlineStream::new(&stream, self.limit);
+            let mut connection = DeadlineStream::new(&stream, self.timeout);
             match connection.write_all(request) {
                 // The idle connection belonged to a worker that has exited. Retrying is safe only because no worker
                 // received the complete request.
                 Err(error) if was_reused && is_disconnect(&error) => continue,
-                sent => sent.map_err(|error| self.failed(error))?,
+                sent => sent.map_err(|error| self.connection_error(error))?,
             }
-            let response: Response<T> = connection.receive(MAX_FRAME).map_err(|error| self.failed(error))?;
+            let response: Response<T> =
+                connection.receive(MAX_FRAME).map_err(|error| self.connection_error(error))?;
             self.put_idle(stream);
             return Ok(response?);
         }
@@ -177,17 +178,17 @@ impl ConnectionPool {
                 ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::ConnectionRefused => {
                     return Ok(None);
                 }
-                _ => return Err(self.failed(error)),
+                _ => return Err(self.connection_error(error)),
             },
         };
-        let mut connection = DeadlineStream::new(&stream, self.limit);
+        let mut connection = DeadlineStream::new(&stream, self.timeout);
         let greeting: Greeting = match connection.receive(MAX_GREETING) {
             // The worker was just closing the store.
             Err(error) if is_disconnect(&error) && !self.directory.join(SOCKET).exists() => return Ok(None),
-            greeting => greeting.map_err(|error| self.failed(error))?,
+            greeting => greeting.map_err(|error| self.connection_error(error))?,
         };
         if greeting.magic != GREETING.magic {
-            return Err(self.failed(ErrorKind::InvalidData.into()));
+            return Err(self.connection_error(ErrorKind::InvalidData.into()));
         }
         if greeting.version != VERSION {
             let detail = format!(
@@ -197,13 +198,13 @@ impl ConnectionPool {
             return Err(self.error(StoreErrorKind::Misuse, &detail));
         }
         let (engine, max_value) =
-            connection.receive::<Welcome>(MAX_GREETING).map_err(|error| self.failed(error))??;
-        connection.send(&GREETING).map_err(|error| self.failed(error))?;
+            connection.receive::<Welcome>(MAX_GREETING).map_err(|error| self.connection_error(error))??;
+        connection.send(&GREETING).map_err(|error| self.connection_error(error))?;
         let name = ["sled", "fjall"].into_iter().find(|name| *name == engine).unwrap_or("embedded");
         Ok(Some((stream, Capabilities::new(name, max_value).durable(true))))
     }
 
-    fn failed(&self, error: io::Error) -> StoreError {
+    fn connection_error(&self, error: io::Error) -> StoreError {
         use StoreErrorKind::{Misuse, Unavailable};
         let (kind, detail) = match error.kind() {
             ErrorKind::PermissionDenied => (
@@ -214,7 +215,7 @@ impl ConnectionPool {
                 (Misuse, format!("this program cannot decode the response from {SOCKET}"))
             }
             ErrorKind::TimedOut | ErrorKind::WouldBlock => {
-                (Unavailable, format!("its worker did not respond within {:?}", self.limit))
+                (Unavailable, format!("its worker did not respond within {:?}", self.timeout))
             }
             _ if is_disconnect(&error) => {
                 (Unavailable, "its worker closed the connection without responding".to_owned())
@@ -319,8 +320,8 @@ impl QueueStore for SocketStore {
         self.refuse("finish")
     }
 
-    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
-        self.request(Request::Note(id, noting)).await
+    async fn note(&self, id: EntryId, note_request: NoteRequest) -> Result<Option<Progress>> {
+        self.request(Request::Note(id, note_request)).await
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
@@ -334,11 +335,11 @@ impl QueueStore for SocketStore {
     async fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        list_kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
-        self.request(Request::List(queue.clone(), which, after, limit)).await
+        self.request(Request::List(queue.clone(), list_kind, after, limit)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {

@@ -58,10 +58,10 @@ pub(super) fn bind(directory: &Path) -> io::Result<(UnixListener, SocketFile)> {
     let staging_dir =
         scopeguard::guard(directory.join(SOCKET_STAGING_DIR), |staging_dir| remove_staging_dir(&staging_dir));
     let listener = bind_in_staging_dir(&staging_dir)?;
-    let made = staging_dir.join(STAGED_NAME);
-    fs::set_permissions(&made, Permissions::from_mode(0o600))?;
-    let identity = identity(&made)?;
-    fs::rename(made, directory.join(SOCKET))?;
+    let staged_socket = staging_dir.join(STAGED_NAME);
+    fs::set_permissions(&staged_socket, Permissions::from_mode(0o600))?;
+    let identity = identity(&staged_socket)?;
+    fs::rename(staged_socket, directory.join(SOCKET))?;
     Ok((listener, SocketFile { directory, identity }))
 }
 
@@ -81,18 +81,18 @@ pub(super) fn connect(directory: &Path) -> io::Result<UnixStream> {
     with_address(directory, SOCKET, UnixStream::connect_addr)
 }
 
-/// Calls `with` on the address of a socket. An address is limited to about 100 bytes, so on Linux a longer path is
-/// shortened through `/proc/self/fd`.
+/// Calls `use_address` on the address of a socket. An address is limited to about 100 bytes, so on Linux a longer path
+/// is shortened through `/proc/self/fd`.
 fn with_address<T>(
     directory: &Path,
     name: &str,
-    with: impl FnOnce(&SocketAddr) -> io::Result<T>,
+    use_address: impl FnOnce(&SocketAddr) -> io::Result<T>,
 ) -> io::Result<T> {
     match SocketAddr::from_pathname(directory.join(name)) {
         Err(_) if cfg!(any(target_os = "linux", target_os = "android")) => {
             let open = File::open(directory)?;
-            with(&SocketAddr::from_pathname(format!("/proc/self/fd/{}/{name}", open.as_raw_fd()))?)
+            use_address(&SocketAddr::from_pathname(format!("/proc/self/fd/{}/{name}", open.as_raw_fd()))?)
         }
-        address => with(&address?),
+        address => use_address(&address?),
     }
 }

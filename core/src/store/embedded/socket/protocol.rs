@@ -103,17 +103,17 @@ pub(super) fn frame(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
 /// A stream with a single deadline for all reads and writes, so that a peer cannot hold it by trickling bytes.
 pub(super) struct DeadlineStream<'a> {
     stream: &'a UnixStream,
-    until: Duration,
+    deadline: Duration,
 }
 
 impl<'a> DeadlineStream<'a> {
-    pub(super) fn new(stream: &'a UnixStream, limit: Duration) -> Self {
-        Self { stream, until: SystemClock.monotonic().saturating_add(limit) }
+    pub(super) fn new(stream: &'a UnixStream, timeout: Duration) -> Self {
+        Self { stream, deadline: SystemClock.monotonic().saturating_add(timeout) }
     }
 
-    fn left(&self) -> io::Result<Duration> {
-        let left = self.until.saturating_sub(SystemClock.monotonic());
-        if left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(left) }
+    fn time_left(&self) -> io::Result<Duration> {
+        let time_left = self.deadline.saturating_sub(SystemClock.monotonic());
+        if time_left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(time_left) }
     }
 
     pub(super) fn send(&mut self, value: &impl Serialize) -> io::Result<()> {
@@ -145,14 +145,14 @@ impl<'a> DeadlineStream<'a> {
 // data can still be read then, and nothing blocks.
 impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let _ = self.stream.set_read_timeout(Some(self.left()?));
+        let _ = self.stream.set_read_timeout(Some(self.time_left()?));
         self.stream.read(buffer)
     }
 }
 
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let _ = self.stream.set_write_timeout(Some(self.left()?));
+        let _ = self.stream.set_write_timeout(Some(self.time_left()?));
         // Write at most 32 KiB per call, because the system's timeout restarts whenever the peer reads a little.
         self.stream.write(bytes.get(..32 << 10).unwrap_or(bytes))
     }

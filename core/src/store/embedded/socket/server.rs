@@ -18,8 +18,8 @@ use super::protocol::{
     WireError, frame,
 };
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::embedded::shared_state::closed;
-use crate::store::embedded::{EmbeddedStore, Engine, thread};
+use crate::store::embedded::shared_state::closed_error;
+use crate::store::embedded::{EmbeddedStore, Engine, spawn_thread};
 use crate::store::system_tables::with_internal_queues;
 use crate::store::{DedupStore, no_queue_error};
 
@@ -60,7 +60,7 @@ impl SocketServer {
             return;
         }
         match Self::new(store) {
-            Ok(listening) => drop(store.handle.socket.set(listening)),
+            Ok(socket_server) => drop(store.handle.socket.set(socket_server)),
             Err(error) => tracing::warn!(
                 path = %base.path.display(),
                 %error,
@@ -72,20 +72,20 @@ impl SocketServer {
     fn new<E: Engine>(store: &EmbeddedStore<E>) -> io::Result<Self> {
         let (base, weak) = (&store.handle.shared.base, Arc::downgrade(&store.handle));
         let (listener, socket_file) = file::bind(&base.path)?;
-        let again = listener.try_clone().inspect_err(|_| socket_file.remove())?;
+        let listener_clone = listener.try_clone().inspect_err(|_| socket_file.remove())?;
         let server = Arc::new(Server {
             store: Box::new(move || {
                 Some(Box::new(EmbeddedStore::<E> { handle: weak.upgrade()?, engine: PhantomData }))
             }),
             welcome: Ok((E::NAME.to_owned(), base.max_value)),
             open: Mutex::new(Some(OpenSockets {
-                listener: OwnedFd::from(again).into(),
+                listener: OwnedFd::from(listener_clone).into(),
                 connections: Slab::new(),
             })),
         });
-        let listening = Self { server: Arc::clone(&server), socket_file };
-        thread("einmal-socket", move || server.accept(&listener)).map_err(io::Error::other)?;
-        Ok(listening)
+        let socket_server = Self { server: Arc::clone(&server), socket_file };
+        spawn_thread("einmal-socket", move || server.accept(&listener)).map_err(io::Error::other)?;
+        Ok(socket_server)
     }
 
     /// Stops the server without waiting for its threads. Calls in flight still get their responses.
@@ -143,7 +143,7 @@ impl Server {
             server.open().as_mut().map(|open| open.connections.try_remove(slot));
         });
         // Connection errors are ignored here. The client reports them.
-        let _ = thread("einmal-call", move || server.serve(&stream));
+        let _ = spawn_thread("einmal-call", move || server.serve(&stream));
     }
 
     fn serve(&self, stream: &UnixStream) -> io::Result<()> {
@@ -155,7 +155,7 @@ impl Server {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         loop {
             let request = DeadlineStream::new(stream, CLIENT_TIMEOUT).receive(MAX_FRAME)?;
-            let store = (self.store)().ok_or_else(closed);
+            let store = (self.store)().ok_or_else(closed_error);
             let response = runtime.block_on(async move { run(&*store?, request).await });
             let mut connection = DeadlineStream::new(stream, CLIENT_TIMEOUT);
             match response {
@@ -184,14 +184,14 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::Claim(requests) => batch_response(store.claim_many(requests).await),
         Request::Settle(requests) => batch_response(store.settle_many(requests).await),
         Request::Accept(requests) => single_response(queue.accept(requests).await?),
-        Request::Note(id, noting) => single_response(queue.note(id, noting).await?),
+        Request::Note(id, note_request) => single_response(queue.note(id, note_request).await?),
         Request::DeadLetter(entry, reason, history) => {
             single_response(queue.bury(entry, reason, history).await?)
         }
         // The client hides the internal queues, unless its caller needs them.
         Request::QueueStats => single_response(with_internal_queues(async { queue.look().await }).await?),
-        Request::List(name, which, after, limit) => {
-            single_response(queue.list(&name, which, after, limit).await?)
+        Request::List(name, list_kind, after, limit) => {
+            single_response(queue.list(&name, list_kind, after, limit).await?)
         }
         Request::Resend(name, numbers) => single_response(queue.resend(&name, numbers).await?),
         Request::Discard(name, numbers) => single_response(queue.discard(&name, numbers).await?),

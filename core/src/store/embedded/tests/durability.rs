@@ -34,8 +34,8 @@ async fn completion_returns_after_the_sync_and_the_key_is_in_progress_until_then
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut again).await.is_err());
 
     faults.release();
-    assert!(applied(&completing.await.unwrap().unwrap()));
-    assert!(applied(&again.await.unwrap().unwrap()), "a retry must get the same response");
+    assert!(is_applied(&completing.await.unwrap().unwrap()));
+    assert!(is_applied(&again.await.unwrap().unwrap()), "a retry must get the same response");
     assert_eq!(faults.syncs(), before + 1, "the retry must not cause another sync");
     assert!(is_completed(&store, &key).await);
     assert!(store.handle.shared.table.lock(&key).is_empty(), "a durable key must leave the key table");
@@ -75,7 +75,7 @@ async fn reader_does_not_see_an_unsynced_outcome() {
         assert!(!is_completed(&store, key).await);
     }
     faults.release();
-    assert!(settling.await.unwrap().iter().all(|response| applied(response.as_ref().unwrap())));
+    assert!(settling.await.unwrap().iter().all(|response| is_applied(response.as_ref().unwrap())));
     assert_eq!(faults.applies(), 1, "all completions must share one write");
 }
 
@@ -122,12 +122,12 @@ async fn failed_read_in_any_call_poisons_the_store() {
 #[tokio::test]
 async fn failed_write_poisons_the_store() {
     // The faults, by index: `apply` fails, `sync` fails, and `sync` panics.
-    for failing in 0..3 {
+    for fault_index in 0..3 {
         let dir = tempfile::tempdir().unwrap();
         let (store, faults) = open_with_faults(dir.path(), |config| config);
         complete(&store, "before").await;
         let (one, two) = (acquire(&store, &key("1")).await, acquire(&store, &key("2")).await);
-        let fault = [&faults.fail_apply, &faults.fail_sync, &faults.panic_in_sync][failing];
+        let fault = [&faults.fail_apply, &faults.fail_sync, &faults.panic_in_sync][fault_index];
         faults.hold();
         let first = spawn_complete(&store, &one);
         until("the writer to apply the batch", TIMEOUT, || faults.applies() == 2).await;
@@ -139,28 +139,28 @@ async fn failed_write_poisons_the_store() {
         for waiting in [first, same, behind] {
             match waiting.await.unwrap() {
                 // A failing `apply` affects only the later batch, because the first batch was already applied.
-                Ok(_) if failing == 0 => {}
+                Ok(_) if fault_index == 0 => {}
                 response => assert_eq!(response.unwrap_err().kind(), StoreErrorKind::Poisoned),
             }
         }
         fault.store(false, Ordering::SeqCst);
-        let poisoned = |error: StoreError| {
+        let assert_poisoned = |error: StoreError| {
             assert_eq!(error.kind(), StoreErrorKind::Poisoned);
             let text = error.to_string();
             let names_cause = cfg!(not(unix)) || text.contains("the disk failed (No space left on device");
-            assert!(names_cause || failing == 2, "{text}");
+            assert!(names_cause || fault_index == 2, "{text}");
             assert!(!text.contains("try again"), "{text}");
         };
-        poisoned(store.complete(&one, None).await.unwrap_err());
-        poisoned(store.claim(request(&key("before"))).await.unwrap_err());
-        poisoned(store.renew(&two).await.unwrap_err());
-        poisoned(store.get(&key("before")).await.unwrap_err());
-        poisoned(store.forget(&key("before")).await.unwrap_err());
-        poisoned(store.force(&key("before"), HOUR).await.unwrap_err());
-        poisoned(store.purge_expired(1).await.unwrap_err());
-        poisoned(store.stats().await.unwrap_err());
-        poisoned(store.begin(&one).await.unwrap_err());
-        poisoned(store.close().await.unwrap_err());
+        assert_poisoned(store.complete(&one, None).await.unwrap_err());
+        assert_poisoned(store.claim(request(&key("before"))).await.unwrap_err());
+        assert_poisoned(store.renew(&two).await.unwrap_err());
+        assert_poisoned(store.get(&key("before")).await.unwrap_err());
+        assert_poisoned(store.forget(&key("before")).await.unwrap_err());
+        assert_poisoned(store.force(&key("before"), HOUR).await.unwrap_err());
+        assert_poisoned(store.purge_expired(1).await.unwrap_err());
+        assert_poisoned(store.stats().await.unwrap_err());
+        assert_poisoned(store.begin(&one).await.unwrap_err());
+        assert_poisoned(store.close().await.unwrap_err());
     }
 }
 
@@ -172,8 +172,8 @@ async fn starts_and_renewals_do_not_wait_for_the_disk() {
     faults.hold();
     let completing = spawn_complete(&store, &busy);
     until("the writer to apply the batch", TIMEOUT, || faults.applies() == 1).await;
-    assert!(applied(&store.started(&other).await.unwrap()));
-    assert!(applied(&store.renew(&other).await.unwrap()));
+    assert!(is_applied(&store.started(&other).await.unwrap()));
+    assert!(is_applied(&store.renew(&other).await.unwrap()));
     faults.release();
     completing.await.unwrap().unwrap();
 }
@@ -189,7 +189,7 @@ async fn completion_is_written_after_its_caller_is_cancelled() {
     completing.abort();
     let _ = completing.await;
     faults.release();
-    assert!(applied(&store.complete(&claim, None).await.unwrap()));
+    assert!(is_applied(&store.complete(&claim, None).await.unwrap()));
     assert!(is_completed(&store, &key("1")).await);
 }
 
@@ -214,7 +214,7 @@ async fn oversized_settle_call_is_split_into_several_batches() {
     });
     let responses = store.settle_many(settles.collect()).await;
     assert_eq!(responses.len(), 5000);
-    assert!(responses.iter().all(|response| applied(response.as_ref().unwrap())));
+    assert!(responses.iter().all(|response| is_applied(response.as_ref().unwrap())));
     assert!(faults.applies() >= 2);
     assert_eq!(entries(&store, b'r').len(), 5000);
 }

@@ -71,14 +71,14 @@ async fn commit_conflicts_when_a_value_it_read_has_changed() {
     };
     let (first, second) = (store.commit(first, &one, None), store.commit(second, &two, None));
     let (first, second, ()) = tokio::join!(first, second, releasing);
-    assert!(applied(&completing.await.unwrap().unwrap()));
+    assert!(is_applied(&completing.await.unwrap().unwrap()));
     assert_eq!(faults.applies(), 2, "both commits must be in one batch");
     assert!(took_effect(&first.unwrap()));
     assert_eq!(second.unwrap(), TxAnswer::Conflict);
     assert_eq!(store.view("log").unwrap().len().unwrap(), 1);
 
     // After the conflict the claim is still held, so the handler can run again.
-    assert!(applied(&store.renew(&two).await.unwrap()));
+    assert!(is_applied(&store.renew(&two).await.unwrap()));
     let mut again = store.begin(&two).await.unwrap();
     assert_eq!(again.get("stock", b"n").unwrap().unwrap(), "1");
     again.put("stock", b"n", "2").unwrap();
@@ -121,16 +121,16 @@ async fn transaction_over_a_size_limit_is_refused() {
     let store = open(dir.path()).await;
     let claim = acquire(&store, &key("1")).await;
     let mut tx = store.begin(&claim).await.unwrap();
-    let misuse =
+    let assert_misuse =
         |result: Result<(), StoreError>| assert_eq!(result.unwrap_err().kind(), StoreErrorKind::Misuse);
-    misuse(tx.put("", b"k", "v"));
-    misuse(tx.put(&"t".repeat(256), b"k", "v"));
-    misuse(tx.put("t", &[0; 513], "v"));
-    misuse(tx.append("t", vec![0; 8193]));
+    assert_misuse(tx.put("", b"k", "v"));
+    assert_misuse(tx.put(&"t".repeat(256), b"k", "v"));
+    assert_misuse(tx.put("t", &[0; 513], "v"));
+    assert_misuse(tx.append("t", vec![0; 8193]));
     for index in 0u64..1024 {
         tx.put("t", &index.to_be_bytes(), "v").unwrap();
     }
-    misuse(tx.put("t", b"one more", "v"));
+    assert_misuse(tx.put("t", b"one more", "v"));
     assert!(took_effect(&store.commit(tx, &claim, None).await.unwrap()));
     let view = store.view("t").unwrap();
     assert_eq!(view.len().unwrap(), 1024);
@@ -138,9 +138,12 @@ async fn transaction_over_a_size_limit_is_refused() {
     let claim = acquire(&store, &key("2")).await;
     let mut tx = store.begin(&claim).await.unwrap();
     let too_much = (0u64..1024).try_for_each(|index| tx.put("t", &index.to_be_bytes(), vec![0; 8192]));
-    misuse(too_much);
+    assert_misuse(too_much);
     drop(tx);
-    assert!(applied(&store.renew(&claim).await.unwrap()), "dropping a transaction must not affect the claim");
+    assert!(
+        is_applied(&store.renew(&claim).await.unwrap()),
+        "dropping a transaction must not affect the claim"
+    );
 }
 
 #[tokio::test]

@@ -48,7 +48,7 @@ async fn records_in_every_state_survive_reopening() {
     assert!(matches!(store.claim(request(&failing.key)).await.unwrap(), ClaimAnswer::NotYet { .. }));
     let again = acquire(&store, &pending.key).await;
     assert_eq!(again.stage, Stage::DeadLetter(reason));
-    assert!(applied(&store.dead_lettered(&again).await.unwrap()));
+    assert!(is_applied(&store.dead_lettered(&again).await.unwrap()));
     let again = acquire(&store, &lost.key).await;
     assert!(again.interrupted, "the handler had started");
     assert!(again.fence > lost.fence);
@@ -136,7 +136,7 @@ async fn stopped_group_does_not_affect_other_batch_items() {
         ])
         .await;
     let responses: Vec<_> = responses.into_iter().map(Result::unwrap).collect();
-    assert!(applied(&responses[0]) && applied(&responses[3]));
+    assert!(is_applied(&responses[0]) && is_applied(&responses[3]));
     assert!(matches!(responses[1], SettleAnswer::Refused(_)));
     assert_eq!(responses[2], SettleAnswer::Refused(Refusal::Behind));
 }
@@ -150,9 +150,9 @@ async fn the_same_key_twice_in_a_batch_is_two_calls() {
     assert!(matches!(responses[1], Ok(ClaimAnswer::InProgress { .. })));
     let settle = |verb| SettleRequest { claim: claim.clone(), verb, group: None };
     let complete = Transition::Complete { result: None };
-    let verbs = [complete.clone(), complete, Transition::Release { delay: HOUR }];
-    let responses = store.settle_many(verbs.map(settle).to_vec()).await;
-    assert!(applied(responses[0].as_ref().unwrap()) && applied(responses[1].as_ref().unwrap()));
+    let transitions = [complete.clone(), complete, Transition::Release { delay: HOUR }];
+    let responses = store.settle_many(transitions.map(settle).to_vec()).await;
+    assert!(is_applied(responses[0].as_ref().unwrap()) && is_applied(responses[1].as_ref().unwrap()));
     assert_eq!(responses[2].as_ref().unwrap(), &SettleAnswer::Refused(Refusal::AlreadyEnded));
 }
 
@@ -242,7 +242,7 @@ async fn random_operations_match_the_memory_store() {
                 let (actual, expected) =
                     claims[random.random_range(claims.len().saturating_sub(12)..claims.len())].clone();
                 let delay = Duration::from_secs(random.random_range(0..60));
-                let verb = match random.random_range(0..7) {
+                let transition = match random.random_range(0..7) {
                     0 => Transition::Started,
                     1 => Transition::Renew,
                     2 => Transition::Complete { result: None },
@@ -251,11 +251,11 @@ async fn random_operations_match_the_memory_store() {
                     5 => Transition::DeadLettered,
                     _ => Transition::Release { delay },
                 };
-                let actual = store.settle(&actual, verb.clone()).await.unwrap();
+                let actual = store.settle(&actual, transition.clone()).await.unwrap();
                 assert_eq!(
                     actual,
-                    reference.settle(&expected, verb.clone()).await.unwrap(),
-                    "{step} {verb:?}"
+                    reference.settle(&expected, transition.clone()).await.unwrap(),
+                    "{step} {transition:?}"
                 );
             }
             7 => {
@@ -291,23 +291,23 @@ async fn at_max_bytes_new_keys_are_accepted_only_as_old_keys_are_removed() {
     let held = acquire(&store, &key("held")).await;
     faults.size.store(MAX, Ordering::SeqCst);
     // The size of the files is measured again after 1 MiB of writes.
-    let mut known = 0;
+    let mut stored_keys = 0;
     let refused = loop {
-        match store.claim(request(&key(known))).await {
+        match store.claim(request(&key(stored_keys))).await {
             Ok(ClaimAnswer::Acquired(claim)) => {
                 let result = Some(Bytes::from(vec![7; 8192]));
-                assert!(applied(&store.complete(&claim, result).await.unwrap()));
-                known += 1;
+                assert!(is_applied(&store.complete(&claim, result).await.unwrap()));
+                stored_keys += 1;
             }
             other => break other.unwrap_err(),
         }
-        assert!(known < 1000);
+        assert!(stored_keys < 1000);
     };
     assert_eq!(refused.kind(), StoreErrorKind::Full);
     assert!(refused.to_string().contains("max_bytes is reached"), "{refused}");
     assert!(refused.is_retryable());
     assert!(is_completed(&store, &key(0)).await, "an existing key must still be served");
-    assert!(applied(&store.complete(&held, None).await.unwrap()), "a claim in flight must still complete");
+    assert!(is_applied(&store.complete(&held, None).await.unwrap()), "a claim in flight must still complete");
 
     // The files do not shrink, but have space for as many keys as they held before.
     store.forget(&key(0)).await.unwrap();
@@ -317,9 +317,9 @@ async fn at_max_bytes_new_keys_are_accepted_only_as_old_keys_are_removed() {
     faults.size.store(MAX + 1, Ordering::SeqCst);
     store.forget(&key(1)).await.unwrap();
     store.forget(&key(2)).await.unwrap();
-    store.handle.shared.disk_usage.measure(&*store.handle.shared.disk().unwrap(), known - 1);
+    store.handle.shared.disk_usage.measure(&*store.handle.shared.disk().unwrap(), stored_keys - 1);
     store.claim(request(&key("another"))).await.unwrap_err();
-    assert!(applied(&store.complete(&new, None).await.unwrap()));
+    assert!(is_applied(&store.complete(&new, None).await.unwrap()));
     faults.size.store(MAX - 1, Ordering::SeqCst);
     acquire(&store, &key("another")).await;
 }

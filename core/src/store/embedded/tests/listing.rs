@@ -22,7 +22,7 @@ async fn complete_all(store: &Store, ids: std::ops::Range<usize>) {
         let claim = acquire(store, &key(id)).await;
         settles.push(SettleRequest { claim, verb: Transition::Complete { result: None }, group: None });
     }
-    assert!(store.settle_many(settles).await.iter().all(|response| applied(response.as_ref().unwrap())));
+    assert!(store.settle_many(settles).await.iter().all(|response| is_applied(response.as_ref().unwrap())));
 }
 
 #[tokio::test]

@@ -209,8 +209,8 @@ async fn reset_empties_the_store_keeps_old_files_and_fences_still_grow() {
     // Reset a store that cannot be opened. The epoch comes from the journal in the first round, and from the clock in
     // the second round, when the journal is damaged too.
     let mut last = new.fence;
-    for (also, hours) in [(false, 0), (true, 2)] {
-        overwrite_with_garbage(dir.path(), also);
+    for (including_journal, hours) in [(false, 0), (true, 2)] {
+        overwrite_with_garbage(dir.path(), including_journal);
         assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Corrupt);
         let clock = ManualClock::new();
         clock.advance(HOUR * hours);

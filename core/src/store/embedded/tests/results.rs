@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::outcome::{Outcome, StoredResult};
-use crate::store::embedded::{Incomplete, chunks::CHUNK};
+use crate::store::embedded::{Incomplete, chunks::CHUNK_LEN};
 
 const LONGEST: usize = 1 << 20;
 
 /// Returns `len` bytes in which no two chunks are equal.
 fn bytes(len: usize) -> Bytes {
-    (0..len).map(|index| u8::try_from((index / CHUNK * 7 + index) % 251).unwrap()).collect()
+    (0..len).map(|index| u8::try_from((index / CHUNK_LEN * 7 + index) % 251).unwrap()).collect()
 }
 
 fn config(path: &Path, clock: &Arc<ManualClock>) -> Config {
@@ -18,7 +18,7 @@ fn config(path: &Path, clock: &Arc<ManualClock>) -> Config {
 
 async fn complete_with(store: &Store, id: usize, result: Bytes) {
     let claim = acquire(store, &key(id)).await;
-    assert!(applied(&store.complete(&claim, Some(result)).await.unwrap()));
+    assert!(is_applied(&store.complete(&claim, Some(result)).await.unwrap()));
 }
 
 async fn result(store: &Store, id: usize) -> StoredResult {
@@ -30,7 +30,7 @@ async fn result(store: &Store, id: usize) -> StoredResult {
 
 #[tokio::test]
 async fn results_of_any_length_round_trip_and_leave_no_chunks_behind() {
-    let lens = [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK, 100_000, LONGEST];
+    let lens = [0, 1, CHUNK_LEN - 1, CHUNK_LEN, CHUNK_LEN + 1, 3 * CHUNK_LEN, 100_000, LONGEST];
     let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new());
     for opened in 0..2 {
         let store = Store::open(config(dir.path(), &clock)).await.unwrap();
@@ -45,7 +45,7 @@ async fn results_of_any_length_round_trip_and_leave_no_chunks_behind() {
         }
         // The chunks of the four results that are too long to be stored inline.
         assert_eq!(entries(&store, b'p').len(), 2 + 3 + 13 + 128);
-        assert!(entries(&store, b'r').iter().all(|(_, value)| value.len() < CHUNK + 200));
+        assert!(entries(&store, b'r').iter().all(|(_, value)| value.len() < CHUNK_LEN + 200));
         store.close().await.unwrap();
     }
     let store = Store::open(config(dir.path(), &clock)).await.unwrap();
@@ -64,7 +64,7 @@ async fn results_of_any_length_round_trip_and_leave_no_chunks_behind() {
 async fn shorter_result_removes_the_chunks_of_the_previous_result() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new());
     let store = Store::open(config(dir.path(), &clock)).await.unwrap();
-    for (len, chunks) in [(5 * CHUNK, 5), (2 * CHUNK, 2), (1, 0), (3 * CHUNK, 3)] {
+    for (len, chunks) in [(5 * CHUNK_LEN, 5), (2 * CHUNK_LEN, 2), (1, 0), (3 * CHUNK_LEN, 3)] {
         complete_with(&store, 1, bytes(len)).await;
         assert_eq!(entries(&store, b'p').len(), chunks);
         assert_eq!(result(&store, 1).await, StoredResult::Kept(bytes(len)));

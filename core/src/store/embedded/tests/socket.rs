@@ -42,7 +42,7 @@ async fn keys_are_read_and_changed_through_the_socket() {
 
     let ClaimAnswer::Acquired(claim) = client.claim(request(&key(1))).await.unwrap() else { panic!() };
     assert_eq!(client.forget(&key(1)).await.unwrap(), ForgetAnswer::RefusedLive);
-    assert!(applied(&client.complete(&claim, Some("ok".into())).await.unwrap()));
+    assert!(is_applied(&client.complete(&claim, Some("ok".into())).await.unwrap()));
     assert!(is_completed(&store, &key(1)).await);
     let record = store.get(&key(1)).await.unwrap().unwrap();
     assert_eq!(client.get(&key(1)).await.unwrap(), Some(record.clone()));
@@ -82,10 +82,11 @@ async fn the_queue_is_read_and_changed_through_the_socket() {
 
     // Cursors are parsed on the writer thread, where an error would poison the store. Invalid cursors must not do
     // that.
-    for (which, cursor) in
-        [ListKind::Dead, ListKind::Waiting].into_iter().flat_map(|which| [(which, ""), (which, "garbage")])
+    for (list_kind, cursor) in [ListKind::Dead, ListKind::Waiting]
+        .into_iter()
+        .flat_map(|list_kind| [(list_kind, ""), (list_kind, "garbage")])
     {
-        let _ = client.list(&name, which, Some(cursor.into()), usize::MAX).await;
+        let _ = client.list(&name, list_kind, Some(cursor.into()), usize::MAX).await;
     }
     complete(&store, 2).await;
 }
@@ -121,7 +122,7 @@ async fn concurrent_socket_calls_share_syncs() {
         faults.release();
     };
     let (responses, ()) = tokio::join!(completed, release_when_queued);
-    assert!(responses.iter().all(|response| applied(response.as_ref().unwrap())));
+    assert!(responses.iter().all(|response| is_applied(response.as_ref().unwrap())));
     assert!(faults.syncs() < 20, "{}", faults.syncs());
 }
 

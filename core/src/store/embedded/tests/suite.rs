@@ -217,10 +217,10 @@ pub(crate) async fn acquire(store: &Store, key: &DedupKey) -> Claim {
 /// Claims the key `id`, and completes it with the result `ok`.
 pub(crate) async fn complete(store: &Store, id: impl ToString) {
     let claim = acquire(store, &key(id)).await;
-    assert!(applied(&store.complete(&claim, Some(Bytes::from_static(b"ok"))).await.unwrap()));
+    assert!(is_applied(&store.complete(&claim, Some(Bytes::from_static(b"ok"))).await.unwrap()));
 }
 
-fn applied(response: &SettleAnswer) -> bool {
+fn is_applied(response: &SettleAnswer) -> bool {
     matches!(response, SettleAnswer::Applied(_))
 }
 

@@ -51,8 +51,8 @@ impl LogFiles {
             file.sync_all()?;
         }
         sync_directory(directory)?;
-        let begins = NONCE_LEN as u64;
-        Ok(Self { nonce, file, offset: begins, other, next: Vec::new(), sizes: [begins; 2] })
+        let first_offset = NONCE_LEN as u64;
+        Ok(Self { nonce, file, offset: first_offset, other, next: Vec::new(), sizes: [first_offset; 2] })
     }
 
     #[cfg(test)]

@@ -100,7 +100,7 @@ impl Memtables {
     }
 
     /// Discards the immutable memtable after it has been flushed.
-    pub(super) fn flushed(&self) {
+    pub(super) fn discard_immutable(&self) {
         let flushed = {
             let mut pair = self.0.write().unwrap_or_else(PoisonError::into_inner);
             std::mem::take(&mut pair.immutable)

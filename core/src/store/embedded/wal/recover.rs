@@ -23,12 +23,12 @@ pub(in super::super) fn recover(directory: &Path, disk: &dyn Database) -> Result
     let last_stored = last_batch(disk)?;
 
     let mut next = last_stored + 1;
-    let (mut entries, mut missing) = (Batch::new(), false);
+    let (mut entries, mut has_gap) = (Batch::new(), false);
     let mut frames: Vec<&Frame<'_>> = files.iter().flat_map(|(frames, _)| frames).collect();
     frames.sort_by_key(|frame| frame.number);
     for frame in frames.into_iter().filter(|frame| frame.number > last_stored) {
-        missing |= frame.number != next || frame.read_into(&mut entries).is_none();
-        if missing {
+        has_gap |= frame.number != next || frame.read_into(&mut entries).is_none();
+        if has_gap {
             break;
         }
         next += 1;
@@ -36,7 +36,7 @@ pub(in super::super) fn recover(directory: &Path, disk: &dyn Database) -> Result
     if next > last_stored + 1 {
         disk.write_durably(changes(&entries), encoding::METADATA_KEY)?;
     }
-    if missing || files.iter().any(|(_, rest)| has_later_batch(rest, nonces, next)) {
+    if has_gap || files.iter().any(|(_, rest)| has_later_batch(rest, nonces, next)) {
         let message =
             format!("the write-ahead log is damaged: batch {next} is missing, but later batches exist");
         return Err(StoreError::new(StoreErrorKind::Corrupt, message));

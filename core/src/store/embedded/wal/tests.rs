@@ -197,7 +197,7 @@ fn reads_see_all_writes_in_memtables_and_database() {
 
 #[test]
 fn synced_batches_survive_a_crash_at_any_point() {
-    let mut with_both = 0;
+    let mut crashes_during_flush = 0;
     for seed in 0..4 {
         let dir = tempfile::tempdir().unwrap();
         // The log is large enough for all batches that are written while the database is blocked.
@@ -210,14 +210,14 @@ fn synced_batches_survive_a_crash_at_any_point() {
                 continue;
             }
             // Simulate a crash during a flush: a random prefix of the changes is applied, with the batch number last.
-            let flusher = fixture.wal().flusher.flush_state().full.clone();
+            let being_flushed = fixture.wal().flusher.flush_state().full.clone();
             let mut entries = fixture.map.entries();
-            if let Some(full) = &flusher {
+            if let Some(full) = &being_flushed {
                 let mut changes = full.changes();
                 changes.sort_by_key(|(key, _)| *key == encoding::METADATA_KEY);
                 changes.truncate(fixture.random.random_range(0..=changes.len()));
                 changes.iter().for_each(|(key, value)| change(&mut entries, key, *value));
-                with_both += 1;
+                crashes_during_flush += 1;
             }
             let (after, recovered) = recovered(dir.path(), entries);
             recovered.unwrap();
@@ -225,11 +225,11 @@ fn synced_batches_survive_a_crash_at_any_point() {
         }
         fixture.map.hold(false);
     }
-    assert!(with_both > 40, "{with_both}");
+    assert!(crashes_during_flush > 40, "{crashes_during_flush}");
 }
 
 /// Returns a log with unflushed batches in both files, and the expected contents after each batch.
-fn in_both_files(path: &Path) -> (LogFixture, Vec<Model>) {
+fn log_with_both_files_unflushed(path: &Path) -> (LogFixture, Vec<Model>) {
     let mut fixture = LogFixture::begin(path, 2_000, 1);
     fixture.map.hold(true);
     let mut models = vec![Model::new()];
@@ -243,7 +243,7 @@ fn in_both_files(path: &Path) -> (LogFixture, Vec<Model>) {
 #[test]
 fn torn_last_batch_is_dropped_and_other_damage_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, models) = in_both_files(dir.path());
+    let (fixture, models) = log_with_both_files_unflushed(dir.path());
     let [full, current] = paths(dir.path());
     let intact = [&full, &current].map(|path| fs::read(path).unwrap());
     let (frames, _) = Frame::all(&intact[1]);
@@ -299,17 +299,17 @@ fn writer_blocks_when_the_database_cannot_keep_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = LogFixture::begin(dir.path(), 2_000, 3);
     fixture.map.hold(true);
-    let (map, waited) = (fixture.map.clone(), Arc::new(AtomicBool::new(false)));
-    let (ended, releases) = (Arc::clone(&waited), map.clone());
+    let (map, writes_finished) = (fixture.map.clone(), Arc::new(AtomicBool::new(false)));
+    let (ended, map_to_release) = (Arc::clone(&writes_finished), map.clone());
     let releasing = thread::spawn(move || {
         thread::sleep(Duration::from_millis(200));
         assert!(!ended.load(Ordering::SeqCst), "the writer did not block");
-        releases.hold(false);
+        map_to_release.hold(false);
     });
     for _ in 0..100 {
         fixture.write().unwrap();
     }
-    waited.store(true, Ordering::SeqCst);
+    writes_finished.store(true, Ordering::SeqCst);
     releasing.join().unwrap();
     assert!(
         fixture.wal().size().unwrap() < 2 * ((MAX_FILE_SIZE_FACTOR + 1) * 2_000 + file::GROWTH_STEP as u64)

@@ -18,7 +18,7 @@ pub(crate) struct Registry(Mutex<RegistryState>);
 #[derive(Default)]
 struct RegistryState {
     /// The key spaces that this process writes to.
-    key_spaces: HashMap<KeySpace, Vec<Known>>,
+    key_spaces: HashMap<KeySpace, Vec<KnownFeed>>,
     /// The feeds that still have to be written to the store.
     unwritten: HashSet<Arc<Feed>>,
     /// Whether the next exchange must also read the feeds of other processes.
@@ -30,13 +30,13 @@ struct RegistryState {
     warned: HashSet<String>,
 }
 
-struct Known {
+struct KnownFeed {
     feed: Arc<Feed>,
     expires: Duration,
     /// When this process last decided to write the feed to the store, or `None` for a feed of another process.
     recorded_at: Option<Duration>,
     /// Whether the feed belongs to this process, and the user has not declared the origins as shared.
-    warns: bool,
+    should_warn: bool,
 }
 
 /// The work of one exchange with the store: the feeds to write, and whether to read the stored feeds afterwards.
@@ -51,28 +51,34 @@ impl Registry {
     }
 
     /// Adds or refreshes a feed of this process. Returns whether the caller must start the exchange with the store.
-    pub(super) fn add_local(&self, feed: Arc<Feed>, warns: bool, now: Duration, interval: Duration) -> bool {
+    pub(super) fn add_local(
+        &self,
+        feed: Arc<Feed>,
+        should_warn: bool,
+        now: Duration,
+        interval: Duration,
+    ) -> bool {
         let (mut guard, key_space) = (self.lock(), feed.key_space());
         let state = &mut *guard;
         if state.key_spaces.len() >= MAX_KEY_SPACES && !state.key_spaces.contains_key(&key_space) {
-            state.key_spaces.retain(|_, all| all.iter().any(|known| now < known.expires));
+            state.key_spaces.retain(|_, known_feeds| known_feeds.iter().any(|known| now < known.expires));
             if state.key_spaces.len() >= MAX_KEY_SPACES {
                 return false;
             }
         }
-        let all = state.key_spaces.entry(key_space).or_default();
-        all.retain(|known| now < known.expires);
-        let local = || all.iter().filter(|known| known.recorded_at.is_some());
+        let known_feeds = state.key_spaces.entry(key_space).or_default();
+        known_feeds.retain(|known| now < known.expires);
+        let local = || known_feeds.iter().filter(|known| known.recorded_at.is_some());
         let has_capacity = local().count() < MAX_LOCAL_FEEDS || local().any(|known| known.feed == feed);
-        if has_capacity && let Some(known) = merge(all, &feed, now.saturating_add(feed.lifetime)) {
-            known.warns = warns;
+        if has_capacity && let Some(known) = merge(known_feeds, &feed, now.saturating_add(feed.lifetime)) {
+            known.should_warn = should_warn;
             if known.recorded_at.is_none_or(|at| now >= at + interval / 2) {
                 state.must_read |= known.recorded_at.is_none() || now >= state.read_at + interval / 2;
                 known.recorded_at = Some(now);
                 state.unwritten.insert(feed);
             }
         }
-        let warning = first_warning(all, now);
+        let warning = first_warning(known_feeds, now);
         state.warn(warning);
         !state.unwritten.is_empty() && !std::mem::replace(&mut state.is_exchanging, true)
     }
@@ -82,11 +88,12 @@ impl Registry {
         let mut state = self.lock();
         state.read_at = now;
         for (feed, remaining) in feeds {
-            if let Some(all) = state.key_spaces.get_mut(&feed.key_space()) {
-                merge(all, &Arc::new(feed), now.saturating_add(remaining));
+            if let Some(known_feeds) = state.key_spaces.get_mut(&feed.key_space()) {
+                merge(known_feeds, &Arc::new(feed), now.saturating_add(remaining));
             }
         }
-        let warnings: Vec<_> = state.key_spaces.values().map(|all| first_warning(all, now)).collect();
+        let warnings: Vec<_> =
+            state.key_spaces.values().map(|known_feeds| first_warning(known_feeds, now)).collect();
         warnings.into_iter().for_each(|warning| state.warn(warning));
     }
 
@@ -135,20 +142,29 @@ impl RegistryState {
 }
 
 /// Adds `feed` to the known feeds or extends its expiry time, and returns its entry.
-fn merge<'a>(all: &'a mut Vec<Known>, feed: &Arc<Feed>, expires: Duration) -> Option<&'a mut Known> {
-    if all.iter().all(|known| known.feed != *feed) {
-        all.push(Known { feed: Arc::clone(feed), expires, recorded_at: None, warns: false });
+fn merge<'a>(
+    known_feeds: &'a mut Vec<KnownFeed>,
+    feed: &Arc<Feed>,
+    expires: Duration,
+) -> Option<&'a mut KnownFeed> {
+    if known_feeds.iter().all(|known| known.feed != *feed) {
+        known_feeds.push(KnownFeed {
+            feed: Arc::clone(feed),
+            expires,
+            recorded_at: None,
+            should_warn: false,
+        });
     }
-    let known = all.iter_mut().find(|known| known.feed == *feed)?;
+    let known = known_feeds.iter_mut().find(|known| known.feed == *feed)?;
     known.expires = known.expires.max(expires);
     Some(known)
 }
 
-fn live(all: &[Known], now: Duration) -> impl Iterator<Item = &Feed> {
-    all.iter().filter(move |known| now < known.expires).map(|known| &*known.feed)
+fn live(known_feeds: &[KnownFeed], now: Duration) -> impl Iterator<Item = &Feed> {
+    known_feeds.iter().filter(move |known| now < known.expires).map(|known| &*known.feed)
 }
 
-fn first_warning(all: &[Known], now: Duration) -> Option<String> {
-    let mut warning = all.iter().filter(|known| known.warns && now < known.expires);
-    warning.find_map(|known| known.feed.describe_mix(live(all, now)))
+fn first_warning(known_feeds: &[KnownFeed], now: Duration) -> Option<String> {
+    let mut to_warn_about = known_feeds.iter().filter(|known| known.should_warn && now < known.expires);
+    to_warn_about.find_map(|known| known.feed.describe_mix(live(known_feeds, now)))
 }

@@ -28,12 +28,12 @@ pub(super) fn exchange_in_background(store: &Arc<StoreHandle>, clock: &Arc<dyn C
         return;
     }
     // The task is dropped unfinished when its runtime ends.
-    let unfinished = scopeguard::guard(local, |local| local.origins().abandon_exchange());
+    let abandon_guard = scopeguard::guard(local, |local| local.origins().abandon_exchange());
     let (store, clock) = (Arc::downgrade(store), Arc::clone(clock));
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(async move {
-            if exchange_all(&unfinished, &store, &clock).await.is_some() {
-                scopeguard::ScopeGuard::into_inner(unfinished);
+            if exchange_all(&abandon_guard, &store, &clock).await.is_some() {
+                scopeguard::ScopeGuard::into_inner(abandon_guard);
             }
         });
     }

@@ -40,23 +40,26 @@ impl BlockedKeys {
         rows: &mut dyn Rows,
         keys: &KeyBuilder,
         order: u64,
-        wait: BlockedKey,
+        blocked_key: BlockedKey,
     ) -> Result<()> {
-        let wait = Some(wait).filter(|wait| wait.entries > 0);
-        rows.set(keys.key(BLOCKED_KEY, &[order]), wait.map(|wait| layout::encode(&wait, &[])).transpose()?);
-        self.update_indexes(order, wait);
+        let blocked_key = Some(blocked_key).filter(|blocked_key| blocked_key.entries > 0);
+        rows.set(
+            keys.key(BLOCKED_KEY, &[order]),
+            blocked_key.map(|blocked_key| layout::encode(&blocked_key, &[])).transpose()?,
+        );
+        self.update_indexes(order, blocked_key);
         Ok(())
     }
 
-    pub(super) fn update_indexes(&mut self, order: u64, wait: Option<BlockedKey>) {
+    pub(super) fn update_indexes(&mut self, order: u64, blocked_key: Option<BlockedKey>) {
         if let Some(old) = self.keys.remove(&order) {
             self.by_time.remove(&(old.until, order));
             self.by_age.remove(&(old.first, order));
         }
-        if let Some(wait) = wait {
-            self.keys.insert(order, wait);
-            self.by_time.insert((wait.until, order));
-            self.by_age.insert((wait.first, order));
+        if let Some(blocked_key) = blocked_key {
+            self.keys.insert(order, blocked_key);
+            self.by_time.insert((blocked_key.until, order));
+            self.by_age.insert((blocked_key.first, order));
         }
     }
 

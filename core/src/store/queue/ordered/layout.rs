@@ -183,7 +183,7 @@ impl KeyBuilder {
         }
         let mut body = BytesMut::new();
         for key in self.chunk_keys(row) {
-            body.extend_from_slice(&rows.get(&key)?.ok_or_else(undecodable)?);
+            body.extend_from_slice(&rows.get(&key)?.ok_or_else(undecodable_error)?);
         }
         Ok(body.freeze())
     }
@@ -261,10 +261,10 @@ fn split<T: DeserializeOwned>(value: &[u8]) -> Result<(T, &[u8])> {
     value
         .strip_prefix(&[VERSION])
         .and_then(|rest| postcard::take_from_bytes(rest).ok())
-        .ok_or_else(undecodable)
+        .ok_or_else(undecodable_error)
 }
 
-pub(super) fn undecodable() -> StoreError {
+pub(super) fn undecodable_error() -> StoreError {
     StoreError::new(
         StoreErrorKind::Corrupt,
         "queue data is missing, damaged, or was written by a newer version of Einmal",

@@ -29,7 +29,7 @@ pub(super) struct QueueLists {
     handed_out: BTreeMap<u64, Option<InlineEntry>>,
     /// The highest entry number that `take` has read. All ready entries that are not in `handed_out` have higher
     /// numbers.
-    seen: u64,
+    last_seen_number: u64,
     /// The due time and the number of the earliest delayed entry.
     next_due: Option<[u64; 2]>,
     blocked: BlockedKeys,
@@ -43,7 +43,7 @@ impl QueueLists {
             counters,
             is_saved: true,
             handed_out,
-            seen: 0,
+            last_seen_number: 0,
             next_due: None,
             blocked,
         }
@@ -51,10 +51,10 @@ impl QueueLists {
 
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub(super) fn open(rows: &dyn Rows, queue: &QueueName, counters: QueueCounters) -> Result<Self> {
-        let mut lists = Self { seen: counters.ready_floor, counters, ..Self::new(queue) };
+        let mut lists = Self { last_seen_number: counters.ready_floor, counters, ..Self::new(queue) };
         if lists.counters.waiting > lists.counters.ready {
-            for (order, wait) in layout::all(rows, &lists.keys.key(layout::BLOCKED_KEY, &[]))? {
-                lists.blocked.update_indexes(layout::number(&order), Some(layout::decode(&wait)?));
+            for (order, blocked_key) in layout::all(rows, &lists.keys.key(layout::BLOCKED_KEY, &[]))? {
+                lists.blocked.update_indexes(layout::number(&order), Some(layout::decode(&blocked_key)?));
             }
             lists.next_due = lists.delayed_after(rows, &[])?;
         }
@@ -63,20 +63,22 @@ impl QueueLists {
 
     pub(super) fn save(&mut self, rows: &mut dyn Rows, queue: &QueueName) -> Result<()> {
         if !std::mem::replace(&mut self.is_saved, true) {
-            let unseen = if self.counters.ready == 0 { self.counters.last } else { self.seen };
-            self.counters.ready_floor = self.handed_out.keys().next().map_or(unseen, |first| first - 1);
+            let default_floor =
+                if self.counters.ready == 0 { self.counters.last } else { self.last_seen_number };
+            self.counters.ready_floor =
+                self.handed_out.keys().next().map_or(default_floor, |first| first - 1);
             rows.set(layout::counters_key(queue), Some(layout::encode(&self.counters, &[])?));
         }
         Ok(())
     }
 
-    const fn counters(&mut self) -> &mut QueueCounters {
+    const fn counters_mut(&mut self) -> &mut QueueCounters {
         self.is_saved = false;
         &mut self.counters
     }
 
     const fn next_number(&mut self) -> u64 {
-        self.counters().last += 1;
+        self.counters_mut().last += 1;
         self.counters.last
     }
 
@@ -101,19 +103,21 @@ impl QueueLists {
     }
 
     fn put_ready(&mut self, rows: &mut dyn Rows, number: u64, row: &Row<impl AsRef<[u8]>>) -> Result<()> {
-        self.counters().ready += 1;
+        self.counters_mut().ready += 1;
         row.put(rows, self.keys.key(READY, &[number]))
     }
 
     fn remove_ready(&mut self, rows: &mut dyn Rows, number: u64) {
-        self.counters().ready = self.counters.ready.saturating_sub(1);
+        self.counters_mut().ready = self.counters.ready.saturating_sub(1);
         self.handed_out.remove(&number);
         rows.set(self.keys.key(READY, &[number]), None);
     }
 
     fn put_blocked(&mut self, rows: &mut dyn Rows, number: u64, row: &Row, until: Timestamp) -> Result<()> {
-        let (first, entries) =
-            self.blocked.get(row.order).map_or((number, 0), |wait| (wait.first, wait.entries));
+        let (first, entries) = self
+            .blocked
+            .get(row.order)
+            .map_or((number, 0), |blocked_key| (blocked_key.first, blocked_key.entries));
         self.blocked.set(
             rows,
             &self.keys,
@@ -125,12 +129,13 @@ impl QueueLists {
 
     fn remove_blocked(&mut self, rows: &mut dyn Rows, order: u64, number: u64) -> Result<()> {
         rows.set(self.keys.key(BLOCKED, &[order, number]), None);
-        let mut wait = self.blocked.get(order).ok_or_else(layout::undecodable)?;
-        wait.entries = wait.entries.saturating_sub(1);
-        if wait.entries > 0 && wait.first == number {
-            wait.first = self.first(rows, BLOCKED, &[order], number)?.ok_or_else(layout::undecodable)?.0;
+        let mut blocked_key = self.blocked.get(order).ok_or_else(layout::undecodable_error)?;
+        blocked_key.entries = blocked_key.entries.saturating_sub(1);
+        if blocked_key.entries > 0 && blocked_key.first == number {
+            blocked_key.first =
+                self.first(rows, BLOCKED, &[order], number)?.ok_or_else(layout::undecodable_error)?.0;
         }
-        self.blocked.set(rows, &self.keys, order, wait)
+        self.blocked.set(rows, &self.keys, order, blocked_key)
     }
 
     /// Returns the rows of one list whose numbers are above `after`. For blocked entries, `key_parts` selects the
@@ -169,11 +174,11 @@ impl QueueLists {
     pub(super) fn finish(
         &mut self,
         rows: &mut dyn Rows,
-        place: EntryLocation,
+        location: EntryLocation,
         verdict: Verdict,
         now: Timestamp,
     ) -> Result<()> {
-        let EntryLocation { number, order, .. } = place;
+        let EntryLocation { number, order, .. } = location;
         if let (Verdict::Done, Some(&Some(InlineEntry { len, note }))) =
             (&verdict, self.handed_out.get(&number))
         {
@@ -208,7 +213,7 @@ impl QueueLists {
     }
 
     const fn subtract_waiting(&mut self, len: u64) {
-        self.counters().waiting = self.counters.waiting.saturating_sub(1);
+        self.counters_mut().waiting = self.counters.waiting.saturating_sub(1);
         self.counters.bytes = self.counters.bytes.saturating_sub(len);
     }
 
@@ -233,23 +238,23 @@ impl QueueLists {
         reason: String,
         history: History,
     ) -> Result<()> {
-        *self.counters().dead.entry(reason.clone()).or_default() += 1;
+        *self.counters_mut().dead.entry(reason.clone()).or_default() += 1;
         self.counters.dead_bytes += row.len;
         (row.reason, row.history) = (Some(reason), history);
         row.put(rows, self.keys.key(DEAD, &[number]))
     }
 
-    /// Deletes a dead letter, or requeues it if `resend_at` is set. Returns whether the dead letter existed.
+    /// Deletes a dead letter, or requeues it if `requeue_at` is set. Returns whether the dead letter existed.
     pub(super) fn remove_dead_letter(
         &mut self,
         rows: &mut dyn Rows,
         number: u64,
-        resend_at: Option<Timestamp>,
+        requeue_at: Option<Timestamp>,
     ) -> Result<bool> {
         let key = self.keys.key(DEAD, &[number]);
         let Some(mut row) = Row::get(rows, &key)? else { return Ok(false) };
         rows.set(key, None);
-        let (reason, counters) = (row.reason.take(), self.counters());
+        let (reason, counters) = (row.reason.take(), self.counters_mut());
         counters.dead_bytes = counters.dead_bytes.saturating_sub(row.len);
         counters.dead.retain(|counted_reason, count| {
             if Some(counted_reason) == reason.as_ref() {
@@ -257,7 +262,7 @@ impl QueueLists {
             }
             *count > 0
         });
-        let Some(now) = resend_at else {
+        let Some(now) = requeue_at else {
             self.keys.remove_body(rows, &row);
             return Ok(true);
         };
@@ -283,7 +288,7 @@ impl QueueLists {
         let ready = match self.handed_out.keys().next() {
             Some(&first) => Row::get(rows, &self.keys.key(READY, &[first]))?,
             None if ready > 0 => {
-                self.first(rows, READY, &[], self.seen.max(ready_floor))?.map(|(_, row)| row)
+                self.first(rows, READY, &[], self.last_seen_number.max(ready_floor))?.map(|(_, row)| row)
             }
             None => None,
         };
@@ -301,12 +306,12 @@ impl QueueLists {
     pub(super) fn page(
         &self,
         rows: &dyn Rows,
-        which: ListKind,
+        list_kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
         now: Timestamp,
     ) -> Result<Page> {
-        let kinds: &[u8] = if which == ListKind::Dead { &[DEAD] } else { &[BLOCKED, DELAYED, READY] };
+        let kinds: &[u8] = if list_kind == ListKind::Dead { &[DEAD] } else { &[BLOCKED, DELAYED, READY] };
         let (mut page, mut bytes) = (Page { entries: Vec::new(), next: after }, 0);
         for &kind in kinds {
             let prefix = self.keys.key(kind, &[]);

@@ -13,7 +13,7 @@ use crate::store::queue::QueueName;
 /// Rebuilds the counters and the blocked keys from the rows. Removes entries that cannot be read completely, and
 /// returns how many were removed. All blocked keys become due immediately.
 pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
-    let (mut all_counters, mut waits) =
+    let (mut all_counters, mut blocked_keys) =
         (BTreeMap::<QueueName, QueueCounters>::new(), BTreeMap::<Vec<u8>, BlockedKey>::new());
     let (mut after, mut removed) = (Bytes::new(), 0);
     while let page = rows.scan(&[layout::PREFIX], &after, 1000)?
@@ -44,13 +44,16 @@ pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
             counters.bytes += row.len;
             counters.ready += u64::from(kind == READY);
             if kind == BLOCKED {
-                let wait = BlockedKey { until: Timestamp::MIN, first: number, entries: 0 };
-                waits.entry(keys.key(layout::BLOCKED_KEY, &[row.order])).or_insert(wait).entries += 1;
+                let blocked_key = BlockedKey { until: Timestamp::MIN, first: number, entries: 0 };
+                blocked_keys
+                    .entry(keys.key(layout::BLOCKED_KEY, &[row.order]))
+                    .or_insert(blocked_key)
+                    .entries += 1;
             }
         }
     }
-    for (key, wait) in waits {
-        rows.set(key, Some(layout::encode(&wait, &[])?));
+    for (key, blocked_key) in blocked_keys {
+        rows.set(key, Some(layout::encode(&blocked_key, &[])?));
     }
     for (queue, counters) in all_counters {
         rows.set(layout::counters_key(&queue), Some(layout::encode(&counters, &[])?));

@@ -31,11 +31,11 @@ impl TakeInProgress<'_> {
     }
 
     fn hand_out(&mut self, rows: &dyn Rows, keys: &KeyBuilder, number: u64, row: Row) -> Result<()> {
-        let (place, body) =
+        let (location, body) =
             (EntryLocation { shard: self.shard, number, order: row.order }, keys.body(rows, &row)?);
         self.bytes += body.len();
         self.response.entries.push(Taken {
-            place,
+            place: location,
             id: row.id,
             body,
             age: self.now.since(row.at),
@@ -56,69 +56,74 @@ impl QueueLists {
         for _ in 0..MAX_ROWS_PER_STEP {
             let Some(at) = self.due_delayed(now) else { break };
             let (key, number) = (self.keys.key(DELAYED, &at), self.next_number());
-            let row = Row::get(rows, &key)?.ok_or_else(layout::undecodable)?;
+            let row = Row::get(rows, &key)?.ok_or_else(layout::undecodable_error)?;
             self.next_due = self.delayed_after(rows, &key)?;
             rows.set(key, None);
             self.put_ready(rows, number, &row)?;
         }
         let response = TakenBatch { entries: Vec::new(), more: self.due_delayed(now).is_some() };
-        let mut taking = TakeInProgress { take, shard, now, bytes: 0, response };
-        self.take_blocked(rows, &mut taking)?;
-        self.take_ready(rows, &mut taking)?;
-        Ok(taking.response)
+        let mut in_progress = TakeInProgress { take, shard, now, bytes: 0, response };
+        self.take_blocked(rows, &mut in_progress)?;
+        self.take_ready(rows, &mut in_progress)?;
+        Ok(in_progress.response)
     }
 
-    fn take_blocked(&self, rows: &dyn Rows, taking: &mut TakeInProgress<'_>) -> Result<()> {
-        let limit = if self.counters.ready > 0 { taking.take.limit.div_ceil(2) } else { taking.take.limit };
-        for (order, BlockedKey { first, entries, .. }) in self.blocked.due(taking.now) {
+    fn take_blocked(&self, rows: &dyn Rows, in_progress: &mut TakeInProgress<'_>) -> Result<()> {
+        let limit =
+            if self.counters.ready > 0 { in_progress.take.limit.div_ceil(2) } else { in_progress.take.limit };
+        for (order, BlockedKey { first, entries, .. }) in self.blocked.due(in_progress.now) {
             let (mut after, mut left) = (first - 1, usize::try_from(entries).unwrap_or(MAX_RUN).min(MAX_RUN));
             // The second condition avoids a scan if the key's only entry is one that the caller skips.
-            while left > 0 && !(left == 1 && after < first && taking.skips(first)) {
+            while left > 0 && !(left == 1 && after < first && in_progress.skips(first)) {
                 let page = self.scan(rows, BLOCKED, &[order], after, left)?;
-                (after, left) = (page.last().ok_or_else(layout::undecodable)?.0, left - page.len());
+                (after, left) = (page.last().ok_or_else(layout::undecodable_error)?.0, left - page.len());
                 for (number, row) in page {
-                    if taking.skips(number) {
+                    if in_progress.skips(number) {
                         continue;
                     }
-                    if taking.is_full(limit) {
+                    if in_progress.is_full(limit) {
                         return Ok(());
                     }
-                    taking.hand_out(rows, &self.keys, number, row)?;
+                    in_progress.hand_out(rows, &self.keys, number, row)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn take_ready(&mut self, rows: &mut dyn Rows, taking: &mut TakeInProgress<'_>) -> Result<()> {
-        let again: Vec<_> = self.handed_out.keys().copied().filter(|number| !taking.skips(*number)).collect();
-        for number in again {
-            if taking.is_full(taking.take.limit) {
+    fn take_ready(&mut self, rows: &mut dyn Rows, in_progress: &mut TakeInProgress<'_>) -> Result<()> {
+        let unfinished: Vec<_> =
+            self.handed_out.keys().copied().filter(|number| !in_progress.skips(*number)).collect();
+        for number in unfinished {
+            if in_progress.is_full(in_progress.take.limit) {
                 return Ok(());
             }
-            let row = Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable)?;
-            self.hand_out_or_block(rows, taking, number, row)?;
+            let row =
+                Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable_error)?;
+            self.hand_out_or_block(rows, in_progress, number, row)?;
         }
         let mut moved = 0;
         loop {
             let unseen = usize::try_from(self.counters.ready)
                 .unwrap_or(usize::MAX)
                 .saturating_sub(self.handed_out.len());
-            let capacity = taking.take.limit.saturating_sub(taking.response.entries.len());
+            let capacity = in_progress.take.limit.saturating_sub(in_progress.response.entries.len());
             // Once too many entries have been moved, a limit of 0 ends the call and sets the `more` flag.
-            if unseen == 0 || taking.is_full(if moved < MAX_ROWS_PER_STEP { taking.take.limit } else { 0 }) {
+            if unseen == 0
+                || in_progress.is_full(if moved < MAX_ROWS_PER_STEP { in_progress.take.limit } else { 0 })
+            {
                 return Ok(());
             }
             let page = self.next_ready(rows, unseen, capacity.min(MAX_ROWS_PER_STEP))?;
-            page.first().ok_or_else(layout::undecodable)?;
+            page.first().ok_or_else(layout::undecodable_error)?;
             for (number, row) in page {
-                if taking.is_full(taking.take.limit) {
+                if in_progress.is_full(in_progress.take.limit) {
                     return Ok(());
                 }
-                self.seen = number;
+                self.last_seen_number = number;
                 self.handed_out.insert(number, row.as_inline());
-                if !taking.skips(number) {
-                    moved += usize::from(self.hand_out_or_block(rows, taking, number, row)?);
+                if !in_progress.skips(number) {
+                    moved += usize::from(self.hand_out_or_block(rows, in_progress, number, row)?);
                 }
             }
         }
@@ -126,13 +131,14 @@ impl QueueLists {
 
     /// Returns up to `limit` of the `unseen` ready entries, which no `take` has returned yet.
     fn next_ready(&self, rows: &dyn Rows, unseen: usize, limit: usize) -> Result<Vec<(u64, Row)>> {
-        let after = self.seen.max(self.counters.ready_floor);
+        let after = self.last_seen_number.max(self.counters.ready_floor);
         if unseen > limit || after + unseen as u64 != self.counters.last {
             return self.scan(rows, READY, &[], after, unseen.min(limit));
         }
         // The consumer is keeping up, so these rows are still in memory. Point reads find them there, whereas a scan
         // would also search every table of the database.
-        let get = |number| Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable);
+        let get =
+            |number| Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable_error);
         (after + 1..=self.counters.last).map(|number| Ok((number, get(number)?))).collect()
     }
 
@@ -141,15 +147,16 @@ impl QueueLists {
     fn hand_out_or_block(
         &mut self,
         rows: &mut dyn Rows,
-        taking: &mut TakeInProgress<'_>,
+        in_progress: &mut TakeInProgress<'_>,
         number: u64,
         row: Row,
     ) -> Result<bool> {
-        let Some(wait) = self.blocked.get(row.order) else {
-            return taking.hand_out(rows, &self.keys, number, row).map(|()| false);
+        let Some(blocked_key) = self.blocked.get(row.order) else {
+            return in_progress.hand_out(rows, &self.keys, number, row).map(|()| false);
         };
-        taking.response.more |= wait.until <= taking.now && wait.entries < MAX_RUN as u64;
+        in_progress.response.more |=
+            blocked_key.until <= in_progress.now && blocked_key.entries < MAX_RUN as u64;
         self.remove_ready(rows, number);
-        self.put_blocked(rows, number, &row, wait.until).map(|()| true)
+        self.put_blocked(rows, number, &row, blocked_key.until).map(|()| true)
     }
 }
