@@ -15,7 +15,7 @@ pub(crate) struct Acks<A> {
     /// The tag of the first entry.
     first: u64,
     entries: VecDeque<Entry<A>>,
-    returned: Vec<PendingAck<A>>,
+    requeues: Vec<PendingAck<A>>,
     settled: usize,
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum AckKind {
 
 impl<A> Default for Acks<A> {
     fn default() -> Self {
-        Self { first: 1, entries: VecDeque::new(), returned: Vec::new(), settled: 0 }
+        Self { first: 1, entries: VecDeque::new(), requeues: Vec::new(), settled: 0 }
     }
 }
 
@@ -86,23 +86,23 @@ impl<A> Acks<A> {
             return;
         };
         if let Entry::Unsettled(ack) = mem::replace(entry, Entry::Acknowledged) {
-            self.returned
+            self.requeues
                 .push(PendingAck { ack, kind: if failed { AckKind::Reject } else { AckKind::Nack } });
         }
     }
 
     /// Returns whether any ack or requeue has yet to be sent.
     pub(crate) const fn has_pending(&self) -> bool {
-        self.settled > 0 || !self.returned.is_empty()
+        self.settled > 0 || !self.requeues.is_empty()
     }
 
     /// Returns all pending requeues or, if there are none, one ack for the settled prefix. The caller must send the
     /// result before it takes anything else.
     pub(crate) fn take_next(&mut self) -> Vec<PendingAck<A>> {
-        if self.returned.is_empty() {
+        if self.requeues.is_empty() {
             return self.take_prefix().into_iter().collect();
         }
-        mem::take(&mut self.returned)
+        mem::take(&mut self.requeues)
     }
 
     /// Returns one ack for all settled deliveries before the first unsettled one.
@@ -199,7 +199,7 @@ mod tests {
         #[test]
         fn only_settled_deliveries_are_acknowledged_and_each_once(steps in prop::collection::vec(step(), 0..200)) {
             let (mut broker, mut acks) = (Broker::default(), Acks::default());
-            let (mut open, mut settled, mut returned) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+            let (mut open, mut settled, mut requeues) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
             let mut acknowledged = BTreeSet::new();
             let mut check = |broker: &mut Broker, settled: &BTreeSet<u64>, ready: Vec<PendingAck<u64>>| {
                 for ready in ready {
@@ -220,16 +220,16 @@ mod tests {
                         acks.delivered(tag);
                         open.push(tag);
                     }
-                    Step::Settle(which) if !open.is_empty() => {
-                        let tag = open.swap_remove(which.index(open.len()));
+                    Step::Settle(choice) if !open.is_empty() => {
+                        let tag = open.swap_remove(choice.index(open.len()));
                         settled.insert(tag);
                         acks.settle(tag);
                         // Settling twice has no effect.
                         acks.settle(tag);
                     }
-                    Step::Requeue(which) if !open.is_empty() => {
-                        let tag = open.swap_remove(which.index(open.len()));
-                        returned.insert(tag);
+                    Step::Requeue(choice) if !open.is_empty() => {
+                        let tag = open.swap_remove(choice.index(open.len()));
+                        requeues.insert(tag);
                         acks.requeue(tag, tag % 2 == 0);
                         // Settling after a requeue has no effect.
                         acks.settle(tag);
@@ -246,7 +246,7 @@ mod tests {
             check(&mut broker, &settled, acks.take_next())?;
             check(&mut broker, &settled, acks.take_next())?;
             prop_assert!(broker.unacknowledged.is_empty() && !acks.has_pending());
-            prop_assert_eq!(broker.delivered, (settled.len() + returned.len()) as u64);
+            prop_assert_eq!(broker.delivered, (settled.len() + requeues.len()) as u64);
         }
     }
 

@@ -9,7 +9,7 @@
 //! - `rescue` saves messages that approach the `delivery_limit` of a quorum queue.
 //! - `publisher` publishes dead letters and `replies`, and the delayed messages of `requeue`.
 //! - `wire` is a frame-level connection for messages that lapin can't parse. `unreadable` uses it to dead-letter
-//!   them, and `drain` to collect dead letters.
+//!   them, and `dead_letter_reader` to collect dead letters.
 
 pub(crate) mod arguments;
 pub(crate) mod channel;
@@ -18,7 +18,7 @@ mod close;
 pub(crate) mod connection;
 pub(crate) mod consumer;
 pub(crate) mod delivery_limit;
-pub(crate) mod drain;
+pub(crate) mod dead_letter_reader;
 pub(crate) mod inspect;
 pub(crate) mod monitor;
 mod origin;

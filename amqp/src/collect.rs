@@ -12,8 +12,8 @@ use lapin::types::FieldTable;
 
 use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::BACKOFF;
-use crate::client::drain::Drain;
-use crate::config::{AmqpConfig, short};
+use crate::client::dead_letter_reader::DeadLetterReader;
+use crate::config::{AmqpConfig, short_string};
 use crate::error::AmqpError;
 use crate::message::dead_letter;
 
@@ -61,10 +61,10 @@ impl AmqpCollector {
     /// Fails if the queue does not exist, or if the broker does not return its counts.
     pub async fn open(config: AmqpConfig) -> Result<Self, CollectError> {
         let broker = Broker::new(&config);
-        let connection = broker.connect("counting").await.map_err(failed)?;
+        let connection = broker.connect("counting").await.map_err(read_error)?;
         let counts = async {
             let channel = broker.with_timeout(connection.create_channel()).await?;
-            let (queue, passive) = (short(config.queue()), QueueDeclareOptions::default().passive());
+            let (queue, passive) = (short_string(config.queue()), QueueDeclareOptions::default().passive());
             let queue =
                 broker.with_timeout(channel.queue_declare(queue, passive, FieldTable::default())).await?;
             broker.with_timeout(channel.close(200, "done".into())).await?;
@@ -75,7 +75,7 @@ impl AmqpCollector {
         match counts {
             Ok((count, consumers)) => Ok(Self { config, count, consumers }),
             Err(error) if is_not_found(&error) => Err(CollectError::NoQueue(config.queue().to_owned())),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(read_error(error)),
         }
     }
 
@@ -122,30 +122,30 @@ impl AmqpCollector {
         operator.overview().await?;
 
         let (config, mut moved) = (&self.config, Moved { stored: 0, missed: self.count.into() });
-        let mut drain = Drain::open(&Broker::new(config)).await.map_err(failed)?;
+        let mut reader = DeadLetterReader::open(&Broker::new(config)).await.map_err(read_error)?;
         while moved.missed > 0 {
             let count = u16::try_from(moved.missed).unwrap_or(u16::MAX).min(config.limits.prefetch);
-            let taken = drain.take(config.queue(), count).await.map_err(failed)?;
+            let taken = reader.take(config.queue(), count).await.map_err(read_error)?;
             if taken.is_empty() {
                 break;
             }
             let on_error = &on_error;
             // Store each separately, because retrying a batch would store its successful entries twice.
             let calls = stream::iter(taken).map(|(tag, raw)| async move {
-                let (dead_letter, own) = dead_letter::read(raw, config.queue(), &config.order_key);
-                (tag, store(operator, &[dead_letter], scope.or(own.as_ref()), on_error).await)
+                let (dead_letter, source_scope) = dead_letter::read(raw, config.queue(), &config.order_key);
+                (tag, store(operator, &[dead_letter], scope.or(source_scope.as_ref()), on_error).await)
             });
             let mut results = calls.buffer_unordered(STORE_CONCURRENCY);
             while let Some((tag, is_stored)) = results.next().await {
                 if !is_stored {
                     let problem = "a dead letter names no scope, and the queue's name is not a valid scope";
-                    return Err(failed(BrokerError::Other(problem.to_owned())));
+                    return Err(read_error(BrokerError::Other(problem.to_owned())));
                 }
-                drain.acknowledge(tag).await.map_err(failed)?;
+                reader.acknowledge(tag).await.map_err(read_error)?;
                 moved = Moved { stored: moved.stored + 1, missed: moved.missed.saturating_sub(1) };
             }
         }
-        drain.close(config.queue()).await.map_err(failed)?;
+        reader.close(config.queue()).await.map_err(read_error)?;
         Ok(moved)
     }
 }
@@ -168,7 +168,7 @@ async fn store(
     }
 }
 
-fn failed(error: BrokerError) -> CollectError {
+fn read_error(error: BrokerError) -> CollectError {
     error.into_error("the dead letters can't be read").into()
 }
 

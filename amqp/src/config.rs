@@ -15,7 +15,7 @@ use crate::config::address::Address;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The maximum length of a queue name. AMQP allows 255 bytes, and the rest is reserved for Einmal's suffixes.
-const MAX_NAME: usize = 220;
+const MAX_QUEUE_NAME_BYTES: usize = 220;
 
 /// The settings of a consumer, created with [`AmqpConfig::builder`].
 ///
@@ -200,8 +200,8 @@ impl AmqpConfigBuilder {
     /// Sets the timeout for closing, which covers the last acks and replies. The default is 20 s, and the range is 1
     /// s to 10 min.
     #[doc(alias = "close_timeout")]
-    pub const fn close(mut self, budget: Duration) -> Self {
-        self.limits.close = budget;
+    pub const fn close(mut self, close_timeout: Duration) -> Self {
+        self.limits.close = close_timeout;
         self
     }
 
@@ -271,8 +271,8 @@ impl AmqpConfigBuilder {
             let problem = format!("must be a name without space around it, not {queue:?}");
             return Err(InvalidSetting::new("queue", problem));
         }
-        if queue.len() > MAX_NAME {
-            let problem = format!("must have at most {MAX_NAME} bytes, not {}", queue.len());
+        if queue.len() > MAX_QUEUE_NAME_BYTES {
+            let problem = format!("must have at most {MAX_QUEUE_NAME_BYTES} bytes, not {}", queue.len());
             return Err(InvalidSetting::new("queue", problem));
         }
         let name = name.unwrap_or_else(|| format!("einmal {queue}"));
@@ -310,7 +310,7 @@ impl fmt::Debug for AmqpConfigBuilder {
 }
 
 /// Converts a name, whose length has been validated, to an AMQP short string.
-pub(crate) fn short(text: &str) -> ShortString {
+pub(crate) fn short_string(text: &str) -> ShortString {
     ShortString::truncated(text)
 }
 

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::client::connection::{Broker, BrokerError};
 use crate::client::publisher::{PublishError, Publisher, Route, fits};
-use crate::config::{AmqpConfig, AmqpConfigBuilder, short};
+use crate::config::{AmqpConfig, AmqpConfigBuilder, short_string};
 use crate::message::PERSISTENT;
 
 /// The maximum number of messages in flight, and so of channels. Hosted brokers allow few channels per connection.
@@ -111,11 +111,11 @@ impl AmqpDestinationBuilder {
         policy.check()?;
         policy.at_once = policy.at_once.min(CHANNELS);
         let (field, name) = exchange.as_ref().map_or(("queue", &routing_key), |name| ("exchange", name));
-        if name.is_empty() || name.trim().len() != name.len() || !is_short(name) {
+        if name.is_empty() || name.trim().len() != name.len() || !is_short_string(name) {
             let problem = format!("must be a name of 1 to 255 bytes without space around it, not {name:?}");
             return Err(InvalidSetting::new(field, problem));
         }
-        if !is_short(&routing_key) {
+        if !is_short_string(&routing_key) {
             return Err(InvalidSetting::new("routing_key", "must have at most 255 bytes, and no NUL"));
         }
         let mut config = broker.build()?;
@@ -136,7 +136,7 @@ impl fmt::Debug for AmqpDestinationBuilder {
 }
 
 /// Returns whether `text` is a valid AMQP short string.
-fn is_short(text: &str) -> bool {
+fn is_short_string(text: &str) -> bool {
     text.len() <= 255 && !text.contains('\0')
 }
 
@@ -230,21 +230,21 @@ fn properties(message: &Outgoing) -> Result<BasicProperties, Undelivered> {
             Ok(text) => AMQPValue::LongString(text.into()),
             Err(_) => AMQPValue::ByteArray(value.to_vec().into()),
         };
-        headers.insert(short(name), value);
+        headers.insert(short_string(name), value);
     }
     for (name, value) in message.cloud_event() {
         let name = format!("{CLOUD_EVENTS_PREFIX}{name}");
-        if !is_short(&name) {
+        if !is_short_string(&name) {
             return Err(Undelivered::rejected(
                 "the name of a CloudEvent's attribute has more than 243 bytes",
             ));
         }
-        headers.insert(short(&name), AMQPValue::LongString(value.into()));
+        headers.insert(short_string(&name), AMQPValue::LongString(value.into()));
     }
-    let id = short(&message.id().to_string());
+    let id = short_string(&message.id().to_string());
     let mut properties = BasicProperties::default().with_delivery_mode(PERSISTENT).with_message_id(id);
     if let Some(content_type) = message.content_type() {
-        properties = properties.with_content_type(short(content_type));
+        properties = properties.with_content_type(short_string(content_type));
     }
     Ok(if headers.inner().is_empty() { properties } else { properties.with_headers(headers) })
 }
@@ -257,7 +257,7 @@ impl Destination for AmqpDestination {
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
         let key = message.address().unwrap_or(&self.routing_key);
-        if !is_short(key) {
+        if !is_short_string(key) {
             return Err(Undelivered::rejected(
                 "the message's address is not a valid routing key: at most 255 bytes, and no NUL",
             ));

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use einmal::{DeadLetter, Delivery, Header, Position, Timestamp};
 use lapin::BasicProperties;
-use lapin::message::Delivery as Native;
+use lapin::message::Delivery as LapinDelivery;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
-use crate::config::{OrderKey, short};
+use crate::config::{OrderKey, short_string};
 
 /// The headers in which a republished message records its original exchange and routing key.
 pub(crate) const EXCHANGE: &str = "einmal-exchange";
@@ -61,23 +61,23 @@ impl std::fmt::Debug for AmqpMessage {
 ///
 /// [`Idempotent::process`]: einmal::Idempotent::process
 #[doc(alias = "to_delivery")]
-pub fn delivery_of(queue: impl Into<Arc<str>>, message: &mut Native) -> Delivery {
+pub fn delivery_of(queue: impl Into<Arc<str>>, message: &mut LapinDelivery) -> Delivery {
     take(queue.into(), &OrderKey::default(), message)
 }
 
 /// Moves the contents of a message from `queue` into a delivery, leaving its acker in place.
-pub(crate) fn take(queue: Arc<str>, order_key: &OrderKey, native: &mut Native) -> Delivery {
-    let payload = Bytes::from(std::mem::take(&mut native.data));
-    let properties = std::mem::take(&mut native.properties);
+pub(crate) fn take(queue: Arc<str>, order_key: &OrderKey, lapin_delivery: &mut LapinDelivery) -> Delivery {
+    let payload = Bytes::from(std::mem::take(&mut lapin_delivery.data));
+    let properties = std::mem::take(&mut lapin_delivery.properties);
     let table = properties.headers().as_ref().map(FieldTable::inner);
     let header_text = |name: &str| match table?.get(name)? {
         AMQPValue::LongString(text) => std::str::from_utf8(text.as_bytes()).ok().map(str::to_owned),
         _ => None,
     };
     let message = AmqpMessage {
-        exchange: header_text(EXCHANGE).unwrap_or_else(|| native.exchange.to_string()),
-        routing_key: header_text(ROUTING_KEY).unwrap_or_else(|| native.routing_key.to_string()),
-        redelivered: native.redelivered,
+        exchange: header_text(EXCHANGE).unwrap_or_else(|| lapin_delivery.exchange.to_string()),
+        routing_key: header_text(ROUTING_KEY).unwrap_or_else(|| lapin_delivery.routing_key.to_string()),
+        redelivered: lapin_delivery.redelivered,
         properties,
     };
     delivery(queue, order_key, message, payload)
@@ -90,9 +90,9 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
         OrderKey::Header(name) => headers.iter().find(|header| *header.0 == **name).and_then(|h| h.1.clone()),
     };
     // A quorum queue records how often the message was delivered before.
-    let before =
+    let earlier_deliveries =
         message.properties.headers().as_ref().and_then(|table| table.inner().get("x-delivery-count"));
-    let attempt = before.and_then(integer).and_then(|before| u32::try_from(before.saturating_add(1)).ok());
+    let attempt = earlier_deliveries.and_then(integer).and_then(|earlier_deliveries| u32::try_from(earlier_deliveries.saturating_add(1)).ok());
     let sent_at = *message.properties.timestamp();
     Delivery::new(Position::in_queue(queue), Some(payload))
         .with_key(key)
@@ -105,7 +105,7 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
 /// Returns the descriptive properties under their usual header names, followed by the headers as text. Headers that
 /// hold tables or arrays are available only in [`AmqpMessage::properties`].
 fn headers(properties: &BasicProperties) -> Vec<Header> {
-    let known = [
+    let descriptive = [
         ("message-id", properties.message_id()),
         ("content-type", properties.content_type()),
         ("content-encoding", properties.content_encoding()),
@@ -113,13 +113,13 @@ fn headers(properties: &BasicProperties) -> Vec<Header> {
         ("type", properties.kind()),
         ("app-id", properties.app_id()),
     ];
-    let known = known.into_iter().filter_map(|(name, value)| {
+    let descriptive = descriptive.into_iter().filter_map(|(name, value)| {
         let value = value.as_ref()?.as_str();
         Some((name.into(), Some(Bytes::copy_from_slice(value.as_bytes()))))
     });
     let table = properties.headers().iter().flat_map(|table| table.inner());
     let table = table.filter_map(|(name, value)| Some((name.as_str().into(), text(value)?)));
-    known.chain(table).collect()
+    descriptive.chain(table).collect()
 }
 
 /// Converts a header value to text. Returns `Some(None)` for a void value, and `None` if there is no text form.
@@ -153,14 +153,14 @@ fn integer(value: &AMQPValue) -> Option<i64> {
 }
 
 /// Escapes NUL as `\0`, because lapin reads strings that contain it but refuses to write them.
-fn writable(text: &ShortString) -> ShortString {
+fn escape_nul(text: &ShortString) -> ShortString {
     match text.as_str().contains('\0') {
         true => ShortString::truncated(text.as_str().replace('\0', "\\0")),
         false => text.clone(),
     }
 }
 
-type Set = fn(BasicProperties, ShortString) -> BasicProperties;
+type PropertySetter = fn(BasicProperties, ShortString) -> BasicProperties;
 
 /// Returns whether the broker interprets or maintains this header, so that it must not be republished.
 ///
@@ -181,7 +181,7 @@ pub(crate) fn republish_properties<'a>(
 ) -> BasicProperties {
     let mut table = FieldTable::default();
     let mut add = |name: &str, value: String| {
-        table.insert(short(name), AMQPValue::LongString(value.into()));
+        table.insert(short_string(name), AMQPValue::LongString(value.into()));
     };
     let message = delivery.original::<AmqpMessage>();
     if let Some(message) = message {
@@ -192,12 +192,12 @@ pub(crate) fn republish_properties<'a>(
     let properties = message.map(|message| message.properties.clone()).unwrap_or_default();
     for (name, value) in properties.headers().iter().flat_map(|table| table.inner()) {
         if !name.as_str().starts_with(DeadLetter::HEADER_PREFIX) && !is_broker_header(name.as_str()) {
-            table.insert(writable(name), value.clone());
+            table.insert(escape_nul(name), value.clone());
         }
     }
     // `expiration` is not copied, because the copy could expire while it waits. Neither is `user_id`, which the
     // broker checks against the publishing user.
-    let copied: [(_, Set); 7] = [
+    let copied: [(_, PropertySetter); 7] = [
         (properties.content_type(), BasicProperties::with_content_type),
         (properties.content_encoding(), BasicProperties::with_content_encoding),
         (properties.correlation_id(), BasicProperties::with_correlation_id),
@@ -208,7 +208,7 @@ pub(crate) fn republish_properties<'a>(
     ];
     let copy = BasicProperties::default().with_headers(table).with_delivery_mode(PERSISTENT);
     let mut copy = copied.into_iter().fold(copy, |copy, (value, set)| match value {
-        Some(value) => set(copy, writable(value)),
+        Some(value) => set(copy, escape_nul(value)),
         None => copy,
     });
     if let Some(priority) = *properties.priority() {
@@ -226,11 +226,11 @@ mod tests {
 
     #[test]
     fn message_from_a_custom_loop_keeps_its_properties_as_a_dead_letter() {
-        let mut native = Native::mock(7, "shop".into(), "orders".into(), false, b"{}".to_vec());
+        let mut lapin_delivery = LapinDelivery::mock(7, "shop".into(), "orders".into(), false, b"{}".to_vec());
         let mut headers = FieldTable::default();
         headers.insert("tenant".into(), AMQPValue::LongString("a".into()));
-        native.properties = BasicProperties::default().with_message_id("m-1".into()).with_headers(headers);
-        let delivery = delivery_of("orders", &mut native);
+        lapin_delivery.properties = BasicProperties::default().with_message_id("m-1".into()).with_headers(headers);
+        let delivery = delivery_of("orders", &mut lapin_delivery);
         assert_eq!(delivery.payload().unwrap(), "{}");
         let header = |name: &str| delivery.headers().iter().find(|header| *header.0 == *name);
         assert_eq!(header("message-id").unwrap().1.as_ref().unwrap(), "m-1");
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn republished_message_drops_broker_headers_and_escapes_nul() {
-        let mut native = Native::mock(7, "".into(), "orders".into(), false, Vec::new());
+        let mut lapin_delivery = LapinDelivery::mock(7, "".into(), "orders".into(), false, Vec::new());
         let mut headers = FieldTable::default();
         for name in [
             "CC",
@@ -258,8 +258,8 @@ mod tests {
         ] {
             headers.insert(name.into(), AMQPValue::Boolean(true));
         }
-        native.properties = BasicProperties::default().with_message_id("m\0".into()).with_headers(headers);
-        let copy = republish_properties(&delivery_of("orders", &mut native), Vec::new());
+        lapin_delivery.properties = BasicProperties::default().with_message_id("m\0".into()).with_headers(headers);
+        let copy = republish_properties(&delivery_of("orders", &mut lapin_delivery), Vec::new());
         assert_eq!(copy.message_id().as_ref().unwrap().as_str(), "m\\0");
         let names: Vec<_> =
             copy.headers().as_ref().unwrap().inner().keys().map(ShortString::as_str).collect();

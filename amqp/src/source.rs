@@ -21,7 +21,7 @@ use crate::names;
 /// Collects the ack events of one channel. A delivery can be acknowledged only on the channel that delivered it, so
 /// events that arrive after the channel has ended are ignored.
 #[derive(Debug)]
-pub(crate) struct Generation {
+pub(crate) struct AckMailbox {
     queue: Arc<str>,
     events: Mutex<AckEvents>,
     pub(crate) changed: Notify,
@@ -33,12 +33,12 @@ pub(crate) struct Generation {
 pub(crate) struct AckEvents {
     pub(crate) settled: Vec<u64>,
     /// Deliveries to requeue with the broker's retry delay, each with whether an attempt has just failed.
-    pub(crate) returned: Vec<(u64, bool)>,
+    pub(crate) requeued: Vec<(u64, bool)>,
     /// Deliveries that were dropped without being settled.
     pub(crate) dropped: Vec<(u64, Delivery)>,
 }
 
-impl Generation {
+impl AckMailbox {
     pub(crate) fn new(queue: Arc<str>) -> Self {
         let (events, changed, ended) = (Mutex::default(), Notify::new(), CancellationToken::new());
         Self { queue, events, changed, ended }
@@ -62,7 +62,7 @@ impl Generation {
     }
 
     fn requeue(&self, tag: u64, failed: bool) {
-        self.events().returned.push((tag, failed));
+        self.events().requeued.push((tag, failed));
         self.changed.notify_one();
     }
 
@@ -92,9 +92,9 @@ pub struct AmqpAck {
     /// The delivery tag, or `None` once it has been used.
     tag: Option<u64>,
     delivery: Delivery,
-    generation: Arc<Generation>,
+    mailbox: Arc<AckMailbox>,
     ack_context: Arc<AckContext>,
-    delivered: Instant,
+    delivered_at: Instant,
     /// Counts the message while it waits for its retry in this process.
     waiting: Option<RetryWait>,
 }
@@ -103,11 +103,11 @@ impl AmqpAck {
     pub(crate) fn new(
         tag: u64,
         delivery: Delivery,
-        generation: Arc<Generation>,
+        mailbox: Arc<AckMailbox>,
         ack_context: Arc<AckContext>,
     ) -> Self {
-        let (tag, delivered, waiting) = (Some(tag), Instant::now(), None);
-        Self { tag, delivery, generation, ack_context, delivered, waiting }
+        let (tag, delivered_at, waiting) = (Some(tag), Instant::now(), None);
+        Self { tag, delivery, mailbox, ack_context, delivered_at, waiting }
     }
 
     /// Requeues the message for a retry after `delay`. Returns false if it must wait in this process instead.
@@ -116,16 +116,16 @@ impl AmqpAck {
         if requeuer.uses_broker_delays() {
             // If the nack is lost with its channel, the broker redelivers the message anyway.
             if let Some(tag) = self.tag.take() {
-                self.generation.requeue(tag, failed);
+                self.mailbox.requeue(tag, failed);
             }
             return true;
         }
-        let returned =
-            requeuer.to_delay_queue(&self.delivery, delay).await || self.wait_then_republish(delay).await;
-        if returned && let Some(tag) = self.tag.take() {
-            self.generation.settle(tag);
+        let requeued =
+            requeuer.publish_to_delay_queue(&self.delivery, delay).await || self.wait_then_republish(delay).await;
+        if requeued && let Some(tag) = self.tag.take() {
+            self.mailbox.settle(tag);
         }
-        returned
+        requeued
     }
 
     /// Handles a retry without a delay queue. If the message can't wait in this process for the whole `delay`, it
@@ -133,18 +133,18 @@ impl AmqpAck {
     async fn wait_then_republish(&mut self, delay: Duration) -> bool {
         let window = Arc::clone(&self.ack_context.window);
         self.waiting = None;
-        if self.ack_context.requeuer.makes_copies()
-            && let Some(hold) = window.hold(self.delivered.elapsed(), delay)
+        if self.ack_context.requeuer.may_republish()
+            && let Some(hold) = window.max_hold(self.delivered_at.elapsed(), delay)
         {
             let _turn = tokio::select! {
                 turn = sleep(hold).then(|()| self.ack_context.requeuer.turn()) => turn,
-                () = self.generation.ended.cancelled() => return false,
+                () = self.mailbox.ended.cancelled() => return false,
                 () = self.ack_context.closing.cancelled() => return false,
             };
-            match self.ack_context.requeuer.to_tail(&self.delivery).await {
+            match self.ack_context.requeuer.republish_to_tail(&self.delivery).await {
                 Ok(()) => return true,
                 Err(error) => tracing::warn!(
-                    queue = %self.generation.queue, %error,
+                    queue = %self.mailbox.queue, %error,
                     "a message that waits for its retry could not be republished, and keeps its prefetch slot"
                 ),
             }
@@ -158,7 +158,7 @@ impl AmqpAck {
 impl Ack for AmqpAck {
     fn settle(mut self) {
         if let Some(tag) = self.tag.take() {
-            self.generation.settle(tag);
+            self.mailbox.settle(tag);
         }
     }
 
@@ -166,8 +166,8 @@ impl Ack for AmqpAck {
     fn settle_as(mut self, settled: &Settled) {
         let Some(tag) = self.tag.take() else { return };
         match self.ack_context.replies.outgoing_for(&self.delivery, settled) {
-            Some(outgoing) => self.ack_context.replies.run(outgoing, Arc::clone(&self.generation), tag),
-            None => self.generation.settle(tag),
+            Some(outgoing) => self.ack_context.replies.run(outgoing, Arc::clone(&self.mailbox), tag),
+            None => self.mailbox.settle(tag),
         }
     }
 
@@ -183,10 +183,10 @@ impl Ack for AmqpAck {
 impl Drop for AmqpAck {
     fn drop(&mut self) {
         if let Some(tag) = self.tag.take()
-            && !self.generation.has_ended()
+            && !self.mailbox.has_ended()
         {
-            self.generation.events().dropped.push((tag, self.delivery.clone()));
-            self.generation.changed.notify_one();
+            self.mailbox.events().dropped.push((tag, self.delivery.clone()));
+            self.mailbox.changed.notify_one();
         }
     }
 }

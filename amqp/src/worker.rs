@@ -36,7 +36,7 @@ pub struct AmqpWorker {
     worker: Arc<Worker>,
     publisher: Arc<Publisher>,
     dead_letters: Option<DeadLetterQueue>,
-    expected: Option<Expectations>,
+    expectations: Option<Expectations>,
     in_order: bool,
 }
 
@@ -61,14 +61,14 @@ impl AmqpWorker {
     /// `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
         let (health, publisher) = (self.worker.health().clone(), Arc::clone(&self.publisher));
-        let (dead_letters, expected) = (self.dead_letters.clone(), self.expected);
+        let (dead_letters, expectations) = (self.dead_letters.clone(), self.expectations);
         let worker = Some(Arc::clone(&self.worker));
         let (source, consumer) = AmqpConsumer::start_with(
             &self.config,
             health,
             publisher,
             dead_letters,
-            expected,
+            expectations,
             self.in_order,
             worker,
         );
@@ -114,7 +114,7 @@ impl Adapter for AmqpConfig {
         let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
-        let (expected, in_order) =
+        let (expectations, in_order) =
             (Some(Expectations::from_policy(&policy)), worker_config.lanes != Lanes::None);
         if let Some(queue) = &dead_letters {
             queue.check(self.queue())?;
@@ -125,6 +125,6 @@ impl Adapter for AmqpConfig {
             ));
         }
         let worker = Arc::new(worker(settings.originals(to_stored, from_stored))?);
-        Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expected, in_order })
+        Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expectations, in_order })
     }
 }

@@ -21,9 +21,9 @@ use lapin::{Connection, ErrorKind};
 use crate::client::connection::{Broker, BrokerError};
 use crate::client::delivery_limit::{self, Limit};
 use crate::client::queues::is_at_least;
-use crate::client::subscription::WhenUnused;
+use crate::client::subscription::SubscriptionRule;
 use crate::client::wire::Wire;
-use crate::config::{AmqpConfig, short};
+use crate::config::{AmqpConfig, short_string};
 
 /// The argument that prevents a declaration from creating a queue. Its value is no valid age, so it can't create a
 /// stream either.
@@ -34,7 +34,7 @@ const MAX_PROBES: usize = 30;
 /// The worker's settings that the queue is checked against.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expectations {
-    attempts: u32,
+    max_attempts: u32,
     time_limit: Duration,
     /// The maximum total backoff of one message.
     total_backoff: Duration,
@@ -45,18 +45,18 @@ impl Expectations {
         let rules = policy.rules();
         let total_backoff = (1..rules.max_failures).map(|failures| policy.backoff().ceiling(failures)).sum();
         Self {
-            attempts: rules.max_failures.max(rules.max_crashes),
+            max_attempts: rules.max_failures.max(rules.max_crashes),
             time_limit: policy.time_limit(),
             total_backoff,
         }
     }
 
-    /// Returns a warning if an ordered message's retries can outlast the broker's consumer `timeout`.
-    pub(crate) fn check_ordered_backoff(self, timeout: Duration) -> Option<String> {
-        (self.total_backoff >= timeout).then(|| {
+    /// Returns a warning if an ordered message's retries can outlast the broker's consumer `consumer_timeout`.
+    pub(crate) fn check_ordered_backoff(self, consumer_timeout: Duration) -> Option<String> {
+        (self.total_backoff >= consumer_timeout).then(|| {
             format!(
                 "a failing message blocks the ordered messages behind it for up to {:?}, but the broker requeues all \
-                 messages after {timeout:?}. Raise its consumer_timeout, or shorten the backoff",
+                 messages after {consumer_timeout:?}. Raise its consumer_timeout, or shorten the backoff",
                 self.total_backoff
             )
         })
@@ -67,26 +67,26 @@ impl Expectations {
         let number = |name| number(arguments, name);
         let mut warnings = Vec::new();
         let limit = number("x-delivery-limit");
-        if let Some(limit) = limit.filter(|limit| *limit < self.attempts.into()) {
+        if let Some(limit) = limit.filter(|limit| *limit < self.max_attempts.into()) {
             warnings.push(format!(
                 "the queue drops a message after {limit} returns, but the worker allows {} attempts. The broker may \
                  drop a message that still has attempts left. Raise x-delivery-limit",
-                self.attempts
+                self.max_attempts
             ));
         }
-        let deletes = ["x-delivery-limit", "x-message-ttl"].into_iter().filter(|name| number(name).is_some());
-        let deletes: Vec<_> = deletes.chain(drop_head_limits(arguments)).collect();
-        if !deletes.is_empty() && !arguments.contains_key("x-dead-letter-exchange") {
+        let dropping_arguments = ["x-delivery-limit", "x-message-ttl"].into_iter().filter(|name| number(name).is_some());
+        let dropping_arguments: Vec<_> = dropping_arguments.chain(drop_head_limits(arguments)).collect();
+        if !dropping_arguments.is_empty() && !arguments.contains_key("x-dead-letter-exchange") {
             warnings.push(format!(
                 "the queue has no dead-letter exchange, so the broker deletes the messages that are dropped by {}. \
                  Give the queue x-dead-letter-exchange",
-                deletes.join(", ")
+                dropping_arguments.join(", ")
             ));
         }
-        let timeout = number("x-consumer-timeout").map(Duration::from_millis);
-        if let Some(timeout) = timeout.filter(|timeout| *timeout <= self.time_limit) {
+        let consumer_timeout = number("x-consumer-timeout").map(Duration::from_millis);
+        if let Some(consumer_timeout) = consumer_timeout.filter(|consumer_timeout| *consumer_timeout <= self.time_limit) {
             warnings.push(format!(
-                "the queue requeues a message after {timeout:?}, but a handler may run for {:?}. Raise \
+                "the queue requeues a message after {consumer_timeout:?}, but a handler may run for {:?}. Raise \
                  x-consumer-timeout, or give the worker's policy a shorter time_limit",
                 self.time_limit
             ));
@@ -99,67 +99,67 @@ impl Expectations {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueProperties {
     /// The delivery limit.
-    pub(crate) deliveries: Limit,
-    /// The time after which the broker requeues unacknowledged messages (`x-consumer-timeout`).
-    pub(crate) timeout: Option<Duration>,
+    pub(crate) delivery_limit: Limit,
+    /// The time after which the broker requeues unacknowledged messages (`x-consumer-consumer_timeout`).
+    pub(crate) consumer_timeout: Option<Duration>,
     /// Whether the queue drops its oldest messages when it is full.
-    pub(crate) drops: bool,
+    pub(crate) drops_oldest: bool,
     /// Whether the queue has a single active consumer, if that is known.
     pub(crate) single_active: Option<bool>,
-    pub(crate) when_unused: WhenUnused,
+    pub(crate) subscription_rule: SubscriptionRule,
 }
 
-/// Reads the queue's arguments, and returns its properties with warnings for anything that is not as `expected`. If
+/// Reads the queue's arguments, and returns its properties with warnings for anything that is not as `expectations`. If
 /// the arguments can't be read, the precautions from the `previous` result stay in force.
 pub(crate) async fn read_queue(
     broker: &Broker,
     connection: &Connection,
     config: &AmqpConfig,
-    expected: Option<Expectations>,
+    expectations: Option<Expectations>,
     previous: Option<QueueProperties>,
 ) -> (QueueProperties, Vec<String>) {
     let queue = &*config.queue;
     let Some((arguments, is_auto_delete)) = probe(broker, connection, config, queue).await else {
         tracing::debug!(queue, "the queue's arguments could not be read from the broker");
-        let (single_active, when_unused) = (None, WhenUnused::KeepConsumer);
-        let known = match previous {
-            Some(known) => {
-                QueueProperties { single_active, when_unused: known.when_unused.max(when_unused), ..known }
+        let (single_active, subscription_rule) = (None, SubscriptionRule::MustNotCancel);
+        let properties = match previous {
+            Some(previous) => {
+                QueueProperties { single_active, subscription_rule: previous.subscription_rule.max(subscription_rule), ..previous }
             }
             None => {
-                let deliveries = default_deliveries(broker).await;
-                QueueProperties { deliveries, timeout: None, drops: false, single_active, when_unused }
+                let delivery_limit = default_delivery_limit(broker).await;
+                QueueProperties { delivery_limit, consumer_timeout: None, drops_oldest: false, single_active, subscription_rule }
             }
         };
-        return (known, Vec::new());
+        return (properties, Vec::new());
     };
-    let warnings = expected.map(|expected| expected.check_arguments(&arguments)).unwrap_or_default();
+    let warnings = expectations.map(|expectations| expectations.check_arguments(&arguments)).unwrap_or_default();
     tracing::debug!(queue, ?arguments, "read the arguments of the queue");
-    let deliveries = match arguments.get("x-delivery-limit") {
+    let delivery_limit = match arguments.get("x-delivery-limit") {
         // A negative value means no limit.
         Some(limit) => Limit::Declared(limit.parse().unwrap_or(u64::MAX)),
-        None => default_deliveries(broker).await,
+        None => default_delivery_limit(broker).await,
     };
-    let drops = drop_head_limits(&arguments).next().is_some();
+    let drops_oldest = drop_head_limits(&arguments).next().is_some();
     let single_active = Some(arguments.get("x-single-active-consumer").is_some_and(|value| value != "false"));
     // A message does not expire while a consumer holds it.
     let expires =
         arguments.contains_key("x-message-ttl") && !arguments.contains_key("x-dead-letter-exchange");
     let counts_returns = arguments.contains_key("x-delivery-limit")
         || arguments.get("x-queue-type").is_some_and(|kind| kind == "quorum");
-    let when_unused = if arguments.contains_key("x-expires") || (expires && !counts_returns) {
-        WhenUnused::AlwaysConsume
+    let subscription_rule = if arguments.contains_key("x-expires") || (expires && !counts_returns) {
+        SubscriptionRule::AlwaysConsume
     } else if is_auto_delete || expires {
-        WhenUnused::KeepConsumer
+        SubscriptionRule::MustNotCancel
     } else {
-        WhenUnused::Stays
+        SubscriptionRule::MayCancel
     };
-    let timeout = number(&arguments, "x-consumer-timeout").map(Duration::from_millis);
-    (QueueProperties { deliveries, timeout, drops, single_active, when_unused }, warnings)
+    let consumer_timeout = number(&arguments, "x-consumer-timeout").map(Duration::from_millis);
+    (QueueProperties { delivery_limit, consumer_timeout, drops_oldest, single_active, subscription_rule }, warnings)
 }
 
 /// Returns the delivery limit of a quorum queue without `x-delivery-limit`, which depends on the broker's version.
-async fn default_deliveries(broker: &Broker) -> Limit {
+async fn default_delivery_limit(broker: &Broker) -> Limit {
     let is_old = Wire::version(broker).await.is_ok_and(|version| !is_at_least(&version, (4, 0)));
     Limit::Assumed((!is_old).then_some(delivery_limit::DEFAULT))
 }
@@ -169,10 +169,10 @@ pub(crate) type Arguments = BTreeMap<String, String>;
 
 /// Returns the names of the length limits at which the queue drops its oldest message for each new one.
 pub(crate) fn drop_head_limits(arguments: &Arguments) -> impl Iterator<Item = &'static str> {
-    let drops = arguments.get("x-overflow").is_none_or(|overflow| overflow == "drop-head");
+    let drops_oldest = arguments.get("x-overflow").is_none_or(|overflow| overflow == "drop-head");
     ["x-max-length", "x-max-length-bytes"]
         .into_iter()
-        .filter(move |name| drops && arguments.contains_key(*name))
+        .filter(move |name| drops_oldest && arguments.contains_key(*name))
 }
 
 fn number(arguments: &Arguments, name: &str) -> Option<u64> {
@@ -198,7 +198,7 @@ pub(crate) async fn probe(
         let mut table = FieldTable::default();
         table.insert(GUARD.0.into(), AMQPValue::LongString(GUARD.1.into()));
         for (name, value) in &known {
-            table.insert(short(name), value.clone());
+            table.insert(short_string(name), value.clone());
         }
         let reply_text = match declare(broker, connection, queue, options, table).await? {
             Ok(()) => {
@@ -232,7 +232,7 @@ async fn declare(
     arguments: FieldTable,
 ) -> Option<Result<(), (AMQPSoftError, String)>> {
     let channel = broker.with_timeout(connection.create_channel()).await.ok()?;
-    match broker.with_timeout(channel.queue_declare(short(queue), options, arguments)).await {
+    match broker.with_timeout(channel.queue_declare(short_string(queue), options, arguments)).await {
         Ok(_) => {
             let _ = broker.with_timeout(channel.close(200, "done".into())).await;
             Some(Ok(()))
@@ -291,11 +291,11 @@ mod tests {
 
     #[test]
     fn ordered_backoff_longer_than_the_consumer_timeout_is_reported() {
-        let judged = |seconds| {
+        let warning_for = |seconds| {
             Expectations::from_policy(&Policy::default()).check_ordered_backoff(Duration::from_secs(seconds))
         };
-        assert!(judged(10).unwrap().contains("for up to 15s"));
-        assert_eq!(judged(16), None);
+        assert!(warning_for(10).unwrap().contains("for up to 15s"));
+        assert_eq!(warning_for(16), None);
     }
 
     #[test]

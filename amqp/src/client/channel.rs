@@ -9,7 +9,7 @@ use einmal::Delivery;
 use einmal::worker::{Assignment, BackupId, HealthCell, Incoming, Worker};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
 use futures_util::{FutureExt, StreamExt};
-use lapin::message::Delivery as Native;
+use lapin::message::Delivery as LapinDelivery;
 use lapin::options::{BasicAckOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions};
 use lapin::{Acker, Connection, Consumer};
 use tokio::sync::mpsc;
@@ -23,7 +23,7 @@ use crate::client::channel_error::ChannelError;
 use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::StopTokens;
 use crate::client::delivery_limit::{DeliveryLimit, Risk};
-use crate::client::inspect::Inspected;
+use crate::client::inspect::Inspection;
 use crate::client::queues::{DeclareError, Delays, supports_delayed_retry};
 use crate::client::rescue::{Rescue, backup_id};
 use crate::client::subscription::Subscription;
@@ -33,12 +33,12 @@ use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::message;
 use crate::names;
-use crate::source::{AckContext, AmqpAck, DeliveryQueue, Generation};
+use crate::source::{AckContext, AmqpAck, DeliveryQueue, AckMailbox};
 
 /// The health issue of a consumer that is not subscribed to its queue.
-pub(crate) const CONSUMER: &str = "consumer";
+pub(crate) const CONSUMER_ISSUE: &str = "consumer";
 /// The health issue of a message that can be neither parsed nor dead-lettered.
-pub(crate) const UNREADABLE: &str = "unreadable";
+pub(crate) const UNREADABLE_ISSUE: &str = "unreadable";
 /// A settled delivery behind an unsettled one waits for one to two of these intervals, so that one ack can cover
 /// both.
 const STRAGGLER_INTERVAL: Duration = Duration::from_millis(4);
@@ -50,17 +50,17 @@ pub(crate) struct ConsumerState {
     pub(crate) broker: Broker,
     pub(crate) config: AmqpConfig,
     pub(crate) dead_letters: Option<DeadLetterQueue>,
-    pub(crate) expected: Option<Expectations>,
+    pub(crate) expectations: Option<Expectations>,
     /// Whether messages are processed in the order of the queue, or of keys.
     pub(crate) in_order: bool,
-    pub(crate) inspected: Mutex<Inspected>,
+    pub(crate) inspection: Mutex<Inspection>,
     pub(crate) origin: OnceLock<einmal::Origin>,
     /// The worker whose store the subscription follows; `None` for a loop of the user's own.
     pub(crate) worker: Option<Arc<Worker>>,
     pub(crate) rescue: Arc<Rescue>,
     pub(crate) intake: Arc<DeliveryQueue>,
     pub(crate) ack_context: Arc<AckContext>,
-    pub(crate) replies: TaskTracker,
+    pub(crate) background_tasks: TaskTracker,
     pub(crate) stopping: StopTokens,
     pub(crate) health: HealthCell,
 }
@@ -79,7 +79,7 @@ type AckFuture = BoxFuture<'static, Result<(), BrokerError>>;
 
 /// The state of one channel's deliveries.
 struct ChannelDeliveries {
-    generation: Arc<Generation>,
+    mailbox: Arc<AckMailbox>,
     assignment: Assignment,
     acks: Acks<Acker>,
     delivery_limit: DeliveryLimit,
@@ -88,7 +88,7 @@ struct ChannelDeliveries {
     consumer: Option<Consumer>,
     new_consumers: mpsc::UnboundedReceiver<Consumer>,
     /// The last rescue, where order matters: the next delivery waits for it.
-    rescuing: Option<JoinHandle<()>>,
+    last_rescue: Option<JoinHandle<()>>,
     /// The backups that unsettled deliveries may have, by tag.
     backups: HashMap<u64, BackupId>,
     /// The deliveries that were dropped unsettled, to be redelivered to the worker at `redeliver_at`.
@@ -158,13 +158,13 @@ impl ConsumerState {
         let monitor_channel = self.broker.with_timeout(connection.create_channel()).await?;
         Box::pin(self.inspect(&monitor_channel)).await?;
         // Set the prefetch before subscribing, or the broker would deliver the whole queue.
-        let prefetch = self.ack_context.window.open();
+        let prefetch = self.ack_context.window.start_channel();
         self.broker.with_timeout(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
         let subscription = Arc::new(Subscription::new(prefetch));
         let (consumers, new_consumers) = mpsc::unbounded_channel();
 
         let mut deliveries = ChannelDeliveries {
-            generation: Arc::new(Generation::new(Arc::clone(queue))),
+            mailbox: Arc::new(AckMailbox::new(Arc::clone(queue))),
             // This assignment is closed but never marked as lost. A running handler continues when its channel ends,
             // and its outcome makes the broker's redelivery a duplicate.
             assignment: Assignment::default(),
@@ -173,18 +173,18 @@ impl ConsumerState {
             subscription: Arc::clone(&subscription),
             consumer: None,
             new_consumers,
-            rescuing: None,
+            last_rescue: None,
             backups: HashMap::new(),
             dropped: Vec::new(),
             redeliver_at: Instant::now(),
         };
         let ended = tokio::select! {
-            ended = self.work(&mut deliveries) => ended,
-            lost = self.follow_store(&channel, &subscription, consumers) => Err(lost),
+            ended = self.dispatch_and_acknowledge(&mut deliveries) => ended,
+            lost = self.subscribe_while_store_is_available(&channel, &subscription, consumers) => Err(lost),
             lost = self.monitor(&monitor_channel, &subscription) => Err(lost),
         };
         self.clear_channel_issues();
-        deliveries.generation.end();
+        deliveries.mailbox.end();
         deliveries.assignment.closing.cancel();
         self.intake.clear();
         match ended {
@@ -198,7 +198,7 @@ impl ConsumerState {
     }
 
     /// Dispatches deliveries and sends acks until shutdown or an error.
-    async fn work(&self, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
+    async fn dispatch_and_acknowledge(&self, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
         let (intake, all) = (&self.stopping.intake, &self.stopping.all);
         let mut sending: Option<AckFuture> = None;
         let mut stragglers = interval(STRAGGLER_INTERVAL);
@@ -209,7 +209,7 @@ impl ConsumerState {
                 let next = deliveries.acks.take_next();
                 sending = (!next.is_empty()).then(|| self.send_acks(next));
             }
-            let is_idle = sending.is_none() && !deliveries.acks.has_pending() && self.replies.is_empty();
+            let is_idle = sending.is_none() && !deliveries.acks.has_pending() && self.background_tasks.is_empty();
             if closing && !consuming && is_idle && self.apply_ack_events(deliveries) == 0 {
                 return Ok(());
             }
@@ -219,7 +219,7 @@ impl ConsumerState {
                     sending = None;
                     sent.transpose()?;
                 }
-                () = deliveries.generation.changed.notified() => drop(self.apply_ack_events(deliveries)),
+                () = deliveries.mailbox.changed.notified() => drop(self.apply_ack_events(deliveries)),
                 _ = stragglers.tick(), if sending.is_none() && deliveries.acks.has_pending() => {
                     let late = deliveries.acks.take_stragglers();
                     sending = (!late.is_empty()).then(|| self.send_acks(late));
@@ -245,9 +245,9 @@ impl ConsumerState {
                 }
                 () = all.cancelled(), if !closing => {
                     closing = true;
-                    self.replies.close();
+                    self.background_tasks.close();
                 }
-                () = self.replies.wait(), if closing && !self.replies.is_empty() => {}
+                () = self.background_tasks.wait(), if closing && !self.background_tasks.is_empty() => {}
             }
         }
     }
@@ -255,11 +255,11 @@ impl ConsumerState {
     /// Dispatches `next` and all deliveries that have already arrived. The prefetch limits their number.
     fn receive(
         &self,
-        mut next: Option<lapin::Result<Native>>,
+        mut next: Option<lapin::Result<LapinDelivery>>,
         deliveries: &mut ChannelDeliveries,
     ) -> Result<(), ChannelError> {
-        while let Some(native) = next {
-            self.dispatch(native?, deliveries)?;
+        while let Some(lapin_delivery) = next {
+            self.dispatch(lapin_delivery?, deliveries)?;
             let Some(more) = deliveries.consumer.as_mut().and_then(|consumer| consumer.next().now_or_never())
             else {
                 return Ok(());
@@ -272,32 +272,32 @@ impl ConsumerState {
         if ended == deliveries.subscription.tag() { Err(ChannelError::Cancelled) } else { Ok(()) }
     }
 
-    fn dispatch(&self, mut native: Native, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
-        let tag = native.delivery_tag;
+    fn dispatch(&self, mut lapin_delivery: LapinDelivery, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
+        let tag = lapin_delivery.delivery_tag;
         if tag != deliveries.acks.next_tag() {
             return Err(ChannelError::UnexpectedTag);
         }
-        let delivery = message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut native);
+        let delivery = message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut lapin_delivery);
         let delivery = self.origin.get().cloned().into_iter().fold(delivery, Delivery::with_origin);
-        deliveries.acks.delivered(native.acker);
+        deliveries.acks.delivered(lapin_delivery.acker);
         deliveries.subscription.count_delivery();
-        let (risk, before) = (deliveries.delivery_limit.risk(&delivery), deliveries.rescuing.take());
-        let before = before.filter(|before| !before.is_finished());
+        let (risk, previous_rescue) = (deliveries.delivery_limit.risk(&delivery), deliveries.last_rescue.take());
+        let previous_rescue = previous_rescue.filter(|previous_rescue| !previous_rescue.is_finished());
         if risk > Risk::None {
-            self.ack_context.window.at_risk(tag);
+            self.ack_context.window.mark_at_risk(tag);
             deliveries.backups.insert(tag, backup_id(&delivery));
-        } else if before.is_none() {
+        } else if previous_rescue.is_none() {
             self.offer(tag, delivery, deliveries);
             return Ok(());
         }
-        let rescue = Arc::clone(&self.rescue).run(self.incoming(tag, delivery, deliveries), risk, before);
-        deliveries.rescuing = Some(self.replies.spawn(rescue)).filter(|_| self.in_order);
+        let rescue = Arc::clone(&self.rescue).run(self.incoming(tag, delivery, deliveries), risk, previous_rescue);
+        deliveries.last_rescue = Some(self.background_tasks.spawn(rescue)).filter(|_| self.in_order);
         Ok(())
     }
 
     fn incoming(&self, tag: u64, delivery: Delivery, deliveries: &ChannelDeliveries) -> Incoming<AmqpAck> {
         let ack =
-            AmqpAck::new(tag, delivery.clone(), Arc::clone(&deliveries.generation), self.ack_context.clone());
+            AmqpAck::new(tag, delivery.clone(), Arc::clone(&deliveries.mailbox), self.ack_context.clone());
         Incoming { delivery, assignment: deliveries.assignment.clone(), ack }
     }
 
@@ -307,21 +307,21 @@ impl ConsumerState {
 
     /// Records the deliveries that were settled, requeued or dropped since the last call, and returns their number.
     fn apply_ack_events(&self, deliveries: &mut ChannelDeliveries) -> usize {
-        let events = deliveries.generation.take();
+        let events = deliveries.mailbox.take();
         self.ack_context
             .window
-            .settled(events.settled.iter().chain(events.returned.iter().map(|(tag, _)| tag)).copied());
-        let count = events.settled.len() + events.returned.len() + events.dropped.len();
-        deliveries.subscription.count_settled(events.settled.len() + events.returned.len());
+            .record_settled(events.settled.iter().chain(events.requeued.iter().map(|(tag, _)| tag)).copied());
+        let count = events.settled.len() + events.requeued.len() + events.dropped.len();
+        deliveries.subscription.count_settled(events.settled.len() + events.requeued.len());
         events
             .settled
             .iter()
             .filter_map(|tag| deliveries.backups.remove(tag))
             .for_each(|id| self.rescue.release(id));
         // A requeued message keeps its backup.
-        events.returned.iter().for_each(|(tag, _)| _ = deliveries.backups.remove(tag));
+        events.requeued.iter().for_each(|(tag, _)| _ = deliveries.backups.remove(tag));
         events.settled.into_iter().for_each(|tag| deliveries.acks.settle(tag));
-        events.returned.into_iter().for_each(|(tag, failed)| deliveries.acks.requeue(tag, failed));
+        events.requeued.into_iter().for_each(|(tag, failed)| deliveries.acks.requeue(tag, failed));
         if !events.dropped.is_empty() {
             deliveries.dropped.extend(events.dropped);
             deliveries.redeliver_at = Instant::now() + REDELIVERY_DELAY;

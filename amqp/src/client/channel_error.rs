@@ -8,7 +8,7 @@ use crate::client::connection::BrokerError;
 use crate::client::unreadable;
 
 /// A consumer argument that only streams reject, which is how they are detected.
-pub(crate) const PRIORITY: &str = "x-priority";
+pub(crate) const PRIORITY_ARGUMENT: &str = "x-priority";
 
 /// The reason why a channel ended before shutdown.
 #[derive(Debug, thiserror::Error)]
@@ -32,13 +32,13 @@ pub(crate) enum ChannelError {
 impl ChannelError {
     /// Returns whether lapin received a message that it can't parse.
     pub(crate) fn is_unreadable(&self) -> bool {
-        matches!(self, Self::Broker(BrokerError::Client(error)) if unreadable::is_cause_of(error))
+        matches!(self, Self::Broker(BrokerError::Client(error)) if unreadable::is_parse_failure(error))
     }
 
     /// Returns whether the queue rejected the consumer in the way that only a stream does.
     pub(crate) fn is_stream(&self) -> bool {
         // Match only the start, because the broker may truncate the text.
-        self.reply_text().is_some_and(|reply_text| reply_text.contains(&format!("invalid arg '{PRIORITY}'")))
+        self.reply_text().is_some_and(|reply_text| reply_text.contains(&format!("invalid arg '{PRIORITY_ARGUMENT}'")))
     }
 
     /// Returns the broker's consumer timeout, if its expiry closed the channel.

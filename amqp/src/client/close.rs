@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::client::channel::ConsumerState;
 use crate::client::connection::BrokerError;
-use crate::config::short;
+use crate::config::short_string;
 
 /// How long the broker's channel process gets to forward its buffered acks.
 pub(crate) const ACK_FLUSH_TIME: Duration = Duration::from_millis(200);
@@ -32,7 +32,7 @@ impl ConsumerState {
         if let Some(tag) = consumer.clone().filter(|_| !self.cancel_breaks_order()) {
             self.broker.with_timeout(channel.basic_cancel(tag, BasicCancelOptions::default())).await?;
         } else if consumer.is_some() && self.single_active() == Some(true) {
-            let (queue, options) = (short(&self.config.queue), BasicConsumeOptions::default());
+            let (queue, options) = (short_string(&self.config.queue), BasicConsumeOptions::default());
             let standby = channel.basic_consume(queue, "".into(), options, FieldTable::default());
             _standby = Some(self.broker.with_timeout(standby).await?);
         }

@@ -16,10 +16,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::client::arguments::Expectations;
-use crate::client::channel::{CONSUMER, ChannelEnd, ConsumerState, UNREADABLE};
+use crate::client::channel::{CONSUMER_ISSUE, ChannelEnd, ConsumerState, UNREADABLE_ISSUE};
 use crate::client::channel_error::ChannelError;
 use crate::client::connection::Broker;
-use crate::client::monitor::TIMED_OUT;
+use crate::client::monitor::TIMED_OUT_ISSUE;
 use crate::client::prefetch::PrefetchWindow;
 use crate::client::publisher::{PublishError, Publisher};
 use crate::client::replies::Replies;
@@ -52,7 +52,7 @@ pub(crate) const BACKOFF: Backoff =
 pub struct AmqpConsumer {
     stopping: StopTokens,
     task: AbortOnDropHandle<Result<(), AmqpError>>,
-    budget: Duration,
+    close_timeout: Duration,
 }
 
 /// The signals for the two phases of a graceful shutdown.
@@ -78,7 +78,8 @@ impl AmqpConsumer {
     pub fn start(config: &AmqpConfig, health: HealthCell) -> (AmqpSource, Self) {
         let publisher = Arc::new(Publisher::new(Broker::new(config)));
         // A custom consumer loop may rely on the queue's order, so preserve it.
-        Self::start_with(config, health, publisher, None, None, true, None)
+        let (dead_letters, expectations, in_order, worker) = (None, None, true, None);
+        Self::start_with(config, health, publisher, dead_letters, expectations, in_order, worker)
     }
 
     /// Stops delivering messages. Deliveries in flight can still be settled.
@@ -96,15 +97,15 @@ impl AmqpConsumer {
     /// # Cancel safety
     /// Dropping the future drops the connection.
     pub async fn close(self) -> Result<(), AmqpError> {
-        let Self { stopping, task, budget } = self;
+        let Self { stopping, task, close_timeout } = self;
         stopping.intake.cancel();
         stopping.all.cancel();
-        match timeout(budget, task).await {
+        match timeout(close_timeout, task).await {
             Ok(Ok(result)) => result,
             // The task catches its panics, so this means that its runtime was shut down.
             Ok(Err(_)) => Ok(()),
             Err(_) => {
-                let problem = format!("the connection to the broker did not close in {budget:?}");
+                let problem = format!("the connection to the broker did not close in {close_timeout:?}");
                 Err(AmqpError::new(AmqpErrorKind::NotClosed, problem))
             }
         }
@@ -115,13 +116,13 @@ impl AmqpConsumer {
         health: HealthCell,
         publisher: Arc<Publisher>,
         dead_letters: Option<DeadLetterQueue>,
-        expected: Option<Expectations>,
+        expectations: Option<Expectations>,
         in_order: bool,
         worker: Option<Arc<Worker>>,
     ) -> (AmqpSource, Self) {
         publisher.report_to(health.clone());
         let (intake, stopping) = (Arc::new(DeliveryQueue::default()), StopTokens::default());
-        let replies = TaskTracker::new();
+        let background_tasks = TaskTracker::new();
         let ack_context = AckContext {
             replies: Replies {
                 publisher: Arc::clone(&publisher),
@@ -129,7 +130,7 @@ impl AmqpConsumer {
                 health: health.clone(),
                 replies: config.replies,
                 dead_letters: dead_letters.clone(),
-                in_flight: replies.clone(),
+                in_flight: background_tasks.clone(),
                 failing: Arc::default(),
             },
             requeuer: Requeuer::new(Arc::clone(&publisher), Arc::clone(&config.queue), config.delays.clone()),
@@ -145,7 +146,7 @@ impl AmqpConsumer {
                 .as_ref()
                 .map(|dead_letters| dead_letters.for_source(&config.queue)),
             backups: worker.as_deref().map(Backups::new),
-            copied: Mutex::default(),
+            in_dead_letter_queue: Mutex::default(),
             backed_up: Mutex::default(),
             intake: Arc::clone(&intake),
             health: health.clone(),
@@ -156,13 +157,13 @@ impl AmqpConsumer {
             broker: Broker::new(config),
             config: config.clone(),
             dead_letters,
-            expected,
+            expectations,
             in_order,
-            inspected: Mutex::default(),
+            inspection: Mutex::default(),
             origin: OnceLock::new(),
             intake: Arc::clone(&intake),
             ack_context: Arc::new(ack_context),
-            replies,
+            background_tasks,
             stopping: stopping.clone(),
             health: health.clone(),
         };
@@ -184,7 +185,7 @@ impl AmqpConsumer {
             result
         });
         let task = AbortOnDropHandle::new(task);
-        (AmqpSource(intake), Self { stopping, task, budget: config.limits.close })
+        (AmqpSource(intake), Self { stopping, task, close_timeout: config.limits.close })
     }
 }
 
@@ -204,7 +205,7 @@ impl Member for AmqpConsumer {
 /// Consumes on one channel after another, until shutdown or a permanent failure.
 async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
     let queue = || Arc::clone(&state.config.queue);
-    state.health.fail_readiness(CONSUMER, format!("not consuming {:?} yet", state.config.queue()));
+    state.health.fail_readiness(CONSUMER_ISSUE, format!("not consuming {:?} yet", state.config.queue()));
     let mut failures = 0;
     loop {
         let began = Instant::now();
@@ -221,13 +222,13 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             return Ok(());
         }
         if let Some(timeout) = cause.timeout() {
-            let prefetch = state.ack_context.window.timed_out(timeout);
+            let prefetch = state.ack_context.window.record_timeout(timeout);
             let problem = format!(
                 "the broker requeued messages that were not acknowledged within {timeout:?}, because they waited too \
                  long in the prefetch buffer or a handler ran too long. The prefetch is now {prefetch}. Raise the \
                  broker's consumer_timeout, or set a smaller prefetch"
             );
-            state.health.degrade(TIMED_OUT, problem);
+            state.health.degrade(TIMED_OUT_ISSUE, problem);
         }
         let is_unreadable = cause.is_unreadable();
         failures = if began.elapsed() > STABLE_AFTER { 1 } else { failures + 1 };
@@ -236,7 +237,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             let report = |error: &PublishError| {
                 let problem = format!("the client can't read a message, which blocks the queue: {error}");
                 tracing::warn!(queue = state.config.queue(), "{problem}");
-                state.health.fail_readiness(UNREADABLE, problem);
+                state.health.fail_readiness(UNREADABLE_ISSUE, problem);
             };
             let (broker, dead_letters, stop) =
                 (&state.broker, state.dead_letters.as_ref(), &state.stopping.intake);
@@ -245,7 +246,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 _ if stop.is_cancelled() => return Ok(()),
                 // The messages that broke the channel are dead-lettered, so reconnect immediately.
                 Ok(1..) => {
-                    state.health.clear(UNREADABLE);
+                    state.health.clear(UNREADABLE_ISSUE);
                     failures = 0;
                     continue;
                 }
@@ -259,7 +260,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             }
         }
         tracing::warn!(queue = state.config.queue(), trouble = %cause, ?wait, "not consuming the queue; reconnecting");
-        state.health.fail_readiness(CONSUMER, format!("not consuming {:?}: {cause}", state.config.queue()));
+        state.health.fail_readiness(CONSUMER_ISSUE, format!("not consuming {:?}: {cause}", state.config.queue()));
         metrics::counter!(names::RECONNECTS, "queue" => queue()).increment(1);
         tokio::select! {
             () = tokio::time::sleep(wait) => {}

@@ -13,7 +13,7 @@ use einmal::Delivery;
 pub(crate) const DEFAULT: u64 = 20;
 /// After this many returns, a message is at risk in any queue: a policy can set a lower limit than the queue's own
 /// argument, and AMQP does not show policies.
-const CAUTIOUS: u64 = 3;
+const AT_RISK_RETURNS: u64 = 3;
 
 /// A queue's delivery limit, as far as it is known.
 #[derive(Clone, Copy, Debug)]
@@ -53,8 +53,8 @@ impl DeliveryLimit {
     pub(crate) fn new(limit: Limit, republish_has_cost: bool) -> Self {
         let (Limit::Declared(max) | Limit::Assumed(Some(max))) = limit else {
             return Self {
-                possible: CAUTIOUS,
-                high: if republish_has_cost { u64::MAX } else { CAUTIOUS },
+                possible: AT_RISK_RETURNS,
+                high: if republish_has_cost { u64::MAX } else { AT_RISK_RETURNS },
                 ..Self::NONE
             };
         };
@@ -62,9 +62,9 @@ impl DeliveryLimit {
         let high = match limit {
             _ if republish_has_cost => imminent,
             Limit::Declared(_) => max / 2,
-            Limit::Assumed(_) => CAUTIOUS,
+            Limit::Assumed(_) => AT_RISK_RETURNS,
         };
-        Self { possible: CAUTIOUS.min(max / 2), high, imminent }
+        Self { possible: AT_RISK_RETURNS.min(max / 2), high, imminent }
     }
 
     pub(crate) fn risk(self, delivery: &Delivery) -> Risk {

@@ -9,37 +9,37 @@ use crate::client::arguments::{self, QueueProperties};
 use crate::client::channel::ConsumerState;
 use crate::client::channel_error::ChannelError;
 use crate::client::delivery_limit::{DeliveryLimit, Limit};
-use crate::client::subscription::WhenUnused;
+use crate::client::subscription::SubscriptionRule;
 
 /// The health issue of a dead-letter queue that deletes dead letters.
-const LOSSY: &str = "dead-letter queue";
+const DEAD_LETTER_LOSS_ISSUE: &str = "dead-letter queue";
 
 /// The result of the last inspection.
 #[derive(Debug, Default)]
-pub(crate) struct Inspected {
+pub(crate) struct Inspection {
     /// `None` before the first inspection.
-    known: Option<QueueProperties>,
+    properties: Option<QueueProperties>,
     /// The current warnings, which are not logged again while they apply.
     warnings: Vec<String>,
     loses_dead_letters: bool,
 }
 
 impl ConsumerState {
-    fn inspected(&self) -> MutexGuard<'_, Inspected> {
-        self.inspected.lock().unwrap_or_else(PoisonError::into_inner)
+    fn inspection(&self) -> MutexGuard<'_, Inspection> {
+        self.inspection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether the queue has a single active consumer, if that is known.
     pub(crate) fn single_active(&self) -> Option<bool> {
-        self.inspected().known?.single_active
+        self.inspection().properties?.single_active
     }
 
-    pub(crate) fn when_unused(&self) -> WhenUnused {
-        self.inspected().known.map_or(WhenUnused::KeepConsumer, |known| known.when_unused)
+    pub(crate) fn subscription_rule(&self) -> SubscriptionRule {
+        self.inspection().properties.map_or(SubscriptionRule::MustNotCancel, |properties| properties.subscription_rule)
     }
 
     pub(crate) fn loses_dead_letters(&self) -> bool {
-        self.inspected().loses_dead_letters
+        self.inspection().loses_dead_letters
     }
 
     fn declares_queue(&self) -> bool {
@@ -47,12 +47,12 @@ impl ConsumerState {
     }
 
     pub(crate) fn delivery_limit(&self) -> DeliveryLimit {
-        let known = self.inspected().known;
-        match known.filter(|_| !self.declares_queue()) {
-            Some(known) => {
+        let properties = self.inspection().properties;
+        match properties.filter(|_| !self.declares_queue()) {
+            Some(properties) => {
                 let republish_has_cost =
-                    self.in_order || known.drops || self.ack_context.requeuer.uses_broker_delays();
-                DeliveryLimit::new(known.deliveries, republish_has_cost)
+                    self.in_order || properties.drops_oldest || self.ack_context.requeuer.uses_broker_delays();
+                DeliveryLimit::new(properties.delivery_limit, republish_has_cost)
             }
             None if self.dead_letters.is_some() => DeliveryLimit::NONE,
             // A policy can lower the declared limit, and the queue has nowhere to put what it drops.
@@ -62,14 +62,14 @@ impl ConsumerState {
 
     /// Updates the known properties of the queues, and warns of arguments that can lose messages.
     pub(crate) async fn inspect(&self, channel: &Channel) -> Result<(), ChannelError> {
-        let (previous, mut warnings) = (self.inspected().known, Vec::new());
-        let known = match self.config.queues.as_ref().filter(|queues| queues.declares_main_queue()) {
+        let (previous, mut warnings) = (self.inspection().properties, Vec::new());
+        let properties = match self.config.queues.as_ref().filter(|queues| queues.declares_main_queue()) {
             Some(declared) => QueueProperties {
-                deliveries: Limit::Assumed(None),
-                timeout: None,
-                drops: false,
+                delivery_limit: Limit::Assumed(None),
+                consumer_timeout: None,
+                drops_oldest: false,
                 single_active: Some(declared.single_active_consumer),
-                when_unused: WhenUnused::Stays,
+                subscription_rule: SubscriptionRule::MayCancel,
             },
             None => {
                 // A missing queue has no arguments to read.
@@ -100,31 +100,31 @@ impl ConsumerState {
                     };
                     let loss =
                         arguments.and_then(|(arguments, _)| dead_letter_loss(&dead_letters, &arguments));
-                    self.inspected().loses_dead_letters = loss.is_some();
-                    self.health.set_degraded(LOSSY, loss);
+                    self.inspection().loses_dead_letters = loss.is_some();
+                    self.health.set_degraded(DEAD_LETTER_LOSS_ISSUE, loss);
                 }
-                let (known, argument_warnings) =
-                    arguments::read_queue(broker, &connection, config, self.expected, previous).await;
+                let (properties, argument_warnings) =
+                    arguments::read_queue(broker, &connection, config, self.expectations, previous).await;
                 warnings.extend(argument_warnings);
                 broker.close(connection).await;
-                known
+                properties
             }
         };
         // An unchanged argument must not replace the timeout that the broker has reported since.
-        if known.timeout != previous.and_then(|previous| previous.timeout) {
-            self.ack_context.window.learn(known.timeout.unwrap_or(self.config.limits.consumer_timeout));
+        if properties.consumer_timeout != previous.and_then(|previous| previous.consumer_timeout) {
+            self.ack_context.window.set_timeout(properties.consumer_timeout.unwrap_or(self.config.limits.consumer_timeout));
         }
-        self.ack_context.requeuer.allow_copies(!known.drops);
-        let ordered = self.expected.filter(|_| self.in_order);
+        self.ack_context.requeuer.allow_republishing(!properties.drops_oldest);
+        let ordered_expectations = self.expectations.filter(|_| self.in_order);
         warnings.extend(
-            ordered.and_then(|expected| expected.check_ordered_backoff(self.ack_context.window.timeout())),
+            ordered_expectations.and_then(|expectations| expectations.check_ordered_backoff(self.ack_context.window.timeout())),
         );
-        let mut inspected = self.inspected();
-        for warning in warnings.iter().filter(|warning| !inspected.warnings.contains(warning)) {
+        let mut inspection = self.inspection();
+        for warning in warnings.iter().filter(|warning| !inspection.warnings.contains(warning)) {
             tracing::warn!(queue = self.config.queue(), "{warning}");
         }
-        (inspected.known, inspected.warnings) = (Some(known), warnings);
-        tracing::debug!(queue = self.config.queue(), ?known, "inspected the queue");
+        (inspection.properties, inspection.warnings) = (Some(properties), warnings);
+        tracing::debug!(queue = self.config.queue(), known = ?properties, "inspected the queue");
         Ok(())
     }
 }

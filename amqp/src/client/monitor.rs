@@ -8,34 +8,34 @@ use lapin::types::FieldTable;
 use lapin::{Channel, Queue};
 use tokio::time::{Instant, sleep};
 
-use crate::client::channel::{ConsumerState, UNREADABLE};
+use crate::client::channel::{ConsumerState, UNREADABLE_ISSUE};
 use crate::client::channel_error::ChannelError;
-use crate::client::publisher::BLOCKED;
+use crate::client::publisher::BLOCKED_ISSUE;
 use crate::client::starvation::{Poll, Starvation};
 use crate::client::subscription::Subscription;
-use crate::config::short;
+use crate::config::short_string;
 use crate::names;
 
 /// How often the broker is asked whether the queue and its consumer still exist.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum time for which a consumer timeout is reported. The next channel has a smaller prefetch and should
 /// work.
-const TIMED_OUT_FOR: Duration = Duration::from_secs(60);
+const TIMED_OUT_ISSUE_DURATION: Duration = Duration::from_secs(60);
 /// The health issue of messages that the broker requeued because the consumer timeout expired.
-pub(crate) const TIMED_OUT: &str = "consumer timeout";
+pub(crate) const TIMED_OUT_ISSUE: &str = "consumer timeout";
 /// The health issue of a message that is close to the queue's delivery limit.
-pub(crate) const DELIVERY_LIMIT: &str = "deliveries";
+pub(crate) const DELIVERY_LIMIT_ISSUE: &str = "deliveries";
 /// The health issue of a prefetch that is used up by messages waiting for their retry.
-const WAITING: &str = "waiting";
+const WAITING_ISSUE: &str = "waiting";
 /// The health issue of a consumer that receives nothing although messages are ready.
-const STARVED: &str = "no deliveries";
+const STARVED_ISSUE: &str = "no deliveries";
 
 impl ConsumerState {
     /// Returns the queue's message and consumer counts, using a passive declaration.
     pub(crate) async fn queue_stats(&self, channel: &Channel) -> Result<Queue, ChannelError> {
         let options = QueueDeclareOptions::default().passive();
-        let found = channel.queue_declare(short(&self.config.queue), options, FieldTable::default());
-        Ok(self.broker.with_timeout(found).await?)
+        let stats = channel.queue_declare(short_string(&self.config.queue), options, FieldTable::default());
+        Ok(self.broker.with_timeout(stats).await?)
     }
 
     /// Polls the queue until the channel must be replaced: the broker does not respond, it has silently lost the
@@ -47,32 +47,32 @@ impl ConsumerState {
         loop {
             sleep(POLL_INTERVAL).await;
             let tag = subscription.tag();
-            let found = match self.queue_stats(channel).await {
-                Ok(found) => found,
-                Err(lost) => return lost,
+            let stats = match self.queue_stats(channel).await {
+                Ok(stats) => stats,
+                Err(error) => return error,
             };
             // Another unparsable message would have closed the channel by now.
-            self.health.clear(UNREADABLE);
-            if began.elapsed() > window.timeout().min(TIMED_OUT_FOR) {
-                self.health.clear(TIMED_OUT);
+            self.health.clear(UNREADABLE_ISSUE);
+            if began.elapsed() > window.timeout().min(TIMED_OUT_ISSUE_DURATION) {
+                self.health.clear(TIMED_OUT_ISSUE);
             }
             // A publishing connection that is replaced while it is blocked never reports the end of that.
             if self.rescue.publisher.blocked().is_none() {
-                self.health.clear(BLOCKED);
+                self.health.clear(BLOCKED_ISSUE);
             }
             // Inspect again only so that the issue can clear, and rarely, because the broker logs each rejected
             // declaration.
             if self.loses_dead_letters() && inspected_at.elapsed() > self.config.limits.connect * 4 {
-                if let Err(lost) = Box::pin(self.inspect(channel)).await {
-                    return lost;
+                if let Err(error) = Box::pin(self.inspect(channel)).await {
+                    return error;
                 }
                 inspected_at = Instant::now();
             }
             if !window.has_at_risk() {
-                self.health.clear(DELIVERY_LIMIT);
+                self.health.clear(DELIVERY_LIMIT_ISSUE);
             }
-            if window.was_crowded() && found.message_count() > 0 {
-                let fix = match self.ack_context.requeuer.makes_copies() {
+            if window.was_crowded() && stats.message_count() > 0 {
+                let fix = match self.ack_context.requeuer.may_republish() {
                     true => "configure delay queues (`delays`)",
                     false => {
                         "give the queue x-overflow reject-publish, so that they can be republished to it"
@@ -82,31 +82,31 @@ impl ConsumerState {
                     "so many messages of {queue:?} wait for their retry that they block the others: {fix}, or set a \
                      larger prefetch"
                 );
-                self.health.degrade(WAITING, problem);
+                self.health.degrade(WAITING_ISSUE, problem);
             } else {
-                self.health.clear(WAITING);
+                self.health.clear(WAITING_ISSUE);
             }
-            metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(found.message_count());
+            metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(stats.message_count());
             let is_consuming =
                 tag.is_some() && tag == subscription.tag() && !self.stopping.intake.is_cancelled();
             let poll = Poll {
-                ready: found.message_count(),
-                consumers: found.consumer_count(),
+                ready: stats.message_count(),
+                consumers: stats.consumer_count(),
                 delivered: subscription.delivered(),
                 can_receive: is_consuming && subscription.has_capacity(),
             };
             match starvation.observe(queue, poll) {
-                Some(problem) => self.health.degrade(STARVED, problem),
-                None => self.health.clear(STARVED),
+                Some(problem) => self.health.degrade(STARVED_ISSUE, problem),
+                None => self.health.clear(STARVED_ISSUE),
             }
             if !is_consuming {
                 continue;
             }
             // Require messages too, because a quorum queue with a slow leader reports neither messages nor consumers.
-            if found.consumer_count() == 0 && found.message_count() > 0 {
+            if stats.consumer_count() == 0 && stats.message_count() > 0 {
                 return ChannelError::ConsumerMissing;
             }
-            if found.consumer_count() > 0 && found.message_count() == 0 && !window.has_at_risk() {
+            if stats.consumer_count() > 0 && stats.message_count() == 0 && !window.has_at_risk() {
                 self.rescue.report_missing();
             }
             if window.widen() {
@@ -117,6 +117,6 @@ impl ConsumerState {
 
     /// Clears the health issues that describe the deliveries of a channel that has ended.
     pub(crate) fn clear_channel_issues(&self) {
-        [WAITING, STARVED].into_iter().for_each(|issue| self.health.clear(issue));
+        [WAITING_ISSUE, STARVED_ISSUE].into_iter().for_each(|issue| self.health.clear(issue));
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a message that waits for its retry may hold its prefetch slot when slots are scarce.
-const CROWDED_HOLD: Duration = Duration::from_secs(1);
+const MAX_HOLD_WHEN_CROWDED: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 /// The current prefetch count and the measurements that determine it.
@@ -71,14 +71,14 @@ impl PrefetchWindow {
     }
 
     /// Resets the measurements for a new channel, and returns its prefetch count.
-    pub(crate) fn open(&self) -> u16 {
+    pub(crate) fn start_channel(&self) -> u16 {
         let mut state = self.lock();
         state.at_risk.clear();
         state.reset_rate();
         state.current
     }
 
-    pub(crate) fn settled(&self, tags: impl Iterator<Item = u64>) {
+    pub(crate) fn record_settled(&self, tags: impl Iterator<Item = u64>) {
         let mut state = self.lock();
         for tag in tags {
             state.settled += 1;
@@ -88,7 +88,7 @@ impl PrefetchWindow {
     }
 
     /// Records a delivery that is close to the delivery limit.
-    pub(crate) fn at_risk(&self, tag: u64) {
+    pub(crate) fn mark_at_risk(&self, tag: u64) {
         self.lock().at_risk.insert(tag);
     }
 
@@ -98,7 +98,7 @@ impl PrefetchWindow {
     }
 
     /// Updates the consumer timeout.
-    pub(crate) fn learn(&self, timeout: Duration) {
+    pub(crate) fn set_timeout(&self, timeout: Duration) {
         self.lock().timeout = timeout;
     }
 
@@ -107,7 +107,7 @@ impl PrefetchWindow {
     }
 
     /// Records that the consumer timeout expired, and returns the reduced prefetch count for the next channel.
-    pub(crate) fn timed_out(&self, timeout: Duration) -> u16 {
+    pub(crate) fn record_timeout(&self, timeout: Duration) -> u16 {
         let mut state = self.lock();
         state.timeout = timeout;
         state.requeued = state.requeued.max(state.current);
@@ -124,23 +124,23 @@ impl PrefetchWindow {
     pub(crate) fn widen(&self) -> bool {
         let mut state = self.lock();
         let sustainable_size = state.sustainable_size();
-        let more = state.requeued == 0 && state.at_risk.is_empty() && sustainable_size / 2 >= state.current;
-        if more {
+        let can_grow = state.requeued == 0 && state.at_risk.is_empty() && sustainable_size / 2 >= state.current;
+        if can_grow {
             state.current = sustainable_size;
         }
         state.reset_rate();
-        more
+        can_grow
     }
 
     /// Decides where a message waits for a retry after `delay`, given that it was delivered `age` ago.
     ///
     /// Returns `None` if it can wait in this process. Otherwise returns how long it may stay before it must be
     /// republished to the end of its queue, because slots are scarce or the consumer timeout would expire.
-    pub(crate) fn hold(&self, age: Duration, delay: Duration) -> Option<Duration> {
+    pub(crate) fn max_hold(&self, age: Duration, delay: Duration) -> Option<Duration> {
         let mut state = self.lock();
         if (state.waiting + 1) * 2 > state.current.into() {
             state.displaced += 1;
-            return Some(CROWDED_HOLD.min(delay));
+            return Some(MAX_HOLD_WHEN_CROWDED.min(delay));
         }
         let left = (state.timeout / 2).saturating_sub(age);
         (delay > left).then_some(left)
@@ -178,49 +178,49 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn prefetch_adapts_to_the_messages_settled_in_half_the_consumer_timeout() {
         let window = PrefetchWindow::new(100, SECOND * 1800);
-        assert_eq!(window.open(), 100);
+        assert_eq!(window.start_channel(), 100);
         tokio::time::advance(SECOND * 10).await;
-        window.settled(0..20);
-        assert_eq!(window.timed_out(SECOND * 10), 10);
-        assert_eq!(window.open(), 10);
+        window.record_settled(0..20);
+        assert_eq!(window.record_timeout(SECOND * 10), 10);
+        assert_eq!(window.start_channel(), 10);
         // The rate is unchanged.
         tokio::time::advance(SECOND * 5).await;
-        window.settled(0..10);
+        window.record_settled(0..10);
         assert!(!window.widen());
         tokio::time::advance(SECOND * 5).await;
-        window.settled(0..30);
+        window.record_settled(0..30);
         assert!(!window.widen(), "the prefetch must not grow before all requeued messages are settled");
         tokio::time::advance(SECOND * 10).await;
-        window.settled(0..60);
+        window.record_settled(0..60);
         assert!(window.widen());
-        assert_eq!(window.open(), 30);
+        assert_eq!(window.start_channel(), 30);
         // Without a measured rate, the prefetch is halved.
-        assert_eq!(window.timed_out(SECOND * 10), 15);
+        assert_eq!(window.record_timeout(SECOND * 10), 15);
         assert!(!window.widen());
     }
 
     #[tokio::test(start_paused = true)]
     async fn message_near_its_delivery_limit_is_at_risk_until_it_is_settled() {
         let window = PrefetchWindow::new(100, SECOND * 1800);
-        window.at_risk(7);
-        window.settled(1..7);
+        window.mark_at_risk(7);
+        window.record_settled(1..7);
         assert!(window.has_at_risk());
-        window.settled(7..8);
+        window.record_settled(7..8);
         assert!(!window.has_at_risk());
     }
 
     #[tokio::test(start_paused = true)]
     async fn retries_hold_at_most_half_the_prefetch_and_half_the_consumer_timeout() {
         let window = Arc::new(PrefetchWindow::new(4, SECOND * 60));
-        assert_eq!(window.hold(SECOND, SECOND * 20), None);
-        assert_eq!(window.hold(SECOND * 10, SECOND * 300), Some(SECOND * 20));
-        assert_eq!(window.hold(SECOND * 100, SECOND * 10), Some(Duration::ZERO));
+        assert_eq!(window.max_hold(SECOND, SECOND * 20), None);
+        assert_eq!(window.max_hold(SECOND * 10, SECOND * 300), Some(SECOND * 20));
+        assert_eq!(window.max_hold(SECOND * 100, SECOND * 10), Some(Duration::ZERO));
         let waiting = [window.wait(), window.wait()];
-        assert_eq!(window.hold(SECOND, SECOND * 20), Some(CROWDED_HOLD));
+        assert_eq!(window.max_hold(SECOND, SECOND * 20), Some(MAX_HOLD_WHEN_CROWDED));
         assert!(!window.was_crowded());
         let more = [window.wait(), window.wait()];
         assert!(window.was_crowded());
         drop((waiting, more));
-        assert_eq!(window.hold(SECOND, SECOND * 20), None);
+        assert_eq!(window.max_hold(SECOND, SECOND * 20), None);
     }
 }

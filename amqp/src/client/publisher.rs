@@ -20,14 +20,14 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::connection::{Broker, BrokerError};
-use crate::config::short;
+use crate::config::short_string;
 
 /// The maximum number of messages that a worker publishes concurrently.
 const CHANNELS: usize = 16;
 /// How long to wait for a confirm. A broker with a memory or disk alarm sends none.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 /// The health issue of a broker that blocks publishers.
-pub(crate) const BLOCKED: &str = "publishing";
+pub(crate) const BLOCKED_ISSUE: &str = "publishing";
 
 /// The reason why a message was not published, or is not known to be.
 #[derive(Debug, thiserror::Error)]
@@ -116,7 +116,7 @@ impl Publisher {
         // With direct reply-to, the broker reports a mandatory message as unroutable even if it reaches the client.
         let mandatory = !queue.starts_with("amq.rabbitmq.reply-to.");
         let route = Route { exchange: "", key: queue, mandatory, confirm_timeout: CONFIRM_TIMEOUT };
-        self.publish_by(route, |frame_max| writable(properties, frame_max), payload).await
+        self.publish_by(route, |frame_max| fit_into_frame(properties, frame_max), payload).await
     }
 
     /// Publishes by any route. `properties` receives the maximum frame size, and returns properties that fit into it.
@@ -136,7 +136,7 @@ impl Publisher {
         };
         let options = BasicPublishOptions { mandatory, immediate: false };
         let confirmed = async {
-            let published = channel.basic_publish(short(exchange), short(key), options, payload, properties);
+            let published = channel.basic_publish(short_string(exchange), short_string(key), options, payload, properties);
             published.await?.await
         };
         let confirmation = timeout(confirm_timeout, confirmed).await;
@@ -224,21 +224,21 @@ pub(crate) fn fits(properties: &BasicProperties, frame_max: u32) -> bool {
 
 /// Returns properties that can be published. A republished message has Einmal's headers in addition to its own. If
 /// both don't fit, only its own are kept, and if those can't be written either, only Einmal's.
-fn writable(properties: BasicProperties, frame_max: u32) -> Option<BasicProperties> {
+fn fit_into_frame(properties: BasicProperties, frame_max: u32) -> Option<BasicProperties> {
     let fits = |properties: &BasicProperties| fits(properties, frame_max);
     if fits(&properties) {
         return Some(properties);
     }
-    let with = |ours: bool| {
+    let with_only = |einmal_headers: bool| {
         let mut headers = FieldTable::default();
         for (name, value) in properties.headers().iter().flat_map(|table| table.inner()) {
-            if name.as_str().starts_with(DeadLetter::HEADER_PREFIX) == ours {
+            if name.as_str().starts_with(DeadLetter::HEADER_PREFIX) == einmal_headers {
                 headers.insert(name.clone(), value.clone());
             }
         }
         properties.clone().with_headers(headers)
     };
-    [with(false), with(true)].into_iter().find(fits)
+    [with_only(false), with_only(true)].into_iter().find(fits)
 }
 
 /// Returns a future that reports a health issue while the broker blocks the connection.
@@ -252,10 +252,10 @@ fn report_blocking(
         while let Some(event) = events.next().await {
             match event {
                 Event::ConnectionBlocked(reason) => {
-                    health.degrade(BLOCKED, format!("the broker has blocked publishing: {reason}"));
+                    health.degrade(BLOCKED_ISSUE, format!("the broker has blocked publishing: {reason}"));
                     *blocked_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
                 }
-                Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => health.clear(BLOCKED),
+                Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => health.clear(BLOCKED_ISSUE),
                 _ => {}
             }
         }

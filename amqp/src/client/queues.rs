@@ -9,7 +9,7 @@ use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ErrorKind};
 
 use crate::client::connection::{Broker, BrokerError};
-use crate::config::{AmqpConfig, short};
+use crate::config::{AmqpConfig, short_string};
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 
@@ -116,12 +116,12 @@ impl Queues {
         // A main queue that others declared may reject messages when it is full. Only a quorum queue retains them
         // then.
         let delay_queues = Self { quorum: self.quorum || self.only_beside, ..*self };
-        for delay in config.delays.iter().flat_map(|delays| &delays.times) {
+        for delay in config.delays.iter().flat_map(|delays| &delays.durations) {
             wanted.push((Delays::queue(queue, *delay), delay_queues.arguments(Some(queue), Some(*delay))));
         }
         for (name, arguments) in wanted {
             let channel = broker.with_timeout(connection.create_channel()).await?;
-            let declared = channel.queue_declare(short(&name), QueueDeclareOptions::durable(), arguments);
+            let declared = channel.queue_declare(short_string(&name), QueueDeclareOptions::durable(), arguments);
             match broker.with_timeout(declared).await {
                 Ok(_) => broker.with_timeout(channel.close(200, "done".into())).await?,
                 // The queue exists with other arguments, and is used as it is.
@@ -194,7 +194,7 @@ fn is_mismatch(error: &lapin::Error) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Delays {
-    times: Vec<Duration>,
+    durations: Vec<Duration>,
     /// The minimum and maximum of the broker's delayed retries, if those are used instead of delay queues.
     by_the_broker: Option<(Duration, Duration)>,
 }
@@ -209,10 +209,10 @@ impl Default for Delays {
 impl Delays {
     /// Uses a delay queue for each of `delays`. There must be 1 to 16 delays, each between 100 ms and 1 day.
     pub fn new(delays: impl IntoIterator<Item = Duration>) -> Self {
-        let mut times: Vec<_> = delays.into_iter().collect();
-        times.sort();
-        times.dedup();
-        Self { times, by_the_broker: None }
+        let mut durations: Vec<_> = delays.into_iter().collect();
+        durations.sort();
+        durations.dedup();
+        Self { durations, by_the_broker: None }
     }
 
     /// Uses the broker's delayed retries instead of delay queues. The delay of a requeued message grows with each
@@ -227,7 +227,7 @@ impl Delays {
     /// detected, and the order in which requeues and acks are sent.
     #[doc(alias = "delayed_retry")]
     pub const fn by_the_broker(shortest: Duration, longest: Duration) -> Self {
-        Self { times: Vec::new(), by_the_broker: Some((shortest, longest)) }
+        Self { durations: Vec::new(), by_the_broker: Some((shortest, longest)) }
     }
 
     pub(crate) const fn uses_broker_delays(&self) -> bool {
@@ -235,7 +235,7 @@ impl Delays {
     }
 
     pub(crate) fn check(&self, queues: Option<&Queues>) -> Result<(), InvalidSetting> {
-        let bounds = Duration::from_millis(100)..=Duration::from_secs(86_400);
+        let allowed = Duration::from_millis(100)..=Duration::from_secs(86_400);
         if let Some((shortest, longest)) = &self.by_the_broker {
             if queues.is_some_and(|queues| !queues.quorum) {
                 return Err(InvalidSetting::new(
@@ -243,11 +243,11 @@ impl Delays {
                     "by the broker need quorum queues, not classic ones",
                 ));
             }
-            InvalidSetting::unless_within("shortest delay", shortest, bounds.clone())?;
-            return InvalidSetting::unless_within("longest delay", longest, *shortest..=*bounds.end());
+            InvalidSetting::unless_within("shortest delay", shortest, allowed.clone())?;
+            return InvalidSetting::unless_within("longest delay", longest, *shortest..=*allowed.end());
         }
-        InvalidSetting::unless_within("number of delays", &self.times.len(), 1..=16)?;
-        self.times.iter().try_for_each(|delay| InvalidSetting::unless_within("delays", delay, bounds.clone()))
+        InvalidSetting::unless_within("number of delays", &self.durations.len(), 1..=16)?;
+        self.durations.iter().try_for_each(|delay| InvalidSetting::unless_within("delays", delay, allowed.clone()))
     }
 
     /// Returns the main queue's arguments for delayed retries.
@@ -263,8 +263,8 @@ impl Delays {
     /// Returns the longest delay up to `wanted`, or else the shortest. A message that returns too early is delayed
     /// again.
     pub(crate) fn choose(&self, wanted: Duration) -> Duration {
-        let fitting = self.times.iter().rev().find(|delay| **delay <= wanted);
-        fitting.or(self.times.first()).copied().unwrap_or(wanted)
+        let fitting = self.durations.iter().rev().find(|delay| **delay <= wanted);
+        fitting.or(self.durations.first()).copied().unwrap_or(wanted)
     }
 
     pub(crate) fn queue(queue: &str, delay: Duration) -> String {

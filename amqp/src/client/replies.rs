@@ -14,7 +14,7 @@ use crate::client::publisher::{PublishError, Publisher};
 use crate::dead_letter::DeadLetterQueue;
 use crate::message::{AmqpMessage, EXCHANGE, PERSISTENT, ROUTING_KEY, republish_properties};
 use crate::names;
-use crate::source::Generation;
+use crate::source::AckMailbox;
 
 const BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(10), factor: 2.0 };
@@ -22,7 +22,7 @@ const BACKOFF: Backoff =
 /// and gets the stored result when it repeats the request.
 const MAX_NACKS: u32 = 5;
 /// The health issue of a reply or dead letter that can't be published.
-const PUBLISH_FAILING: &str = "replies and returned letters";
+const PUBLISH_FAILING_ISSUE: &str = "replies and returned letters";
 
 /// Decides whether a settled message needs a publish before its ack, and performs that publish.
 #[derive(Clone, Debug)]
@@ -40,26 +40,26 @@ pub(crate) struct Replies {
 }
 
 /// Counts a publish that is being retried. The health issue clears when the last such guard is dropped.
-struct Failing<'a>(&'a Replies);
+struct RetryGuard<'a>(&'a Replies);
 
-impl<'a> Failing<'a> {
+impl<'a> RetryGuard<'a> {
     fn new(replies: &'a Replies) -> Self {
         *replies.failing.lock().unwrap_or_else(PoisonError::into_inner) += 1;
         Self(replies)
     }
 }
 
-impl Drop for Failing<'_> {
+impl Drop for RetryGuard<'_> {
     fn drop(&mut self) {
         let mut failing = self.0.failing.lock().unwrap_or_else(PoisonError::into_inner);
         *failing -= 1;
         if *failing == 0 {
-            self.0.health.clear(PUBLISH_FAILING);
+            self.0.health.clear(PUBLISH_FAILING_ISSUE);
         }
     }
 }
 
-pub(crate) struct Outgoing {
+pub(crate) struct PendingPublish {
     to: String,
     properties: BasicProperties,
     payload: Bytes,
@@ -69,7 +69,7 @@ pub(crate) struct Outgoing {
 
 impl Replies {
     /// Returns the message to publish before `delivery` is acknowledged, if there is one.
-    pub(crate) fn outgoing_for(&self, delivery: &Delivery, settled: &Settled) -> Option<Outgoing> {
+    pub(crate) fn outgoing_for(&self, delivery: &Delivery, settled: &Settled) -> Option<PendingPublish> {
         match settled {
             Settled::FailedBefore(_) => self.dead_letter(delivery),
             Settled::Ran { result } | Settled::Passed { result } => self.reply(delivery, result.as_ref()),
@@ -78,7 +78,7 @@ impl Replies {
         }
     }
 
-    fn reply(&self, request: &Delivery, result: Option<&Bytes>) -> Option<Outgoing> {
+    fn reply(&self, request: &Delivery, result: Option<&Bytes>) -> Option<PendingPublish> {
         let payload = result.filter(|_| self.replies)?.clone();
         let request_properties = &request.original::<AmqpMessage>()?.properties;
         let to = request_properties.reply_to().as_ref()?.to_string();
@@ -86,13 +86,13 @@ impl Replies {
         if let Some(id) = request_properties.correlation_id() {
             properties = properties.with_correlation_id(id.clone());
         }
-        Some(Outgoing { to, properties, payload, is_dead_letter: false })
+        Some(PendingPublish { to, properties, payload, is_dead_letter: false })
     }
 
     /// Handles a dead letter that was moved back to the main queue without forcing its key, so that its ID is still
     /// marked as failed. It must return to the dead-letter queue, because acknowledging it would remove the only
     /// copy.
-    fn dead_letter(&self, delivery: &Delivery) -> Option<Outgoing> {
+    fn dead_letter(&self, delivery: &Delivery) -> Option<PendingPublish> {
         let to = self.dead_letters.as_ref()?.for_source(&self.queue);
         delivery.header("einmal-letter-id").next()?;
         tracing::warn!(
@@ -100,43 +100,43 @@ impl Replies {
             "a dead letter was moved back, but its ID is still marked as failed, so it returns to the dead-letter \
              queue. Force its key first to run it again"
         );
-        let own = delivery.headers().iter().filter_map(|(name, value)| {
-            let is_own =
+        let einmal_headers = delivery.headers().iter().filter_map(|(name, value)| {
+            let is_einmal_header =
                 name.starts_with(DeadLetter::HEADER_PREFIX) && ![EXCHANGE, ROUTING_KEY].contains(&&**name);
-            Some((&**name, String::from_utf8_lossy(value.as_ref().filter(|_| is_own)?).into_owned()))
+            Some((&**name, String::from_utf8_lossy(value.as_ref().filter(|_| is_einmal_header)?).into_owned()))
         });
         let payload = delivery.payload().cloned().unwrap_or_default();
-        Some(Outgoing { to, properties: republish_properties(delivery, own), payload, is_dead_letter: true })
+        Some(PendingPublish { to, properties: republish_properties(delivery, einmal_headers), payload, is_dead_letter: true })
     }
 
     /// Publishes `outgoing` in the background, and then settles its message. It retries until the publish is
     /// confirmed, a reply turns out to be undeliverable, or the channel ends. In the last case the message is
     /// redelivered, and the publish is repeated.
-    pub(crate) fn run(&self, outgoing: Outgoing, generation: Arc<Generation>, tag: u64) {
+    pub(crate) fn run(&self, outgoing: PendingPublish, mailbox: Arc<AckMailbox>, tag: u64) {
         let replies = self.clone();
         self.in_flight.spawn(async move {
-            let (mut failures, mut refusals, mut failing) = (0, 0, None);
-            while !generation.has_ended() {
-                let Err(error) = replies.publish(&outgoing).await else { return generation.settle(tag) };
-                refusals += u32::from(matches!(error, PublishError::Refused));
+            let (mut failures, mut nacks, mut failing) = (0, 0, None);
+            while !mailbox.has_ended() {
+                let Err(error) = replies.publish(&outgoing).await else { return mailbox.settle(tag) };
+                nacks += u32::from(matches!(error, PublishError::Refused));
                 let is_permanent = matches!(error, PublishError::Unroutable(_) | PublishError::Unwritable);
-                if !outgoing.is_dead_letter && (is_permanent || refusals == MAX_NACKS) {
+                if !outgoing.is_dead_letter && (is_permanent || nacks == MAX_NACKS) {
                     tracing::warn!(queue = %replies.queue, %error, "a reply can't be delivered and is dropped");
-                    return generation.settle(tag);
+                    return mailbox.settle(tag);
                 }
                 failures += 1;
                 let wait = BACKOFF.delay(failures);
                 tracing::warn!(queue = %replies.queue, %error, ?wait, "publishing a reply or a returned dead letter failed; retrying");
-                failing.get_or_insert_with(|| Failing::new(&replies));
+                failing.get_or_insert_with(|| RetryGuard::new(&replies));
                 let subject = if outgoing.is_dead_letter { "a returned dead letter" } else { "a reply" };
-                replies.health.degrade(PUBLISH_FAILING, format!("{subject} can't be published: {error}"));
+                replies.health.degrade(PUBLISH_FAILING_ISSUE, format!("{subject} can't be published: {error}"));
                 tokio::time::sleep(wait).await;
             }
         });
     }
 
-    async fn publish(&self, outgoing: &Outgoing) -> Result<(), PublishError> {
-        let Outgoing { to, properties, payload, is_dead_letter } = outgoing;
+    async fn publish(&self, outgoing: &PendingPublish) -> Result<(), PublishError> {
+        let PendingPublish { to, properties, payload, is_dead_letter } = outgoing;
         let sent = self.publisher.publish(to, properties.clone(), payload).await;
         if !is_dead_letter {
             let result = match &sent {

@@ -24,8 +24,8 @@ pub(crate) struct Requeuer {
     publisher: Arc<Publisher>,
     queue: Arc<str>,
     delays: Option<Delays>,
-    not_before: Arc<Mutex<Option<Instant>>>,
-    no_copies: Arc<AtomicBool>,
+    paused_until: Arc<Mutex<Option<Instant>>>,
+    republishing_forbidden: Arc<AtomicBool>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -35,24 +35,24 @@ impl Requeuer {
             publisher,
             queue,
             delays,
-            not_before: Arc::default(),
-            no_copies: Arc::default(),
+            paused_until: Arc::default(),
+            republishing_forbidden: Arc::default(),
             turn: Arc::default(),
         }
     }
 
     /// Sets whether copies are allowed. They are not if the queue drops messages when it is full, because a copy
     /// could push another message out.
-    pub(crate) fn allow_copies(&self, allowed: bool) {
-        self.no_copies.store(!allowed, Ordering::Relaxed);
+    pub(crate) fn allow_republishing(&self, allowed: bool) {
+        self.republishing_forbidden.store(!allowed, Ordering::Relaxed);
     }
 
     /// Returns whether messages may be requeued by publishing a copy.
-    pub(crate) fn makes_copies(&self) -> bool {
-        !self.no_copies.load(Ordering::Relaxed)
+    pub(crate) fn may_republish(&self) -> bool {
+        !self.republishing_forbidden.load(Ordering::Relaxed)
     }
 
-    /// Waits for the exclusive right to [republish](Self::to_tail) one waiting message. Many concurrent copies could
+    /// Waits for the exclusive right to [republish](Self::republish_to_tail) one waiting message. Many concurrent copies could
     /// overflow a queue whose length is limited by a policy, which clients can't see.
     pub(crate) async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         let turn = self.turn.lock().await;
@@ -66,23 +66,23 @@ impl Requeuer {
     }
 
     /// Publishes a copy to the delay queue closest to `delay`, and returns whether the broker confirmed it.
-    pub(crate) async fn to_delay_queue(&self, delivery: &Delivery, delay: Duration) -> bool {
-        let Some(delays) = self.delays.as_ref().filter(|_| self.makes_copies()) else { return false };
-        let not_before = || self.not_before.lock().unwrap_or_else(PoisonError::into_inner);
-        if not_before().is_some_and(|until| Instant::now() < until) {
+    pub(crate) async fn publish_to_delay_queue(&self, delivery: &Delivery, delay: Duration) -> bool {
+        let Some(delays) = self.delays.as_ref().filter(|_| self.may_republish()) else { return false };
+        let paused_until = || self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
+        if paused_until().is_some_and(|until| Instant::now() < until) {
             return false;
         }
         let to = Delays::queue(&self.queue, delays.choose(delay));
         let publish = self.publish(&to, delivery, republish_properties(delivery, Vec::new())).await;
         if let Err(error) = &publish {
             tracing::warn!(queue = %self.queue, %error, "a message could not be published to its delay queue, and waits in the worker");
-            *not_before() = Some(Instant::now() + FAILURE_PAUSE);
+            *paused_until() = Some(Instant::now() + FAILURE_PAUSE);
         }
         publish.is_ok()
     }
 
     /// Publishes a copy to the end of the message's own queue, which resets its delivery count.
-    pub(crate) async fn to_tail(&self, delivery: &Delivery) -> Result<(), PublishError> {
+    pub(crate) async fn republish_to_tail(&self, delivery: &Delivery) -> Result<(), PublishError> {
         let mut properties = republish_properties(delivery, Vec::new());
         let message = delivery.original::<AmqpMessage>();
         if let Some(expiration) = message.and_then(|message| message.properties.expiration().clone()) {

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::client::delivery_limit::{Risk, return_count};
-use crate::client::monitor::DELIVERY_LIMIT;
+use crate::client::monitor::DELIVERY_LIMIT_ISSUE;
 use crate::client::publisher::Publisher;
 use crate::client::requeue::Requeuer;
 use crate::message::{is_broker_header, republish_properties};
@@ -30,7 +30,7 @@ const BACKUP_DETAIL: &str = "backup of a message that its queue may drop at the 
 const COPY_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; a redrive runs it only if \
                            it has not run";
 /// This exceeds any prefetch. Beyond it, most remembered backups belong to messages that other workers have settled.
-const MAX_COPIES: usize = 100_000;
+const MAX_REMEMBERED_BACKUPS: usize = 100_000;
 const CLEAN_UP_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct Rescue {
     /// `None` for a consumer without a worker.
     pub(crate) backups: Option<Backups>,
     /// The unsettled messages that this process has backed up in the dead-letter queue, so that it does so once.
-    pub(crate) copied: Mutex<HashSet<BackupId>>,
+    pub(crate) in_dead_letter_queue: Mutex<HashSet<BackupId>>,
     /// The messages that this process has backed up anywhere, and has not seen settled.
     pub(crate) backed_up: Mutex<HashSet<BackupId>>,
     pub(crate) intake: Arc<DeliveryQueue>,
@@ -57,20 +57,20 @@ pub(crate) fn backup_id(delivery: &Delivery) -> BackupId {
 }
 
 impl Rescue {
-    /// Settles `incoming` if it is safe elsewhere, and otherwise passes it to the worker. `before` is the rescue of the
+    /// Settles `incoming` if it is safe elsewhere, and otherwise passes it to the worker. `previous_rescue` is the rescue of the
     /// previous message, where order matters.
     pub(crate) async fn run(
         self: Arc<Self>,
         incoming: Incoming<AmqpAck>,
         risk: Risk,
-        before: Option<JoinHandle<()>>,
+        previous_rescue: Option<JoinHandle<()>>,
     ) {
         let (queue, delivery) = (&*self.queue, &incoming.delivery);
         let returned = return_count(delivery);
         // Backups need no order, so they don't wait for each other.
         let backs_up_first = risk == Risk::Possible || (self.in_order && risk > Risk::None);
         let early_backup = OptionFuture::from(backs_up_first.then(|| self.back_up(delivery))).await;
-        OptionFuture::from(before).await;
+        OptionFuture::from(previous_rescue).await;
         if incoming.assignment.closing.is_cancelled() {
             return;
         }
@@ -78,8 +78,8 @@ impl Rescue {
             return self.intake.push(incoming);
         }
         // Without a backup, don't wait for the higher risk where republishing has no drawback.
-        let can_move = !self.in_order && self.requeuer.makes_copies() && !self.requeuer.uses_broker_delays();
-        let risk = if can_move && matches!(early_backup, Some(Err(_))) { Risk::High } else { risk };
+        let republish_is_free = !self.in_order && self.requeuer.may_republish() && !self.requeuer.uses_broker_delays();
+        let risk = if republish_is_free && matches!(early_backup, Some(Err(_))) { Risk::High } else { risk };
         let mut failures = Vec::new();
         if risk >= Risk::High {
             match self.republish(delivery).await {
@@ -141,20 +141,20 @@ impl Rescue {
         if backup.is_none() {
             tracing::error!("{problem}");
         }
-        self.health.degrade(DELIVERY_LIMIT, problem);
+        self.health.degrade(DELIVERY_LIMIT_ISSUE, problem);
     }
 
     /// Fails early while the broker blocks publishing, because each message would wait for a confirm that never
     /// comes.
-    fn unless_blocked(&self) -> Result<(), String> {
+    fn fail_if_blocked(&self) -> Result<(), String> {
         self.publisher
             .blocked()
             .map_or(Ok(()), |reason| Err(format!("the broker has blocked publishing: {reason}")))
     }
 
     async fn republish(&self, delivery: &Delivery) -> Result<(), String> {
-        self.unless_blocked()?;
-        self.requeuer.to_tail(delivery).await.map_err(|error| error.to_string())
+        self.fail_if_blocked()?;
+        self.requeuer.republish_to_tail(delivery).await.map_err(|error| error.to_string())
     }
 
     async fn back_up(&self, delivery: &Delivery) -> Result<(), String> {
@@ -171,7 +171,7 @@ impl Rescue {
 
     fn remember(&self, id: BackupId) {
         let mut backed_up = self.backed_up();
-        if backed_up.len() < MAX_COPIES {
+        if backed_up.len() < MAX_REMEMBERED_BACKUPS {
             backed_up.insert(id);
         }
     }
@@ -193,26 +193,26 @@ impl Rescue {
 
     async fn copy_to_dead_letter_queue(&self, delivery: &Delivery) -> Result<(), String> {
         let id = backup_id(delivery);
-        if self.copied().contains(&id) {
+        if self.in_dead_letter_queue().contains(&id) {
             return Ok(());
         }
         self.dead_letter(delivery, COPY_DETAIL).await?;
         self.remember(id);
-        let mut copied = self.copied();
-        if copied.len() >= MAX_COPIES {
-            copied.clear();
+        let mut in_dead_letter_queue = self.in_dead_letter_queue();
+        if in_dead_letter_queue.len() >= MAX_REMEMBERED_BACKUPS {
+            in_dead_letter_queue.clear();
         }
-        copied.insert(id);
+        in_dead_letter_queue.insert(id);
         Ok(())
     }
 
-    fn copied(&self) -> MutexGuard<'_, HashSet<BackupId>> {
-        self.copied.lock().unwrap_or_else(PoisonError::into_inner)
+    fn in_dead_letter_queue(&self) -> MutexGuard<'_, HashSet<BackupId>> {
+        self.in_dead_letter_queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Releases the backup of a settled message.
     pub(crate) fn release(&self, id: BackupId) {
-        self.copied().remove(&id);
+        self.in_dead_letter_queue().remove(&id);
         self.backed_up().remove(&id);
         self.backups.iter().for_each(|backups| backups.release(id));
     }
@@ -223,7 +223,7 @@ impl Rescue {
             .as_ref()
             .zip(self.backups.as_ref())
             .ok_or("there is no dead-letter queue")?;
-        self.unless_blocked()?;
+        self.fail_if_blocked()?;
         let scope = backups.scope().as_str();
         let headers = [
             ("einmal-reason", REASON),

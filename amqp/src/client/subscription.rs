@@ -12,23 +12,23 @@ use lapin::{Channel, Consumer};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::client::channel::{CONSUMER, ConsumerState};
-use crate::client::channel_error::{ChannelError, PRIORITY};
+use crate::client::channel::{CONSUMER_ISSUE, ConsumerState};
+use crate::client::channel_error::{ChannelError, PRIORITY_ARGUMENT};
 use crate::client::monitor::POLL_INTERVAL;
-use crate::config::short;
+use crate::config::short_string;
 use crate::names;
 
 /// How often the store is checked while there is no consumer.
-const RETRY: Duration = Duration::from_millis(500);
+const STORE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether a queue may be left without a consumer, from the least to the most cautious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum WhenUnused {
+pub(crate) enum SubscriptionRule {
     /// The queue and its messages stay.
-    Stays,
+    MayCancel,
     /// A consumer can wait to subscribe, but must not cancel: the queue is auto-delete, its arguments are not known, or
     /// it deletes both expired messages and those that are returned too often.
-    KeepConsumer,
+    MustNotCancel,
     /// The queue has `x-expires`, or it deletes expired messages and has no delivery limit.
     AlwaysConsume,
 }
@@ -80,13 +80,13 @@ impl Subscription {
 
 impl ConsumerState {
     /// Subscribes while the store is available and cancels while it is not. Sends each new consumer to `consumers`.
-    pub(crate) async fn follow_store(
+    pub(crate) async fn subscribe_while_store_is_available(
         &self,
         channel: &Channel,
         subscription: &Subscription,
         consumers: mpsc::UnboundedSender<Consumer>,
     ) -> ChannelError {
-        let (queue, mut was_down) = (self.config.queue(), false);
+        let (queue, mut was_unavailable) = (self.config.queue(), false);
         // The queue was inspected when the channel was opened, but may be replaced while it has no consumer.
         let mut is_inspected = true;
         loop {
@@ -96,8 +96,8 @@ impl ConsumerState {
                 // Each consumer has its own prefetch, so this check limits how many messages repeated outages can
                 // accumulate.
                 (None, None) if subscription.has_capacity() => {
-                    if !is_inspected && let Err(lost) = Box::pin(self.inspect(channel)).await {
-                        return lost;
+                    if !is_inspected && let Err(channel_error) = Box::pin(self.inspect(channel)).await {
+                        return channel_error;
                     }
                     self.subscribe(channel, subscription).await.map(|consumer| drop(consumers.send(consumer)))
                 }
@@ -106,31 +106,31 @@ impl ConsumerState {
                 (Some(_), Some(tag)) => self.pause(channel, subscription, tag).await,
                 _ => Ok(()),
             };
-            if let Err(lost) = step {
-                return lost;
+            if let Err(channel_error) = step {
+                return channel_error;
             }
             is_inspected = false;
             let is_subscribed = subscription.tag().is_some();
             let outage = outage.filter(|_| !is_subscribed);
             match &outage {
                 Some(error) => {
-                    if !was_down {
+                    if !was_unavailable {
                         tracing::warn!(queue, %error, "not consuming until the store is available");
                     }
                     self.health.fail_readiness(
-                        CONSUMER,
+                        CONSUMER_ISSUE,
                         format!("not consuming {queue:?} while the store is unavailable: {error}"),
                     );
                 }
-                None => self.health.clear(CONSUMER),
+                None => self.health.clear(CONSUMER_ISSUE),
             }
-            was_down = outage.is_some();
-            sleep(if is_subscribed { POLL_INTERVAL } else { RETRY }).await;
+            was_unavailable = outage.is_some();
+            sleep(if is_subscribed { POLL_INTERVAL } else { STORE_CHECK_INTERVAL }).await;
         }
     }
 
     async fn store_outage(&self) -> Option<StoreError> {
-        let worker = self.worker.as_ref().filter(|_| self.when_unused() != WhenUnused::AlwaysConsume)?;
+        let worker = self.worker.as_ref().filter(|_| self.subscription_rule() != SubscriptionRule::AlwaysConsume)?;
         worker.check_store().await.err()
     }
 
@@ -141,9 +141,9 @@ impl ConsumerState {
     ) -> Result<Consumer, ChannelError> {
         let (queue, mut arguments) = (&self.config.queue, FieldTable::default());
         // 0 is the default priority. Only a stream rejects this argument.
-        arguments.insert(PRIORITY.into(), AMQPValue::LongInt(0));
+        arguments.insert(PRIORITY_ARGUMENT.into(), AMQPValue::LongInt(0));
         let consumer =
-            channel.basic_consume(short(queue), "".into(), BasicConsumeOptions::default(), arguments);
+            channel.basic_consume(short_string(queue), "".into(), BasicConsumeOptions::default(), arguments);
         let consumer = self.broker.with_timeout(consumer).await?;
         subscription.set_tag(Some(consumer.tag()));
         tracing::info!(queue = &**queue, "consuming the queue");
@@ -159,7 +159,7 @@ impl ConsumerState {
         subscription: &Subscription,
         tag: ShortString,
     ) -> Result<(), ChannelError> {
-        if self.when_unused() != WhenUnused::Stays {
+        if self.subscription_rule() != SubscriptionRule::MayCancel {
             return Ok(());
         }
         if self.cancel_breaks_order() {

@@ -28,16 +28,16 @@ where
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
     // Drop the parser's error text, because it can quote a line of the private key.
-    let damaged = |_| io::Error::other("a certificate or the key of the setting `tls` is damaged");
+    let corrupt = |_| io::Error::other("a certificate or the key of the setting `tls` is damaged");
     let certificates = |pem: &str| {
-        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(damaged)
+        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(corrupt)
     };
     let roots = tls.roots(true);
     let config = if roots.system { Config::new_with_native_certs()? } else { Config::default() };
     let config = config.with_parsable_certificates(certificates(roots.own.unwrap_or_default())?);
     let connector = match tls.certificate_and_key() {
         Some((certificate, key)) => {
-            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(damaged)?;
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(corrupt)?;
             config.connector_with_single_cert(certificates(certificate)?, key)?
         }
         None => config.connector_with_no_client_auth()?,

@@ -23,7 +23,7 @@ use crate::client::connection::{Broker, BrokerError};
 use crate::client::consumer::BACKOFF;
 use crate::client::publisher::PublishError;
 use crate::client::wire::{Frame, Wire};
-use crate::config::{AmqpConfig, short};
+use crate::config::{AmqpConfig, short_string};
 use crate::dead_letter::DeadLetterQueue;
 use crate::message::properties::{Properties, Reader};
 use crate::message::{EXCHANGE, ROUTING_KEY};
@@ -40,7 +40,7 @@ const NEXT_MESSAGE_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_MESSAGE_BYTES: u64 = 512 << 20;
 
 /// Returns whether lapin closed its connection because it could not parse a frame.
-pub(crate) fn is_cause_of(error: &lapin::Error) -> bool {
+pub(crate) fn is_parse_failure(error: &lapin::Error) -> bool {
     match error.kind() {
         ErrorKind::ParsingError(_) => true,
         // The headers exceed the `frame_max` in the address.
@@ -129,8 +129,8 @@ pub(crate) async fn dead_letter_unreadable(
 
 pub(crate) fn consume(queue: &str, consumer: &str) -> AMQPClass {
     AMQPClass::Basic(BasicMethod::Consume(Consume {
-        queue: short(queue),
-        consumer_tag: short(consumer),
+        queue: short_string(queue),
+        consumer_tag: short_string(consumer),
         no_local: false,
         no_ack: false,
         exclusive: false,
@@ -213,7 +213,7 @@ async fn publish(
 ) -> Result<(), PublishError> {
     let RawMessage { exchange, routing_key, properties, body } = message;
     let malformed = || BrokerError::Other("the message's properties are malformed".to_owned());
-    let properties = Properties::split(properties).ok_or_else(malformed)?.stable();
+    let properties = Properties::split(properties).ok_or_else(malformed)?.without_delivery_counters();
     // The dead letter's ID is derived from all parts that are the same on a redelivery.
     let lengths = [exchange, routing_key].map(|name| name.len().to_be_bytes());
     let raw = [lengths.as_flattened(), exchange, routing_key, &properties.join(), body].concat();
@@ -229,9 +229,9 @@ async fn publish(
     };
     // A frame has 8 bytes besides its payload.
     let max_payload = wire.frame_max().saturating_sub(8);
-    let with_ours = header(properties.clone().dead_letter(&extra_headers));
-    let header = if with_ours.len() <= max_payload { with_ours } else { header(properties.dead_letter(&[])) };
-    let publish = Publish { exchange: short(""), routing_key: short(to), mandatory: true, immediate: false };
+    let with_einmal_headers = header(properties.clone().dead_letter(&extra_headers));
+    let header = if with_einmal_headers.len() <= max_payload { with_einmal_headers } else { header(properties.dead_letter(&[])) };
+    let publish = Publish { exchange: short_string(""), routing_key: short_string(to), mandatory: true, immediate: false };
     wire.send_method(AMQPClass::Basic(BasicMethod::Publish(publish))).await?;
     wire.send_content(constants::FRAME_HEADER, &header).await?;
     for chunk in body.chunks(max_payload) {

@@ -12,7 +12,7 @@ use lapin::types::{AMQPValue, FieldTable, LongString};
 use lapin::uri::AMQPUri;
 
 use crate::client::connection::{Broker, BrokerError};
-use crate::config::short;
+use crate::config::short_string;
 
 /// The number of the connection's only channel.
 const CHANNEL: u16 = 1;
@@ -60,7 +60,7 @@ impl Wire {
     }
 
     pub(crate) async fn server_property(broker: &Broker, name: &str) -> Result<Option<String>, BrokerError> {
-        let (_, start, _) = Self::begin(broker).await?;
+        let (_, start, _) = Self::start_handshake(broker).await?;
         match start.server_properties.inner().get(name) {
             Some(AMQPValue::LongString(text)) => {
                 Ok(Some(String::from_utf8_lossy(text.as_bytes()).into_owned()))
@@ -69,7 +69,7 @@ impl Wire {
         }
     }
 
-    async fn begin(broker: &Broker) -> Result<(Self, Start, AMQPUri), BrokerError> {
+    async fn start_handshake(broker: &Broker) -> Result<(Self, Start, AMQPUri), BrokerError> {
         let (socket, node) = broker.socket().await?;
         let socket = Box::new(socket);
         let mut wire = Self { broker: broker.clone(), socket, received: VecDeque::new(), frame_max: 0 };
@@ -86,7 +86,7 @@ impl Wire {
         purpose: &str,
         frame_max: Option<u32>,
     ) -> Result<Self, BrokerError> {
-        let (mut wire, _, uri) = Self::begin(broker).await?;
+        let (mut wire, _, uri) = Self::start_handshake(broker).await?;
         let mechanism = uri.query.auth_mechanism.unwrap_or_default();
         let credentials: Credentials = uri.authority.userinfo.clone().into();
         let mut client_properties = FieldTable::default();
@@ -107,7 +107,7 @@ impl Wire {
         let tuned = TuneOk { heartbeat: 0, ..tune.negotiate(&requested) };
         wire.frame_max = tuned.frame_max;
         wire.send_on(0, AMQPClass::Connection(ConnectionMethod::TuneOk(tuned))).await?;
-        let open = Open { virtual_host: short(&uri.vhost) };
+        let open = Open { virtual_host: short_string(&uri.vhost) };
         wire.send_on(0, AMQPClass::Connection(ConnectionMethod::Open(open))).await?;
         let AMQPClass::Connection(ConnectionMethod::OpenOk(_)) = wire.next_method().await? else {
             return Err(unexpected("connection.open-ok"));

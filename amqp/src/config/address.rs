@@ -128,16 +128,16 @@ const EXPECTED_FORMAT: &str = "must be like amqp://user:password@host/vhost, or 
 
 /// Splits a list of complete addresses. Spring separates them with commas, and Celery with semicolons.
 fn urls(text: &str) -> Vec<&str> {
-    let is_between = |c: char| c == ',' || c == ';' || c.is_whitespace();
+    let is_separator = |c: char| c == ',' || c == ';' || c.is_whitespace();
     let (mut urls, mut rest) = (Vec::new(), text);
     loop {
         let mut halves = rest.match_indices("amqp").map(|(index, _)| rest.split_at(index));
-        let begins = |next: &str| next.starts_with("amqp://") || next.starts_with("amqps://");
-        let Some((url, next)) = halves.find(|(url, next)| url.ends_with(is_between) && begins(next)) else {
+        let starts_address = |next: &str| next.starts_with("amqp://") || next.starts_with("amqps://");
+        let Some((url, next)) = halves.find(|(url, next)| url.ends_with(is_separator) && starts_address(next)) else {
             urls.push(rest);
             return urls;
         };
-        urls.push(url.trim_end_matches(is_between));
+        urls.push(url.trim_end_matches(is_separator));
         rest = next;
     }
 }

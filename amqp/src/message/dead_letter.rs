@@ -15,13 +15,13 @@ use crate::message::{AmqpMessage, EXCHANGE, ORDER_HEADER, ROUTING_KEY, delivery}
 /// Returns the dead letter, and the scope of the queue that it came from. `order_key` is the default for a
 /// dead letter that names no ordering header.
 pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -> (Delivery, Option<Scope>) {
-    let split = Properties::split(&raw.properties).map(|properties| properties.stable());
+    let split = Properties::split(&raw.properties).map(|properties| properties.without_delivery_counters());
     let properties = split.clone().map(Properties::readable).unwrap_or_default();
     let (header, death) = (|name| text(field(properties.headers().as_ref(), name)), last_death(&properties));
     // Prefer the last death to the first, which may only be the expiry in a delay queue.
-    let named = [header("einmal-queue"), text(field(death, "queue")), header("x-first-death-queue")];
-    let by_name = current_queue.strip_suffix(&DeadLetterQueue::default().for_source("")).map(str::to_owned);
-    let sources = named.into_iter().chain([by_name, Some(current_queue.to_owned())]).flatten();
+    let from_headers = [header("einmal-queue"), text(field(death, "queue")), header("x-first-death-queue")];
+    let from_queue_name = current_queue.strip_suffix(&DeadLetterQueue::default().for_source("")).map(str::to_owned);
+    let sources = from_headers.into_iter().chain([from_queue_name, Some(current_queue.to_owned())]).flatten();
     let scope = sources.into_iter().find_map(|queue| Scope::new(queue).ok());
 
     let first_key = field(death, "routing-keys").and_then(|keys| keys.as_array()?.as_slice().first());
@@ -68,7 +68,7 @@ mod tests {
         table
     }
 
-    fn long(text: &str) -> AMQPValue {
+    fn long_string(text: &str) -> AMQPValue {
         AMQPValue::LongString(text.into())
     }
 
@@ -85,40 +85,40 @@ mod tests {
     #[test]
     fn scope_and_routing_are_derived_from_headers_or_the_queue_name() {
         let death = |queue| {
-            let keys = AMQPValue::FieldArray(vec![long("eu")].into());
+            let keys = AMQPValue::FieldArray(vec![long_string("eu")].into());
             AMQPValue::FieldTable(table(&[
-                ("queue", long(queue)),
-                ("exchange", long("shop")),
+                ("queue", long_string(queue)),
+                ("exchange", long_string("shop")),
                 ("routing-keys", keys),
             ]))
         };
         let all = [
-            ("einmal-queue", long("own")),
+            ("einmal-queue", long_string("own")),
             ("x-death", AMQPValue::FieldArray(vec![death("last"), death("first")].into())),
-            ("x-first-death-queue", long("first")),
+            ("x-first-death-queue", long_string("first")),
         ];
         let scopes = [0, 1, 2, 3].map(|from| scope(&all[from..], "named.dead-letter"));
         assert_eq!(scopes, ["own", "last", "first", "named"]);
         assert_eq!([scope(&[], "dlq"), scope(&[], ".dead-letter")], ["dlq", ".dead-letter"]);
 
-        let back = from_stored(read(raw(&all[1..]), "dlq", &OrderKey::default()).0);
-        let message = back.original::<AmqpMessage>().unwrap();
+        let restored = from_stored(read(raw(&all[1..]), "dlq", &OrderKey::default()).0);
+        let message = restored.original::<AmqpMessage>().unwrap();
         assert_eq!((&*message.exchange, &*message.routing_key), ("shop", "eu"));
-        assert_eq!(back.key().unwrap(), "eu");
+        assert_eq!(restored.key().unwrap(), "eu");
     }
 
     #[test]
     fn unparsable_properties_are_stored_and_the_rest_stays_readable() {
-        let mut raw = raw(&[("einmal-reason", long("unreadable")), ("a#", long("1")), ("b", long("2"))]);
+        let mut raw = raw(&[("einmal-reason", long_string("unreadable")), ("a#", long_string("1")), ("b", long_string("2"))]);
         raw.properties.iter_mut().filter(|byte| **byte == b'#').for_each(|byte| *byte = 0xff);
         let (dead_letter, _) = read(raw, "dlq", &OrderKey::default());
         let names: Vec<_> = dead_letter.headers().iter().map(|(name, _)| &**name).collect();
         assert_eq!(names, ["b", "einmal-reason"]);
         assert!(dead_letter.original::<KeptOriginal>().unwrap().0.ends_with(b"m\xff"));
-        let back = from_stored(dead_letter);
+        let restored = from_stored(dead_letter);
         assert_eq!(
-            back.original::<AmqpMessage>().unwrap().properties.headers(),
-            &Some(table(&[("b", long("2"))]))
+            restored.original::<AmqpMessage>().unwrap().properties.headers(),
+            &Some(table(&[("b", long_string("2"))]))
         );
     }
 }

@@ -10,9 +10,9 @@ use lapin::BasicProperties;
 use crate::message::PERSISTENT;
 
 /// The wire type of each property, in protocol order.
-const KINDS: [Kind; 14] = {
-    use Kind::{Long, Octet, Short, Table};
-    [Short, Short, Table, Octet, Octet, Short, Short, Short, Short, Long, Short, Short, Short, Short]
+const WIRE_TYPES: [WireType; 14] = {
+    use WireType::{Timestamp, Octet, ShortString, Table};
+    [ShortString, ShortString, Table, Octet, Octet, ShortString, ShortString, ShortString, ShortString, Timestamp, ShortString, ShortString, ShortString, ShortString]
 };
 const HEADERS: usize = 2;
 const DELIVERY_MODE: usize = 3;
@@ -23,11 +23,11 @@ const USER_ID: usize = 11;
 const COUNTER_HEADERS: [&[u8]; 2] = [b"x-delivery-count", b"x-acquired-count"];
 
 #[derive(Clone, Copy)]
-enum Kind {
-    Short,
+enum WireType {
+    ShortString,
     Table,
     Octet,
-    Long,
+    Timestamp,
 }
 
 /// Reads bytes from the front of a slice. Each method returns `None` if too few bytes remain.
@@ -54,7 +54,7 @@ impl<'a> Reader<'a> {
 
 /// The raw value of each property, in protocol order. Strings and tables are stored without their length prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Properties([Option<Vec<u8>>; KINDS.len()]);
+pub(crate) struct Properties([Option<Vec<u8>>; WIRE_TYPES.len()]);
 
 impl Properties {
     /// Splits raw properties into their values, or returns `None` if they are malformed.
@@ -66,13 +66,13 @@ impl Properties {
             return None;
         }
         let mut all = Self(Default::default());
-        for (index, (value, kind)) in all.0.iter_mut().zip(KINDS).enumerate() {
+        for (index, (value, kind)) in all.0.iter_mut().zip(WIRE_TYPES).enumerate() {
             if flags & (1 << (15 - index)) != 0 {
                 let bytes = match kind {
-                    Kind::Short => reader.length_prefixed::<1>(),
-                    Kind::Table => reader.length_prefixed::<4>(),
-                    Kind::Octet => reader.take(1),
-                    Kind::Long => reader.take(8),
+                    WireType::ShortString => reader.length_prefixed::<1>(),
+                    WireType::Table => reader.length_prefixed::<4>(),
+                    WireType::Octet => reader.take(1),
+                    WireType::Timestamp => reader.take(8),
                 };
                 *value = Some(bytes?.to_vec());
             }
@@ -83,13 +83,13 @@ impl Properties {
     /// Encodes the properties in the wire format.
     pub(crate) fn join(&self) -> Vec<u8> {
         let (mut flags, mut rest) = (0_u16, Vec::new());
-        for (index, (value, kind)) in self.0.iter().zip(KINDS).enumerate() {
+        for (index, (value, kind)) in self.0.iter().zip(WIRE_TYPES).enumerate() {
             let Some(value) = value else { continue };
             flags |= 1 << (15 - index);
             match kind {
-                Kind::Short => rest.extend(value.len().to_be_bytes().last()),
-                Kind::Table => rest.extend(length(value)),
-                Kind::Octet | Kind::Long => {}
+                WireType::ShortString => rest.extend(value.len().to_be_bytes().last()),
+                WireType::Table => rest.extend(encoded_length(value)),
+                WireType::Octet | WireType::Timestamp => {}
             }
             rest.extend(value);
         }
@@ -97,10 +97,10 @@ impl Properties {
     }
 
     /// Returns the properties without the broker's delivery counters, so that they are equal on each redelivery.
-    pub(crate) fn stable(&self) -> Self {
-        let mut stable = self.clone();
-        stable.keep_headers(|name| !COUNTER_HEADERS.contains(&name));
-        stable
+    pub(crate) fn without_delivery_counters(&self) -> Self {
+        let mut properties = self.clone();
+        properties.retain_headers(|name| !COUNTER_HEADERS.contains(&name));
+        properties
     }
 
     /// Returns the properties for a dead letter, with `extra_headers` before the message's own.
@@ -108,7 +108,7 @@ impl Properties {
     /// This removes `expiration`, because the dead letter could expire, and `user_id`, which the broker checks
     /// against the publishing user. It also removes `CC`, `BCC` and the headers of an earlier dead letter.
     pub(crate) fn dead_letter(mut self, extra_headers: &[(&str, &[u8])]) -> Self {
-        self.keep_headers(|name| {
+        self.retain_headers(|name| {
             !name.starts_with(DeadLetter::HEADER_PREFIX.as_bytes()) && name != b"CC" && name != b"BCC"
         });
         let mut headers = Vec::new();
@@ -116,7 +116,7 @@ impl Properties {
             headers.extend(name.len().to_be_bytes().last());
             headers.extend(name.as_bytes());
             headers.push(b'S');
-            headers.extend(length(value));
+            headers.extend(encoded_length(value));
             headers.extend(*value);
         }
         headers.extend(self.0[HEADERS].take().unwrap_or_default());
@@ -129,29 +129,29 @@ impl Properties {
 
     /// Removes the headers that Einmal added to a dead letter.
     pub(crate) fn without_einmal_headers(mut self) -> Self {
-        self.keep_headers(|name| !name.starts_with(DeadLetter::HEADER_PREFIX.as_bytes()));
+        self.retain_headers(|name| !name.starts_with(DeadLetter::HEADER_PREFIX.as_bytes()));
         self.0[HEADERS].take_if(|table| table.is_empty());
         self
     }
 
     /// Converts to lapin's properties, leaving out each property and header that lapin can't parse.
     pub(crate) fn readable(mut self) -> BasicProperties {
-        let is_table = |fields: &&[u8]| parse_field_table(&*[&length(fields), *fields].concat()).is_ok();
-        for (value, kind) in self.0.iter_mut().zip(KINDS) {
+        let is_table = |fields: &&[u8]| parse_field_table(&*[&encoded_length(fields), *fields].concat()).is_ok();
+        for (value, kind) in self.0.iter_mut().zip(WIRE_TYPES) {
             *value = value.take().and_then(|bytes| match kind {
-                Kind::Short => std::str::from_utf8(&bytes).is_ok().then_some(bytes),
-                Kind::Table => {
+                WireType::ShortString => std::str::from_utf8(&bytes).is_ok().then_some(bytes),
+                WireType::Table => {
                     let all = headers(&bytes)?.into_iter().map(|(_, all)| all);
                     Some(all.filter(is_table).flatten().copied().collect())
                 }
-                Kind::Octet | Kind::Long => Some(bytes),
+                WireType::Octet | WireType::Timestamp => Some(bytes),
             });
         }
         parse_properties(&*self.join()).map(|(_, properties)| properties).unwrap_or_default()
     }
 
     /// Retains only the headers whose name passes `keep`. A table with a value of an unknown type is left unchanged.
-    fn keep_headers(&mut self, keep: impl Fn(&[u8]) -> bool) {
+    fn retain_headers(&mut self, keep: impl Fn(&[u8]) -> bool) {
         if let Some(table) = &mut self.0[HEADERS]
             && let Some(headers) = headers(table)
         {
@@ -165,7 +165,7 @@ impl Properties {
     }
 }
 
-pub(crate) fn length(bytes: &[u8]) -> [u8; 4] {
+pub(crate) fn encoded_length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 
@@ -224,9 +224,9 @@ mod tests {
     #[test]
     fn delivery_count_header_is_removed_at_any_position() {
         let (own, count) = (header(b"a\xff", b'V', b""), header(b"x-delivery-count", b'l', &[0; 8]));
-        let stable = with_headers(&own).stable();
+        let expected = with_headers(&own).without_delivery_counters();
         for table in [[&*own, &count].concat(), [&*count, &own].concat()] {
-            assert_eq!(with_headers(&table).stable(), stable);
+            assert_eq!(with_headers(&table).without_delivery_counters(), expected);
         }
     }
 

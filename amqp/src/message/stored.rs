@@ -8,7 +8,7 @@ use amq_protocol::protocol::basic::gen_properties;
 use einmal::{Delivery, KeptOriginal};
 use lapin::BasicProperties;
 
-use crate::message::properties::{Properties, Reader, length};
+use crate::message::properties::{Properties, Reader, encoded_length};
 use crate::message::{AmqpMessage, republish_properties};
 
 const VERSION: u8 = 1;
@@ -17,7 +17,7 @@ const VERSION: u8 = 1;
 pub(crate) fn encode(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {
     let mut bytes = vec![VERSION, u8::from(message.redelivered)];
     for name in [&message.exchange, &message.routing_key] {
-        bytes.extend(length(name.as_bytes()));
+        bytes.extend(encoded_length(name.as_bytes()));
         bytes.extend(name.as_bytes());
     }
     bytes.extend(properties);
@@ -30,8 +30,8 @@ pub(crate) fn to_stored(delivery: Delivery) -> Delivery {
     // lapin can't write every string that it reads. In that case, escape them as in a dead letter on the broker.
     let properties = encode_properties(&message.properties)
         .or_else(|| encode_properties(&republish_properties(&delivery, [])));
-    let encode = encode(message, &properties.unwrap_or_default());
-    delivery.with_original(encode)
+    let encoded = encode(message, &properties.unwrap_or_default());
+    delivery.with_original(encoded)
 }
 
 /// Restores a delivery's [`AmqpMessage`]. The format of a later version is left unchanged, so that it is stored again
@@ -96,8 +96,8 @@ mod tests {
     #[test]
     fn nul_in_one_property_does_not_lose_the_others() {
         let sent = message(BasicProperties::default().with_message_id("m\0".into()).with_priority(3));
-        let back = from_stored(to_stored(delivery(sent)));
-        let properties = &back.original::<AmqpMessage>().unwrap().properties;
+        let restored = from_stored(to_stored(delivery(sent)));
+        let properties = &restored.original::<AmqpMessage>().unwrap().properties;
         assert_eq!(properties.message_id().as_ref().unwrap().as_str(), "m\\0");
         assert_eq!(*properties.priority(), Some(3));
     }

@@ -15,15 +15,15 @@ use crate::client::close::ACK_FLUSH_TIME;
 use crate::client::connection::{Broker, BrokerError};
 use crate::client::unreadable::{RawMessage, consume, receive};
 use crate::client::wire::Wire;
-use crate::config::short;
+use crate::config::short_string;
 
-const CONSUMER: &str = "einmal-collect";
+const CONSUMER_TAG: &str = "einmal-collect";
 /// If no message arrives for this long, another consumer has taken the rest.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Drain(Wire);
+pub(crate) struct DeadLetterReader(Wire);
 
-impl Drain {
+impl DeadLetterReader {
     pub(crate) async fn open(broker: &Broker) -> Result<Self, BrokerError> {
         Ok(Self(Wire::open(broker, "collecting", None).await?))
     }
@@ -36,7 +36,7 @@ impl Drain {
     ) -> Result<Vec<(u64, RawMessage)>, BrokerError> {
         let wire = &mut self.0;
         wire.call(qos(count)).await?;
-        wire.call(consume(queue, CONSUMER)).await?;
+        wire.call(consume(queue, CONSUMER_TAG)).await?;
         let (mut taken, mut is_cancelled) = (Vec::new(), false);
         loop {
             let frame = match is_cancelled {
@@ -48,7 +48,7 @@ impl Drain {
                 },
             };
             let Some(frame) = frame else {
-                let cancel = Cancel { consumer_tag: short(CONSUMER), nowait: false };
+                let cancel = Cancel { consumer_tag: short_string(CONSUMER_TAG), nowait: false };
                 wire.send_method(AMQPClass::Basic(BasicMethod::Cancel(cancel))).await?;
                 is_cancelled = true;
                 continue;
@@ -84,5 +84,5 @@ fn qos(prefetch_count: u16) -> AMQPClass {
 
 fn passive_declare(name: &str) -> AMQPClass {
     use amq_protocol::protocol::queue::{AMQPMethod, Declare};
-    AMQPClass::Queue(AMQPMethod::Declare(Declare { queue: short(name), passive: true, ..Declare::default() }))
+    AMQPClass::Queue(AMQPMethod::Declare(Declare { queue: short_string(name), passive: true, ..Declare::default() }))
 }
