@@ -15,7 +15,9 @@ pub(crate) struct Acks<A> {
     /// The tag of the first entry.
     first: u64,
     entries: VecDeque<Entry<A>>,
+    /// The nacks and rejects that have yet to be sent.
     requeues: Vec<PendingAck<A>>,
+    /// The number of entries that are `Settled`.
     settled: usize,
 }
 
@@ -79,7 +81,7 @@ impl<A> Acks<A> {
         }
     }
 
-    /// Records that the delivery must be requeued.
+    /// Records that the delivery must be requeued. `failed` is true if an attempt to handle it has just failed.
     pub(crate) fn requeue(&mut self, tag: u64, failed: bool) {
         let index = tag.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
         let Some(entry @ Entry::Unsettled(_)) = index.and_then(|index| self.entries.get_mut(index)) else {
@@ -97,7 +99,7 @@ impl<A> Acks<A> {
     }
 
     /// Returns all pending requeues or, if there are none, one ack for the settled prefix. The caller must send the
-    /// result before it takes anything else.
+    /// result before it calls this method or `take_stragglers` again.
     pub(crate) fn take_next(&mut self) -> Vec<PendingAck<A>> {
         if self.requeues.is_empty() {
             return self.take_prefix().into_iter().collect();

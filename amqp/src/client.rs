@@ -1,15 +1,24 @@
 //! All code that communicates with the broker.
 //!
-//! - `consumer` runs the reconnect loop. For each `connection`, `channel` receives and acknowledges deliveries, until
-//!   it fails with a `channel_error` or is shut down by `close`.
-//! - `subscription` consumes only while the store is available. `monitor` polls the queue, `starvation` detects a
-//!   consumer that receives nothing, and `prefetch` adapts the prefetch count.
-//! - `queues` declares queues. For queues that others declared, `inspect` reads their `arguments` before each
-//!   subscription.
-//! - `rescue` saves messages that approach the `delivery_limit` of a quorum queue.
-//! - `publisher` publishes dead letters and `replies`, and the delayed messages of `requeue`.
-//! - `wire` is a frame-level connection for messages that lapin can't parse. `unreadable` uses it to dead-letter
-//!   them, and `dead_letter_reader` to collect dead letters.
+//! | module | purpose |
+//! |---|---|
+//! | `consumer` | runs the reconnect loop |
+//! | `connection`, `tls` | open connections |
+//! | `channel` | receives and acknowledges the deliveries of one channel |
+//! | `channel_error`, `close` | end a channel, after an error or gracefully |
+//! | `subscription` | subscribes to the queue only while the store is available |
+//! | `monitor`, `starvation` | poll the queue, and detect a consumer that receives nothing |
+//! | `prefetch` | adapts the prefetch count to the consumer timeout |
+//! | `queues` | declares queues |
+//! | `inspect`, `arguments` | read the arguments of queues that Einmal did not declare |
+//! | `origin` | identifies the cluster and vhost of the queue |
+//! | `delivery_limit`, `rescue` | protect messages that approach a quorum queue's delivery limit |
+//! | `publisher` | publishes with publisher confirms |
+//! | `replies` | publishes replies and moved-back dead letters before their ack |
+//! | `requeue` | republishes messages to a delay queue or to their own queue |
+//! | `wire` | is a frame-level client, for messages that lapin can't parse |
+//! | `unreadable` | dead-letters the messages that lapin can't parse |
+//! | `dead_letter_reader` | reads a dead-letter queue for the collector |
 
 pub(crate) mod arguments;
 pub(crate) mod channel;

@@ -121,6 +121,7 @@ impl AmqpCollector {
         operator.collect(&[], scope, Reading::Moves).await?;
         operator.overview().await?;
 
+        // Every counted dead letter is "missed" until it has been stored.
         let (config, mut moved) = (&self.config, Moved { stored: 0, missed: self.count.into() });
         let mut reader = DeadLetterReader::open(&Broker::new(config)).await.map_err(read_error)?;
         while moved.missed > 0 {

@@ -47,7 +47,9 @@ pub(crate) struct Login {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) prefetch: u16,
+    /// The timeout for connecting and for each response of the broker.
     pub(crate) connect: Duration,
+    /// The timeout for closing the consumer.
     pub(crate) close: Duration,
     pub(crate) consumer_timeout: Duration,
 }
@@ -113,7 +115,7 @@ impl AmqpConfig {
         Err(InvalidSetting::new("time_limit", problem))
     }
 
-    /// The released name of [`check_time_limit`](Self::check_time_limit).
+    /// The former name of [`check_time_limit`](Self::check_time_limit), which remains for compatibility.
     #[doc(hidden)]
     pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
         self.check_time_limit(max_run).map_err(|error| error.renamed("max_run"))
@@ -168,8 +170,8 @@ impl AmqpConfigBuilder {
     /// Sets whether the consumer stops with an error if the broker refuses its first login, because of a wrong user,
     /// password or virtual host.
     ///
-    /// This is off by default: the consumer keeps retrying, and reports the cause in its health and its log. After
-    /// one successful login it always does that.
+    /// This is off by default: the consumer keeps retrying, and reports the cause in its health and its log. Once a
+    /// login has succeeded, the consumer keeps retrying regardless of this setting.
     pub const fn fail_on_refusal(mut self, fail: bool) -> Self {
         self.login.fail_on_refusal = fail;
         self
@@ -197,16 +199,16 @@ impl AmqpConfigBuilder {
         self
     }
 
-    /// Sets the timeout for closing, which covers the last acks and replies. The default is 20 s, and the range is 1
-    /// s to 10 min.
+    /// Sets the timeout for closing, which covers the last acks and replies. The default is 20 s, and the range is
+    /// 1 s to 10 min.
     #[doc(alias = "close_timeout")]
     pub const fn close(mut self, close_timeout: Duration) -> Self {
         self.limits.close = close_timeout;
         self
     }
 
-    /// Declares the broker's `consumer_timeout`, after which it requeues unacknowledged messages. Set this if you
-    /// changed it on the broker.
+    /// Tells Einmal the broker's `consumer_timeout`, after which the broker requeues unacknowledged messages. Set
+    /// this if you changed the timeout on the broker.
     ///
     /// The default is the broker's default of 30 min, and the range is 1 s to 365 days. A handler's `time_limit` must
     /// stay below it.

@@ -56,8 +56,8 @@ impl DeadLetterQueue {
 /// which would route it elsewhere.
 ///
 /// Einmal adds the headers of [`DeadLetter::headers`]. `einmal-exchange` and `einmal-routing-key` record how the
-/// message was first published, and `einmal-order-header` names an [`OrderKey::Header`]. If the message is itself a
-/// resent dead letter, its old `einmal-` headers are replaced.
+/// message was first published, and `einmal-order-header` names an [`OrderKey::Header`]. If the message was
+/// dead-lettered before, its old `einmal-` headers are replaced.
 pub struct AmqpDeadLetters {
     publisher: Arc<Publisher>,
     queue: DeadLetterQueue,

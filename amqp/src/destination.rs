@@ -44,7 +44,7 @@ const PRECONDITION_FAILED: u16 = 406;
 ///
 /// A message has [failed](Undelivered::failed) if the broker rejects its size or its headers. It is
 /// [postponed](Undelivered::postponed) if it has its own [address](Outgoing::address) and no queue accepts it. Any
-/// other error marks the destination as [down](Undelivered::down).
+/// other error marks the destination as unavailable ([`Undelivered::down`]).
 pub struct AmqpDestination {
     publisher: Publisher,
     exchange: String,
@@ -96,7 +96,7 @@ impl AmqpDestinationBuilder {
         Self { broker: self.broker.connection_name(name), ..self }
     }
 
-    /// Sets the delivery policy. Its `at_once` is capped at 128, because each delivery needs a channel.
+    /// Sets the delivery policy. Its concurrency (`at_once`) is capped at 128, because each delivery needs a channel.
     pub fn policy(self, policy: DeliveryPolicy) -> Self {
         Self { policy, ..self }
     }
@@ -168,6 +168,7 @@ impl AmqpDestination {
         Some(Undelivered::down(format!("the broker has blocked publishing: {reason}")))
     }
 
+    /// Converts the error of a publish with the routing key `key` into the result that the relay acts on.
     fn classify(&self, error: PublishError, key: &str) -> Undelivered {
         let exchange = &self.exchange;
         // If only the message's own routing key fails, the destination can still accept other messages.

@@ -26,9 +26,10 @@ pub enum AmqpErrorKind {
     Refused,
 }
 
-/// A failure of a consumer. It loses no message, because unsettled messages are redelivered.
+/// A failure of a consumer, or of a one-off operation such as declaring queues. It loses no message, because
+/// unsettled messages are redelivered.
 ///
-/// An unreachable broker is not such a failure. The consumer keeps retrying, and reports the cause in its health.
+/// An unreachable broker does not fail a consumer, which keeps retrying and reports the cause in its health.
 pub struct AmqpError {
     kind: AmqpErrorKind,
     message: String,

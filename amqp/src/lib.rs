@@ -38,7 +38,8 @@
 //! - Running handlers continue when the connection is lost. The redeliveries of their messages wait for them, and are
 //!   then recognized as duplicates.
 //! - The consumer reconnects forever, and checks every few seconds that the broker still has its subscription.
-//! - A dead letter, a reply or a delayed requeue counts only after the broker has confirmed it.
+//! - After a dead letter, a reply or a copy in a delay queue is published, the original message is acknowledged only
+//!   once the broker has confirmed the publish.
 //! - A message that lapin can't parse, such as one whose `message_id` is not UTF-8, is dead-lettered with the reason
 //!   `unreadable` and with all bytes of its properties and payload. Without a dead-letter queue it stays in its
 //!   queue, and a health issue is reported.
@@ -50,8 +51,9 @@
 //! broker deletes the messages that it drops, or if the consumer timeout is shorter than a handler may run.
 //!
 //! The worker reads a queue's arguments through declarations that the broker rejects, and these appear in the
-//! broker's log. It can't see policies, or the default delivery limit of 20 that quorum queues have since RabbitMQ 4.
-//! It also can't inspect a queue whose name exceeds about 50 bytes, because the broker then truncates its error text.
+//! broker's log. It can't see RabbitMQ policies, or the default delivery limit of 20 that quorum queues have since
+//! RabbitMQ 4. It also can't inspect a queue whose name exceeds about 50 bytes, because the broker then truncates its
+//! error text.
 //!
 //! # Features
 //! | feature | enables |

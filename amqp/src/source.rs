@@ -1,5 +1,5 @@
-//! The connection between the consumer's task and the worker: a queue of deliveries in one direction, and acks in the
-//! other.
+//! The link between the consumer's task and the worker. Deliveries travel to the worker through [`AmqpSource`]. Each
+//! has an [`AmqpAck`], which settles the message or requeues it for a retry.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,8 +18,8 @@ use crate::client::replies::Replies;
 use crate::client::requeue::Requeuer;
 use crate::names;
 
-/// Collects the ack events of one channel. A delivery can be acknowledged only on the channel that delivered it, so
-/// events that arrive after the channel has ended are ignored.
+/// Passes the events of one channel's [`AmqpAck`]s to the consumer's task. A delivery can be acknowledged only on the
+/// channel that delivered it, so events that arrive after the channel has ended are ignored.
 #[derive(Debug)]
 pub(crate) struct AckMailbox {
     queue: Arc<str>,
@@ -111,6 +111,7 @@ impl AmqpAck {
     }
 
     /// Requeues the message for a retry after `delay`. Returns false if it must wait in this process instead.
+    /// `failed` is true if an attempt to handle it has just failed.
     async fn requeue(&mut self, delay: Duration, failed: bool) -> bool {
         let requeuer = &self.ack_context.requeuer;
         if requeuer.uses_broker_delays() {

@@ -53,8 +53,9 @@ impl AmqpWorker {
     /// [`health`](AmqpWorker::health). While the store is unavailable, it does not subscribe to the queue.
     ///
     /// # Errors
-    /// Fails if a queue exists with other arguments than the worker declares, if the store fails permanently, or if
-    /// the connection does not close in time. No unsettled message is lost.
+    /// Fails if a queue exists with other arguments than the worker declares, if the queue is a stream, if the store
+    /// fails permanently, or if the connection does not close in time. See [`AmqpErrorKind`](crate::AmqpErrorKind)
+    /// for all causes. No unsettled message is lost.
     ///
     /// # Cancel safety
     /// Dropping the future stops all handlers without releasing their claims, and drops the connection. Cancel

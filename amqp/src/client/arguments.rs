@@ -1,7 +1,7 @@
 //! Reads the arguments of a queue that Einmal did not declare, and compares them with the worker's expectations.
 //!
-//! A queue can drop a message before Einmal would dead-letter it. That only causes a warning, and a broker that does
-//! not reveal the arguments blocks nothing.
+//! A queue's arguments can make the broker drop a message before Einmal would dead-letter it. Such arguments only
+//! cause a warning. The worker also runs if the arguments can't be read.
 //!
 //! AMQP has no call that returns a queue's arguments. But the broker rejects a declaration that differs from the
 //! existing queue, and its error names the first difference with the queue's value. This module adopts that value and
@@ -25,10 +25,11 @@ use crate::client::subscription::SubscriptionRule;
 use crate::client::wire::Wire;
 use crate::config::{AmqpConfig, short_string};
 
-/// The argument that prevents a declaration from creating a queue. Its value is no valid age, so it can't create a
-/// stream either.
+/// The name and value of the argument that prevents a declaration from creating a queue. The value is not a valid
+/// age, so the declaration can't create a stream either.
 const GUARD: (&str, &str) = ("x-max-age", "1einmal");
-/// This exceeds the number of arguments that a queue can have.
+/// The maximum number of declarations for reading one queue. It exceeds the number of arguments that a queue can
+/// have.
 const MAX_PROBES: usize = 30;
 
 /// The worker's settings that the queue is checked against.
@@ -51,7 +52,7 @@ impl Expectations {
         }
     }
 
-    /// Returns a warning if an ordered message's retries can outlast the broker's consumer `consumer_timeout`.
+    /// Returns a warning if an ordered message's retries can outlast the broker's `consumer_timeout`.
     pub(crate) fn check_ordered_backoff(self, consumer_timeout: Duration) -> Option<String> {
         (self.total_backoff >= consumer_timeout).then(|| {
             format!(
@@ -98,7 +99,6 @@ impl Expectations {
 /// The properties of the queue that affect how the consumer behaves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueProperties {
-    /// The delivery limit.
     pub(crate) delivery_limit: Limit,
     /// The time after which the broker requeues unacknowledged messages (`x-consumer-consumer_timeout`).
     pub(crate) consumer_timeout: Option<Duration>,
@@ -109,8 +109,8 @@ pub(crate) struct QueueProperties {
     pub(crate) subscription_rule: SubscriptionRule,
 }
 
-/// Reads the queue's arguments, and returns its properties with warnings for anything that is not as `expectations`. If
-/// the arguments can't be read, the precautions from the `previous` result stay in force.
+/// Reads the queue's arguments, and returns its properties with a warning for each argument that conflicts with
+/// `expectations`. If the arguments can't be read, the precautions from the `previous` result stay in force.
 pub(crate) async fn read_queue(
     broker: &Broker,
     connection: &Connection,
@@ -142,7 +142,7 @@ pub(crate) async fn read_queue(
     };
     let drops_oldest = drop_head_limits(&arguments).next().is_some();
     let single_active = Some(arguments.get("x-single-active-consumer").is_some_and(|value| value != "false"));
-    // A message does not expire while a consumer holds it.
+    // A message does not expire while a consumer holds it, so such a queue is safer with a consumer.
     let expires =
         arguments.contains_key("x-message-ttl") && !arguments.contains_key("x-dead-letter-exchange");
     let counts_returns = arguments.contains_key("x-delivery-limit")
@@ -179,13 +179,15 @@ fn number(arguments: &Arguments, name: &str) -> Option<u64> {
     arguments.get(name).and_then(|value| value.parse().ok())
 }
 
+/// Returns whether the broker reports that `queue` does not exist.
 pub(crate) async fn is_missing(broker: &Broker, connection: &Connection, queue: &str) -> bool {
     let options = QueueDeclareOptions::default().passive();
     let refusal = declare(broker, connection, queue, options, FieldTable::default()).await;
     matches!(refusal, Some(Err((AMQPSoftError::NOTFOUND, _))))
 }
 
-/// Returns the queue's arguments and whether it is auto-delete, or `None` if the broker's errors can't be parsed.
+/// Finds the queue's arguments by repeated declarations, as the module documentation describes. Returns the arguments
+/// and whether the queue is auto-delete, or `None` if the broker's errors do not reveal them.
 pub(crate) async fn probe(
     broker: &Broker,
     connection: &Connection,

@@ -50,16 +50,19 @@ pub(crate) struct ConsumerState {
     pub(crate) broker: Broker,
     pub(crate) config: AmqpConfig,
     pub(crate) dead_letters: Option<DeadLetterQueue>,
+    /// The worker's settings that the queue's arguments are checked against; `None` for a custom consumer loop.
     pub(crate) expectations: Option<Expectations>,
-    /// Whether messages are processed in the order of the queue, or of keys.
+    /// Whether messages must be processed in order, either that of the whole queue or that of each ordering key.
     pub(crate) in_order: bool,
     pub(crate) inspection: Mutex<Inspection>,
     pub(crate) origin: OnceLock<einmal::Origin>,
-    /// The worker whose store the subscription follows; `None` for a loop of the user's own.
+    /// The worker, whose store must be available for subscribing; `None` for a custom consumer loop.
     pub(crate) worker: Option<Arc<Worker>>,
     pub(crate) rescue: Arc<Rescue>,
+    /// The deliveries that wait for the worker.
     pub(crate) intake: Arc<DeliveryQueue>,
     pub(crate) ack_context: Arc<AckContext>,
+    /// The replies and rescues in flight, which a graceful shutdown waits for.
     pub(crate) background_tasks: TaskTracker,
     pub(crate) stopping: StopTokens,
     pub(crate) health: HealthCell,
@@ -87,9 +90,9 @@ struct ChannelDeliveries {
     /// `None` while the subscription is paused.
     consumer: Option<Consumer>,
     new_consumers: mpsc::UnboundedReceiver<Consumer>,
-    /// The last rescue, where order matters: the next delivery waits for it.
+    /// The most recent rescue, if messages are processed in order. The next delivery waits for it.
     last_rescue: Option<JoinHandle<()>>,
-    /// The backups that unsettled deliveries may have, by tag.
+    /// The backup IDs of the unsettled deliveries that are close to the delivery limit, by delivery tag.
     backups: HashMap<u64, BackupId>,
     /// The deliveries that were dropped unsettled, to be redelivered to the worker at `redeliver_at`.
     dropped: Vec<(u64, Delivery)>,
@@ -233,7 +236,8 @@ impl ConsumerState {
                 Some(next) = OptionFuture::from(deliveries.consumer.as_mut().map(StreamExt::next)), if consuming => {
                     self.receive(next, deliveries)?;
                 }
-                // Only after the previous consumer's last delivery, because tags must arrive in order.
+                // Switch to a new consumer only after the previous one's last delivery, because tags must arrive in
+                // order.
                 Some(consumer) = deliveries.new_consumers.recv(), if consuming && deliveries.consumer.is_none() => {
                     deliveries.consumer = Some(consumer);
                     deliveries.delivery_limit = self.delivery_limit();
@@ -266,12 +270,14 @@ impl ConsumerState {
             };
             next = more;
         }
-        // The subscription clears its tag before it cancels a consumer. If the tag is still set, the broker
-        // cancelled.
+        // The consumer's stream has ended. The subscription clears its tag before it cancels a consumer, so a tag
+        // that is still set means that the broker has cancelled the consumer.
         let ended = deliveries.consumer.take().map(|consumer| consumer.tag());
         if ended == deliveries.subscription.tag() { Err(ChannelError::Cancelled) } else { Ok(()) }
     }
 
+    /// Passes a delivery to the worker. It goes through a rescue task first if it is close to the delivery limit, or
+    /// if it must stay behind a delivery that is being rescued.
     fn dispatch(&self, mut lapin_delivery: LapinDelivery, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
         let tag = lapin_delivery.delivery_tag;
         if tag != deliveries.acks.next_tag() {
@@ -301,6 +307,7 @@ impl ConsumerState {
         Incoming { delivery, assignment: deliveries.assignment.clone(), ack }
     }
 
+    /// Queues a delivery for the worker.
     fn offer(&self, tag: u64, delivery: Delivery, deliveries: &ChannelDeliveries) {
         self.intake.push(self.incoming(tag, delivery, deliveries));
     }

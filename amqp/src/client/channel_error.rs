@@ -7,7 +7,7 @@ use lapin::ErrorKind;
 use crate::client::connection::BrokerError;
 use crate::client::unreadable;
 
-/// A consumer argument that only streams reject, which is how they are detected.
+/// The consumer argument with which streams are detected: a stream rejects it, and other queues accept it.
 pub(crate) const PRIORITY_ARGUMENT: &str = "x-priority";
 
 /// The reason why a channel ended before shutdown.

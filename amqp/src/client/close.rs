@@ -27,8 +27,9 @@ impl ConsumerState {
         monitor_channel: &Channel,
     ) -> Result<(), BrokerError> {
         let mut _standby = None;
-        // A cancel would let the next consumer overtake this one's unstarted messages. In that case, add a standby
-        // consumer instead, which receives nothing from a single-active-consumer queue.
+        // A cancel flushes the acks, but may let the next consumer overtake this one's unstarted messages. If that
+        // would break the order, flush by adding a standby consumer instead, which receives nothing from a
+        // single-active-consumer queue.
         if let Some(tag) = consumer.clone().filter(|_| !self.cancel_breaks_order()) {
             self.broker.with_timeout(channel.basic_cancel(tag, BasicCancelOptions::default())).await?;
         } else if consumer.is_some() && self.single_active() == Some(true) {

@@ -30,7 +30,9 @@ struct BrokerInner {
     last_node: Mutex<Option<usize>>,
     password: Option<Password>,
     tls: Tls,
+    /// The connection name that the broker's management UI shows.
     name: String,
+    /// The timeout for connecting and for each response.
     timeout: Duration,
 }
 
@@ -58,8 +60,8 @@ impl BrokerError {
         AmqpError::new(kind, format!("{action}: {self}")).with_source(self)
     }
 
-    /// Returns whether this is `ACCESS_REFUSED` or `NOT_ALLOWED`. The broker also uses the latter for a connection
-    /// limit, which is transient and does not count.
+    /// Returns whether the broker refused the login with `ACCESS_REFUSED` (403) or `NOT_ALLOWED` (530). The broker
+    /// also uses the latter for a connection limit, which is transient and is not a refusal.
     fn is_refusal(&self) -> bool {
         let Self::Client(error) = self else { return false };
         let ErrorKind::ProtocolError(reply) = error.kind() else { return false };

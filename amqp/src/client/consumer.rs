@@ -37,8 +37,8 @@ use crate::source::{AckContext, AmqpSource, DeliveryQueue};
 const NO_DEAD_LETTER_QUEUE_DELAY: Duration = Duration::from_secs(300);
 /// A channel that lasted this long resets the reconnect backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
-/// How long removing the last backups may delay shutdown. A leftover backup is a dead letter whose redrive runs
-/// nothing.
+/// How long removing the last backups may delay shutdown. A leftover backup is harmless: it appears as a dead letter,
+/// and redriving it does not run the handler again.
 const FINAL_CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The backoff between connection attempts, which continue forever. The delays have jitter, so that the consumers of
 /// a restarted broker don't all reconnect together.
@@ -111,6 +111,7 @@ impl AmqpConsumer {
         }
     }
 
+    /// Like [`start`](Self::start), with the parts that a worker provides. See [`ConsumerState`] for the parameters.
     pub(crate) fn start_with(
         config: &AmqpConfig,
         health: HealthCell,

@@ -1,5 +1,5 @@
-//! Takes an exact number of messages from a dead-letter queue. It works at the frame level, because lapin can't parse
-//! some dead letters.
+//! Takes batches of messages from a dead-letter queue, for the collector. It works at the frame level, because lapin
+//! can't parse some dead letters.
 //!
 //! Each batch has its own consumer, which is cancelled before anything is acknowledged. So the broker delivers no
 //! surplus message that would have to be requeued, and a quorum queue counts no return.
@@ -18,7 +18,7 @@ use crate::client::wire::Wire;
 use crate::config::short_string;
 
 const CONSUMER_TAG: &str = "einmal-collect";
-/// If no message arrives for this long, another consumer has taken the rest.
+/// If no message arrives for this long, the batch ends, because another consumer has probably taken the rest.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct DeadLetterReader(Wire);
@@ -39,6 +39,7 @@ impl DeadLetterReader {
         wire.call(consume(queue, CONSUMER_TAG)).await?;
         let (mut taken, mut is_cancelled) = (Vec::new(), false);
         loop {
+            // `None` means that the batch is complete, and the consumer must be cancelled.
             let frame = match is_cancelled {
                 true => Some(wire.next().await?),
                 false if taken.len() >= count.into() => None,
@@ -56,7 +57,8 @@ impl DeadLetterReader {
             if let Some(AMQPFrame::Method(_, AMQPClass::Basic(BasicMethod::CancelOk(_)))) = frame.read() {
                 return Ok(taken);
             }
-            let (tag, message) = receive(wire, &frame, true).await?;
+            let keep_readable = true;
+            let (tag, message) = receive(wire, &frame, keep_readable).await?;
             taken.extend(message.map(|message| (tag, message)));
         }
     }

@@ -4,15 +4,15 @@
 //! therefore counts against all prefetched messages. By default, RabbitMQ 4 drops a message after 20 returns.
 //! Republishing a message resets its count.
 //!
-//! A smaller prefetch would affect fewer messages. But a quorum queue puts returned messages behind those that were
-//! returned earlier, so each lost connection would then change the order.
+//! With a smaller prefetch, a lost connection would affect fewer messages, but that is not a remedy. A quorum queue
+//! puts returned messages behind those that were returned earlier, so each lost connection would change the order.
 
 use einmal::Delivery;
 
 /// The default delivery limit since RabbitMQ 4.0.
 pub(crate) const DEFAULT: u64 = 20;
-/// After this many returns, a message is at risk in any queue: a policy can set a lower limit than the queue's own
-/// argument, and AMQP does not show policies.
+/// After this many returns, a message is at risk in any queue: a RabbitMQ policy can set a lower limit than the
+/// queue's own argument, and AMQP does not show policies.
 const AT_RISK_RETURNS: u64 = 3;
 
 /// A queue's delivery limit, as far as it is known.

@@ -1,5 +1,11 @@
-//! Reads the arguments of the queue and its dead-letter queue before each subscription, because either queue may have
-//! been replaced since the last one.
+//! Finds out how the consumed queue and its dead-letter queue are configured, and adapts the consumer to that.
+//!
+//! An *inspection* runs before each subscription, because either queue may have been replaced since the previous one.
+//! If Einmal declares the consumed queue, its properties are known. Otherwise the [`arguments`] module reads the
+//! arguments of both queues from the broker, and those that can lose messages cause a warning.
+//!
+//! The result determines the delivery limit, the consumer timeout, whether messages may be republished, and whether
+//! the consumer may cancel its subscription.
 
 use std::sync::{MutexGuard, PoisonError};
 
@@ -11,16 +17,17 @@ use crate::client::channel_error::ChannelError;
 use crate::client::delivery_limit::{DeliveryLimit, Limit};
 use crate::client::subscription::SubscriptionRule;
 
-/// The health issue of a dead-letter queue that deletes dead letters.
+/// The name of the health issue for a dead-letter queue whose arguments make the broker delete dead letters.
 const DEAD_LETTER_LOSS_ISSUE: &str = "dead-letter queue";
 
 /// The result of the last inspection.
 #[derive(Debug, Default)]
 pub(crate) struct Inspection {
-    /// `None` before the first inspection.
+    /// The properties of the consumed queue, or `None` before the first inspection.
     properties: Option<QueueProperties>,
-    /// The current warnings, which are not logged again while they apply.
+    /// The warnings of the last inspection. The next inspection logs only those that are new.
     warnings: Vec<String>,
+    /// Whether the broker deletes messages from the dead-letter queue, because of a TTL, a length limit or an expiry.
     loses_dead_letters: bool,
 }
 
@@ -34,6 +41,8 @@ impl ConsumerState {
         self.inspection().properties?.single_active
     }
 
+    /// Returns whether the queue may be left without a consumer. Before the first inspection, cancelling is not
+    /// allowed.
     pub(crate) fn subscription_rule(&self) -> SubscriptionRule {
         self.inspection().properties.map_or(SubscriptionRule::MustNotCancel, |properties| properties.subscription_rule)
     }
@@ -42,25 +51,32 @@ impl ConsumerState {
         self.inspection().loses_dead_letters
     }
 
+    /// Returns whether Einmal declares the consumed queue itself.
     fn declares_queue(&self) -> bool {
         self.config.queues.as_ref().is_some_and(|queues| queues.declares_main_queue())
     }
 
+    /// Returns the numbers of returns at which a message of this queue must be rescued.
     pub(crate) fn delivery_limit(&self) -> DeliveryLimit {
         let properties = self.inspection().properties;
         match properties.filter(|_| !self.declares_queue()) {
+            // Someone else declared the queue.
             Some(properties) => {
+                // A republished message loses its position and the broker's retry delay, and can push another message
+                // out of a full queue.
                 let republish_has_cost =
                     self.in_order || properties.drops_oldest || self.ack_context.requeuer.uses_broker_delays();
                 DeliveryLimit::new(properties.delivery_limit, republish_has_cost)
             }
+            // Einmal declared the queue, so the broker moves the messages that it drops to the dead-letter queue.
             None if self.dead_letters.is_some() => DeliveryLimit::NONE,
-            // A policy can lower the declared limit, and the queue has nowhere to put what it drops.
-            None => DeliveryLimit::new(Limit::Assumed(None), true),
+            // Einmal declared the queue without a dead-letter queue. A RabbitMQ policy can lower its delivery limit,
+            // and the broker would then delete the messages that it drops.
+            None => DeliveryLimit::new(Limit::Assumed(None), /* republish_has_cost */ true),
         }
     }
 
-    /// Updates the known properties of the queues, and warns of arguments that can lose messages.
+    /// Inspects the queues, applies the result to the consumer, and warns of arguments that can lose messages.
     pub(crate) async fn inspect(&self, channel: &Channel) -> Result<(), ChannelError> {
         let (previous, mut warnings) = (self.inspection().properties, Vec::new());
         let properties = match self.config.queues.as_ref().filter(|queues| queues.declares_main_queue()) {
@@ -72,12 +88,14 @@ impl ConsumerState {
                 subscription_rule: SubscriptionRule::MayCancel,
             },
             None => {
-                // A missing queue has no arguments to read.
+                // Fail early if the queue does not exist, because there would be no arguments to read.
                 self.queue_stats(channel).await?;
-                // The broker rejects most of these declarations, so they use a separate connection.
+                // Arguments are read by declaring the queue repeatedly until the declaration matches. The broker
+                // rejects each mismatch by closing its channel, so do this on a separate connection.
                 let connection = match self.broker.connect("looking at queues").await {
                     Ok(connection) => connection,
-                    // A connection limit must not stop a worker that has been consuming.
+                    // The broker may limit the number of connections. That must not stop a worker that has been
+                    // consuming, so keep the previous result.
                     Err(error) if previous.is_some() => {
                         let queue = self.config.queue();
                         tracing::warn!(queue, %error, "the queue's arguments could not be read again");
@@ -110,7 +128,8 @@ impl ConsumerState {
                 properties
             }
         };
-        // An unchanged argument must not replace the timeout that the broker has reported since.
+        // When a consumer timeout expires, the broker's error reveals its real value, and the prefetch window adopts
+        // it. Overwrite that value only if the queue's `x-consumer-timeout` has changed.
         if properties.consumer_timeout != previous.and_then(|previous| previous.consumer_timeout) {
             self.ack_context.window.set_timeout(properties.consumer_timeout.unwrap_or(self.config.limits.consumer_timeout));
         }

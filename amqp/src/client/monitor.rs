@@ -18,8 +18,8 @@ use crate::names;
 
 /// How often the broker is asked whether the queue and its consumer still exist.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum time for which a consumer timeout is reported. The next channel has a smaller prefetch and should
-/// work.
+/// The maximum time for which [`TIMED_OUT_ISSUE`] is reported. The next channel has a smaller prefetch, so the
+/// timeout should not expire again.
 const TIMED_OUT_ISSUE_DURATION: Duration = Duration::from_secs(60);
 /// The health issue of messages that the broker requeued because the consumer timeout expired.
 pub(crate) const TIMED_OUT_ISSUE: &str = "consumer timeout";
@@ -56,12 +56,12 @@ impl ConsumerState {
             if began.elapsed() > window.timeout().min(TIMED_OUT_ISSUE_DURATION) {
                 self.health.clear(TIMED_OUT_ISSUE);
             }
-            // A publishing connection that is replaced while it is blocked never reports the end of that.
+            // If a blocked publishing connection is replaced, no "unblocked" event arrives to clear the issue.
             if self.rescue.publisher.blocked().is_none() {
                 self.health.clear(BLOCKED_ISSUE);
             }
-            // Inspect again only so that the issue can clear, and rarely, because the broker logs each rejected
-            // declaration.
+            // Inspect the queues again, so that the issue of a dead-letter queue that loses messages can clear. Do so
+            // rarely, because an inspection makes declarations that the broker rejects and logs.
             if self.loses_dead_letters() && inspected_at.elapsed() > self.config.limits.connect * 4 {
                 if let Err(error) = Box::pin(self.inspect(channel)).await {
                     return error;

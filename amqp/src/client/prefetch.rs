@@ -1,4 +1,5 @@
-//! Adapts the prefetch count to the broker's consumer timeout, and limits how much of it waiting retries may use.
+//! Adapts the prefetch count to the broker's consumer timeout, and limits how many prefetch slots are held by
+//! messages that wait for a retry. It also tracks which deliveries are close to the delivery limit.
 //!
 //! The consumer timeout also runs for messages that wait in the prefetch buffer. So after a timeout the prefetch is
 //! reduced, and it grows back towards the configured value when the worker speeds up.
@@ -12,8 +13,8 @@ use tokio::time::Instant;
 /// How long a message that waits for its retry may hold its prefetch slot when slots are scarce.
 const MAX_HOLD_WHEN_CROWDED: Duration = Duration::from_secs(1);
 
-#[derive(Debug)]
 /// The current prefetch count and the measurements that determine it.
+#[derive(Debug)]
 pub(crate) struct PrefetchWindow(Mutex<WindowState>);
 
 #[derive(Debug)]
@@ -26,12 +27,12 @@ struct WindowState {
     /// The number of messages settled since `since`.
     settled: u64,
     since: Instant,
-    /// How many of the messages that the broker requeued are still unsettled. A quorum queue puts newly returned
-    /// messages behind them, so resubscribing now would break the order.
+    /// How many of the messages that the broker requeued after a consumer timeout are still unsettled. A quorum queue
+    /// puts newly returned messages behind them, so resubscribing now would break the order.
     requeued: u16,
     /// The number of messages that wait for their retry in this process.
     waiting: usize,
-    /// The number of retries that had to give up their slot since the last poll.
+    /// The number of retries that had to give up their slot since the last call of `was_crowded`.
     displaced: usize,
     /// The tags of the deliveries in flight that are close to the delivery limit.
     at_risk: BTreeSet<u64>,
@@ -97,7 +98,6 @@ impl PrefetchWindow {
         !self.lock().at_risk.is_empty()
     }
 
-    /// Updates the consumer timeout.
     pub(crate) fn set_timeout(&self, timeout: Duration) {
         self.lock().timeout = timeout;
     }

@@ -55,6 +55,7 @@ pub(crate) struct Route<'a> {
 pub(crate) struct Publisher {
     broker: Broker,
     health: OnceLock<HealthCell>,
+    /// One permit for each channel of the pool.
     permits: Semaphore,
     idle: Mutex<Vec<Channel>>,
     state: RwLock<ConnectionState>,
@@ -157,8 +158,9 @@ impl Publisher {
         Some(open.blocked_reason.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
+    /// Locks the pool of channels that have no message in flight.
     fn idle(&self) -> MutexGuard<'_, Vec<Channel>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn channel(&self) -> Result<Channel, BrokerError> {
@@ -204,7 +206,8 @@ impl Publisher {
 
     /// Closes the connection.
     pub(crate) async fn close(&self) {
-        // Keep the channels until then. Dropped channels would close concurrently, which lapin logs as an error.
+        // Keep the channels until the connection is closed. Dropped channels would close concurrently with it, which
+        // lapin logs as an error.
         let _idle = std::mem::take(&mut *self.idle());
         if let Some(open) = self.state.write().await.open.take() {
             self.broker.close(open.connection).await;
@@ -223,7 +226,8 @@ pub(crate) fn fits(properties: &BasicProperties, frame_max: u32) -> bool {
 }
 
 /// Returns properties that can be published. A republished message has Einmal's headers in addition to its own. If
-/// both don't fit, only its own are kept, and if those can't be written either, only Einmal's.
+/// they don't fit together, only the message's own headers are kept. If those can't be written either, only Einmal's
+/// are kept.
 fn fit_into_frame(properties: BasicProperties, frame_max: u32) -> Option<BasicProperties> {
     let fits = |properties: &BasicProperties| fits(properties, frame_max);
     if fits(&properties) {

@@ -19,7 +19,7 @@ const DELIVERY_LIMIT: i64 = 1_000_000;
 
 /// The durable queues to declare if they don't exist.
 ///
-/// Messages that the broker itself drops, because of a policy or a limit, go to the dead-letter queue.
+/// Messages that the broker itself drops, because of a RabbitMQ policy or a limit, go to the dead-letter queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Queues {
@@ -46,8 +46,8 @@ impl Queues {
         self
     }
 
-    /// Declares only the auxiliary queues: the dead-letter queue and the [delay
-    /// queues](crate::AmqpConfigBuilder::delays).
+    /// Declares only the auxiliary queues *beside* the main queue: the dead-letter queue and the
+    /// [delay queues](crate::AmqpConfigBuilder::delays).
     ///
     /// You declare the main queue yourself, with any arguments. Existing auxiliary queues are used as they are. New
     /// delay queues are always quorum queues.
@@ -62,6 +62,8 @@ impl Queues {
         !self.only_beside
     }
 
+    /// Returns the arguments of a queue that dead-letters to the queue `dead_letters`. Only a delay queue has a
+    /// `ttl`.
     fn arguments(&self, dead_letters: Option<&str>, ttl: Option<Duration>) -> FieldTable {
         let mut arguments = FieldTable::default();
         let mut set = |name: &str, value| {
@@ -113,8 +115,8 @@ impl Queues {
         if self.declares_main_queue() {
             wanted.push((queue.to_owned(), arguments));
         }
-        // A main queue that others declared may reject messages when it is full. Only a quorum queue retains them
-        // then.
+        // A main queue that others declared may reject messages when it is full. Only a quorum delay queue retains
+        // the rejected messages.
         let delay_queues = Self { quorum: self.quorum || self.only_beside, ..*self };
         for delay in config.delays.iter().flat_map(|delays| &delays.durations) {
             wanted.push((Delays::queue(queue, *delay), delay_queues.arguments(Some(queue), Some(*delay))));
@@ -267,6 +269,7 @@ impl Delays {
         fitting.or(self.durations.first()).copied().unwrap_or(wanted)
     }
 
+    /// Returns the name of the delay queue for `queue` and `delay`.
     pub(crate) fn queue(queue: &str, delay: Duration) -> String {
         format!("{queue}.delay-{}", delay.as_millis())
     }

@@ -1,5 +1,8 @@
-//! Publishes what must be confirmed before a message is acknowledged: the reply to a request, or a dead letter that
-//! was moved back but is still failed.
+//! Publishes the messages that must be confirmed before a delivery is acknowledged. There are two kinds:
+//!
+//! - The reply to a request.
+//! - A dead letter that someone moved back to the main queue while its ID is still marked as failed. It is returned
+//!   to the dead-letter queue.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,8 +21,8 @@ use crate::source::AckMailbox;
 
 const BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(10), factor: 2.0 };
-/// A reply is dropped after this many nacks, for example from a full queue. Its client must not block other clients,
-/// and gets the stored result when it repeats the request.
+/// A reply is dropped after this many nacks, for example from a full reply queue, so that one requester can't block
+/// the others. The requester gets the stored result when it repeats the request.
 const MAX_NACKS: u32 = 5;
 /// The health issue of a reply or dead letter that can't be published.
 const PUBLISH_FAILING_ISSUE: &str = "replies and returned letters";
@@ -59,11 +62,13 @@ impl Drop for RetryGuard<'_> {
     }
 }
 
+/// A reply or a dead letter that must be published before its delivery is acknowledged.
 pub(crate) struct PendingPublish {
+    /// The name of the queue to publish to.
     to: String,
     properties: BasicProperties,
     payload: Bytes,
-    /// A dead letter must arrive, whereas a reply may be dropped because its client may be gone.
+    /// A dead letter must arrive, whereas a reply may be dropped because its requester may be gone.
     is_dead_letter: bool,
 }
 
@@ -89,11 +94,12 @@ impl Replies {
         Some(PendingPublish { to, properties, payload, is_dead_letter: false })
     }
 
-    /// Handles a dead letter that was moved back to the main queue without forcing its key, so that its ID is still
-    /// marked as failed. It must return to the dead-letter queue, because acknowledging it would remove the only
-    /// copy.
+    /// Handles a dead letter that was moved back to the main queue while its ID is still marked as failed, because no
+    /// operator has forced its key. It must return to the dead-letter queue, because acknowledging it would remove
+    /// the only copy.
     fn dead_letter(&self, delivery: &Delivery) -> Option<PendingPublish> {
         let to = self.dead_letters.as_ref()?.for_source(&self.queue);
+        // A message without this header is an ordinary duplicate, not a dead letter.
         delivery.header("einmal-letter-id").next()?;
         tracing::warn!(
             queue = %self.queue, to,

@@ -15,7 +15,8 @@ use crate::names;
 
 /// After a publish to a delay queue fails, no message is published to one for this long.
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
-/// The pause between two waiting messages that are republished, which leaves time for the first one's ack.
+/// The pause between republishing two messages that wait for their retry. It leaves time to acknowledge the first
+/// original.
 const REPUBLISH_SPACING: Duration = Duration::from_millis(8);
 
 /// Publishes copies of messages to the queues of [`Delays`], or to the end of the queue that they came from.
@@ -24,6 +25,7 @@ pub(crate) struct Requeuer {
     publisher: Arc<Publisher>,
     queue: Arc<str>,
     delays: Option<Delays>,
+    /// The end of the current [`FAILURE_PAUSE`], if a publish to a delay queue has failed.
     paused_until: Arc<Mutex<Option<Instant>>>,
     republishing_forbidden: Arc<AtomicBool>,
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -41,8 +43,8 @@ impl Requeuer {
         }
     }
 
-    /// Sets whether copies are allowed. They are not if the queue drops messages when it is full, because a copy
-    /// could push another message out.
+    /// Sets whether messages may be republished. They may not if the queue drops its oldest messages when it is full,
+    /// because a copy could push another message out.
     pub(crate) fn allow_republishing(&self, allowed: bool) {
         self.republishing_forbidden.store(!allowed, Ordering::Relaxed);
     }
@@ -52,8 +54,8 @@ impl Requeuer {
         !self.republishing_forbidden.load(Ordering::Relaxed)
     }
 
-    /// Waits for the exclusive right to [republish](Self::republish_to_tail) one waiting message. Many concurrent copies could
-    /// overflow a queue whose length is limited by a policy, which clients can't see.
+    /// Waits for the exclusive right to [republish](Self::republish_to_tail) one waiting message. Many concurrent
+    /// copies could overflow a queue whose length is limited by a RabbitMQ policy, which clients can't see.
     pub(crate) async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         let turn = self.turn.lock().await;
         sleep(REPUBLISH_SPACING).await;
@@ -65,7 +67,8 @@ impl Requeuer {
         self.delays.as_ref().is_some_and(Delays::uses_broker_delays)
     }
 
-    /// Publishes a copy to the delay queue closest to `delay`, and returns whether the broker confirmed it.
+    /// Publishes a copy to the delay queue that [`Delays::choose`] selects for `delay`, and returns whether the
+    /// broker confirmed it.
     pub(crate) async fn publish_to_delay_queue(&self, delivery: &Delivery, delay: Duration) -> bool {
         let Some(delays) = self.delays.as_ref().filter(|_| self.may_republish()) else { return false };
         let paused_until = || self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,8 +1,12 @@
 //! Saves a message that its quorum queue may soon drop for having been returned too often.
 //!
-//! In order of preference, it is republished to the end of its queue, backed up in the store while it is processed as
-//! usual, or moved to the dead-letter queue. Near a known limit, the dead-letter queue comes before the backup.
-//! If a message must keep its position and the store can't back it up, it is backed up in the dead-letter queue.
+//! The measure depends on the message's [`Risk`]:
+//!
+//! - `Possible`: the message is backed up in the store, and processed as usual. If the backup fails, the message is
+//!   treated as `High`. If republishing it would have a cost, it is backed up in the dead-letter queue instead.
+//! - `High`: the message is republished to the end of its queue. If that fails, it is backed up in the store. If that
+//!   fails too, it is moved to the dead-letter queue.
+//! - `Imminent`: the message is republished. If that fails, it is moved to the dead-letter queue.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +25,8 @@ use crate::client::requeue::Requeuer;
 use crate::message::{is_broker_header, republish_properties};
 use crate::source::{AmqpAck, DeliveryQueue};
 
-/// The dead-letter reason that makes a redrive derive the message ID in the same way as a first delivery.
+/// The reason of the dead letters that this module publishes. With this reason, a redrive derives the message ID in
+/// the same way as a first delivery does.
 const REASON: &str = "foreign";
 const DEAD_LETTER_DETAIL: &str =
     "the message was about to reach its queue's delivery limit, and could not be republished";
@@ -29,7 +34,8 @@ const BACKUP_DETAIL: &str = "backup of a message that its queue may drop at the 
                              message is settled, so redrive it if it stays";
 const COPY_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; a redrive runs it only if \
                            it has not run";
-/// This exceeds any prefetch. Beyond it, most remembered backups belong to messages that other workers have settled.
+/// The maximum number of backup IDs to remember. It exceeds any prefetch, so a larger set would consist mostly of
+/// messages that other workers have settled.
 const MAX_REMEMBERED_BACKUPS: usize = 100_000;
 const CLEAN_UP_EVERY: Duration = Duration::from_secs(1);
 
@@ -42,7 +48,8 @@ pub(crate) struct Rescue {
     pub(crate) dead_letter_queue: Option<String>,
     /// `None` for a consumer without a worker.
     pub(crate) backups: Option<Backups>,
-    /// The unsettled messages that this process has backed up in the dead-letter queue, so that it does so once.
+    /// The unsettled messages that this process has backed up in the dead-letter queue, so that each is backed up
+    /// only once.
     pub(crate) in_dead_letter_queue: Mutex<HashSet<BackupId>>,
     /// The messages that this process has backed up anywhere, and has not seen settled.
     pub(crate) backed_up: Mutex<HashSet<BackupId>>,
@@ -57,8 +64,8 @@ pub(crate) fn backup_id(delivery: &Delivery) -> BackupId {
 }
 
 impl Rescue {
-    /// Settles `incoming` if it is safe elsewhere, and otherwise passes it to the worker. `previous_rescue` is the rescue of the
-    /// previous message, where order matters.
+    /// Settles `incoming` if it could be republished or dead-lettered, and otherwise passes it to the worker. If
+    /// messages are processed in order, this first waits for `previous_rescue`.
     pub(crate) async fn run(
         self: Arc<Self>,
         incoming: Incoming<AmqpAck>,
@@ -77,7 +84,7 @@ impl Rescue {
         if risk == Risk::None {
             return self.intake.push(incoming);
         }
-        // Without a backup, don't wait for the higher risk where republishing has no drawback.
+        // If the backup failed and republishing has no drawback, republish now instead of waiting for a higher risk.
         let republish_is_free = !self.in_order && self.requeuer.may_republish() && !self.requeuer.uses_broker_delays();
         let risk = if republish_is_free && matches!(early_backup, Some(Err(_))) { Risk::High } else { risk };
         let mut failures = Vec::new();

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Together with the polls before and after this timeout, the issue is reported within a minute.
+/// The upper limit of the time without a delivery after which starvation is reported. Including the polls before and
+/// after that time, the issue appears within a minute.
 const MAX_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// One poll of the queue.
@@ -23,7 +24,7 @@ pub(crate) struct Starvation {
     timeout: Duration,
     /// Whether the queue has a single active consumer, if that is known.
     single_active: Option<bool>,
-    /// The last poll that found work for this consumer, and the time since which no delivery has arrived.
+    /// The last poll that found work for this consumer, and when the consumer began to wait for a delivery.
     waiting: Option<(Poll, Instant)>,
 }
 

@@ -1,5 +1,6 @@
-//! Subscribes to the queue only while the store is available, because a quorum queue counts every delivery against its
-//! limit, whether or not the message can start.
+//! Subscribes to the queue only while the store is available. A quorum queue counts every delivery against its
+//! delivery limit, even if no handler can run. The exceptions are queues that lose messages without a consumer: see
+//! [`SubscriptionRule`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,15 +22,17 @@ use crate::names;
 /// How often the store is checked while there is no consumer.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Whether a queue may be left without a consumer, from the least to the most cautious.
+/// Whether a queue may be left without a consumer while the store is unavailable. The variants are ordered from the
+/// least to the most cautious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SubscriptionRule {
-    /// The queue and its messages stay.
+    /// The consumer may cancel, because the queue and its messages survive without a consumer.
     MayCancel,
     /// A consumer can wait to subscribe, but must not cancel: the queue is auto-delete, its arguments are not known, or
     /// it deletes both expired messages and those that are returned too often.
     MustNotCancel,
-    /// The queue has `x-expires`, or it deletes expired messages and has no delivery limit.
+    /// The consumer subscribes even while the store is unavailable: the queue has `x-expires`, or it deletes expired
+    /// messages and has no delivery limit.
     AlwaysConsume,
 }
 
@@ -37,7 +40,7 @@ pub(crate) enum SubscriptionRule {
 #[derive(Debug)]
 pub(crate) struct Subscription {
     prefetch: u16,
-    /// `None` while there is no consumer.
+    /// The consumer tag, or `None` while there is no consumer.
     tag: Mutex<Option<ShortString>>,
     delivered: AtomicU64,
     settled: AtomicU64,
@@ -129,6 +132,7 @@ impl ConsumerState {
         }
     }
 
+    /// Returns the store's error if it is unavailable. Returns `None` if the queue must be consumed regardless.
     async fn store_outage(&self) -> Option<StoreError> {
         let worker = self.worker.as_ref().filter(|_| self.subscription_rule() != SubscriptionRule::AlwaysConsume)?;
         worker.check_store().await.err()
@@ -151,8 +155,8 @@ impl ConsumerState {
         Ok(consumer)
     }
 
-    /// Cancels the consumer if that is safe. It keeps its unacknowledged messages, because a requeue would count
-    /// towards their delivery limit.
+    /// Cancels the consumer if that is safe. The channel keeps its unacknowledged messages, because a requeue would
+    /// count towards their delivery limit.
     async fn pause(
         &self,
         channel: &Channel,
@@ -163,7 +167,8 @@ impl ConsumerState {
             return Ok(());
         }
         if self.cancel_breaks_order() {
-            // Ending the channel also returns, in order, any delivery that is on its way.
+            // Instead of cancelling, end the channel once it is idle. That also requeues, in order, any delivery that
+            // is still on its way.
             return if subscription.unsettled() == 0 { Err(ChannelError::Paused) } else { Ok(()) };
         }
         subscription.set_tag(None);

@@ -31,12 +31,12 @@ use crate::names;
 
 /// How many messages to examine beyond the prefetch, because others may have moved ahead in the queue.
 const EXTRA_PREFETCH: u16 = 8;
-/// How long to wait for a delivery until an unparsable message is found. The broker may still be requeuing the
-/// messages of the lost channel.
+/// How long to wait for each delivery while no unparsable message has been found. The broker may still be requeuing
+/// the messages of the lost channel.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for a delivery after that.
+/// How long to wait for each delivery once an unparsable message has been found.
 const NEXT_MESSAGE_TIMEOUT: Duration = Duration::from_millis(200);
-/// No broker accepts a larger message.
+/// The largest message size that any broker accepts.
 const MAX_MESSAGE_BYTES: u64 = 512 << 20;
 
 /// Returns whether lapin closed its connection because it could not parse a frame.
@@ -93,7 +93,8 @@ pub(crate) async fn dead_letter_unreadable(
             None | Some(Err(_) | Ok(Err(BrokerError::Timeout(_)))) => break,
             Some(Ok(frame)) => frame?,
         };
-        let (tag, message) = receive(&mut source, &first, false).await?;
+        let keep_readable = false;
+        let (tag, message) = receive(&mut source, &first, keep_readable).await?;
         let Some(message) = message else { continue };
         let publisher = match &mut publisher {
             Some(publisher) => publisher,
@@ -127,6 +128,7 @@ pub(crate) async fn dead_letter_unreadable(
     Ok(found)
 }
 
+/// Returns the `basic.consume` method for `queue`, with the consumer tag `consumer`.
 pub(crate) fn consume(queue: &str, consumer: &str) -> AMQPClass {
     AMQPClass::Basic(BasicMethod::Consume(Consume {
         queue: short_string(queue),

@@ -1,5 +1,5 @@
-//! A minimal frame-level AMQP client, for messages on which lapin would close its connection because it can't parse
-//! them.
+//! A minimal frame-level AMQP client. It reads the messages that lapin can't parse, and the server properties that
+//! lapin does not expose.
 
 use std::collections::VecDeque;
 
@@ -69,6 +69,7 @@ impl Wire {
         }
     }
 
+    /// Opens a socket, and returns it with the broker's `connection.start` and the node's address.
     async fn start_handshake(broker: &Broker) -> Result<(Self, Start, AMQPUri), BrokerError> {
         let (socket, node) = broker.socket().await?;
         let socket = Box::new(socket);
@@ -198,6 +199,7 @@ impl Wire {
         }
     }
 
+    /// Removes the first frame from the received bytes, if it is complete.
     fn take(&mut self) -> Result<Option<Frame>, BrokerError> {
         let received = &*self.received.make_contiguous();
         let length = match frame_len(received) {

@@ -81,8 +81,8 @@ impl Address {
         self.first.scheme == AMQPScheme::AMQPS
     }
 
-    /// Returns `tls` with the certificate files from RabbitMQ's URI parameters added, unless it already has its own.
-    /// Warns of parameters that have no effect.
+    /// Returns `tls` with the certificate files from RabbitMQ's URI parameters added, unless `tls` already has such
+    /// certificates. Warns of parameters that have no effect.
     pub(crate) fn read_parameters(&self, mut tls: Tls) -> Result<Tls, InvalidSetting> {
         let (mut certificate, mut key) = (None, None);
         let lacks_identity = self.is_encrypted() && tls.certificate_and_key().is_none();

@@ -18,7 +18,7 @@ pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -
     let split = Properties::split(&raw.properties).map(|properties| properties.without_delivery_counters());
     let properties = split.clone().map(Properties::readable).unwrap_or_default();
     let (header, death) = (|name| text(field(properties.headers().as_ref(), name)), last_death(&properties));
-    // Prefer the last death to the first, which may only be the expiry in a delay queue.
+    // Prefer the latest `x-death` entry to the first, which may only record the expiry in a delay queue.
     let from_headers = [header("einmal-queue"), text(field(death, "queue")), header("x-first-death-queue")];
     let from_queue_name = current_queue.strip_suffix(&DeadLetterQueue::default().for_source("")).map(str::to_owned);
     let sources = from_headers.into_iter().chain([from_queue_name, Some(current_queue.to_owned())]).flatten();

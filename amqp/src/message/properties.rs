@@ -14,6 +14,7 @@ const WIRE_TYPES: [WireType; 14] = {
     use WireType::{Timestamp, Octet, ShortString, Table};
     [ShortString, ShortString, Table, Octet, Octet, ShortString, ShortString, ShortString, ShortString, Timestamp, ShortString, ShortString, ShortString, ShortString]
 };
+// The indexes of some properties in `WIRE_TYPES`.
 const HEADERS: usize = 2;
 const DELIVERY_MODE: usize = 3;
 const EXPIRATION: usize = 7;
@@ -40,6 +41,7 @@ impl<'a> Reader<'a> {
         Some(head)
     }
 
+    /// Reads a big-endian number of `N` bytes.
     pub(crate) fn number<const N: usize>(&mut self) -> Option<u64> {
         let bytes: [u8; N] = self.take(N)?.try_into().ok()?;
         Some(bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(byte)))
@@ -61,7 +63,7 @@ impl Properties {
     pub(crate) fn split(raw: &[u8]) -> Option<Self> {
         let mut reader = Reader(raw);
         let flags = reader.number::<2>()?;
-        // One of these two bits is unused. The other announces more flags, which no protocol version has.
+        // Of the two lowest bits, one is unused. The other announces more flags, which no protocol version has.
         if flags & 0b11 != 0 {
             return None;
         }
@@ -165,6 +167,7 @@ impl Properties {
     }
 }
 
+/// Returns the length of `bytes` as a four-byte prefix.
 pub(crate) fn encoded_length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
 }

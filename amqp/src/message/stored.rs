@@ -27,15 +27,15 @@ pub(crate) fn encode(message: &AmqpMessage, properties: &[u8]) -> KeptOriginal {
 /// Replaces a delivery's [`AmqpMessage`] with its stored form.
 pub(crate) fn to_stored(delivery: Delivery) -> Delivery {
     let Some(message) = delivery.original::<AmqpMessage>() else { return delivery };
-    // lapin can't write every string that it reads. In that case, escape them as in a dead letter on the broker.
+    // lapin can't write every string that it reads. If encoding fails, escape the strings as for republishing.
     let properties = encode_properties(&message.properties)
         .or_else(|| encode_properties(&republish_properties(&delivery, [])));
     let encoded = encode(message, &properties.unwrap_or_default());
     delivery.with_original(encoded)
 }
 
-/// Restores a delivery's [`AmqpMessage`]. The format of a later version is left unchanged, so that it is stored again
-/// if the message fails again.
+/// Restores a delivery's [`AmqpMessage`]. Data that a later version of the format wrote is left unchanged, so that it
+/// is stored again if the message fails again.
 pub(crate) fn from_stored(delivery: Delivery) -> Delivery {
     match delivery.original().and_then(|KeptOriginal(bytes)| read(bytes)) {
         Some(message) => delivery.with_original(message),
