@@ -4,7 +4,7 @@ use einmal::Scope;
 use einmal::operator::{Collected, Operator, OperatorError, Reading};
 use tokio::sync::mpsc;
 
-use crate::client::rotation::current;
+use crate::client::rotation::fetch_password;
 use crate::client::scan;
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
@@ -70,7 +70,7 @@ pub async fn collect_dead_letters(
         .into());
     }
     let client = match &config.password {
-        Some(password) => config.with_password(&current(password).await.map_err(setup)?).client,
+        Some(password) => config.with_password(&fetch_password(password).await.map_err(setup)?).client,
         None => config.client.clone(),
     };
     let mut copied = Copied::default();

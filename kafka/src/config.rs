@@ -107,22 +107,22 @@ impl KafkaConfig {
     }
 
     /// Returns whether a partition without a valid offset is an error.
-    pub(crate) fn needs_offset(&self) -> bool {
+    pub(crate) fn requires_committed_offset(&self) -> bool {
         self.client.get("auto.offset.reset").is_some_and(|reset| reset.eq_ignore_ascii_case("error"))
     }
 
     /// Returns the client's settings, extended so that it logs topic IDs.
     pub(crate) fn with_topic_id_log(&self) -> ClientConfig {
-        let contexts = self.client.get("debug").filter(|set| !set.trim().is_empty());
+        let contexts = self.client.get("debug").filter(|existing| !existing.trim().is_empty());
         let contexts =
-            contexts.map_or_else(|| DEBUG_CONTEXT.to_owned(), |set| format!("{set},{DEBUG_CONTEXT}"));
+            contexts.map_or_else(|| DEBUG_CONTEXT.to_owned(), |existing| format!("{existing},{DEBUG_CONTEXT}"));
         let mut client = self.client.clone();
         client.set("debug", contexts).set_log_level(RDKafkaLogLevel::Debug);
         client
     }
 
     /// Returns the settings of a client outside the group that sees the same end offsets as the consumer.
-    pub(crate) fn for_probe(&self) -> ClientConfig {
+    pub(crate) fn probe_settings(&self) -> ClientConfig {
         let mut client = self.without_group();
         if let Some(level) = self.client.get("isolation.level") {
             client.set("isolation.level", level);
@@ -140,14 +140,14 @@ impl KafkaConfig {
     /// Hides the topics that match `pattern` from the consumer.
     pub(crate) fn blacklist(&mut self, pattern: &str) {
         const FIELD: &str = "topic.blacklist";
-        let all = self.client.get(FIELD).map_or_else(|| pattern.to_owned(), |set| format!("{set},{pattern}"));
+        let all = self.client.get(FIELD).map_or_else(|| pattern.to_owned(), |existing| format!("{existing},{pattern}"));
         self.client.set(FIELD, all);
     }
 
     /// Returns a copy that uses this fixed password.
     pub(crate) fn with_password(&self, password: &str) -> Self {
         let mut config = Self { password: None, ..self.clone() };
-        config.client.set(credentials::PASSWORD, password);
+        config.client.set(credentials::PASSWORD_SETTING, password);
         config
     }
 
@@ -240,16 +240,16 @@ impl KafkaConfigBuilder {
     /// The whole group waits during this time. Handlers that don't finish in time are cancelled, and their messages
     /// run again on the partition's next owner.
     #[doc(alias = "drain_timeout")]
-    pub const fn drain(mut self, budget: Duration) -> Self {
-        self.limits.drain = budget;
+    pub const fn drain(mut self, timeout: Duration) -> Self {
+        self.limits.drain = timeout;
         self
     }
 
     /// Sets the timeout for closing, which covers the final commit and leaving the group. The default is 20 s, and
     /// the range is 1 s to 10 min.
     #[doc(alias = "close_timeout")]
-    pub const fn close(mut self, budget: Duration) -> Self {
-        self.limits.close = budget;
+    pub const fn close(mut self, timeout: Duration) -> Self {
+        self.limits.close = timeout;
         self
     }
 
@@ -321,8 +321,8 @@ impl KafkaConfigBuilder {
         let group = check::group(&client)?;
         check::brokers(&client)?;
         features::features(&client)?;
-        check::forced(&mut client)?;
-        check::defaults(&mut client);
+        check::force_safe_settings(&mut client)?;
+        check::apply_defaults(&mut client);
         check::strategy(&client)?;
         let (session_timeout, max_poll_interval) = check::intervals(&client, &limits)?;
         // This check comes last, because the checks above give clearer errors.

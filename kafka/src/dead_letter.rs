@@ -12,11 +12,11 @@ use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
 use crate::client::context::{LogContext, code};
 use crate::client::producer::{
-    Generation, ReplaceableProducer, TIMEOUTS, compaction_hint, idempotent_producer_config, size_setting,
+    Generation, ReplaceableProducer, DELIVERY_TIMEOUT_SETTINGS, compaction_hint, idempotent_producer_config, size_setting,
 };
 use crate::config::check::{TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::error::{KafkaError, KafkaErrorKind};
-use crate::message::UNREADABLE;
+use crate::message::UNREADABLE_HEADER_NAME;
 
 type DeadLetterProducer = FutureProducer<LogContext>;
 
@@ -52,14 +52,14 @@ impl DeadLetterTopic {
             let problem = format!("must be {TOPIC_NAME_RULE}, not {name:?}");
             return Err(InvalidSetting::new("dead_letters", problem));
         }
-        let exact = || consumed.iter().filter(|topic| !topic.starts_with('^'));
+        let literal_topics = || consumed.iter().filter(|topic| !topic.starts_with('^'));
         if let Some(target) =
-            exact().map(|topic| self.for_source(topic)).find(|target| !is_valid_topic_name(target))
+            literal_topics().map(|topic| self.for_source(topic)).find(|target| !is_valid_topic_name(target))
         {
             let problem = format!("must go to names {TOPIC_NAME_RULE}, not {target:?}");
             return Err(InvalidSetting::new("dead_letters", problem));
         }
-        match exact().map(|topic| self.for_source(topic)).find(|target| consumed.contains(target)) {
+        match literal_topics().map(|topic| self.for_source(topic)).find(|target| consumed.contains(target)) {
             Some(target) => {
                 let problem = format!(
                     "must not go to {target:?}, which is consumed: each dead letter would be consumed and dead-lettered again"
@@ -110,7 +110,7 @@ impl DeadLetterTopic {
 pub struct KafkaDeadLetters {
     topic: DeadLetterTopic,
     /// The topics that are subscribed by name. `None` if the subscription has no pattern.
-    by_name: Option<Vec<String>>,
+    subscribed_by_name: Option<Vec<String>>,
     timeout: Duration,
     producer: ReplaceableProducer<LogContext>,
 }
@@ -138,21 +138,21 @@ impl KafkaDeadLetters {
     ) -> Result<Self, KafkaError> {
         let (config, timeout) = producer_settings(client)
             .map_err(|error| KafkaError::new(KafkaErrorKind::Setup, format!("dead letters: {error}")))?;
-        Ok(Self { topic, by_name: None, timeout, producer: create_producer(config, password)? })
+        Ok(Self { topic, subscribed_by_name: None, timeout, producer: create_producer(config, password)? })
     }
 
     /// Records the worker's subscription, because a pattern in it can match the worker's own dead-letter topics.
-    pub(crate) fn consuming(mut self, topics: &[String]) -> Self {
+    pub(crate) fn with_subscription(mut self, topics: &[String]) -> Self {
         let (patterns, names): (Vec<_>, Vec<_>) =
             topics.iter().cloned().partition(|topic| topic.starts_with('^'));
-        self.by_name = (!patterns.is_empty()).then_some(names);
+        self.subscribed_by_name = (!patterns.is_empty()).then_some(names);
         self
     }
 
     /// Returns whether `source` is a dead-letter topic that is consumed only because a pattern matched it.
     fn is_dead_letter_topic(&self, source: &str) -> bool {
         self.topic.matches(source)
-            && self.by_name.as_ref().is_some_and(|names| !names.iter().any(|name| name == source))
+            && self.subscribed_by_name.as_ref().is_some_and(|names| !names.iter().any(|name| name == source))
     }
 
     fn discard_if_failed(&self, generation: Generation, used: &DeadLetterProducer, error: &ClientError) {
@@ -254,10 +254,10 @@ fn create_producer(
 
 fn producer_settings(client: &ClientConfig) -> Result<(ClientConfig, Duration), InvalidSetting> {
     let mut config = idempotent_producer_config(client)?;
-    let field = TIMEOUTS.into_iter().find(|field| client.get(field).is_some());
+    let field = DELIVERY_TIMEOUT_SETTINGS.into_iter().find(|field| client.get(field).is_some());
     let timeout = millis(client, field.unwrap_or("delivery.timeout.ms"), 30_000)?;
-    let bounds = Duration::from_secs(1)..=Duration::from_secs(300);
-    within("delivery.timeout.ms", &timeout, bounds)?;
+    let allowed = Duration::from_secs(1)..=Duration::from_secs(300);
+    within("delivery.timeout.ms", &timeout, allowed)?;
     config.set("delivery.timeout.ms", timeout.as_millis().to_string());
     // gzip is not the fastest codec, but it is the most compact one that every build and every consumer supports.
     if ["compression.type", "compression.codec"].iter().all(|field| config.get(field).is_none()) {
@@ -272,7 +272,7 @@ fn headers(dead_letter: &DeadLetter) -> OwnedHeaders {
     let mut headers = OwnedHeaders::new();
     for (name, value) in delivery.headers() {
         // The name and value of an unreadable header are unknown, so it can't be copied.
-        if &**name != UNREADABLE && !name.starts_with(DeadLetter::HEADER_PREFIX) {
+        if &**name != UNREADABLE_HEADER_NAME && !name.starts_with(DeadLetter::HEADER_PREFIX) {
             headers = headers.insert(Header { key: name, value: value.as_deref() });
         }
     }
@@ -289,10 +289,10 @@ fn size(dead_letter: &DeadLetter) -> usize {
     const HEADER_OVERHEAD: usize = 20;
     let delivery = &dead_letter.delivery;
     let len = |bytes: Option<usize>| bytes.unwrap_or_default();
-    let given =
+    let message_headers =
         delivery.headers().iter().map(|(name, value)| name.len() + len(value.as_ref().map(|v| v.len())));
-    let own = dead_letter.headers().into_iter().map(|(name, value)| name.len() + value.len());
-    let headers: usize = given.chain(own).map(|bytes| bytes + HEADER_OVERHEAD).sum();
+    let einmal_headers = dead_letter.headers().into_iter().map(|(name, value)| name.len() + value.len());
+    let headers: usize = message_headers.chain(einmal_headers).map(|bytes| bytes + HEADER_OVERHEAD).sum();
     BATCH_OVERHEAD
         + headers
         + len(delivery.key().map(|key| key.len()))
@@ -304,7 +304,7 @@ mod tests {
     use super::*;
     use crate::client::producer::MAX_MESSAGE_BYTES;
 
-    fn refused(field: &str, value: &str) -> &'static str {
+    fn rejected_field(field: &str, value: &str) -> &'static str {
         let mut client = ClientConfig::new();
         client.set(field, value);
         producer_settings(&client).unwrap_err().field()
@@ -312,11 +312,11 @@ mod tests {
 
     #[test]
     fn producer_requires_acks_all_and_a_bounded_timeout() {
-        assert_eq!(refused("acks", "1"), "acks");
-        assert_eq!(refused("request.required.acks", "0"), "request.required.acks");
-        assert_eq!(refused("enable.idempotence", "false"), "enable.idempotence");
-        assert_eq!(refused("delivery.timeout.ms", "0"), "delivery.timeout.ms");
-        assert_eq!(refused("message.timeout.ms", "86400000"), "delivery.timeout.ms");
+        assert_eq!(rejected_field("acks", "1"), "acks");
+        assert_eq!(rejected_field("request.required.acks", "0"), "request.required.acks");
+        assert_eq!(rejected_field("enable.idempotence", "false"), "enable.idempotence");
+        assert_eq!(rejected_field("delivery.timeout.ms", "0"), "delivery.timeout.ms");
+        assert_eq!(rejected_field("message.timeout.ms", "86400000"), "delivery.timeout.ms");
 
         let mut client = ClientConfig::new();
         client.set("group.id", "g").set("session.timeout.ms", "6000").set("message.timeout.ms", "7000");

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use self::errors::ProducerErrors;
 use crate::client::context::code;
 use crate::client::producer::{
-    Generation, ReplaceableProducer, TIMEOUTS, idempotent_producer_config, is_unset_or,
+    Generation, ReplaceableProducer, DELIVERY_TIMEOUT_SETTINGS, idempotent_producer_config, is_unset_or,
 };
 use crate::config::check::{self, TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::config::redact::redacted;
@@ -30,7 +30,7 @@ use crate::worker::KafkaBuildError;
 const MARGIN: Duration = Duration::from_millis(100);
 /// The client detects a timed-out record up to a second late.
 const TIMEOUT_DETECTION_DELAY: Duration = Duration::from_millis(1250);
-const LINGER: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
+const LINGER_SETTINGS: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
 
 /// Publishes the messages of a [`Relay`](einmal::relay::Relay) to one topic.
 ///
@@ -163,10 +163,10 @@ impl KafkaDestination {
         &self,
         producers: &ReplaceableProducer<ProducerErrors>,
         message: &Outgoing,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<(), SendError> {
         let down = |reason: String| SendError::Other(Undelivered::down(reason));
-        let (generation, producer) = match timeout_at(until, producers.get()).await {
+        let (generation, producer) = match timeout_at(deadline, producers.get()).await {
             Ok(created) => created.map_err(down)?,
             Err(_) => return Err(down("the password function did not return in time".to_owned())),
         };
@@ -174,7 +174,7 @@ impl KafkaDestination {
         // A waiting delivery must not keep a replaced producer alive.
         drop(producer);
         let code = match sent {
-            Ok(sent) => match timeout_at(until, sent).await {
+            Ok(sent) => match timeout_at(deadline, sent).await {
                 Ok(Ok(Ok(_))) => {
                     self.errors.clear();
                     return Ok(());
@@ -242,14 +242,14 @@ fn headers(message: &Outgoing) -> OwnedHeaders {
     let id = message.id().to_string();
     let event: Vec<_> =
         message.cloud_event().into_iter().map(|(name, value)| (format!("ce_{name}"), value)).collect();
-    let ours = [(Outgoing::ID_HEADER, id.as_str())]
+    let einmal_headers = [(Outgoing::ID_HEADER, id.as_str())]
         .into_iter()
         .chain(message.content_type().map(|content_type| ("content-type", content_type)))
         .chain(event.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-    let own =
-        message.headers().filter(|(own, _)| !ours.clone().any(|(name, _)| name.eq_ignore_ascii_case(own)));
-    let all = ours.clone().map(|(name, value)| (name, value.as_bytes()));
-    all.chain(own.map(|(name, value)| (name, value.as_ref())))
+    let sender_headers =
+        message.headers().filter(|(sender_header, _)| !einmal_headers.clone().any(|(name, _)| name.eq_ignore_ascii_case(sender_header)));
+    let all = einmal_headers.clone().map(|(name, value)| (name, value.as_bytes()));
+    all.chain(sender_headers.map(|(name, value)| (name, value.as_ref())))
         .fold(OwnedHeaders::new(), |all, (key, value)| all.insert(Header { key, value: Some(value) }))
 }
 
@@ -266,15 +266,15 @@ impl Destination for KafkaDestination {
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
         let began = Instant::now();
-        let until = began + self.policy.time_limit.saturating_sub(MARGIN);
-        let mut sent = self.send(&self.batched, message, until).await;
+        let deadline = began + self.policy.time_limit.saturating_sub(MARGIN);
+        let mut sent = self.send(&self.batched, message, deadline).await;
         if let Err(SendError::RecordRejected(code)) = sent {
             if began.elapsed() > self.unbatched_deadline {
                 return Err(Undelivered::postponed(format!(
                     "the broker rejected the record's batch: {code}"
                 )));
             }
-            sent = self.send(&self.unbatched, message, until).await;
+            sent = self.send(&self.unbatched, message, deadline).await;
         }
         sent.map_err(|error| match error {
             SendError::RecordRejected(code) => {
@@ -325,9 +325,9 @@ impl ProducerSettings {
         ] {
             batched.set(field, client.get(field).unwrap_or(default));
         }
-        check::metadata_refresh(&mut batched);
+        check::set_metadata_refresh_default(&mut batched);
         let timeout = delivery_timeout(&client, policy.time_limit)?;
-        for field in LINGER {
+        for field in LINGER_SETTINGS {
             if client
                 .get(field)
                 .and_then(|millis| millis.parse::<f64>().ok())
@@ -343,7 +343,7 @@ impl ProducerSettings {
         check::accepted_by_client(&batched, RDKafkaType::RD_KAFKA_PRODUCER)?;
 
         let mut unbatched = batched.clone();
-        for field in LINGER.into_iter().chain(["message.send.max.retries"]) {
+        for field in LINGER_SETTINGS.into_iter().chain(["message.send.max.retries"]) {
             unbatched.remove(field);
         }
         unbatched.set("batch.num.messages", "1").set("linger.ms", "0");
@@ -379,7 +379,7 @@ fn reject_incompatible(client: &ClientConfig) -> Result<(), InvalidSetting> {
 /// meant for the dead letters of a consumer that shares these settings.
 fn delivery_timeout(client: &ClientConfig, time_limit: Duration) -> Result<Duration, InvalidSetting> {
     let mut timeout = time_limit.saturating_sub(TIMEOUT_DETECTION_DELAY).max(time_limit / 2);
-    for field in TIMEOUTS {
+    for field in DELIVERY_TIMEOUT_SETTINGS {
         let set = millis(client, field, 0)?;
         if !set.is_zero() {
             within(field, &set, Duration::from_secs(1)..=Duration::MAX)?;

@@ -8,7 +8,7 @@ use einmal::{Delivery, Header, Position, Timestamp};
 use rdkafka::message::{BorrowedMessage, Headers, Message};
 
 /// The placeholder for a header name that is not UTF-8.
-pub(crate) const UNREADABLE: &str = "\u{fffd}";
+pub(crate) const UNREADABLE_HEADER_NAME: &str = "\u{fffd}";
 
 /// Copies `message` into a delivery. Holding the borrowed message would keep its whole fetch response in memory.
 pub(crate) fn detach(topic: Arc<str>, message: &BorrowedMessage<'_>) -> Delivery {
@@ -33,7 +33,7 @@ fn header(source: &impl Headers, index: usize) -> Header {
     };
     match catch_unwind(AssertUnwindSafe(read)) {
         Ok(Some(header)) => header,
-        Ok(None) | Err(_) => (UNREADABLE.into(), None),
+        Ok(None) | Err(_) => (UNREADABLE_HEADER_NAME.into(), None),
     }
 }
 
@@ -67,6 +67,6 @@ mod tests {
         let all = Unreadable(["a", "b", "c"].into_iter().fold(OwnedHeaders::new(), add));
         let read = headers(&all);
         let value = |text: &'static str| Some(Bytes::from_static(text.as_bytes()));
-        assert_eq!(read, [("a".into(), value("a")), (UNREADABLE.into(), None), ("c".into(), value("c"))]);
+        assert_eq!(read, [("a".into(), value("a")), (UNREADABLE_HEADER_NAME.into(), None), ("c".into(), value("c"))]);
     }
 }

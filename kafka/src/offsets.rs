@@ -42,7 +42,7 @@ pub(crate) enum Received {
 
 /// Tracks the received and settled offsets of one partition during one assignment.
 #[derive(Debug, Default)]
-pub(crate) struct Tracker {
+pub(crate) struct OffsetTracker {
     /// The received offsets from the first unsettled one on, each with whether it is settled.
     window: VecDeque<(i64, bool)>,
     last: Option<i64>,
@@ -51,7 +51,7 @@ pub(crate) struct Tracker {
     in_flight: Option<NextOffset>,
 }
 
-impl Tracker {
+impl OffsetTracker {
     /// Records that `offset` was received.
     pub(crate) fn received(&mut self, offset: i64) -> Received {
         if self.last.is_some_and(|last| offset <= last) {
@@ -69,15 +69,15 @@ impl Tracker {
     }
 
     /// Records that `offset` is settled. Returns false if it was already settled or never received.
-    pub(crate) fn done(&mut self, offset: i64) -> bool {
+    pub(crate) fn settle(&mut self, offset: i64) -> bool {
         let Ok(index) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else {
             return false;
         };
-        let was_open = self.window.get_mut(index).is_some_and(|(_, done)| !std::mem::replace(done, true));
-        while self.window.front().is_some_and(|(_, done)| *done) {
+        let was_unsettled = self.window.get_mut(index).is_some_and(|(_, is_settled)| !std::mem::replace(is_settled, true));
+        while self.window.front().is_some_and(|(_, is_settled)| *is_settled) {
             self.window.pop_front();
         }
-        was_open
+        was_unsettled
     }
 
     /// Returns the number of messages received from the first unsettled one on. A slow message makes this grow.
@@ -86,9 +86,9 @@ impl Tracker {
     }
 
     /// Returns the low-water mark: the first unsettled offset, or the offset after the last received one.
-    fn mark(&self) -> Option<NextOffset> {
+    fn low_water_mark(&self) -> Option<NextOffset> {
         match self.window.front() {
-            Some((first_unfinished, _)) => Some(NextOffset::at(*first_unfinished)),
+            Some((first_unsettled, _)) => Some(NextOffset::at(*first_unsettled)),
             None => self.last.map(NextOffset::after),
         }
     }
@@ -101,8 +101,8 @@ impl Tracker {
 
     /// Returns the offset to commit before the partition is released, even if another commit is in flight.
     pub(crate) fn final_commit_due(&self) -> Option<NextOffset> {
-        let mark = self.mark().filter(|mark| Some(*mark) > self.floor)?;
-        (Some(mark) > self.in_flight).then_some(mark)
+        let low_water_mark = self.low_water_mark().filter(|low_water_mark| Some(*low_water_mark) > self.floor)?;
+        (Some(low_water_mark) > self.in_flight).then_some(low_water_mark)
     }
 
     /// Records that a commit of `next` is in flight.
@@ -118,14 +118,14 @@ impl Tracker {
     /// Records the result of the commit of `next`. A failed commit is not resent, because the next one is computed
     /// from the current mark. Returns false if a later commit has superseded this one.
     pub(crate) fn committed(&mut self, next: NextOffset, ok: bool) -> bool {
-        if ok && self.mark().is_some_and(|mark| next <= mark) {
+        if ok && self.low_water_mark().is_some_and(|low_water_mark| next <= low_water_mark) {
             self.floor = self.floor.max(Some(next));
         }
-        let ours = self.in_flight == Some(next);
-        if ours {
+        let was_in_flight = self.in_flight == Some(next);
+        if was_in_flight {
             self.in_flight = None;
         }
-        ours
+        was_in_flight
     }
 
     /// Stops waiting for the result of the commit in flight.
@@ -142,15 +142,15 @@ mod tests {
 
     use super::*;
 
-    fn received(offsets: impl IntoIterator<Item = i64>) -> Tracker {
-        let mut tracker = Tracker::default();
+    fn received(offsets: impl IntoIterator<Item = i64>) -> OffsetTracker {
+        let mut tracker = OffsetTracker::default();
         for offset in offsets {
             assert_eq!(tracker.received(offset), Received::New);
         }
         tracker
     }
 
-    fn commit(tracker: &mut Tracker) -> Option<i64> {
+    fn commit(tracker: &mut OffsetTracker) -> Option<i64> {
         let next = tracker.due()?;
         tracker.committing(next);
         assert!(tracker.committed(next, true));
@@ -162,7 +162,7 @@ mod tests {
     fn commit_names_the_offset_after_the_last_settled_message() {
         let mut tracker = received([5]);
         assert_eq!(tracker.due(), None, "nothing is settled");
-        assert!(tracker.done(5));
+        assert!(tracker.settle(5));
         assert_eq!(commit(&mut tracker), Some(6));
         assert_eq!(commit(&mut tracker), None, "no further commit is due");
     }
@@ -171,35 +171,35 @@ mod tests {
     fn unsettled_message_holds_back_the_commit() {
         let mut tracker = received(8..=20);
         for offset in [8, 9, 20, 15, 11, 12] {
-            assert!(tracker.done(offset));
+            assert!(tracker.settle(offset));
         }
         assert_eq!(commit(&mut tracker), Some(10));
         for offset in [13, 14, 16, 17, 18, 19] {
-            tracker.done(offset);
+            tracker.settle(offset);
         }
         assert_eq!((commit(&mut tracker), tracker.span()), (None, 11));
-        assert!(tracker.done(10));
+        assert!(tracker.settle(10));
         assert_eq!((commit(&mut tracker), tracker.span()), (Some(21), 0));
     }
 
     #[test]
     fn gaps_in_the_log_do_not_hold_back_the_commit() {
         let mut tracker = received([3, 40, 41, 1_000_000]);
-        tracker.done(3);
+        tracker.settle(3);
         assert_eq!(commit(&mut tracker), Some(40));
-        tracker.done(1_000_000);
-        tracker.done(40);
-        tracker.done(41);
+        tracker.settle(1_000_000);
+        tracker.settle(40);
+        tracker.settle(41);
         assert_eq!(commit(&mut tracker), Some(1_000_001));
     }
 
     #[test]
     fn only_one_commit_is_in_flight_and_a_failed_one_is_recomputed() {
         let mut tracker = received(0..10);
-        tracker.done(0);
+        tracker.settle(0);
         let first = tracker.due().unwrap();
         tracker.committing(first);
-        tracker.done(1);
+        tracker.settle(1);
         assert_eq!(tracker.due(), None);
         assert_eq!(tracker.final_commit_due().map(NextOffset::get), Some(2));
         assert!(!tracker.committed(NextOffset::at(7), true), "a commit that was never sent must be ignored");
@@ -213,18 +213,18 @@ mod tests {
     #[test]
     fn unknown_or_already_settled_offset_is_ignored() {
         let mut tracker = received([5, 6, 9]);
-        assert!(!tracker.done(7) && !tracker.done(4) && !tracker.done(10));
-        assert!(tracker.done(6));
-        assert!(!tracker.done(6));
-        assert!(tracker.done(5));
-        assert!(!tracker.done(5));
+        assert!(!tracker.settle(7) && !tracker.settle(4) && !tracker.settle(10));
+        assert!(tracker.settle(6));
+        assert!(!tracker.settle(6));
+        assert!(tracker.settle(5));
+        assert!(!tracker.settle(5));
         assert_eq!(tracker.received(6), Received::Backwards);
     }
 
     #[derive(Clone, Debug)]
     enum Step {
-        Receive { hole: u8 },
-        Finish { which: prop::sample::Index },
+        Receive { gap: u8 },
+        Finish { choice: prop::sample::Index },
         Commit { ok: bool },
         Respond { ok: bool },
         Reassign,
@@ -232,8 +232,8 @@ mod tests {
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
-            4 => prop_oneof![4 => Just(0u8), 1 => 0..9u8].prop_map(|hole| Step::Receive { hole }),
-            5 => any::<prop::sample::Index>().prop_map(|which| Step::Finish { which }),
+            4 => prop_oneof![4 => Just(0u8), 1 => 0..9u8].prop_map(|gap| Step::Receive { gap }),
+            5 => any::<prop::sample::Index>().prop_map(|choice| Step::Finish { choice }),
             2 => any::<bool>().prop_map(|ok| Step::Commit { ok }),
             2 => any::<bool>().prop_map(|ok| Step::Respond { ok }),
             1 => Just(Step::Reassign),
@@ -250,30 +250,30 @@ mod tests {
             let mut log_end = 0i64;
             // The offsets received in this assignment, and whether each is settled.
             let mut model = BTreeMap::<i64, bool>::new();
-            let mut tracker = Tracker::default();
+            let mut tracker = OffsetTracker::default();
             let (mut broker, mut confirmed) = (0i64, 0i64);
             let mut pending_commit = None;
             for step in steps {
                 match step {
-                    Step::Receive { hole } => {
-                        log_end += i64::from(hole);
+                    Step::Receive { gap } => {
+                        log_end += i64::from(gap);
                         prop_assert_eq!(tracker.received(log_end), Received::New);
                         model.insert(log_end, false);
                         log_end += 1;
                     }
-                    Step::Finish { which } => {
+                    Step::Finish { choice } => {
                         let open: Vec<i64> = model.iter().filter(|(_, d)| !**d).map(|(o, _)| *o).collect();
                         if !open.is_empty() {
-                            let offset = *which.get(&open);
-                            prop_assert!(tracker.done(offset));
+                            let offset = *choice.get(&open);
+                            prop_assert!(tracker.settle(offset));
                             model.insert(offset, true);
                         }
                     }
                     Step::Commit { ok } => {
                         if let Some(next) = tracker.due() {
                             prop_assert!(pending_commit.is_none(), "one commit at a time");
-                            let unfinished = model.iter().find(|(_, done)| !**done).map(|(o, _)| *o);
-                            prop_assert!(unfinished.is_none_or(|first| next.get() <= first));
+                            let unsettled = model.iter().find(|(_, is_settled)| !**is_settled).map(|(o, _)| *o);
+                            prop_assert!(unsettled.is_none_or(|first| next.get() <= first));
                             let last = model.keys().next_back().copied();
                             prop_assert!(last.is_some_and(|last| next.get() <= last + 1));
                             prop_assert!(next.get() > confirmed, "the commit does not advance the offset");
@@ -291,7 +291,7 @@ mod tests {
                         }
                     }
                     Step::Reassign => {
-                        tracker = Tracker::default();
+                        tracker = OffsetTracker::default();
                         model.clear();
                         pending_commit = None;
                         confirmed = broker;
@@ -299,9 +299,9 @@ mod tests {
                     }
                 }
             }
-            let open: Vec<i64> = model.iter().filter(|(_, done)| !**done).map(|(o, _)| *o).collect();
+            let open: Vec<i64> = model.iter().filter(|(_, is_settled)| !**is_settled).map(|(o, _)| *o).collect();
             for offset in open {
-                prop_assert!(tracker.done(offset));
+                prop_assert!(tracker.settle(offset));
             }
             tracker.abandon_commit();
             if let Some(next) = tracker.due() {

@@ -207,12 +207,12 @@ impl DeliveryQueue {
         }
     }
 
-    /// Removes and drops the deliveries whose position matches `belongs`.
-    pub(crate) fn remove_if(&self, belongs: impl Fn(&Position) -> bool) {
+    /// Removes and drops the deliveries whose position matches `should_remove`.
+    pub(crate) fn remove_if(&self, should_remove: impl Fn(&Position) -> bool) {
         let mut waiting = self.lock();
         let all = std::mem::take(&mut waiting.deliveries);
         let (removed, retained): (VecDeque<_>, _) =
-            all.into_iter().partition(|i| belongs(i.delivery.position()));
+            all.into_iter().partition(|i| should_remove(i.delivery.position()));
         waiting.bytes = retained.iter().map(|incoming: &Incoming<_>| incoming.delivery.size()).sum();
         waiting.deliveries = retained;
         drop(waiting);

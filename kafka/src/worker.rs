@@ -44,7 +44,7 @@ pub enum KafkaWorkerError {
 pub struct KafkaWorker {
     config: KafkaConfig,
     worker: Arc<Worker>,
-    expected: Expectations,
+    expectations: Expectations,
     limits: Limits,
 }
 
@@ -69,11 +69,11 @@ impl KafkaWorker {
     /// the background. Cancel `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
         let health = self.worker.health().clone();
-        let worker_settings = (self.expected.clone(), self.limits);
+        let worker_settings = (self.expectations.clone(), self.limits);
         if let Some(password) = self.config.password.clone() {
             let (config, worker) = (self.config.clone(), Arc::clone(&self.worker));
-            let (sources, members) = PasswordRotation { config, password, worker, worker_settings }.start();
-            return self.worker.run_member(sources, members, shutdown).await;
+            let (source, member) = PasswordRotation { config, password, worker, worker_settings }.start();
+            return self.worker.run_member(source, member, shutdown).await;
         }
         let (source, consumer) =
             KafkaConsumer::start_for_worker(&self.config, health.clone(), Some(worker_settings))
@@ -121,9 +121,9 @@ impl Adapter for KafkaConfig {
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         if let Some(topic) = &dead_letters {
             topic.check(self.topics())?;
-            let published =
+            let publisher =
                 KafkaDeadLetters::with_password(&self.client, self.password.clone(), topic.clone())?;
-            settings = settings.dead_letters(published.consuming(self.topics()));
+            settings = settings.dead_letters(publisher.with_subscription(self.topics()));
         }
         let worker = Arc::new(worker(settings)?);
         if let Some(pattern) =
@@ -131,7 +131,7 @@ impl Adapter for KafkaConfig {
         {
             self.blacklist(&pattern);
         }
-        let expected = Expectations { outcome_retention: policy.rules().retention, dead_letters };
-        Ok(KafkaWorker { config: self, worker, expected, limits })
+        let expectations = Expectations { outcome_retention: policy.rules().retention, dead_letters };
+        Ok(KafkaWorker { config: self, worker, expectations, limits })
     }
 }

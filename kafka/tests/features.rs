@@ -23,10 +23,10 @@ fn setting_that_needs_a_feature_is_accepted_only_with_it() {
             client.set(field, value);
         }
         // Another crate in the build can enable a librdkafka feature too.
-        let taken = client.create::<BaseProducer>().is_ok();
-        assert!(taken || !is_enabled, "{settings:?}");
+        let is_accepted = client.create::<BaseProducer>().is_ok();
+        assert!(is_accepted || !is_enabled, "{settings:?}");
         let built = KafkaConfig::builder(client).topics(["payments"]).build();
-        assert_eq!(built.is_ok(), taken, "{settings:?}: {built:?}");
+        assert_eq!(built.is_ok(), is_accepted, "{settings:?}: {built:?}");
     }
 }
 

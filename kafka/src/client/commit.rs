@@ -49,14 +49,14 @@ pub(crate) fn run(
     let mut knows_cluster = false;
     while let Ok(first) = jobs.recv() {
         // Batch all queued jobs. Of two commits for one partition, only the later one is sent.
-        let (mut last, mut lookups) = (BTreeMap::new(), Vec::new());
+        let (mut latest_commits, mut lookups) = (BTreeMap::new(), Vec::new());
         for job in std::iter::once(first).chain(jobs.try_iter()) {
             match job {
-                CommitJob::Commit(due) => last.extend(due.into_iter().map(|entry| (entry.tp.clone(), entry))),
+                CommitJob::Commit(due) => latest_commits.extend(due.into_iter().map(|entry| (entry.tp.clone(), entry))),
                 CommitJob::LookUp(partitions) => lookups.extend(partitions),
             }
         }
-        commit(consumer, last.into_values().collect(), results);
+        commit(consumer, latest_commits.into_values().collect(), results);
         if lookups.is_empty() {
             continue;
         }
@@ -147,14 +147,14 @@ mod tests {
     use super::*;
     use crate::client::state::ConsumerState;
     use crate::config::KafkaConfig;
-    use crate::offsets::Tracker;
+    use crate::offsets::OffsetTracker;
     use crate::offsets::ledger::Ledger;
     use crate::source::{AckSender, DeliveryQueue};
 
     fn due(partition: i32, ended: bool) -> OffsetCommit {
-        let mut tracker = Tracker::default();
+        let mut tracker = OffsetTracker::default();
         tracker.received(4);
-        tracker.done(4);
+        tracker.settle(4);
         let tp = Arc::new(TopicPartition { topic: Arc::from("topic"), partition });
         let due = OffsetCommit {
             tp,

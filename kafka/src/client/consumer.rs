@@ -38,7 +38,7 @@ pub struct KafkaConsumer {
     ended: oneshot::Receiver<Result<(), KafkaError>>,
     /// Completes when the client has been dropped.
     dropped: oneshot::Receiver<()>,
-    budget: Duration,
+    close_timeout: Duration,
 }
 
 impl KafkaConsumer {
@@ -81,8 +81,8 @@ impl KafkaConsumer {
             Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
         let ledger = Ledger::new(AckSender::new(commands.clone()), in_flight, waiting);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
-        let expected = worker.map(|(expected, _)| expected);
-        state.topics = topics::watch(config.without_group(), expected, config.resets_to_end());
+        let expectations = worker.map(|(expectations, _)| expectations);
+        state.topics = topics::watch(config.without_group(), expectations, config.resets_to_end());
         // Topics that match a pattern are inspected when they are assigned.
         state.inspect_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
         let state = Arc::new(Mutex::new(state));
@@ -104,7 +104,7 @@ impl KafkaConsumer {
         });
         polling.inspect_err(stop_helper_threads)?;
         let source = KafkaSource { queue, commands: commands.clone() };
-        Ok((source, Self { commands, ended, dropped, budget: config.limits.close }))
+        Ok((source, Self { commands, ended, dropped, close_timeout: config.limits.close }))
     }
 
     /// Stops delivering messages. Deliveries in flight can still be settled, and the consumer stays in its group.
@@ -121,22 +121,22 @@ impl KafkaConsumer {
     /// # Cancel safety
     /// Closing continues if the future is dropped. Only its result is lost.
     pub async fn close(mut self) -> Result<(), KafkaError> {
-        let _ = self.commands.send(Command::Close(self.budget));
+        let _ = self.commands.send(Command::Close(self.close_timeout));
         let timed_out = || {
             tracing::error!("the Kafka client did not close in time; its thread is abandoned");
-            let budget = self.budget;
+            let close_timeout = self.close_timeout;
             KafkaError::new(
                 KafkaErrorKind::NotClosed,
-                format!("the Kafka client did not close in {budget:?}"),
+                format!("the Kafka client did not close in {close_timeout:?}"),
             )
         };
-        let both = async {
+        let closed = async {
             // The thread catches its panics and always sends a result, so the fallback is never used.
             (&mut self.ended).await.unwrap_or(Ok(()))?;
             let _ = (&mut self.dropped).await;
             Ok(())
         };
-        tokio::time::timeout(self.budget + GRACE, both).await.unwrap_or_else(|_| Err(timed_out()))
+        tokio::time::timeout(self.close_timeout + GRACE, closed).await.unwrap_or_else(|_| Err(timed_out()))
     }
 }
 
@@ -155,7 +155,7 @@ impl Member for KafkaConsumer {
 
 impl Drop for KafkaConsumer {
     fn drop(&mut self) {
-        let _ = self.commands.send(Command::Close(self.budget));
+        let _ = self.commands.send(Command::Close(self.close_timeout));
     }
 }
 

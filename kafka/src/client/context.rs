@@ -19,7 +19,7 @@ use crate::names;
 #[derive(Debug)]
 pub(crate) struct GroupContext {
     state: Arc<Mutex<ConsumerState>>,
-    served: AtomicU64,
+    callback_count: AtomicU64,
     /// The client logs at debug level for its topic IDs. Only the lines that the user asked for are passed on.
     max_level: u8,
     /// Another client has taken over the state.
@@ -31,7 +31,7 @@ impl GroupContext {
     pub(crate) fn new(state: Arc<Mutex<ConsumerState>>, client: &ClientConfig) -> Self {
         let limit = if client.get("debug").is_some() { Level::Debug } else { Level::Info };
         let max_level = (client.log_level as u8).min(limit as u8);
-        Self { state, served: AtomicU64::new(0), max_level, retired: AtomicBool::new(false) }
+        Self { state, callback_count: AtomicU64::new(0), max_level, retired: AtomicBool::new(false) }
     }
 
     /// Stops this client's callbacks from changing the state.
@@ -45,8 +45,8 @@ impl GroupContext {
 
     /// Returns the number of log, statistics and error callbacks so far. These events share a queue with the
     /// messages, and a poll that serves one returns `None` as if the queue were empty.
-    pub(crate) fn served(&self) -> u64 {
-        self.served.load(Ordering::Relaxed)
+    pub(crate) fn callback_count(&self) -> u64 {
+        self.callback_count.load(Ordering::Relaxed)
     }
 
     /// Locks the state. Never hold the guard while polling the client, because the callbacks lock it too.
@@ -55,7 +55,7 @@ impl GroupContext {
     }
 
     fn revoked(&self, consumer: &BaseConsumer<Self>, list: &TopicPartitionList) {
-        let partitions = names(list);
+        let partitions = partition_list(list);
         let lost = consumer.assignment_lost();
         tracing::info!(partitions = ?partitions, lost, "partitions are revoked");
         self.state().revoke(&partitions, lost);
@@ -63,7 +63,7 @@ impl GroupContext {
     }
 }
 
-fn names(list: &TopicPartitionList) -> Vec<(String, i32)> {
+fn partition_list(list: &TopicPartitionList) -> Vec<(String, i32)> {
     list.elements().iter().map(|element| (element.topic().to_owned(), element.partition())).collect()
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn code(error: &ClientError) -> Code {
 
 impl ClientContext for GroupContext {
     fn log(&self, level: Level, facility: &str, line: &str) {
-        self.served.fetch_add(1, Ordering::Relaxed);
+        self.callback_count.fetch_add(1, Ordering::Relaxed);
         if level as u8 <= self.max_level {
             log_line(level, facility, line);
         }
@@ -88,7 +88,7 @@ impl ClientContext for GroupContext {
     }
 
     fn stats_raw(&self, json: &[u8]) {
-        self.served.fetch_add(1, Ordering::Relaxed);
+        self.callback_count.fetch_add(1, Ordering::Relaxed);
         match serde_json::from_slice(json) {
             Ok(_) if self.is_retired() => {}
             Ok(statistics) => self.state().observe_statistics(&statistics),
@@ -97,9 +97,9 @@ impl ClientContext for GroupContext {
     }
 
     fn error(&self, error: ClientError, reason: &str) {
-        self.served.fetch_add(1, Ordering::Relaxed);
+        self.callback_count.fetch_add(1, Ordering::Relaxed);
         if !self.is_retired() {
-            self.state().client_health.reported(code(&error), reason, now());
+            self.state().client_health.record_error(code(&error), reason, now());
         }
     }
 }
@@ -131,7 +131,7 @@ impl ConsumerContext for GroupContext {
         if let Rebalance::Assign(list) = rebalance
             && !self.is_retired()
         {
-            let partitions = names(list);
+            let partitions = partition_list(list);
             tracing::info!(partitions = ?partitions, "partitions are assigned");
             self.state().assign(&partitions);
             metrics::counter!(names::REBALANCES, "kind" => "assigned").increment(1);

@@ -10,16 +10,16 @@ pub(crate) fn describe_candidates(error_text: &str, positions: &[PartitionPositi
     let Some(offset) = number.and_then(|number| number.parse::<i64>().ok()) else {
         return "a partition".to_owned();
     };
-    let named = |fits: &dyn Fn(Option<i64>) -> bool| {
-        let fitting = positions.iter().filter(|(_, _, next)| fits(*next));
-        fitting.map(|(topic, number, _)| format!("{topic} [{number}]")).collect::<Vec<_>>()
+    let partitions_where = |matches: &dyn Fn(Option<i64>) -> bool| {
+        let matching = positions.iter().filter(|(_, _, next)| matches(*next));
+        matching.map(|(topic, number, _)| format!("{topic} [{number}]")).collect::<Vec<_>>()
     };
-    let exactly = named(&|next| next == Some(offset));
-    let all =
-        if exactly.is_empty() { named(&|next| next.is_none_or(|next| next <= offset)) } else { exactly };
-    match all.len() {
+    let exact_matches = partitions_where(&|next| next == Some(offset));
+    let candidates =
+        if exact_matches.is_empty() { partitions_where(&|next| next.is_none_or(|next| next <= offset)) } else { exact_matches };
+    match candidates.len() {
         0 => "a partition".to_owned(),
-        1..=8 => all.join(" or "),
+        1..=8 => candidates.join(" or "),
         more => format!("one of {more} partitions"),
     }
 }
@@ -33,8 +33,8 @@ mod tests {
         let position = |number, next| ("t".to_owned(), number, next);
         let error_text =
             "MessageSet at offset 40 (900 bytes) failed CRC32C check (original 0x1 != calculated 0x2)";
-        let check = |positions: &[PartitionPosition], named: &str| {
-            assert_eq!(describe_candidates(error_text, positions), named)
+        let check = |positions: &[PartitionPosition], expected: &str| {
+            assert_eq!(describe_candidates(error_text, positions), expected)
         };
         check(
             &[position(0, Some(7)), position(1, Some(40)), position(2, Some(41)), position(3, None)],

@@ -9,22 +9,22 @@ use std::time::Duration;
 use einmal::worker::HealthCell;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use self::partitions::{PartitionHealth, READING, StalledPartition};
-use self::topics::{TOPICS, TopicHealth};
-use crate::client::membership::GROUP;
+use self::partitions::{PartitionHealth, READING_ISSUE, StalledPartition};
+use self::topics::{TOPICS_ISSUE, TopicHealth};
+use crate::client::membership::GROUP_ISSUE;
 use crate::names;
 
 /// An error that the client normally repeats is considered resolved when it has not been reported for this long.
 const ISSUE_TTL: Duration = Duration::from_secs(60);
 
-const CLIENT: &str = "kafka client";
-pub(crate) const SECURITY: &str = "kafka security";
-const UNREADABLE: &str = "kafka unreadable messages";
-pub(crate) const COMMITS: &str = "kafka commits";
-pub(crate) const TRANSACTION: &str = "kafka open transaction";
+const CLIENT_ISSUE: &str = "kafka client";
+pub(crate) const SECURITY_ISSUE: &str = "kafka security";
+const UNREADABLE_ISSUE: &str = "kafka unreadable messages";
+pub(crate) const COMMITS_ISSUE: &str = "kafka commits";
+pub(crate) const TRANSACTION_ISSUE: &str = "kafka open transaction";
 /// The names of all health issues of a consumer.
 pub(crate) const ISSUES: [&str; 8] =
-    [CLIENT, SECURITY, UNREADABLE, COMMITS, TRANSACTION, READING, TOPICS, GROUP];
+    [CLIENT_ISSUE, SECURITY_ISSUE, UNREADABLE_ISSUE, COMMITS_ISSUE, TRANSACTION_ISSUE, READING_ISSUE, TOPICS_ISSUE, GROUP_ISSUE];
 
 /// Reports an issue that fails readiness only if the consumer can't work at all.
 pub(crate) fn report(health: &HealthCell, name: &str, reason: String, can_work: bool) {
@@ -45,7 +45,7 @@ pub(crate) struct ClientHealth {
     /// Whether there is a connection or security issue, which the next successful request clears.
     has_connection_issue: bool,
     /// The error of the last failed connection.
-    connection: Option<String>,
+    last_connection_error: Option<String>,
     /// The client's errors for unreadable batches, each with the time of its last report. The client retries such a
     /// batch every half second, and does not name its partition.
     unreadable: BTreeMap<String, Duration>,
@@ -64,7 +64,7 @@ impl ClientHealth {
             partitions: PartitionHealth::new(health.clone()),
             health,
             has_connection_issue: false,
-            connection: None,
+            last_connection_error: None,
             unreadable: BTreeMap::new(),
             last_reported: None,
             logged: Vec::new(),
@@ -82,13 +82,13 @@ impl ClientHealth {
     }
 
     /// Records an error from the client's callback.
-    pub(crate) fn reported(&mut self, code: Code, reason: &str, now: Duration) {
+    pub(crate) fn record_error(&mut self, code: Code, reason: &str, now: Duration) {
         self.last_reported = Some((code, reason.to_owned()));
         metrics::counter!(names::CLIENT_ERRORS).increment(1);
         if let Some(cause) = unreadable_cause(code, reason) {
             return self.unreadable(cause, reason, now);
         }
-        if self.topics.reported(code, reason, now) {
+        if self.topics.record_error(code, reason, now) {
             return;
         }
         if is_refusal(code, reason) {
@@ -98,7 +98,7 @@ impl ClientHealth {
                 format!("authentication or the TLS handshake with the broker failed ({code}): {reason}");
             tracing::error!(%code, reason, "authentication or the TLS handshake with the broker failed");
             self.has_connection_issue = true;
-            return self.health.fail_readiness(SECURITY, message);
+            return self.health.fail_readiness(SECURITY_ISSUE, message);
         }
         if self.should_log(code, now) {
             tracing::warn!(%code, reason, "the Kafka client reports an error");
@@ -106,29 +106,29 @@ impl ClientHealth {
         // These errors concern a single broker, which the client keeps retrying. `AllBrokersDown` is reported
         // separately.
         if matches!(code, Code::BrokerTransportFailure | Code::Resolve) {
-            self.connection = Some(reason.to_owned());
+            self.last_connection_error = Some(reason.to_owned());
             return;
         }
         if code != Code::AllBrokersDown {
             let advice = advice(code);
             return self
                 .partitions
-                .reported(format!("the Kafka client reports {code}: {reason}{advice}"), now);
+                .record_error(format!("the Kafka client reports {code}: {reason}{advice}"), now);
         }
         // The client reports this only once, so the issue stays until a request succeeds.
         self.has_connection_issue = true;
-        let cause = match &self.connection {
+        let cause = match &self.last_connection_error {
             Some(cause) => format!(" (the last: {cause})"),
             // A broker that expects TLS just closes a plaintext connection.
             None => " (a wrong security.protocol looks like this, too)".to_owned(),
         };
-        self.health.fail_readiness(CLIENT, format!("the Kafka client reports {code}: {reason}{cause}"));
+        self.health.fail_readiness(CLIENT_ISSUE, format!("the Kafka client reports {code}: {reason}{cause}"));
     }
 
     /// Records an error that a poll returned, unless the callback has just reported it.
-    pub(crate) fn polled(&mut self, code: Code, now: Duration) {
+    pub(crate) fn record_poll_error(&mut self, code: Code, now: Duration) {
         if self.take_reason(code).is_none() {
-            self.reported(code, "returned by a poll", now);
+            self.record_error(code, "returned by a poll", now);
             self.last_reported = None;
         }
     }
@@ -157,7 +157,7 @@ impl ClientHealth {
     }
 
     /// Records whether the consumer reads any of its partitions, or is a member without partitions.
-    pub(crate) const fn can_work(&mut self, can_work: bool) {
+    pub(crate) const fn set_can_work(&mut self, can_work: bool) {
         self.partitions.can_work = can_work;
     }
 
@@ -167,10 +167,10 @@ impl ClientHealth {
         &mut self,
         is_member: bool,
         stalled: Vec<StalledPartition>,
-        all: bool,
+        all_fetched: bool,
         now: Duration,
     ) {
-        if !all || !stalled.is_empty() {
+        if !all_fetched || !stalled.is_empty() {
             // The client reports no errors for a partition that it does not fetch, so their absence proves nothing.
             self.unreadable.values_mut().for_each(|reported_at| *reported_at = now);
         }
@@ -184,15 +184,15 @@ impl ClientHealth {
         }
         let message = format!("{cause}; their partition is blocked ({reason})");
         // If no other partition is read either, `PartitionHealth` fails readiness.
-        self.health.degrade(UNREADABLE, message);
+        self.health.degrade(UNREADABLE_ISSUE, message);
     }
 
     /// Records a successful request, which clears the connection issues but not those of individual partitions.
     pub(crate) fn observe_success(&mut self) {
-        self.connection = None;
+        self.last_connection_error = None;
         if std::mem::take(&mut self.has_connection_issue) {
-            self.health.clear(CLIENT);
-            self.health.clear(SECURITY);
+            self.health.clear(CLIENT_ISSUE);
+            self.health.clear(SECURITY_ISSUE);
         }
     }
 
@@ -207,7 +207,7 @@ impl ClientHealth {
         let before = self.unreadable.len();
         self.unreadable.retain(|_, reported_at| now.saturating_sub(*reported_at) < ISSUE_TTL);
         if self.unreadable.is_empty() && before > 0 {
-            self.health.clear(UNREADABLE);
+            self.health.clear(UNREADABLE_ISSUE);
         }
     }
 }
@@ -264,13 +264,13 @@ mod tests {
     #[test]
     fn unreadable_batch_is_reported_until_fetches_stop_hitting_it() {
         let (health, mut client_health) = new();
-        client_health.reported(Code::NotImplemented, ZSTD, SECOND);
-        client_health.polled(Code::NotImplemented, SECOND);
+        client_health.record_error(Code::NotImplemented, ZSTD, SECOND);
+        client_health.record_poll_error(Code::NotImplemented, SECOND);
         assert!(only_reason(&health).contains("the feature `zstd`") && health.read().ready);
         // Progress on other partitions does not clear the issue.
         client_health.observe_success();
         assert!(only_reason(&health).contains("at 7"));
-        client_health.reported(Code::NotImplemented, ZSTD, 50 * SECOND);
+        client_health.record_error(Code::NotImplemented, ZSTD, 50 * SECOND);
         client_health.expire(109 * SECOND);
         assert!(only_reason(&health).contains("at 7"));
         // The issue does not expire while the partition is not fetched.
@@ -280,9 +280,9 @@ mod tests {
         client_health.observe_statistics(true, Vec::new(), true, 168 * SECOND);
         client_health.expire(169 * SECOND);
         assert!(health.read().reasons.is_empty());
-        let damaged =
+        let corrupt =
             "Decompression (codec 0x1) of message at 9 of 80 bytes failed: Local: Invalid compressed data";
-        client_health.reported(Code::BadCompression, damaged, SECOND);
+        client_health.record_error(Code::BadCompression, corrupt, SECOND);
         assert!(only_reason(&health).contains("damaged"));
     }
 
@@ -298,31 +298,31 @@ mod tests {
     #[test]
     fn wrong_password_is_reported_until_a_request_succeeds() {
         let (health, mut client_health) = new();
-        client_health.reported(Code::Authentication, "SASL authentication error", SECOND);
+        client_health.record_error(Code::Authentication, "SASL authentication error", SECOND);
         client_health.expire(1_000 * SECOND);
         assert!(only_reason(&health).contains("SASL authentication error") && !health.read().ready);
         // A follow-up error does not hide the authentication failure.
-        client_health.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
+        client_health.record_error(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         assert_eq!(health.read().reasons.len(), 2);
         client_health.observe_success();
         assert!(health.read().reasons.is_empty());
-        client_health.reported(Code::BrokerTransportFailure, "Receive failed: SSL alert number 42", SECOND);
+        client_health.record_error(Code::BrokerTransportFailure, "Receive failed: SSL alert number 42", SECOND);
         assert!(only_reason(&health).contains("alert number 42"));
     }
 
     #[test]
     fn all_brokers_down_is_reported_with_the_last_connection_error() {
         let (health, mut client_health) = new();
-        client_health.reported(Code::BrokerTransportFailure, "connecting to a SSL listener?", SECOND);
+        client_health.record_error(Code::BrokerTransportFailure, "connecting to a SSL listener?", SECOND);
         assert!(health.read().ready, "a single unreachable broker must not fail readiness");
         assert!(!client_health.needs_connection_check());
-        client_health.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
+        client_health.record_error(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         client_health.expire(1_000 * SECOND);
         assert!(only_reason(&health).contains("SSL listener?") && !health.read().ready);
         assert!(client_health.needs_connection_check());
         client_health.observe_success();
         assert!(health.read().ready && !client_health.needs_connection_check());
-        client_health.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
+        client_health.record_error(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         assert!(only_reason(&health).contains("security.protocol"));
         client_health.observe_success();
         assert!(health.read().reasons.is_empty());
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn client_error_clears_only_when_all_partitions_are_read() {
         let (health, mut client_health) = new();
-        client_health.reported(Code::AutoOffsetReset, "no previously committed offset", SECOND);
+        client_health.record_error(Code::AutoOffsetReset, "no previously committed offset", SECOND);
         client_health.observe_success();
         client_health.expire(1_000 * SECOND);
         assert!(only_reason(&health).contains("set an offset"));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use einmal::worker::HealthCell;
 
-pub(crate) const GROUP: &str = "kafka group";
+pub(crate) const GROUP_ISSUE: &str = "kafka group";
 
 /// A consumer that replaces a killed one waits for one session timeout. This much more is still normal.
 const MARGIN: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ impl Membership {
         (self.outside_since, self.was_member) = (None, true);
         (self.rebalancing, self.confirmations) = (false, 0);
         STEADY.clone_into(&mut self.join_state);
-        self.health.clear(GROUP);
+        self.health.clear(GROUP_ISSUE);
     }
 
     /// Records the join state from the client's statistics.
@@ -129,12 +129,12 @@ impl Membership {
         );
         // One blocked member must not fail the readiness of all others.
         if self.rebalancing || has_partitions {
-            return self.health.degrade(GROUP, reason);
+            return self.health.degrade(GROUP_ISSUE, reason);
         }
-        if !self.health.has_issue(GROUP) {
-            tracing::warn!(issue = GROUP, "{reason}");
+        if !self.health.has_issue(GROUP_ISSUE) {
+            tracing::warn!(issue = GROUP_ISSUE, "{reason}");
         }
-        self.health.fail_readiness(GROUP, reason);
+        self.health.fail_readiness(GROUP_ISSUE, reason);
     }
 }
 

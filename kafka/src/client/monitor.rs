@@ -5,7 +5,7 @@ use std::time::Duration;
 use rdkafka::Statistics;
 
 use crate::client::health::partitions::{fetch_problem, format_list, partition_statistics};
-use crate::client::health::{COMMITS, TRANSACTION, report};
+use crate::client::health::{COMMITS_ISSUE, TRANSACTION_ISSUE, report};
 use crate::client::metadata::MetadataRequest;
 use crate::client::probe::{Request, Response};
 use crate::client::state::{ConsumerState, RestartReason, now};
@@ -13,7 +13,7 @@ use crate::names;
 use crate::offsets::partition::{Partition, StartCheck};
 
 /// A transaction that blocks a partition for this long is reported. Producers time out after a minute by default.
-const TRANSACTION_OPEN_FOR: Duration = Duration::from_secs(30);
+const OPEN_TRANSACTION_THRESHOLD: Duration = Duration::from_secs(30);
 
 impl ConsumerState {
     /// Updates the health issues that depend on the passage of time.
@@ -32,19 +32,19 @@ impl ConsumerState {
     }
 
     fn check_commits(&self, now: Duration) {
-        let after = self.limits.commit_failure_timeout;
+        let timeout = self.limits.commit_failure_timeout;
         // Check each partition separately, because commits can fail for a single topic, for example for a missing
         // ACL.
-        let fails = |partition: &&Partition| {
-            partition.no_commit_since().is_some_and(|since| now.saturating_sub(since) >= after)
+        let is_failing = |partition: &&Partition| {
+            partition.no_commit_since().is_some_and(|since| now.saturating_sub(since) >= timeout)
         };
-        let failing: Vec<_> = self.ledger.iter().filter(fails).map(|partition| &*partition.tp).collect();
+        let failing: Vec<_> = self.ledger.iter().filter(is_failing).map(|partition| &*partition.tp).collect();
         if failing.is_empty() {
-            return self.health.clear(COMMITS);
+            return self.health.clear(COMMITS_ISSUE);
         }
         let reason =
-            format!("no offset could be committed for {after:?} or longer for {}", format_list(&failing));
-        report(&self.health, COMMITS, reason, failing.len() < self.ledger.iter().count());
+            format!("no offset could be committed for {timeout:?} or longer for {}", format_list(&failing));
+        report(&self.health, COMMITS_ISSUE, reason, failing.len() < self.ledger.iter().count());
     }
 
     /// Evaluates the client's statistics.
@@ -55,8 +55,8 @@ impl ConsumerState {
         let mut blocked = Vec::new();
         for partition in self.ledger.iter_mut() {
             let tp = partition.tp.clone();
-            let found = partition_statistics(statistics, &tp);
-            let measured = found.map(|found| partition.measure_lag(found)).unwrap_or_default();
+            let partition_stats = partition_statistics(statistics, &tp);
+            let measured = partition_stats.map(|partition_stats| partition.measure_lag(partition_stats)).unwrap_or_default();
             if let Some(lag) = measured.lag {
                 let (group, topic, number) = (self.group.clone(), tp.topic.clone(), tp.partition.to_string());
                 let gauge =
@@ -64,7 +64,7 @@ impl ConsumerState {
                 partition.lag.export(gauge, lag);
             }
             // A partition without a leader would fail the request for all others.
-            if found.is_some_and(|found| found.leader >= 0) {
+            if partition_stats.is_some_and(|partition_stats| partition_stats.leader >= 0) {
                 with_leader.push((tp.clone(), partition.epoch));
             }
             let problem = if partition.start != StartCheck::Checked && !partition.is_new() {
@@ -77,9 +77,9 @@ impl ConsumerState {
                 fetch_problem(statistics, &tp, self.fetch_timeout).or(starved)
             };
             // Only a fetch updates the offsets in the statistics.
-            let current = found.filter(|_| problem.is_none() && !partition.is_paused());
+            let current = partition_stats.filter(|_| problem.is_none() && !partition.is_paused());
             if let Some((offset, open_for)) = partition.lag.track_transaction(current, now)
-                && open_for >= TRANSACTION_OPEN_FOR
+                && open_for >= OPEN_TRANSACTION_THRESHOLD
                 && measured.lag == Some(0)
             {
                 blocked.push(format!("{tp} at offset {offset}"));
@@ -91,7 +91,7 @@ impl ConsumerState {
             0 => self.membership.is_member(now),
             assigned => stalled.len() < assigned,
         };
-        self.client_health.can_work(can_work);
+        self.client_health.set_can_work(can_work);
         self.client_health.observe_statistics(self.membership.is_steady(), stalled, all_fetched, now);
         self.probe(Request { partitions: with_leader, group_state: self.membership.needs_group_state(now) });
     }
@@ -100,13 +100,13 @@ impl ConsumerState {
     fn report_open_transactions(&self, blocked: &[String]) {
         let reason = (!blocked.is_empty()).then(|| {
             format!(
-                "a producer's open transaction has blocked {} for {TRANSACTION_OPEN_FOR:?} or longer. Later records \
+                "a producer's open transaction has blocked {} for {OPEN_TRANSACTION_THRESHOLD:?} or longer. Later records \
                  can't be read until it is committed, is aborted or reaches its transaction.timeout.ms. Find the \
                  producer with `kafka-transactions.sh describe-producers`",
                 format_list(blocked)
             )
         });
-        self.health.set_degraded(TRANSACTION, reason);
+        self.health.set_degraded(TRANSACTION_ISSUE, reason);
     }
 
     fn probe(&mut self, request: Request) {

@@ -27,11 +27,11 @@ const TICK: Duration = Duration::from_millis(100);
 /// The minimum time between two passes over all partitions for commits, pauses and redeliveries.
 const MAINTENANCE_INTERVAL: Duration = SETTLE_POLL_INTERVAL;
 /// The maximum number of consecutive polls before the loop does its other work.
-const BATCH: usize = 256;
+const MAX_POLLS_PER_TURN: usize = 256;
 /// The client's own thread serves a seek, without a request to the broker.
 const SEEK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client that is being replaced may take to give up its assignment.
-const LEAVE_WITHIN: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A static member sends `LeaveGroup` shortly after its revocation, and only if it is not being closed by then.
 const STATIC_LEAVE_GRACE: Duration = Duration::from_millis(500);
 
@@ -83,11 +83,11 @@ impl<'a> Poller<'a> {
             let maintenance_due = now >= self.next_maintenance;
             if maintenance_due {
                 self.next_maintenance = now + MAINTENANCE_INTERVAL;
-                self.check_starts(now);
+                self.check_start_offsets(now);
                 self.redeliver();
                 self.pause_and_resume();
                 self.commit();
-                self.check(now)?;
+                self.check_health(now)?;
             }
             wait = match (more, maintenance_due) {
                 (true, _) => Duration::ZERO,
@@ -105,9 +105,9 @@ impl<'a> Poller<'a> {
         self.consumer.context().state().ledger.iter().any(is_busy)
     }
 
-    fn check_starts(&self, now: Duration) {
+    fn check_start_offsets(&self, now: Duration) {
         let mut state = self.consumer.context().state();
-        for tp in state.check_starts(now) {
+        for tp in state.check_start_offsets(now) {
             // This fails until the client has started to fetch the partition.
             match self.consumer.seek(&tp.topic, tp.partition, Offset::Beginning, SEEK_TIMEOUT) {
                 Ok(()) => state.rewound(&tp),
@@ -136,7 +136,7 @@ impl<'a> Poller<'a> {
     /// Polls until the client is empty or the capacity is used up. Returns true if more may be available.
     fn poll_all(&self) -> Result<bool, KafkaError> {
         let mut empty_polls = 0;
-        for _ in 0..BATCH {
+        for _ in 0..MAX_POLLS_PER_TURN {
             match self.poll(Duration::ZERO)? {
                 // The first empty poll may have served an internal event without calling a callback.
                 Polled::Empty if empty_polls == 0 => {
@@ -160,9 +160,9 @@ impl<'a> Poller<'a> {
 
     fn poll(&self, wait: Duration) -> Result<Polled, KafkaError> {
         let context = self.consumer.context();
-        let served = context.served();
+        let callback_count = context.callback_count();
         match self.consumer.poll(wait) {
-            None if context.served() == served => return Ok(Polled::Empty),
+            None if context.callback_count() == callback_count => return Ok(Polled::Empty),
             // A callback was served. With `debug` set, many log lines can precede a message or an error.
             None => {}
             Some(Ok(message)) => return Ok(self.receive(&message)),
@@ -179,14 +179,14 @@ impl<'a> Poller<'a> {
             Some(Err(error)) if code(&error) == Code::BadMessage => {
                 let error_text =
                     context.state().client_health.take_reason(Code::BadMessage).unwrap_or_default();
-                let describe_candidates = describe_candidates(&error_text, &self.positions());
+                let candidates = describe_candidates(&error_text, &self.positions());
                 let message = format!(
-                    "a batch of {describe_candidates} is damaged, and the consumer does not skip it: {error_text}"
+                    "a batch of {candidates} is damaged, and the consumer does not skip it: {error_text}"
                 );
                 return Err(KafkaError::new(KafkaErrorKind::Damaged, message));
             }
             Some(Err(error)) => {
-                context.state().client_health.polled(code(&error), now());
+                context.state().client_health.record_poll_error(code(&error), now());
             }
         }
         Ok(Polled::Event)
@@ -251,7 +251,7 @@ impl<'a> Poller<'a> {
         let mut state = self.consumer.context().state();
         let (now, limits) = (now(), state.limits);
         let any_new = state.ledger.iter().any(Partition::is_new);
-        let hold = |partition: &Partition| {
+        let should_be_paused = |partition: &Partition| {
             let is_at_capacity = match partition.is_paused() {
                 true => !state.ledger.has_capacity_to_resume(partition),
                 false => {
@@ -261,19 +261,19 @@ impl<'a> Poller<'a> {
             };
             state.stopping || is_at_capacity || partition.is_full(limits.max_span)
         };
-        let all: Vec<bool> = state.ledger.iter().map(hold).collect();
+        let all: Vec<bool> = state.ledger.iter().map(should_be_paused).collect();
         let (mut pause, mut resume) = (TopicPartitionList::new(), TopicPartitionList::new());
-        for (partition, hold) in state.ledger.iter().zip(&all) {
-            if *hold != partition.is_paused() {
-                let list = if *hold { &mut pause } else { &mut resume };
+        for (partition, should_be_paused) in state.ledger.iter().zip(&all) {
+            if *should_be_paused != partition.is_paused() {
+                let list = if *should_be_paused { &mut pause } else { &mut resume };
                 list.add_partition(&partition.tp.topic, partition.tp.partition);
             }
         }
         let paused = pause.count() == 0 || succeeded("pause", self.consumer.pause(&pause));
         let resumed = resume.count() == 0 || succeeded("resume", self.consumer.resume(&resume));
-        for (partition, hold) in state.ledger.iter_mut().zip(all) {
-            if hold != partition.is_paused() && if hold { paused } else { resumed } {
-                partition.paused(hold);
+        for (partition, should_be_paused) in state.ledger.iter_mut().zip(all) {
+            if should_be_paused != partition.is_paused() && if should_be_paused { paused } else { resumed } {
+                partition.set_paused(should_be_paused);
             }
         }
     }
@@ -282,7 +282,7 @@ impl<'a> Poller<'a> {
         self.consumer.context().state().commit();
     }
 
-    fn check(&mut self, now: Duration) -> Result<(), KafkaError> {
+    fn check_health(&mut self, now: Duration) -> Result<(), KafkaError> {
         if now < self.next_health_check {
             return Ok(());
         }
@@ -309,7 +309,7 @@ impl<'a> Poller<'a> {
         }
         // A static member leaves too, because only a rebalance assigns the new topic's additional partitions.
         self.consumer.unsubscribe();
-        let deadline = now() + LEAVE_WITHIN;
+        let deadline = now() + LEAVE_TIMEOUT;
         while self.consumer.assignment().is_ok_and(|assigned| assigned.count() > 0) && now() < deadline {
             let _ = self.poll(MAINTENANCE_INTERVAL);
         }

@@ -10,14 +10,14 @@ use rdkafka::{ClientConfig, ClientContext};
 use tokio::time::Instant;
 
 use crate::config::check::without_group;
-use crate::config::credentials::PASSWORD;
+use crate::config::credentials::PASSWORD_SETTING;
 use crate::config::features::features;
 use crate::error::{KafkaError, KafkaErrorKind};
 
 /// The highest value that librdkafka allows for `message.max.bytes`.
 pub(crate) const MAX_MESSAGE_BYTES: &str = "1000000000";
 /// The two names of librdkafka's delivery timeout.
-pub(crate) const TIMEOUTS: [&str; 2] = ["message.timeout.ms", "delivery.timeout.ms"];
+pub(crate) const DELIVERY_TIMEOUT_SETTINGS: [&str; 2] = ["message.timeout.ms", "delivery.timeout.ms"];
 
 /// Returns the settings of an idempotent producer for the cluster of `client`. Only the topic limits the record size.
 pub(crate) fn idempotent_producer_config(client: &ClientConfig) -> Result<ClientConfig, InvalidSetting> {
@@ -126,7 +126,7 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
     async fn create(&self) -> Result<FutureProducer<C>, String> {
         let mut config = self.config.clone();
         if let Some(password) = &self.password {
-            config.set(PASSWORD, crate::client::rotation::current(password).await?);
+            config.set(PASSWORD_SETTING, crate::client::rotation::fetch_password(password).await?);
         }
         config.create_with_context(self.context.clone()).map_err(|error| {
             KafkaError::from_client(KafkaErrorKind::Setup, "a producer could not be created", error)

@@ -31,12 +31,12 @@ impl Reset {
     }
 
     /// Logs the reset, with message counts if the broker returns the partition's watermarks.
-    pub(crate) fn log_warning<C: ClientContext>(&self, client: &Client<C>, to_end: bool, timeout: Duration) {
+    pub(crate) fn log_warning<C: ClientContext>(&self, client: &Client<C>, resets_to_end: bool, timeout: Duration) {
         let Self { topic, partition, at } = self;
         match client.fetch_watermarks(topic, *partition, timeout) {
             Ok((first, end)) => {
-                let describe = describe(*at, first, end, to_end);
-                tracing::warn!(topic, partition, at, first, end, "{topic} [{partition}]: {describe}");
+                let description = describe(*at, first, end, resets_to_end);
+                tracing::warn!(topic, partition, at, first, end, "{topic} [{partition}]: {description}");
             }
             Err(error) => tracing::warn!(
                 topic,
@@ -51,8 +51,8 @@ impl Reset {
 }
 
 /// Describes the reset of a group at offset `at`, for a log from `first` up to `end`.
-fn describe(at: i64, first: i64, end: i64, to_end: bool) -> String {
-    let continuation = match to_end {
+fn describe(at: i64, first: i64, end: i64, resets_to_end: bool) -> String {
+    let continuation = match resets_to_end {
         true => format!("because of auto.offset.reset, the group continues at the end, {end}"),
         false => format!("the group continues at {first}"),
     };
@@ -66,11 +66,11 @@ fn describe(at: i64, first: i64, end: i64, to_end: bool) -> String {
         let reason = format!(
             "up to {deleted} messages, from offset {at} on, were deleted before this group read them"
         );
-        return if to_end { skipped(first, &reason) } else { format!("{reason}: {continuation}") };
+        return if resets_to_end { skipped(first, &reason) } else { format!("{reason}: {continuation}") };
     }
     if at > end {
         let reason = format!("the log ends at {end}, before offset {at}, where this group was");
-        return match to_end {
+        return match resets_to_end {
             true => skipped(first, &reason),
             false => {
                 format!(
@@ -104,9 +104,9 @@ mod tests {
 
     #[test]
     fn description_counts_skipped_messages_and_mentions_rereading() {
-        let check = |at, to_end, parts: &[&str]| {
-            let describe = describe(at, 200, 500, to_end);
-            assert!(parts.iter().all(|part| describe.contains(part)), "{describe}");
+        let check = |at, resets_to_end, parts: &[&str]| {
+            let description = describe(at, 200, 500, resets_to_end);
+            assert!(parts.iter().all(|part| description.contains(part)), "{description}");
         };
         check(10, false, &["up to 190 messages, from offset 10 on, were deleted", "continues at 200"]);
         check(10, true, &["up to 190 messages", "up to 300 more, from offset 200 on", "at the end, 500"]);

@@ -14,17 +14,17 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::health::{ISSUES, SECURITY};
+use crate::client::health::{ISSUES, SECURITY_ISSUE};
 use crate::client::topics::Expectations;
 use crate::{KafkaAck, KafkaConfig, KafkaConsumer, KafkaError, KafkaErrorKind, KafkaSource};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the password function may take.
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(10);
-const NO_PASSWORD: &str = "kafka password";
+const PASSWORD_ISSUE: &str = "kafka password";
 
 /// Fetches the current password, or returns the reason why that failed.
-pub(crate) async fn current(password: &Password) -> Result<String, String> {
+pub(crate) async fn fetch_password(password: &Password) -> Result<String, String> {
     let timed_out = |_| format!("the password function did not return within {PASSWORD_TIMEOUT:?}");
     timeout(PASSWORD_TIMEOUT, password.get()).await.map_err(timed_out)?.map_err(|error| error.to_string())
 }
@@ -53,17 +53,17 @@ impl PasswordRotation {
         close: CancellationToken,
     ) -> Result<(), KafkaError> {
         let health = self.worker.health();
-        let Some(Some(mut used)) = stop_intake.run_until_cancelled(self.next_password(None)).await else {
+        let Some(Some(mut current_password)) = stop_intake.run_until_cancelled(self.next_password(None)).await else {
             return Ok(());
         };
         loop {
             let (config, worker_settings) =
-                (self.config.with_password(&used), Some(self.worker_settings.clone()));
+                (self.config.with_password(&current_password), Some(self.worker_settings.clone()));
             let (source, consumer) =
                 KafkaConsumer::start_for_worker(&config, health.clone(), worker_settings)
                     .inspect_err(|error| health.fatal(error.to_string()))?;
             let _ = sources.send(source);
-            let next = stop_intake.run_until_cancelled(self.next_password(Some(&used))).await;
+            let next = stop_intake.run_until_cancelled(self.next_password(Some(&current_password))).await;
             consumer.stop_intake();
             let Some(Some(next)) = next else {
                 drop(sources);
@@ -72,12 +72,12 @@ impl PasswordRotation {
             };
             tracing::info!("the password has changed; rejoining the group");
             // Let running handlers finish, as when a partition is revoked.
-            let _ = timeout(self.config.limits.drain, self.idle()).await;
+            let _ = timeout(self.config.limits.drain, self.wait_until_idle()).await;
             match consumer.close().await {
                 // `NotClosed` is expected here, because a client whose login is refused can't leave the group.
                 Err(error) if error.kind() != KafkaErrorKind::NotClosed => return Err(error),
                 _ if stop_intake.is_cancelled() => return Ok(()),
-                _ => used = next,
+                _ => current_password = next,
             }
             for name in ISSUES {
                 health.clear(name);
@@ -85,23 +85,23 @@ impl PasswordRotation {
         }
     }
 
-    /// Waits for the first password or, once the broker refuses `used`, for a different one. Returns `None` if the
+    /// Waits for the first password or, once the broker refuses `current_password`, for a different one. Returns `None` if the
     /// worker has failed permanently.
-    async fn next_password(&self, used: Option<&str>) -> Option<String> {
+    async fn next_password(&self, current_password: Option<&str>) -> Option<String> {
         let health = self.worker.health();
         while health.read().live {
-            let is_due = used.is_none() || health.readiness_issues().iter().any(|name| name == SECURITY);
-            let result = if is_due { current(&self.password).await.map(Some) } else { Ok(None) };
+            let is_due = current_password.is_none() || health.readiness_issues().iter().any(|name| name == SECURITY_ISSUE);
+            let result = if is_due { fetch_password(&self.password).await.map(Some) } else { Ok(None) };
             match result {
                 Ok(password) => {
-                    health.clear(NO_PASSWORD);
-                    if password.is_some() && password.as_deref() != used {
+                    health.clear(PASSWORD_ISSUE);
+                    if password.is_some() && password.as_deref() != current_password {
                         return password;
                     }
                 }
                 Err(reason) => {
                     tracing::warn!("{reason}");
-                    health.fail_readiness(NO_PASSWORD, reason);
+                    health.fail_readiness(PASSWORD_ISSUE, reason);
                 }
             }
             sleep(CHECK_INTERVAL).await;
@@ -109,7 +109,7 @@ impl PasswordRotation {
         None
     }
 
-    async fn idle(&self) {
+    async fn wait_until_idle(&self) {
         while self.worker.summary().in_flight > 0 {
             sleep(CHECK_INTERVAL / 20).await;
         }

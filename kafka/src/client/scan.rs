@@ -22,9 +22,9 @@ use crate::message::detach;
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the scan waits for the next message before it fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(100);
-/// A batch ends at `BATCH` messages, or with the message that reaches `BATCH_BYTES`.
-const BATCH: usize = 512;
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// A batch ends at `BATCH_MESSAGES` messages, or with the message that reaches `BATCH_BYTES`.
+const BATCH_MESSAGES: usize = 512;
 const BATCH_BYTES: usize = 8 << 20;
 
 /// Remembers the client's last error, because a call that times out does not report the cause.
@@ -76,8 +76,8 @@ pub(crate) fn run(
 impl Scan {
     /// Assigns the non-empty partitions, and returns their end offsets.
     fn assign(&self) -> Result<BTreeMap<i32, i64>, CollectError> {
-        let (topic, failed) = (&*self.topic, |error: ClientError| self.failed(&error.to_string()));
-        let metadata = self.consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).map_err(failed)?;
+        let (topic, read_error) = (&*self.topic, |error: ClientError| self.read_error(&error.to_string()));
+        let metadata = self.consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).map_err(read_error)?;
         let missing = || CollectError::NoTopic(topic.to_owned());
         let topic_metadata = metadata
             .topics()
@@ -86,19 +86,19 @@ impl Scan {
             .ok_or_else(missing)?;
         match topic_metadata.error().map(Code::from) {
             Some(Code::UnknownTopicOrPartition) => return Err(missing()),
-            Some(code) => return Err(self.failed(&code.to_string())),
+            Some(code) => return Err(self.read_error(&code.to_string())),
             None => {}
         }
         let (mut ends, mut list) = (BTreeMap::new(), TopicPartitionList::new());
         for partition in topic_metadata.partitions().iter().map(|partition| partition.id()) {
             let (start, end) =
-                self.consumer.fetch_watermarks(topic, partition, METADATA_TIMEOUT).map_err(failed)?;
+                self.consumer.fetch_watermarks(topic, partition, METADATA_TIMEOUT).map_err(read_error)?;
             if start < end {
                 ends.insert(partition, end);
-                list.add_partition_offset(topic, partition, Offset::Beginning).map_err(failed)?;
+                list.add_partition_offset(topic, partition, Offset::Beginning).map_err(read_error)?;
             }
         }
-        self.consumer.assign(&list).map_err(failed)?;
+        self.consumer.assign(&list).map_err(read_error)?;
         Ok(ends)
     }
 
@@ -109,7 +109,7 @@ impl Scan {
     ) -> Result<(), CollectError> {
         let (mut batch, mut bytes, mut last_progress) = (Vec::new(), 0, now());
         while !ends.is_empty() && !batches.is_closed() {
-            let ended = match self.consumer.poll(POLL) {
+            let ended = match self.consumer.poll(POLL_TIMEOUT) {
                 Some(Ok(message)) => {
                     let Some(end) = ends.get(&message.partition()) else { continue };
                     if message.offset() < *end {
@@ -122,10 +122,10 @@ impl Scan {
                 Some(Err(ClientError::PartitionEOF(partition))) => Some(partition),
                 // Fail here, because the client would skip a batch that it can't decompress.
                 Some(Err(error)) if !is_transient(code(&error)) => {
-                    return Err(self.failed(&error.to_string()));
+                    return Err(self.read_error(&error.to_string()));
                 }
                 _ if now() - last_progress > IDLE_TIMEOUT => {
-                    return Err(self.failed(&format!("no message arrived for {IDLE_TIMEOUT:?}")));
+                    return Err(self.read_error(&format!("no message arrived for {IDLE_TIMEOUT:?}")));
                 }
                 _ => continue,
             };
@@ -136,7 +136,7 @@ impl Scan {
                 // The pause only saves fetches, so its result does not matter.
                 let _ = self.consumer.pause(&list);
             }
-            if batch.len() >= BATCH || bytes >= BATCH_BYTES || ends.is_empty() {
+            if batch.len() >= BATCH_MESSAGES || bytes >= BATCH_BYTES || ends.is_empty() {
                 let _ = batches.blocking_send(std::mem::take(&mut batch));
                 bytes = 0;
             }
@@ -145,7 +145,7 @@ impl Scan {
         Ok(())
     }
 
-    fn failed(&self, problem: &str) -> CollectError {
+    fn read_error(&self, problem: &str) -> CollectError {
         // Each poll delivers at most one error callback.
         for _ in 0..100 {
             let _ = self.consumer.poll(Duration::ZERO);

@@ -16,7 +16,7 @@ use crate::error::{KafkaError, KafkaErrorKind};
 use crate::source::Command;
 
 /// How long a new session waits for the old client to close. An unresponsive broker can delay that much longer.
-const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Session {
     pub(crate) consumer: Arc<BaseConsumer<GroupContext>>,
@@ -64,7 +64,7 @@ impl Session {
         let metadata_thread = spawn("einmal-kafka-ask", move || {
             metadata::run(&metadata_client, &metadata_requests, timeout, &responses)
         })?;
-        let (client, group, results) = (config.for_probe(), config.group.clone(), commands.clone());
+        let (client, group, results) = (config.probe_settings(), config.group.clone(), commands.clone());
         spawn("einmal-kafka-probe", move || probe::run(&client, &group, &requests, &results))?;
         Ok(Self { consumer, threads: [committer, metadata_thread] })
     }
@@ -75,7 +75,7 @@ impl Session {
         context.retire();
         context.state().end_session();
         let closing = spawn("einmal-kafka-close", move || self.close())?;
-        let deadline = now() + CLOSE_WITHIN;
+        let deadline = now() + CLOSE_TIMEOUT;
         let mut state = context.state();
         while !closing.is_finished() && now() < deadline && state.close_by.is_none() {
             state.process_commands(SETTLE_POLL_INTERVAL);

@@ -33,7 +33,7 @@ impl ConsumerState {
     }
 
     /// Advances the checks, and returns the partitions that the client must now seek to their start.
-    pub(crate) fn check_starts(&mut self, now: Duration) -> Vec<Arc<TopicPartition>> {
+    pub(crate) fn check_start_offsets(&mut self, now: Duration) -> Vec<Arc<TopicPartition>> {
         let (mut lookups, mut rewinds) = (Vec::new(), Vec::new());
         for partition in self.ledger.iter_mut() {
             let topic = &*partition.tp.topic;
@@ -84,6 +84,6 @@ impl ConsumerState {
             partition,
             "{tp} is read from its start, because the topic was recreated and the group has no offset for the new topic"
         );
-        self.ledger.begin_pass(topic, *partition, StartCheck::Checked);
+        self.ledger.restart_epoch(topic, *partition, StartCheck::Checked);
     }
 }

@@ -35,10 +35,10 @@ const COMMIT_RETRY_DELAY_IF_LOST: Duration = Duration::from_secs(1);
 pub(crate) const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a revocation waits for the final commit.
-const LAST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause after each attempt at the final commit that fails with `RebalanceInProgress`.
-const LAST_COMMIT_RETRY_DELAYS: [Duration; 3] =
+const FINAL_COMMIT_RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(200), Duration::ZERO];
 
 /// Why the client must be replaced.
@@ -120,7 +120,7 @@ impl ConsumerState {
             group: config.group.as_str().into(),
             fetch_timeout: metadata::response_timeout(&config.client),
             membership: Membership::new(health.clone(), &config.group, config.session_timeout, now()),
-            topic_ids: TopicIds::new(config.needs_offset()),
+            topic_ids: TopicIds::new(config.requires_committed_offset()),
             restart: None,
             health,
             stopping: false,
@@ -157,9 +157,9 @@ impl ConsumerState {
                 Command::Probed(response) => self.probed(response),
                 Command::CapacityFreed | Command::Poll => {}
                 Command::StopIntake => self.stopping = true,
-                Command::Close(budget) => {
+                Command::Close(timeout) => {
                     self.stopping = true;
-                    self.close_by.get_or_insert(now().saturating_add(budget));
+                    self.close_by.get_or_insert(now().saturating_add(timeout));
                 }
             }
             next = self.commands.try_recv().ok();
@@ -182,15 +182,15 @@ impl ConsumerState {
         // interrupted.
         self.drain(partitions);
         if !lost {
-            self.last_commit(partitions);
+            self.final_commit(partitions);
         }
         self.end(partitions);
     }
 
     /// Stops dispatching `partitions`, and waits up to the drain timeout for their deliveries in flight.
     fn drain(&mut self, partitions: &PartitionList) {
-        let budget = now().saturating_add(self.limits.drain);
-        let until = self.close_by.map_or(budget, |close_by| close_by.min(budget));
+        let drain_deadline = now().saturating_add(self.limits.drain);
+        let until = self.close_by.map_or(drain_deadline, |close_by| close_by.min(drain_deadline));
         self.stop_dispatch(partitions);
         self.process_commands(Duration::ZERO);
         while self.ledger.in_flight(partitions) > 0 {
@@ -210,10 +210,10 @@ impl ConsumerState {
     /// Stops dispatching `partitions`, and removes their deliveries that the worker has not yet taken from the queue.
     pub(crate) fn stop_dispatch(&mut self, partitions: &PartitionList) {
         self.ledger.close(partitions);
-        let gone: HashSet<(&str, i32)> =
+        let stopped: HashSet<(&str, i32)> =
             partitions.iter().map(|(topic, number)| (&**topic, *number)).collect();
         self.queue.remove_if(|position| {
-            position.partition().is_some_and(|number| gone.contains(&(&**position.source(), number)))
+            position.partition().is_some_and(|number| stopped.contains(&(&**position.source(), number)))
         });
     }
 
@@ -221,7 +221,7 @@ impl ConsumerState {
         for (topic, number) in partitions {
             self.ledger.end(topic, *number);
         }
-        self.gauge();
+        self.update_assigned_gauge();
     }
 
     pub(crate) fn assign(&mut self, partitions: &PartitionList) {
@@ -231,15 +231,15 @@ impl ConsumerState {
         self.membership.joined();
         self.client_health.assigned(partitions.iter().map(|(topic, _)| topic));
         self.inspect_topics(partitions.iter().map(|(topic, _)| topic));
-        self.gauge();
+        self.update_assigned_gauge();
         self.client_health.observe_success();
     }
 
     /// Requests a check of these topics' settings. Each topic is checked only once.
     pub(crate) fn inspect_topics<'a>(&self, topics: impl Iterator<Item = &'a String>) {
-        if let Some(watch) = &self.topics {
+        if let Some(topics_thread) = &self.topics {
             for topic in topics.collect::<HashSet<_>>() {
-                let _ = watch.send(TopicEvent::Topic(topic.clone()));
+                let _ = topics_thread.send(TopicEvent::Topic(topic.clone()));
             }
         }
     }
@@ -247,13 +247,13 @@ impl ConsumerState {
     /// Counts an offset reset and has it logged.
     pub(crate) fn reset(&self, reset: Reset) {
         metrics::counter!(names::OFFSET_RESETS).increment(1);
-        if let Some(watch) = &self.topics {
-            let _ = watch.send(TopicEvent::Reset(reset));
+        if let Some(topics_thread) = &self.topics {
+            let _ = topics_thread.send(TopicEvent::Reset(reset));
         }
     }
 
     #[allow(clippy::cast_precision_loss, reason = "a count of partitions")]
-    fn gauge(&self) {
+    fn update_assigned_gauge(&self) {
         metrics::gauge!(names::ASSIGNED).set(self.ledger.iter().count() as f64);
     }
 
@@ -264,12 +264,12 @@ impl ConsumerState {
     }
 
     /// Commits the settled offsets of `partitions`, and waits for the result with a timeout.
-    fn last_commit(&mut self, partitions: &PartitionList) {
-        let until = now().saturating_add(LAST_COMMIT_TIMEOUT);
+    fn final_commit(&mut self, partitions: &PartitionList) {
+        let until = now().saturating_add(FINAL_COMMIT_TIMEOUT);
         let until = self.close_by.map_or(until, |close_by| close_by.min(until));
-        for pause in LAST_COMMIT_RETRY_DELAYS {
+        for pause in FINAL_COMMIT_RETRY_DELAYS {
             self.commit_hit_rebalance = false;
-            let due = self.ledger.last_commit(partitions, now());
+            let due = self.ledger.final_commit(partitions, now());
             self.send(due);
             while self.ledger.is_committing(partitions) {
                 let left = until.saturating_sub(now());
@@ -284,9 +284,9 @@ impl ConsumerState {
             if !self.commit_hit_rebalance {
                 return;
             }
-            let over = now() + pause;
-            while now() < over {
-                self.process_commands(over.saturating_sub(now()));
+            let pause_end = now() + pause;
+            while now() < pause_end {
+                self.process_commands(pause_end.saturating_sub(now()));
             }
         }
     }
@@ -330,7 +330,7 @@ impl ConsumerState {
     pub(crate) fn end_session(&mut self) {
         self.ledger.end_all();
         self.queue.remove_if(|_| true);
-        self.gauge();
+        self.update_assigned_gauge();
         (self.committer, self.metadata_thread, self.prober, self.restart) = (None, None, None, None);
     }
 

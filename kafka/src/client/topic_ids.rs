@@ -31,13 +31,13 @@ pub(crate) struct TopicIds {
     /// False once the broker has refused commit metadata as too large.
     pub(crate) accepts_metadata: bool,
     /// `auto.offset.reset` is `error`, so the user decides where a partition without an offset starts.
-    needs_offset: bool,
+    requires_committed_offset: bool,
 }
 
 impl TopicIds {
-    pub(crate) fn new(needs_offset: bool) -> Self {
+    pub(crate) fn new(requires_committed_offset: bool) -> Self {
         let (current, recreated) = (BTreeMap::new(), BTreeSet::new());
-        Self { current, recreated, cluster: None, accepts_metadata: true, needs_offset }
+        Self { current, recreated, cluster: None, accepts_metadata: true, requires_committed_offset }
     }
 
     /// Records the ID of a topic. Returns true if the topic had another ID before.
@@ -65,7 +65,7 @@ impl TopicIds {
     /// Returns whether a partition must be read from its start, given the metadata of its committed offset, if any.
     pub(crate) fn must_rewind(&self, topic: &str, committed: Option<&str>) -> bool {
         let recreated = self.recreated.contains(topic);
-        let Some(metadata) = committed else { return recreated && !self.needs_offset };
+        let Some(metadata) = committed else { return recreated && !self.requires_committed_offset };
         match (self.prefix().and_then(|prefix| metadata.strip_prefix(&prefix)), self.current.get(topic)) {
             (Some(committed_id), Some(id)) => committed_id != id,
             // An offset without an ID may be from an older release that has not noticed the new topic.
@@ -101,6 +101,6 @@ mod tests {
             assert!(ids.must_rewind("t", outdated), "{outdated:?}");
         }
         assert!(!ids.must_rewind("t", Some("einmal:c:new")));
-        assert!(!TopicIds { needs_offset: true, ..ids }.must_rewind("t", None));
+        assert!(!TopicIds { requires_committed_offset: true, ..ids }.must_rewind("t", None));
     }
 }

@@ -46,11 +46,11 @@ pub(crate) enum TopicEvent {
 /// dropped. Nothing waits for it.
 pub(crate) fn watch(
     client: ClientConfig,
-    expected: Option<Expectations>,
-    to_end: bool,
+    expectations: Option<Expectations>,
+    resets_to_end: bool,
 ) -> Option<Sender<TopicEvent>> {
     let (topics, events) = channel();
-    let watch = move || run(&client, &events, expected.as_ref(), to_end);
+    let watch = move || run(&client, &events, expectations.as_ref(), resets_to_end);
     match std::thread::Builder::new().name("einmal-kafka-topics".to_owned()).spawn(watch) {
         Ok(_) => Some(topics),
         Err(error) => {
@@ -60,13 +60,13 @@ pub(crate) fn watch(
     }
 }
 
-fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&Expectations>, to_end: bool) {
-    let (mut known, mut dead_letter_limits) = (BTreeSet::new(), BTreeMap::new());
+fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expectations: Option<&Expectations>, resets_to_end: bool) {
+    let (mut checked_topics, mut dead_letter_limits) = (BTreeSet::new(), BTreeMap::new());
     while let Ok(first) = events.recv() {
         let (mut new, mut resets) = (Vec::new(), Vec::new());
         for event in std::iter::once(first).chain(events.try_iter()) {
             match event {
-                TopicEvent::Topic(topic) if expected.is_some() && known.insert(topic.clone()) => {
+                TopicEvent::Topic(topic) if expectations.is_some() && checked_topics.insert(topic.clone()) => {
                     new.push(topic)
                 }
                 TopicEvent::Topic(_) => {}
@@ -76,7 +76,7 @@ fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&E
         if !resets.is_empty() {
             match admin(client) {
                 Ok(admin) => {
-                    resets.iter().for_each(|reset| reset.log_warning(admin.inner(), to_end, REQUEST_TIMEOUT))
+                    resets.iter().for_each(|reset| reset.log_warning(admin.inner(), resets_to_end, REQUEST_TIMEOUT))
                 }
                 Err(error) => tracing::warn!(
                     error,
@@ -85,11 +85,11 @@ fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&E
                 ),
             }
         }
-        let Some(expected) = expected.filter(|_| !new.is_empty()) else { continue };
+        let Some(expectations) = expectations.filter(|_| !new.is_empty()) else { continue };
         let sizes = RefCell::new(BTreeMap::new());
         if let Err(error) = describe_configs(client, &new, |config| match config {
             Ok(config) => {
-                check_retention(&config, expected.outcome_retention);
+                check_retention(&config, expectations.outcome_retention);
                 if let (OwnedResourceSpecifier::Topic(topic), Some(max)) =
                     (&config.specifier, max_message_bytes(&config))
                 {
@@ -103,7 +103,7 @@ fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expected: Option<&E
         let sizes = sizes.into_inner();
         for topic in &new {
             let Some(dead_letters) =
-                expected.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(topic))
+                expectations.dead_letters.as_ref().map(|dead_letters| dead_letters.for_source(topic))
             else {
                 continue;
             };
@@ -151,7 +151,7 @@ fn max_message_bytes(config: &ConfigResource) -> Option<u64> {
 fn describe_configs(
     client: &ClientConfig,
     topics: &[String],
-    each: impl Fn(Result<ConfigResource, Code>),
+    on_config: impl Fn(Result<ConfigResource, Code>),
 ) -> Result<(), String> {
     let failed = |error: rdkafka::error::KafkaError| error.to_string();
     let admin = admin(client)?;
@@ -159,7 +159,7 @@ fn describe_configs(
     let resources: Vec<_> = topics.iter().map(|topic| ResourceSpecifier::Topic(topic)).collect();
     let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
     let configs = runtime.block_on(admin.describe_configs(&resources, &options)).map_err(failed)?;
-    configs.into_iter().for_each(each);
+    configs.into_iter().for_each(on_config);
     Ok(())
 }
 

@@ -31,9 +31,9 @@ pub(super) fn limits(limits: &Limits) -> Result<(), InvalidSetting> {
 pub(crate) fn within<T: PartialOrd + Debug>(
     field: &'static str,
     value: &T,
-    bounds: RangeInclusive<T>,
+    allowed: RangeInclusive<T>,
 ) -> Result<(), InvalidSetting> {
-    InvalidSetting::unless_within(field, value, bounds)
+    InvalidSetting::unless_within(field, value, allowed)
 }
 
 /// Returns whether `name` is a legal Kafka topic name.
@@ -59,12 +59,12 @@ pub(super) fn topics(topics: &[String]) -> Result<(), InvalidSetting> {
 }
 
 /// The settings from which a client gets its bootstrap brokers.
-const BROKERS: [&str; 3] = ["bootstrap.servers", "metadata.broker.list", "test.mock.num.brokers"];
+const BROKER_SETTINGS: [&str; 3] = ["bootstrap.servers", "metadata.broker.list", "test.mock.num.brokers"];
 
 /// Requires a bootstrap broker. Without one, the client would wait forever without reporting an error.
 pub(crate) fn brokers(client: &ClientConfig) -> Result<(), InvalidSetting> {
     let names_any = |list: &str| list.split(',').any(|broker| !broker.trim().is_empty());
-    match BROKERS.iter().any(|field| client.get(field).is_some_and(names_any)) {
+    match BROKER_SETTINGS.iter().any(|field| client.get(field).is_some_and(names_any)) {
         true => Ok(()),
         false => Err(InvalidSetting::new("bootstrap.servers", "must name at least one broker, as host:port")),
     }
@@ -90,7 +90,7 @@ fn is_off(value: &str) -> bool {
 
 /// Turns off the settings that would commit unsettled offsets. A setting that the user turned on is rejected instead
 /// of overridden, because the user expects it to take effect.
-pub(super) fn forced(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
+pub(super) fn force_safe_settings(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     for field in ["enable.auto.commit", "auto.commit.enable", "enable.auto.offset.store"] {
         if client.get(field).is_some_and(|value| !is_off(value)) {
             let problem = "must be false or left out: it would commit messages before they are settled";
@@ -118,7 +118,7 @@ pub(super) fn forced(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     Ok(())
 }
 
-pub(super) fn defaults(client: &mut ClientConfig) {
+pub(super) fn apply_defaults(client: &mut ClientConfig) {
     for (field, value) in [
         // librdkafka's default, `latest`, skips the messages that a new partition received before it was discovered.
         ("auto.offset.reset", "earliest"),
@@ -137,7 +137,7 @@ pub(super) fn defaults(client: &mut ClientConfig) {
             client.set(field, value);
         }
     }
-    metadata_refresh(client);
+    set_metadata_refresh_default(client);
     // Health and lag depend on the statistics. At 0, the client's own default, there are none.
     let is_too_rare =
         |value: &str| value.trim().parse().is_ok_and(|millis: u64| !(1..=5000).contains(&millis));
@@ -157,7 +157,7 @@ pub(super) fn defaults(client: &mut ClientConfig) {
 }
 
 /// Makes the client find added partitions within 30 seconds instead of five minutes, unless the user set an interval.
-pub(crate) fn metadata_refresh(client: &mut ClientConfig) {
+pub(crate) fn set_metadata_refresh_default(client: &mut ClientConfig) {
     const INTERVAL: &str = "topic.metadata.refresh.interval.ms";
     const MAX_AGE: &str = "metadata.max.age.ms";
     if client.get(INTERVAL).is_none() {
@@ -210,10 +210,10 @@ pub(super) fn intervals(
 /// Has librdkafka validate the settings. It checks their combination only when a client is created, so this creates
 /// one.
 pub(crate) fn accepted_by_client(client: &ClientConfig, kind: RDKafkaType) -> Result<(), InvalidSetting> {
-    let refused = |problem: String| Err(InvalidSetting::new("client", problem));
+    let rejected = |problem: String| Err(InvalidSetting::new("client", problem));
     let mut trial = client.clone();
     // The trial client must not connect to any broker.
-    for field in BROKERS.into_iter().chain(["debug"]) {
+    for field in BROKER_SETTINGS.into_iter().chain(["debug"]) {
         trial.remove(field);
     }
     trial.set_log_level(RDKafkaLogLevel::Emerg);
@@ -224,10 +224,10 @@ pub(crate) fn accepted_by_client(client: &ClientConfig, kind: RDKafkaType) -> Re
     match created {
         // The client's error text contains the value, which may be a secret.
         Err(ClientError::ClientConfig(_, _, field, _)) => {
-            refused(format!("has `{field}`, whose name or value the Kafka client rejects"))
+            rejected(format!("has `{field}`, whose name or value the Kafka client rejects"))
         }
         Err(ClientError::ClientCreation(reason)) => {
-            refused(format!("must be accepted by the Kafka client: {reason}"))
+            rejected(format!("must be accepted by the Kafka client: {reason}"))
         }
         // Any other error is not caused by the settings.
         Ok(_) | Err(_) => Ok(()),
@@ -298,17 +298,17 @@ mod tests {
         KafkaConfig::builder(client).topics(["t"]).build()
     }
 
-    fn refused(settings: &[(&str, &str)]) -> &'static str {
+    fn rejected(settings: &[(&str, &str)]) -> &'static str {
         build(settings).unwrap_err().field()
     }
 
     #[test]
     fn auto_commit_settings_are_rejected_and_forced_off() {
         for value in ["true", "True", "1", "t", "yes"] {
-            assert_eq!(refused(&[("enable.auto.commit", value)]), "enable.auto.commit");
-            assert_eq!(refused(&[("auto.commit.enable", value)]), "auto.commit.enable");
-            assert_eq!(refused(&[("enable.auto.offset.store", value)]), "enable.auto.offset.store");
-            assert_eq!(refused(&[("enable.partition.eof", value)]), "enable.partition.eof");
+            assert_eq!(rejected(&[("enable.auto.commit", value)]), "enable.auto.commit");
+            assert_eq!(rejected(&[("auto.commit.enable", value)]), "auto.commit.enable");
+            assert_eq!(rejected(&[("enable.auto.offset.store", value)]), "enable.auto.offset.store");
+            assert_eq!(rejected(&[("enable.partition.eof", value)]), "enable.partition.eof");
         }
         let config = build(&[("enable.auto.commit", "FALSE"), ("enable.partition.eof", "0")]).unwrap();
         for field in ["enable.auto.commit", "enable.auto.offset.store", "enable.partition.eof"] {
@@ -367,31 +367,31 @@ mod tests {
             KafkaConfig::builder(ClientConfig::new()).topics(["t"]).build().unwrap_err().field(),
             "group.id"
         );
-        assert_eq!(refused(&[("group.id", " ")]), "group.id");
-        assert_eq!(refused(&[("group.id", " g")]), "group.id");
-        for nowhere in [" ", ",", " , "] {
-            assert_eq!(refused(&[("bootstrap.servers", nowhere)]), "bootstrap.servers");
+        assert_eq!(rejected(&[("group.id", " ")]), "group.id");
+        assert_eq!(rejected(&[("group.id", " g")]), "group.id");
+        for invalid in [" ", ",", " , "] {
+            assert_eq!(rejected(&[("bootstrap.servers", invalid)]), "bootstrap.servers");
         }
-        assert_eq!(refused(&[("group.protocol", "Consumer")]), "group.protocol");
+        assert_eq!(rejected(&[("group.protocol", "Consumer")]), "group.protocol");
         let strategy = "partition.assignment.strategy";
-        assert_eq!(refused(&[(strategy, "cooperative-sticky, range")]), strategy);
+        assert_eq!(rejected(&[(strategy, "cooperative-sticky, range")]), strategy);
         assert!(build(&[(strategy, "range,roundrobin")]).is_ok());
         assert!(build(&[(strategy, "cooperative-sticky")]).is_ok());
-        assert_eq!(refused(&[("session.timeout.ms", "600000")]), "session.timeout.ms");
-        assert_eq!(refused(&[("session.timeout.ms", "soon")]), "session.timeout.ms");
-        assert_eq!(refused(&[("session.timeout.ms", "10000")]), "drain");
+        assert_eq!(rejected(&[("session.timeout.ms", "600000")]), "session.timeout.ms");
+        assert_eq!(rejected(&[("session.timeout.ms", "soon")]), "session.timeout.ms");
+        assert_eq!(rejected(&[("session.timeout.ms", "10000")]), "drain");
         assert!(build(&[("group.instance.id", "replica-1")]).is_ok());
 
         let mut client = ClientConfig::new();
         client.set("group.id", "g");
-        let nowhere = KafkaConfig::builder(client.clone()).topics(["t"]).build().unwrap_err();
-        assert_eq!(nowhere.field(), "bootstrap.servers");
+        let invalid = KafkaConfig::builder(client.clone()).topics(["t"]).build().unwrap_err();
+        assert_eq!(invalid.field(), "bootstrap.servers");
         client.set("metadata.broker.list", "localhost:9092");
         let builder = || KafkaConfig::builder(client.clone()).topics(["t"]);
         assert_eq!(KafkaConfig::builder(client.clone()).build().unwrap_err().field(), "topics");
-        for nowhere in ["", ".", "a b", "a/b", "a,b", "é", &"a".repeat(250)] {
-            let named = KafkaConfig::builder(client.clone()).topics([nowhere]);
-            assert_eq!(named.build().unwrap_err().field(), "topics", "{nowhere}");
+        for invalid in ["", ".", "a b", "a/b", "a,b", "é", &"a".repeat(250)] {
+            let named = KafkaConfig::builder(client.clone()).topics([invalid]);
+            assert_eq!(named.build().unwrap_err().field(), "topics", "{invalid}");
         }
         assert_eq!(builder().queue(0, 1 << 20).build().unwrap_err().field(), "queue messages");
         assert_eq!(builder().max_span(0).build().unwrap_err().field(), "max_span");

@@ -3,7 +3,7 @@
 use einmal::{InvalidSetting, Password, Tls};
 use rdkafka::ClientConfig;
 
-pub(crate) const PASSWORD: &str = "sasl.password";
+pub(crate) const PASSWORD_SETTING: &str = "sasl.password";
 
 pub(crate) fn set(
     client: &mut ClientConfig,
@@ -32,7 +32,7 @@ pub(crate) fn set(
         }
         password.check()?;
         // librdkafka's validation requires a password. The real one is set before any client connects.
-        client.set(PASSWORD, "not fetched yet");
+        client.set(PASSWORD_SETTING, "not fetched yet");
     }
     Ok(())
 }

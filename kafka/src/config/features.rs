@@ -19,11 +19,11 @@ fn built_in() -> BTreeSet<String> {
         ClientConfig::new().create_native_config().and_then(|native| native.get("builtin.features"));
     let text = reported.unwrap_or_default();
     // The value may end with a NUL.
-    text.trim_end_matches('\0').split(',').map(|part| part.trim().to_owned()).collect()
+    text.trim_end_matches('\0').split(',').map(|capability_name| capability_name.trim().to_owned()).collect()
 }
 
 fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), InvalidSetting> {
-    let has = |part: &str| built_in.contains(part);
+    let has = |capability_name: &str| built_in.contains(capability_name);
     let value = |field: &str| client.get(field).unwrap_or_default().to_ascii_lowercase();
     let without = |capability: &str, feature: &str| {
         format!(
@@ -41,7 +41,7 @@ fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), Inval
         return Err(InvalidSetting::new("client", format!("has `{field}`, which {}", without("TLS", "tls"))));
     }
     if protocol.starts_with("sasl") {
-        mechanism(client, &has)?;
+        check_sasl_mechanism(client, &has)?;
     }
     for field in ["compression.codec", "compression.type"] {
         if value(field) == "zstd" && !has("zstd") {
@@ -51,7 +51,7 @@ fn check(client: &ClientConfig, built_in: &BTreeSet<String>) -> Result<(), Inval
     Ok(())
 }
 
-fn mechanism(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), InvalidSetting> {
+fn check_sasl_mechanism(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), InvalidSetting> {
     const FIELD: &str = "sasl.mechanism";
     let named = client.get(FIELD).or_else(|| client.get("sasl.mechanisms")).map(str::to_ascii_uppercase);
     let problem = match named.as_deref() {
@@ -69,14 +69,14 @@ fn mechanism(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), In
         Some("OAUTHBEARER") if !has("sasl_oauthbearer") => {
             "can't be used, because this build has no OAUTHBEARER: turn on the feature `sasl` of einmal-kafka"
         }
-        Some("OAUTHBEARER") => return token(client, has),
+        Some("OAUTHBEARER") => return check_token_source(client, has),
         _ => return Ok(()),
     };
     Err(InvalidSetting::new(FIELD, problem))
 }
 
 /// Requires a source of OAUTHBEARER tokens. Without one, the client would wait forever without reporting an error.
-fn token(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), InvalidSetting> {
+fn check_token_source(client: &ClientConfig, has: &dyn Fn(&str) -> bool) -> Result<(), InvalidSetting> {
     const FIELD: &str = "sasl.oauthbearer.method";
     let oidc = client.get(FIELD).is_some_and(|method| method.eq_ignore_ascii_case("oidc"));
     let unsecure = client.get("enable.sasl.oauthbearer.unsecure.jwt").unwrap_or_default();
@@ -101,35 +101,35 @@ mod tests {
     const ALL: [&str; 7] =
         ["ssl", "sasl_gssapi", "sasl_plain", "sasl_scram", "sasl_oauthbearer", "oidc", "zstd"];
 
-    /// Returns the error for `settings` in a build without `part`, after checking that a full build accepts them.
-    fn without(part: &str, settings: &[(&str, &str)]) -> String {
+    /// Returns the error for `settings` in a build without `capability_name`, after checking that a full build accepts them.
+    fn without(capability_name: &str, settings: &[(&str, &str)]) -> String {
         let mut client = ClientConfig::new();
         for (field, value) in settings {
             client.set(*field, *value);
         }
-        let mut parts = BTreeSet::from(ALL.map(str::to_owned));
-        check(&client, &parts).unwrap();
-        assert!(parts.remove(part));
-        check(&client, &parts).unwrap_err().to_string()
+        let mut capabilities = BTreeSet::from(ALL.map(str::to_owned));
+        check(&client, &capabilities).unwrap();
+        assert!(capabilities.remove(capability_name));
+        check(&client, &capabilities).unwrap_err().to_string()
     }
 
     #[test]
     fn setting_that_needs_a_missing_feature_is_rejected_with_its_name() {
-        let check = |part, settings: &[(&str, &str)], feature: &str| {
-            let error = without(part, settings);
-            let whole = error.contains(&format!("the feature `{feature}`")) && !error.contains("hush");
-            assert!(whole && !error.contains('\n'), "{error}");
+        let check = |capability_name, settings: &[(&str, &str)], feature: &str| {
+            let error = without(capability_name, settings);
+            let names_feature = error.contains(&format!("the feature `{feature}`")) && !error.contains("hush");
+            assert!(names_feature && !error.contains('\n'), "{error}");
         };
         check("ssl", &[("security.protocol", "SSL")], "tls");
         check("ssl", &[("security.protocol", "sasl_ssl"), ("sasl.mechanism", "PLAIN")], "tls");
         check("ssl", &[("ssl.key.pem", "hush")], "tls");
         check("ssl", &[("enable.ssl.certificate.verification", "true")], "tls");
-        let over = ("security.protocol", "SASL_PLAINTEXT");
-        check("sasl_scram", &[over, ("sasl.mechanisms", "SCRAM-SHA-256"), ("sasl.password", "hush")], "sasl");
-        check("sasl_scram", &[over, ("sasl.mechanism", "scram-sha-512")], "sasl");
-        check("sasl_gssapi", &[over], "gssapi");
-        check("sasl_gssapi", &[over, ("sasl.mechanism", "GSSAPI")], "gssapi");
-        let oidc = [over, ("sasl.mechanism", "OAUTHBEARER"), ("sasl.oauthbearer.method", "oidc")];
+        let sasl = ("security.protocol", "SASL_PLAINTEXT");
+        check("sasl_scram", &[sasl, ("sasl.mechanisms", "SCRAM-SHA-256"), ("sasl.password", "hush")], "sasl");
+        check("sasl_scram", &[sasl, ("sasl.mechanism", "scram-sha-512")], "sasl");
+        check("sasl_gssapi", &[sasl], "gssapi");
+        check("sasl_gssapi", &[sasl, ("sasl.mechanism", "GSSAPI")], "gssapi");
+        let oidc = [sasl, ("sasl.mechanism", "OAUTHBEARER"), ("sasl.oauthbearer.method", "oidc")];
         check("sasl_oauthbearer", &oidc, "sasl");
         check("oidc", &oidc, "curl");
         check("zstd", &[("compression.codec", "zstd")], "zstd");
@@ -138,12 +138,12 @@ mod tests {
 
     #[test]
     fn oauthbearer_without_a_token_source_is_rejected() {
-        let parts = BTreeSet::from(ALL.map(str::to_owned));
+        let capabilities = BTreeSet::from(ALL.map(str::to_owned));
         let mut client = ClientConfig::new();
         client.set("security.protocol", "sasl_plaintext").set("sasl.mechanism", "OAUTHBEARER");
-        assert_eq!(check(&client, &parts).unwrap_err().field(), "sasl.oauthbearer.method");
+        assert_eq!(check(&client, &capabilities).unwrap_err().field(), "sasl.oauthbearer.method");
         client.set("enable.sasl.oauthbearer.unsecure.jwt", "true");
-        check(&client, &parts).unwrap();
+        check(&client, &capabilities).unwrap();
     }
 
     #[test]

@@ -5,7 +5,7 @@ use einmal::InvalidSetting;
 use einmal::connect::{trimmed, unquoted};
 use rdkafka::ClientConfig;
 
-const BROKERS: [&str; 2] = ["bootstrap.servers", "metadata.broker.list"];
+const BROKER_SETTINGS: [&str; 2] = ["bootstrap.servers", "metadata.broker.list"];
 
 /// Prefixes of the Java client's settings, each with advice on the librdkafka equivalent. The first match is used.
 const JAVA_SETTINGS: [(&str, &str); 20] = [
@@ -56,11 +56,11 @@ pub fn tidy(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     for field in secrets.into_iter().chain(["ssl.key.password", "ssl.keystore.password"]) {
         given.get(field).map(|value| client.set(field, trimmed(value)));
     }
-    for field in BROKERS.into_iter().chain(["security.protocol", "sasl.mechanism", "sasl.mechanisms"]) {
+    for field in BROKER_SETTINGS.into_iter().chain(["security.protocol", "sasl.mechanism", "sasl.mechanisms"]) {
         given.get(field).map(|value| client.set(field, unquoted(value)));
     }
     let protocol = client.get("security.protocol").unwrap_or("plaintext");
-    match BROKERS.iter().find_map(|field| broker_list_problem(client.get(field)?, protocol)) {
+    match BROKER_SETTINGS.iter().find_map(|field| broker_list_problem(client.get(field)?, protocol)) {
         Some(problem) => Err(InvalidSetting::new("bootstrap.servers", problem)),
         None => Ok(()),
     }
@@ -104,7 +104,7 @@ fn broker_list_problem(list: &str, protocol: &str) -> Option<String> {
             "must have only host:port: credentials belong in `sasl.username` and `sasl.password`".to_owned(),
         );
     }
-    let fault = |broker: &str| {
+    let problem = |broker: &str| {
         if broker.contains([';', '"', '\'']) {
             return Some(
                 "must have host:port between commas, without quotes, brackets or semicolons".to_owned(),
@@ -121,9 +121,9 @@ fn broker_list_problem(list: &str, protocol: &str) -> Option<String> {
         };
         Some(format!("must have host:port without `{scheme}://`: that is `security.protocol={intended}`"))
     };
-    let faults: Option<Vec<_>> =
-        list.split([',', ' ']).filter(|broker| !broker.is_empty()).map(fault).collect();
-    faults?.pop()
+    let problems: Option<Vec<_>> =
+        list.split([',', ' ']).filter(|broker| !broker.is_empty()).map(problem).collect();
+    problems?.pop()
 }
 
 #[cfg(test)]

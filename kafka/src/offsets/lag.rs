@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rdkafka::statistics::Partition as Statistics;
 
-use crate::offsets::Tracker;
+use crate::offsets::OffsetTracker;
 
 #[derive(Debug, Default)]
 pub(crate) struct Lag {
@@ -32,18 +32,18 @@ pub(crate) struct LagSample {
 }
 
 impl Lag {
-    pub(crate) fn measure(&mut self, statistics: &Statistics, tracker: &Tracker, paused: bool) -> LagSample {
+    pub(crate) fn measure(&mut self, statistics: &Statistics, tracker: &OffsetTracker, paused: bool) -> LagSample {
         // librdkafka uses negative offsets for unknown ones.
         let known = |offset: i64| (offset >= 0).then_some(offset);
         let fetch_position = known(statistics.next_offset).filter(|_| statistics.fetch_state == "active");
-        let mark = tracker.mark().map(|mark| mark.get());
+        let low_water_mark = tracker.low_water_mark().map(|low_water_mark| low_water_mark.get());
         let idle = tracker.span() == 0;
         if !idle || paused {
             self.drained_to = None;
         } else if statistics.fetchq_cnt == 0 {
             self.drained_to = fetch_position;
         }
-        let position = mark.or(known(statistics.committed_offset)).or(fetch_position).map(|position| {
+        let position = low_water_mark.or(known(statistics.committed_offset)).or(fetch_position).map(|position| {
             let passed = statistics.app_offset.max(statistics.lo_offset).max(self.drained_to.unwrap_or(0));
             if idle { position.max(passed) } else { position }
         });
@@ -94,10 +94,10 @@ mod tests {
 
     #[test]
     fn compacted_end_of_the_log_is_no_lag_once_the_fetch_queue_was_empty() {
-        let (mut lag, mut tracker) = (Lag::default(), Tracker::default());
+        let (mut lag, mut tracker) = (Lag::default(), OffsetTracker::default());
         tracker.received(4);
         assert_eq!(lag.measure(&fetched(20, 0), &tracker, false).lag, Some(16));
-        tracker.done(4);
+        tracker.settle(4);
         // The queue may still hold messages of this partition.
         assert_eq!(lag.measure(&fetched(20, 9), &tracker, false).lag, Some(15));
         assert!(!lag.measure(&fetched(20, 9), &tracker, false).starved);
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn partition_with_lag_is_starved_only_if_the_worker_has_none_of_its_messages() {
-        let (mut lag, mut tracker) = (Lag::default(), Tracker::default());
+        let (mut lag, mut tracker) = (Lag::default(), OffsetTracker::default());
         assert!((0..2).all(|_| !lag.measure(&fetched(20, 0), &tracker, false).starved));
         lag.probed_end = Some(30);
         assert!(lag.measure(&fetched(20, 0), &tracker, false).starved);

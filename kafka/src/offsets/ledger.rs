@@ -53,17 +53,17 @@ impl Ledger {
     }
 
     /// Begins a new epoch within the same assignment. The client retains its pause, so the new epoch must know of it.
-    pub(crate) fn begin_pass(&mut self, topic: &str, partition: i32, start: StartCheck) {
+    pub(crate) fn restart_epoch(&mut self, topic: &str, partition: i32, start: StartCheck) {
         let Some(paused) = self.get(topic, partition).map(Partition::is_paused) else { return };
         self.assign(topic, partition, start);
-        self.change(topic, partition, |partition| partition.paused(paused));
+        self.update_partition(topic, partition, |partition| partition.set_paused(paused));
     }
 
     /// Ends the partition's epoch. Settling its deliveries in flight no longer has any effect.
     pub(crate) fn end(&mut self, topic: &str, partition: i32) {
         let Some(topic_partitions) = self.partitions.get_mut(topic) else { return };
         if let Some(old) = topic_partitions.remove(&partition) {
-            old.lose();
+            old.mark_lost();
             self.in_flight.changed(old.in_flight(), Amount::default());
             self.waiting.changed(old.waiting(), Amount::default());
         }
@@ -75,7 +75,7 @@ impl Ledger {
     /// Ends the epochs of all partitions.
     pub(crate) fn end_all(&mut self) {
         for (_, partition) in std::mem::take(&mut self.partitions).into_values().flatten() {
-            partition.lose();
+            partition.mark_lost();
         }
         self.in_flight.changed(self.in_flight.used(), Amount::default());
         self.waiting.changed(self.waiting.used(), Amount::default());
@@ -95,25 +95,25 @@ impl Ledger {
     /// Adds a received message to its partition's backlog, if the partition is assigned.
     pub(crate) fn receive(&mut self, topic: &str, delivery: Delivery, now: Duration) {
         let Some(number) = delivery.position().partition() else { return };
-        let received = self.change(topic, number, |partition| partition.receive(delivery, now));
+        let received = self.update_partition(topic, number, |partition| partition.receive(delivery, now));
         if let Some(Err(delivery)) = received {
             // The log was truncated, recreated or rewound, so old offsets may now name other messages. Start a new
             // epoch, in which the deliveries of the old one can't be settled.
             tracing::warn!(position = %delivery.position(), "offsets went backwards: offset tracking restarts for this partition");
             let checked =
                 self.get(topic, number).is_some_and(|partition| partition.start == StartCheck::Checked);
-            self.begin_pass(
+            self.restart_epoch(
                 topic,
                 number,
                 if checked { StartCheck::Checked } else { StartCheck::Unchecked { retry_at: now } },
             );
-            self.change(topic, number, |partition| partition.receive(delivery, now));
+            self.update_partition(topic, number, |partition| partition.receive(delivery, now));
         }
     }
 
     /// Dispatches waiting messages round-robin, within each partition's quota, until `capacity` is used up.
     pub(crate) fn dispatch(&mut self, mut capacity: Amount) -> Vec<Incoming<KafkaAck>> {
-        let (is_only, mut dispatched) = (self.has_single_partition(), Vec::new());
+        let (is_only_partition, mut dispatched) = (self.has_single_partition(), Vec::new());
         let Self { partitions, in_flight, waiting, turn, .. } = self;
         let all = partitions.values_mut().flat_map(BTreeMap::values_mut);
         let mut all: VecDeque<_> = all.filter(|partition| partition.waiting().messages > 0).collect();
@@ -122,7 +122,7 @@ impl Ledger {
             && let Some(partition) = all.pop_front()
         {
             let before = (partition.in_flight(), partition.waiting());
-            if in_flight.may_take(before.0, is_only)
+            if in_flight.may_take(before.0, is_only_partition)
                 && let Some(incoming) = partition.dispatch()
             {
                 in_flight.changed(before.0, partition.in_flight());
@@ -154,7 +154,7 @@ impl Ledger {
         waiting.messages == 0 || self.waiting.may_take(waiting.twice(), self.has_single_partition())
     }
 
-    fn change<T>(
+    fn update_partition<T>(
         &mut self,
         topic: &str,
         partition: i32,
@@ -162,10 +162,10 @@ impl Ledger {
     ) -> Option<T> {
         let found = self.partitions.get_mut(topic)?.get_mut(&partition)?;
         let before = (found.in_flight(), found.waiting());
-        let done = update(found);
+        let result = update(found);
         self.in_flight.changed(before.0, found.in_flight());
         self.waiting.changed(before.1, found.waiting());
-        Some(done)
+        Some(result)
     }
 
     /// Returns the partition, unless `epoch` has ended. Deliveries of an ended epoch belong to the partition's next
@@ -187,17 +187,17 @@ impl Ledger {
             return metrics::counter!(names::STALE_SETTLES).increment(1);
         }
         let TopicPartition { topic, partition } = &*ticket.tp;
-        self.change(topic, *partition, |partition| partition.settled(ticket.offset));
+        self.update_partition(topic, *partition, |partition| partition.settled(ticket.offset));
     }
 
     /// Records that a delivery was dropped without being settled.
-    pub(crate) fn dropped(&mut self, ticket: &Ticket, now: Duration, drain: Duration) {
+    pub(crate) fn dropped(&mut self, ticket: &Ticket, now: Duration, drain_timeout: Duration) {
         if self.live(&ticket.tp, ticket.epoch).is_none() {
             return;
         }
         let TopicPartition { topic, partition } = &*ticket.tp;
         let recalled =
-            self.change(topic, *partition, |partition| partition.dropped(ticket.offset, now, drain));
+            self.update_partition(topic, *partition, |partition| partition.dropped(ticket.offset, now, drain_timeout));
         if recalled == Some(true) {
             tracing::warn!(
                 topic = &**topic,
@@ -221,7 +221,7 @@ impl Ledger {
     /// Stops dispatching `partitions`.
     pub(crate) fn close(&mut self, partitions: &PartitionList) {
         for (topic, number) in partitions {
-            self.change(topic, *number, |partition| partition.close());
+            self.update_partition(topic, *number, |partition| partition.close());
         }
     }
 
@@ -243,15 +243,15 @@ impl Ledger {
     }
 
     /// Returns the commits that are due now, and marks them as in flight.
-    pub(crate) fn commit(&mut self, now: Duration, every: Duration) -> Vec<OffsetCommit> {
-        self.iter_mut().filter_map(|partition| partition.commit(now, every)).collect()
+    pub(crate) fn commit(&mut self, now: Duration, interval: Duration) -> Vec<OffsetCommit> {
+        self.iter_mut().filter_map(|partition| partition.commit(now, interval)).collect()
     }
 
     /// Returns the final commits for `partitions` before they are released.
-    pub(crate) fn last_commit(&mut self, partitions: &PartitionList, now: Duration) -> Vec<OffsetCommit> {
+    pub(crate) fn final_commit(&mut self, partitions: &PartitionList, now: Duration) -> Vec<OffsetCommit> {
         let mut due = Vec::new();
         for (topic, number) in partitions {
-            due.extend(self.change(topic, *number, |partition| partition.last_commit(now)).flatten());
+            due.extend(self.update_partition(topic, *number, |partition| partition.final_commit(now)).flatten());
         }
         due
     }

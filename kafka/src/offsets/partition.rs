@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::OffsetCommit;
 use crate::offsets::lag::{Lag, LagSample};
-use crate::offsets::{NextOffset, Received, Tracker};
+use crate::offsets::{NextOffset, Received, OffsetTracker};
 use crate::source::{AckSender, DispatchRound, Epoch, KafkaAck, Ticket, TopicPartition};
 
 /// A delivery that was dropped unsettled is redelivered after this time.
@@ -30,7 +30,7 @@ pub(crate) struct Partition {
     ended: CancellationToken,
     round: Arc<DispatchRound>,
     stage: Stage,
-    tracker: Tracker,
+    tracker: OffsetTracker,
     /// The received and unsettled messages, retained for redelivery.
     held: BTreeMap<i64, Delivery>,
     /// The part of `held` that is dispatched, and whose ack still exists.
@@ -41,8 +41,8 @@ pub(crate) struct Partition {
     /// Whether the client has paused the partition.
     paused: bool,
     was_paused: bool,
-    commit_from: Duration,
-    commit_sent: Option<Duration>,
+    next_commit_at: Duration,
+    commit_sent_at: Option<Duration>,
     /// When the first of the consecutive failed commits was sent.
     failing_since: Option<Duration>,
 }
@@ -69,7 +69,7 @@ enum Stage {
     /// A delivery was dropped unsettled during normal operation. To preserve order, all deliveries in flight are
     /// recalled, and then redelivered from the first unsettled one on.
     Recalling {
-        lost_at: Duration,
+        cancel_handlers_at: Duration,
         redeliver_at: Duration,
     },
     /// The partition is being revoked.
@@ -86,15 +86,15 @@ impl Partition {
             ended: CancellationToken::new(),
             round: DispatchRound::new(acks),
             stage: Stage::Open,
-            tracker: Tracker::default(),
+            tracker: OffsetTracker::default(),
             held: BTreeMap::new(),
             in_flight: Amount::default(),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             paused: false,
             was_paused: false,
-            commit_from: Duration::ZERO,
-            commit_sent: None,
+            next_commit_at: Duration::ZERO,
+            commit_sent_at: None,
             failing_since: None,
         }
     }
@@ -129,7 +129,7 @@ impl Partition {
     }
 
     pub(crate) fn settled(&mut self, offset: i64) {
-        if self.tracker.done(offset)
+        if self.tracker.settle(offset)
             && let Some(delivery) = self.held.remove(&offset)
         {
             self.in_flight = self.in_flight - Amount::of_one(delivery.size());
@@ -137,20 +137,20 @@ impl Partition {
     }
 
     /// Records that a delivery was dropped unsettled. Returns true if this starts a recall of the partition.
-    pub(crate) fn dropped(&mut self, offset: i64, now: Duration, drain: Duration) -> bool {
+    pub(crate) fn dropped(&mut self, offset: i64, now: Duration, drain_timeout: Duration) -> bool {
         self.in_flight = self.in_flight - Amount::of_one(self.held.get(&offset).map_or(0, Delivery::size));
         if self.stage != Stage::Open {
             return false;
         }
         self.round.assignment.closing.cancel();
-        self.stage = Stage::Recalling { lost_at: now + drain, redeliver_at: now + REDELIVERY_DELAY };
+        self.stage = Stage::Recalling { cancel_handlers_at: now + drain_timeout, redeliver_at: now + REDELIVERY_DELAY };
         true
     }
 
     /// Completes a recall once it is due: moves all unsettled messages back to the backlog, and starts a new round.
     pub(crate) fn redeliver(&mut self, now: Duration) {
-        let Stage::Recalling { lost_at, redeliver_at } = self.stage else { return };
-        if now >= lost_at {
+        let Stage::Recalling { cancel_handlers_at, redeliver_at } = self.stage else { return };
+        if now >= cancel_handlers_at {
             self.round.assignment.lost.cancel();
         }
         if self.in_flight.messages > 0 || now < redeliver_at {
@@ -170,7 +170,7 @@ impl Partition {
     }
 
     /// Signals that the partition's deliveries can no longer be settled.
-    pub(crate) fn lose(&self) {
+    pub(crate) fn mark_lost(&self) {
         self.ended.cancel();
         self.round.assignment.closing.cancel();
         self.round.assignment.lost.cancel();
@@ -198,7 +198,7 @@ impl Partition {
     }
 
     /// Records that the client has paused or resumed the partition.
-    pub(crate) const fn paused(&mut self, paused: bool) {
+    pub(crate) const fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
         self.was_paused |= paused;
     }
@@ -216,29 +216,29 @@ impl Partition {
     }
 
     /// Returns the commit that is due now, and marks it as in flight.
-    pub(crate) fn commit(&mut self, now: Duration, every: Duration) -> Option<OffsetCommit> {
-        if self.commit_sent.is_some_and(|sent| now.saturating_sub(sent) >= COMMIT_RESPONSE_TIMEOUT) {
+    pub(crate) fn commit(&mut self, now: Duration, interval: Duration) -> Option<OffsetCommit> {
+        if self.commit_sent_at.is_some_and(|sent| now.saturating_sub(sent) >= COMMIT_RESPONSE_TIMEOUT) {
             self.tracker.abandon_commit();
         }
-        let next = self.tracker.due().filter(|_| now >= self.commit_from)?;
-        Some(self.sent(next, now, every))
+        let next = self.tracker.due().filter(|_| now >= self.next_commit_at)?;
+        Some(self.start_commit(next, now, interval))
     }
 
     /// Lets the next commit ignore the commit interval.
     pub(crate) fn allow_commit_now(&mut self) {
-        self.commit_from = Duration::ZERO;
+        self.next_commit_at = Duration::ZERO;
     }
 
     /// Returns the final commit before the partition is released.
-    pub(crate) fn last_commit(&mut self, now: Duration) -> Option<OffsetCommit> {
+    pub(crate) fn final_commit(&mut self, now: Duration) -> Option<OffsetCommit> {
         let next = self.tracker.final_commit_due()?;
-        Some(self.sent(next, now, Duration::ZERO))
+        Some(self.start_commit(next, now, Duration::ZERO))
     }
 
-    fn sent(&mut self, next: NextOffset, now: Duration, every: Duration) -> OffsetCommit {
+    fn start_commit(&mut self, next: NextOffset, now: Duration, interval: Duration) -> OffsetCommit {
         self.tracker.committing(next);
-        self.commit_sent = Some(now);
-        self.commit_from = now + every;
+        self.commit_sent_at = Some(now);
+        self.next_commit_at = now + interval;
         OffsetCommit {
             tp: self.tp.clone(),
             epoch: self.epoch,
@@ -254,9 +254,9 @@ impl Partition {
             self.failing_since = None;
         }
         if self.tracker.committed(next, ok) {
-            let sent = self.commit_sent.take();
+            let sent = self.commit_sent_at.take();
             if !ok {
-                self.commit_from = retry_at;
+                self.next_commit_at = retry_at;
                 self.failing_since = self.failing_since.or(sent);
             }
         }
@@ -274,6 +274,6 @@ impl Partition {
 
     /// Returns since when commits for settled offsets have been failing or getting no response.
     pub(crate) fn no_commit_since(&self) -> Option<Duration> {
-        self.failing_since.or(self.commit_sent).filter(|_| self.has_uncommitted())
+        self.failing_since.or(self.commit_sent_at).filter(|_| self.has_uncommitted())
     }
 }

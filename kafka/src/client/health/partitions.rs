@@ -14,7 +14,7 @@ use rdkafka::statistics::{Broker, Partition};
 use super::report;
 use crate::source::TopicPartition;
 
-pub(super) const READING: &str = "kafka reading";
+pub(super) const READING_ISSUE: &str = "kafka reading";
 
 /// A partition that is stalled for this long is reported, even if the client has reported no error.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,7 +30,7 @@ pub(super) struct PartitionHealth {
     /// While this is true, the issue does not fail readiness.
     pub(super) can_work: bool,
     /// The last error that the client has reported.
-    reported: Option<String>,
+    last_error: Option<String>,
     /// Whether the previous statistics were healthy. An error clears only after two healthy statistics in a row,
     /// because the first may be older than the error.
     was_healthy: bool,
@@ -40,12 +40,12 @@ pub(super) struct PartitionHealth {
 
 impl PartitionHealth {
     pub(super) const fn new(health: HealthCell) -> Self {
-        Self { health, can_work: false, reported: None, was_healthy: false, stalled: BTreeMap::new() }
+        Self { health, can_work: false, last_error: None, was_healthy: false, stalled: BTreeMap::new() }
     }
 
     /// Records a client error. It is reported until the statistics show that all partitions are read.
-    pub(super) fn reported(&mut self, message: String, now: Duration) {
-        (self.reported, self.was_healthy) = (Some(message), false);
+    pub(super) fn record_error(&mut self, message: String, now: Duration) {
+        (self.last_error, self.was_healthy) = (Some(message), false);
         self.update_health(now);
     }
 
@@ -61,39 +61,39 @@ impl PartitionHealth {
         self.stalled = stalled.into_iter().map(|(tp, cause)| (tp.clone(), (since(&tp), cause))).collect();
         let is_healthy = is_member && self.stalled.is_empty();
         if std::mem::replace(&mut self.was_healthy, is_healthy) && is_healthy {
-            self.reported = None;
+            self.last_error = None;
         }
         self.update_health(now);
     }
 
     fn update_health(&self, now: Duration) {
-        let counts = |since: Duration| self.reported.is_some() || now.saturating_sub(since) >= STALL_TIMEOUT;
-        let stalled = || self.stalled.iter().filter(|(_, (since, _))| counts(*since));
+        let is_reportable = |since: Duration| self.last_error.is_some() || now.saturating_sub(since) >= STALL_TIMEOUT;
+        let stalled = || self.stalled.iter().filter(|(_, (since, _))| is_reportable(*since));
         let names = format_list(&stalled().map(|(partition, _)| &**partition).collect::<Vec<_>>());
-        let message = match (&self.reported, stalled().next()) {
-            (None, None) => return self.health.clear(READING),
+        let message = match (&self.last_error, stalled().next()) {
+            (None, None) => return self.health.clear(READING_ISSUE),
             (None, Some((first, (_, cause)))) => {
                 format!(
                     "no messages could be read from {names} for {STALL_TIMEOUT:?} or longer ({first}: {cause})"
                 )
             }
-            (Some(reported), None) => reported.clone(),
-            (Some(reported), Some(_)) => format!("{reported}; no messages are read from {names}"),
+            (Some(last_error), None) => last_error.clone(),
+            (Some(last_error), Some(_)) => format!("{last_error}; no messages are read from {names}"),
         };
-        if !self.can_work && self.reported.is_none() && !self.health.has_issue(READING) {
-            tracing::warn!(issue = READING, "{message}");
+        if !self.can_work && self.last_error.is_none() && !self.health.has_issue(READING_ISSUE) {
+            tracing::warn!(issue = READING_ISSUE, "{message}");
         }
-        report(&self.health, READING, message, self.can_work);
+        report(&self.health, READING_ISSUE, message, self.can_work);
     }
 }
 
 /// Joins the first [`MAX_LISTED`] partitions with commas, and appends the number of the others.
 pub(crate) fn format_list(partitions: &[impl ToString]) -> String {
-    let some: Vec<_> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
-    let some = some.join(", ");
+    let listed: Vec<_> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    let listed = listed.join(", ");
     match partitions.len().saturating_sub(MAX_LISTED) {
-        0 => some,
-        more => format!("{some} and {more} more"),
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
         (health.clone(), PartitionHealth::new(health))
     }
 
-    fn some(count: i32) -> Vec<StalledPartition> {
+    fn stalled_partitions(count: i32) -> Vec<StalledPartition> {
         let one = |partition| (Arc::new(TopicPartition { topic: "orders".into(), partition }), "no leader");
         (0..count).map(one).collect()
     }
@@ -150,39 +150,39 @@ mod tests {
     #[test]
     fn client_error_is_reported_until_no_partition_is_stalled() {
         let (health, mut partition_health) = new();
-        partition_health.reported("no offset".to_owned(), SECOND);
+        partition_health.record_error("no offset".to_owned(), SECOND);
         // These statistics may be older than the error.
-        partition_health.observe_statistics(true, some(0), 2 * SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(0), 2 * SECOND);
         assert_eq!(only_reason(&health), "no offset");
         for minute in 1..100 {
-            partition_health.observe_statistics(true, some(2), minute * 60 * SECOND);
+            partition_health.observe_statistics(true, stalled_partitions(2), minute * 60 * SECOND);
             assert_eq!(only_reason(&health), "no offset; no messages are read from orders [0], orders [1]");
         }
-        partition_health.observe_statistics(false, some(0), 6_000 * SECOND);
-        partition_health.observe_statistics(false, some(0), 6_005 * SECOND);
-        partition_health.observe_statistics(true, some(0), 6_010 * SECOND);
+        partition_health.observe_statistics(false, stalled_partitions(0), 6_000 * SECOND);
+        partition_health.observe_statistics(false, stalled_partitions(0), 6_005 * SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(0), 6_010 * SECOND);
         assert_eq!(only_reason(&health), "no offset");
-        partition_health.observe_statistics(true, some(0), 6_015 * SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(0), 6_015 * SECOND);
         assert!(health.read().reasons.is_empty());
     }
 
     #[test]
     fn partition_that_stalls_without_an_error_is_reported_after_30_seconds() {
         let (health, mut partition_health) = new();
-        partition_health.observe_statistics(true, some(12), SECOND);
-        partition_health.observe_statistics(true, some(12), 30 * SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(12), SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(12), 30 * SECOND);
         assert!(health.read().reasons.is_empty());
-        partition_health.observe_statistics(true, some(12), 31 * SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(12), 31 * SECOND);
         let reason = only_reason(&health);
         assert!(reason.contains("orders [0], orders [1], orders [2]") && reason.contains("and 2 more"));
         assert!(reason.contains("no leader") && !health.read().ready);
         partition_health.can_work = true;
-        partition_health.observe_statistics(true, some(12), 31 * SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(12), 31 * SECOND);
         assert!(health.read().is_degraded());
-        partition_health.observe_statistics(true, some(0), 32 * SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(0), 32 * SECOND);
         assert!(health.read().reasons.is_empty());
         // A new stall starts a new timeout.
-        partition_health.observe_statistics(true, some(1), 33 * SECOND);
+        partition_health.observe_statistics(true, stalled_partitions(1), 33 * SECOND);
         assert!(health.read().reasons.is_empty());
     }
 }

@@ -9,7 +9,7 @@ use regex_lite::Regex;
 
 use super::{ISSUE_TTL, report};
 
-pub(super) const TOPICS: &str = "kafka topics";
+pub(super) const TOPICS_ISSUE: &str = "kafka topics";
 
 /// The prefix of librdkafka's error for such a topic. The client reports it only once.
 const NOT_AVAILABLE: &str = "Subscribed topic not available: ";
@@ -64,7 +64,7 @@ impl TopicHealth {
     }
 
     /// Records a client error if it is about an unavailable topic, and returns whether it was.
-    pub(super) fn reported(&mut self, code: Code, reason: &str, now: Duration) -> bool {
+    pub(super) fn record_error(&mut self, code: Code, reason: &str, now: Duration) -> bool {
         let text = reason.strip_prefix(NOT_AVAILABLE).and_then(|rest| rest.split_once(": "));
         let Some((topic, _)) = text else { return false };
         // A deleted topic that only matched a pattern is not expected to come back.
@@ -81,7 +81,7 @@ impl TopicHealth {
 
     fn update_health(&self) {
         if self.missing.is_empty() {
-            return self.health.clear(TOPICS);
+            return self.health.clear(TOPICS_ISSUE);
         }
         let text = |(topic, missing): (&String, &MissingTopic)| match missing.found_at {
             None => format!("{topic} ({})", missing.reason),
@@ -89,7 +89,7 @@ impl TopicHealth {
         };
         let all: Vec<_> = self.missing.iter().map(text).collect();
         let can_work = self.subscription.iter().any(|topic| !self.missing.contains_key(topic));
-        report(&self.health, TOPICS, format!("no messages can be read from {}", all.join(", ")), can_work);
+        report(&self.health, TOPICS_ISSUE, format!("no messages can be read from {}", all.join(", ")), can_work);
     }
 
     /// Returns the next missing topics to check, or none if no check is due.
@@ -157,16 +157,16 @@ mod tests {
         )
     }
 
-    fn miss(topics: &mut TopicHealth, topic: &str, now: Duration) {
+    fn report_missing(topics: &mut TopicHealth, topic: &str, now: Duration) {
         let text = format!("Subscribed topic not available: {topic}: Broker: Unknown topic or partition");
-        assert!(topics.reported(Code::UnknownTopicOrPartition, &text, now));
+        assert!(topics.record_error(Code::UnknownTopicOrPartition, &text, now));
     }
 
     #[test]
     fn missing_topic_is_reported_until_it_is_assigned() {
         let (health, mut topics) = new();
         // The client reports the error once, and progress on other topics does not clear it.
-        miss(&mut topics, "typo", SECOND);
+        report_missing(&mut topics, "typo", SECOND);
         topics.expire(1_000 * SECOND);
         topics.observe_exists("orders", SECOND);
         topics.assigned(["orders".to_owned()].iter());
@@ -180,19 +180,19 @@ mod tests {
     #[test]
     fn created_topic_is_reported_until_the_group_has_assigned_it() {
         let (health, mut topics) = new();
-        let late = |topics: &mut TopicHealth| {
-            miss(topics, "late", SECOND);
+        let create_late = |topics: &mut TopicHealth| {
+            report_missing(topics, "late", SECOND);
             topics.observe_exists("late", 10 * SECOND);
             topics.observe_exists("late", 15 * SECOND);
         };
-        late(&mut topics);
+        create_late(&mut topics);
         assert!(only_reason(&health).contains("has not assigned it yet"));
         assert_eq!(topics.due(20 * SECOND), ["late"]);
         // This member gets no partition, so the topic was assigned to another member.
         topics.assigned([].iter());
         assert!(health.read().reasons.is_empty());
         // If the group already knew the topic, there is no rebalance and the issue expires.
-        late(&mut topics);
+        create_late(&mut topics);
         topics.expire(69 * SECOND);
         assert!(health.read().is_degraded());
         topics.expire(70 * SECOND);
@@ -203,11 +203,11 @@ mod tests {
     fn pattern_fails_readiness_until_it_matches_and_a_deleted_match_is_no_issue() {
         let health = HealthCell::default();
         let mut topics = TopicHealth::new(health.clone(), vec!["^(?:a|b)-.*".to_owned()]);
-        miss(&mut topics, "^(?:a|b)-.*", SECOND);
+        report_missing(&mut topics, "^(?:a|b)-.*", SECOND);
         topics.assigned(["c-1".to_owned()].iter());
         assert!(!health.read().ready);
         topics.assigned(["a-1".to_owned()].iter());
-        miss(&mut topics, "b-1", SECOND);
+        report_missing(&mut topics, "b-1", SECOND);
         assert!(health.read().reasons.is_empty());
     }
 
@@ -215,7 +215,7 @@ mod tests {
     fn missing_topics_are_checked_round_robin() {
         let (_, mut topics) = new();
         for topic in ["a", "b", "c", "d"] {
-            miss(&mut topics, topic, Duration::ZERO);
+            report_missing(&mut topics, topic, Duration::ZERO);
         }
         assert_eq!(topics.due(10 * SECOND), ["a", "b", "c"]);
         assert_eq!(topics.due(20 * SECOND), ["d", "a", "b"]);
