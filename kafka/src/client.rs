@@ -1,15 +1,22 @@
 //! All code that communicates with the broker through librdkafka.
 //!
-//! - `consumer` starts and stops the threads. A `session` is one librdkafka client with its threads.
-//! - The poll thread owns the client. It runs the loop in `poll`, receives the callbacks in `context`, and keeps the
-//!   `state`.
-//! - Helper threads make the blocking calls: `commit`, `metadata`, `probe` and `topics`.
-//! - `monitor` derives consumer lag and health issues, which `health` and `membership` track. `resets` and
-//!   `corrupt_batch` explain two specific errors.
-//! - The session is replaced when `topic_ids` detects a recreated topic or `membership` detects a lost join.
-//!   `start_offset` validates the committed offset of a new assignment.
-//! - `rotation` replaces the consumer when its password changes.
-//! - `producer` publishes dead letters and relayed messages. `scan` reads a dead-letter topic outside the group.
+//! The *poll thread* owns the client. Helper threads make the calls that can block.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `consumer` | starts and stops the poll thread |
+//! | `session` | holds one librdkafka client and its helper threads |
+//! | `poll`, `context`, `state` | are the poll thread's loop, the client's callbacks, and their shared state |
+//! | `commit`, `metadata`, `probe`, `topics` | are the helper threads |
+//! | `monitor` | derives consumer lag and health issues from the client's statistics |
+//! | `health` | turns the client's errors into health issues |
+//! | `membership` | detects a consumer that can't join its group |
+//! | `topic_ids` | detects a topic that was deleted and recreated |
+//! | `start_offset` | validates the committed offset of a newly assigned partition |
+//! | `resets`, `corrupt_batch` | explain offset resets and checksum errors |
+//! | `rotation` | replaces the consumer when its password changes |
+//! | `producer` | publishes dead letters and relayed messages |
+//! | `scan` | reads a dead-letter topic without joining the group |
 
 pub(crate) mod commit;
 pub(crate) mod consumer;

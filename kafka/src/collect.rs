@@ -21,14 +21,14 @@ pub struct Copied {
     pub without_scope: u64,
 }
 
-/// The reason why not all dead letters were copied. The next call skips those that were.
+/// The reason why not all dead letters were copied. The next call skips those that were already copied.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CollectError {
     /// The broker has no such topic.
     #[error("there is no topic {0:?}")]
     NoTopic(String),
-    /// The topic can't be read: the broker is unreachable, denies access, or has a batch that can't be decompressed.
+    /// Reading the topic failed: the broker is unreachable, denies access, or has a batch that can't be decompressed.
     #[error("the topic {topic:?} can't be read: {problem}")]
     #[doc(alias = "ReadFailed")]
     Unread {

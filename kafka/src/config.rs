@@ -35,7 +35,7 @@ pub struct KafkaConfig {
     pub(crate) session_timeout: Duration,
 }
 
-/// Einmal's own limits and timeouts, as opposed to librdkafka's settings.
+/// Einmal's own limits and timeouts, as opposed to librdkafka's settings. [`KafkaConfigBuilder`] describes them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) drain: Duration,
@@ -174,7 +174,7 @@ impl KafkaConfig {
         ))
     }
 
-    /// The released name of [`check_time_limit`](Self::check_time_limit).
+    /// The former name of [`check_time_limit`](Self::check_time_limit).
     #[doc(hidden)]
     pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
         self.check_time_limit(max_run).map_err(|error| error.renamed("max_run"))
@@ -234,8 +234,8 @@ impl KafkaConfigBuilder {
         self
     }
 
-    /// Sets how long a revocation waits for the partition's deliveries in flight. The default is 10 s, and the value
-    /// must be below `session.timeout.ms`.
+    /// Sets the drain timeout: how long a revocation waits for the partition's deliveries in flight. The default is
+    /// 10 s, and the value must be below `session.timeout.ms`.
     ///
     /// The whole group waits during this time. Handlers that don't finish in time are cancelled, and their messages
     /// run again on the partition's next owner.
@@ -279,20 +279,21 @@ impl KafkaConfigBuilder {
     /// Sets the size of the queue between the consumer and the worker. The default is 256 messages and 16 MiB, and
     /// the ranges are 1 to 100,000 messages and 1 KiB to 1 GiB. A single larger message is still delivered.
     ///
-    /// In addition, the partitions' backlogs together hold up to 64 times as many messages and the same number of
-    /// bytes. One partition may use at most as much of the backlog, and of the worker's capacity, as it leaves free
-    /// for the others. A stalled partition therefore can't starve them.
+    /// Before they enter this queue, received messages wait in a backlog for each partition. The backlogs together
+    /// hold up to 64 times as many messages as the queue, and the same number of bytes. One partition may use at most
+    /// as much of that space, and of the worker's capacity, as it leaves free for the others. A stalled partition
+    /// therefore can't starve them.
     pub const fn queue(mut self, messages: usize, bytes: usize) -> Self {
         self.limits.queue_len = messages;
         self.limits.queue_bytes = bytes;
         self
     }
 
-    /// Sets how long the next message of a partition without capacity may wait before the partition is paused. The
-    /// default is 500 ms, and the range is 0 to 10 s.
+    /// Sets when a partition whose backlog is full is paused: once its oldest waiting message has waited this long.
+    /// The default is 500 ms, and the range is 0 to 10 s.
     ///
-    /// A pause discards the partition's prefetched messages. Until the pause, they stay in the client's queue, where
-    /// they block the messages of other partitions and rebalances.
+    /// A pause discards the messages that the client has prefetched for the partition. Until the pause, those
+    /// messages stay in the client's queue, where they delay rebalances and the messages of other partitions.
     pub const fn pause_after(mut self, after: Duration) -> Self {
         self.limits.pause_after = after;
         self

@@ -105,8 +105,8 @@ impl DeadLetterTopic {
 /// `einmal-detail`, `einmal-scope`, `einmal-id`, `einmal-topic`, `einmal-partition`, `einmal-offset`,
 /// `einmal-attempts`, `einmal-sent-at`, `einmal-first-at` and `einmal-last-at` (microseconds since 1970).
 ///
-/// If the message is itself a resent dead letter, its old `einmal-` headers are replaced. A header whose name is not
-/// UTF-8 is not copied, because the client can't read it.
+/// If the message was dead-lettered before, its old `einmal-` headers are replaced. A header whose name is not UTF-8
+/// is not copied, because the client can't read it.
 pub struct KafkaDeadLetters {
     topic: DeadLetterTopic,
     /// The topics that are subscribed by name. `None` if the subscription has no pattern.
@@ -126,7 +126,7 @@ impl KafkaDeadLetters {
     /// `compression.type` defaults to `gzip`.
     ///
     /// # Errors
-    /// Fails if a setting contradicts these, or if the client can't be created.
+    /// Fails if a setting in `client` contradicts these requirements, or if the client can't be created.
     pub fn new(client: &ClientConfig, topic: DeadLetterTopic) -> Result<Self, KafkaError> {
         Self::with_password(client, None, topic)
     }
@@ -155,6 +155,8 @@ impl KafkaDeadLetters {
             && self.subscribed_by_name.as_ref().is_some_and(|names| !names.iter().any(|name| name == source))
     }
 
+    /// Discards the producer if it has failed permanently or may need a new password. The next publish creates a new
+    /// one.
     fn discard_if_failed(&self, generation: Generation, used: &DeadLetterProducer, error: &ClientError) {
         // A refused login appears only as a delivery timeout.
         let may_be_refused = self.producer.has_password_provider() && code(error) == Code::MessageTimedOut;

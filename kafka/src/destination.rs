@@ -28,7 +28,7 @@ use crate::worker::KafkaBuildError;
 
 /// A delivery times out this long before the relay's time limit, so that it can still report the cause.
 const MARGIN: Duration = Duration::from_millis(100);
-/// The client detects a timed-out record up to a second late.
+/// How late the client can be in detecting a timed-out record. It checks once a second.
 const TIMEOUT_DETECTION_DELAY: Duration = Duration::from_millis(1250);
 const LINGER_SETTINGS: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
 
@@ -53,14 +53,14 @@ const LINGER_SETTINGS: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
 ///
 /// A message has [failed](Undelivered::failed) if the broker rejects its size or format, or if it names a partition
 /// that does not exist. It is [postponed](Undelivered::postponed) while the producer's queue is full. Any other error
-/// marks the destination as [down](Undelivered::down).
+/// marks the destination as unavailable ([`Undelivered::down`]).
 pub struct KafkaDestination {
     topic: String,
     policy: DeliveryPolicy,
     errors: ProducerErrors,
     batched: ReplaceableProducer<ProducerErrors>,
-    /// A broker rejects a whole batch because of one record. This producer then retries each record in its own batch.
-    /// It is created on first use.
+    /// The producer that retries each record in a batch of its own, because a broker rejects a whole batch for one
+    /// bad record. It is created on first use.
     unbatched: ReplaceableProducer<ProducerErrors>,
     /// The time into a delivery after which it is too late for an unbatched retry.
     unbatched_deadline: Duration,
@@ -236,8 +236,8 @@ impl KafkaDestination {
     }
 }
 
-/// Returns Einmal's headers, followed by the sender's headers with other names. Names are not repeated, because
-/// consumers disagree on which of two equal names counts.
+/// Returns Einmal's headers, followed by those of the sender's headers whose names differ from Einmal's. Consumers
+/// disagree on which of two headers with the same name counts.
 fn headers(message: &Outgoing) -> OwnedHeaders {
     let id = message.id().to_string();
     let event: Vec<_> =

@@ -14,7 +14,7 @@ pub enum KafkaErrorKind {
     /// The client has failed permanently, because it was fenced or its group protocol broke down. Unsettled messages
     /// are redelivered to another member, or to this one after a restart.
     Fatal,
-    /// The broker has a corrupt batch, whose checksum is wrong (see `check.crcs`, which is on by default).
+    /// The broker has a corrupt (damaged) batch, whose checksum is wrong. See `check.crcs`, which is on by default.
     ///
     /// No later message of its partition is read, and a restart hits the same batch. The whole consumer stops,
     /// because the client does not report the partition. The error lists the partitions that were read up to the
@@ -41,7 +41,8 @@ impl KafkaError {
         Self { kind, message: message.into(), source: None }
     }
 
-    /// Wraps a client error. Of an invalid setting only the name is kept, because its value could be a password.
+    /// Wraps a client error. For an invalid setting, this keeps only the setting's name, because its value could be a
+    /// password.
     pub(crate) fn from_client(kind: KafkaErrorKind, action: &str, error: ClientError) -> Self {
         match error {
             ClientError::ClientConfig(_, _, field, _) => {

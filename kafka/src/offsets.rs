@@ -45,9 +45,12 @@ pub(crate) enum Received {
 pub(crate) struct OffsetTracker {
     /// The received offsets from the first unsettled one on, each with whether it is settled.
     window: VecDeque<(i64, bool)>,
+    /// The highest received offset.
     last: Option<i64>,
-    /// Only higher offsets are committed. This is the first received offset, and later the last committed one.
+    /// Only offsets above this one are committed. It starts as the first received offset, and then follows the
+    /// commits.
     floor: Option<NextOffset>,
+    /// The commit whose result has not arrived yet.
     in_flight: Option<NextOffset>,
 }
 
@@ -116,7 +119,7 @@ impl OffsetTracker {
     }
 
     /// Records the result of the commit of `next`. A failed commit is not resent, because the next one is computed
-    /// from the current mark. Returns false if a later commit has superseded this one.
+    /// from the current low-water mark. Returns false if a later commit has superseded this one.
     pub(crate) fn committed(&mut self, next: NextOffset, ok: bool) -> bool {
         if ok && self.low_water_mark().is_some_and(|low_water_mark| next <= low_water_mark) {
             self.floor = self.floor.max(Some(next));

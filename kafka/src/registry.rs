@@ -60,7 +60,7 @@ impl SchemaRegistry {
         IdSource::decoded(pointer, move |delivery| {
             let registry = registry.clone();
             // Skip Protobuf defaults, because all messages without an ID would otherwise share the ID 0.
-            async move { registry.decode(&delivery, false).await }
+            async move { registry.decode(&delivery, /* with_defaults */ false).await }
         })
     }
 
@@ -71,7 +71,7 @@ impl SchemaRegistry {
     /// unavailable.
     pub async fn read<T: DeserializeOwned>(&self, context: &Context) -> Result<T, Failure> {
         let reject = |reason: &str| Failure::reject(format!("the payload can't be read: {reason}"));
-        match self.decode(context.delivery(), true).await {
+        match self.decode(context.delivery(), /* with_defaults */ true).await {
             Ok(value) => serde_json::from_value(value).map_err(|error| match error.to_string() {
                 // Only this error is safe to show, because the others can quote a value from the payload.
                 message if message.starts_with("missing field `") => reject(&message),
@@ -119,7 +119,8 @@ impl SchemaRegistry {
         }
         match Box::pin(get_schema_by_id(id, &self.0.settings)).await {
             Ok(schema) => Ok(self.0.types.write().await.entry(id).or_insert(schema.schema_type).clone()),
-            // Any other 404 means that the registry's address is wrong, which is not the message's fault.
+            // 40403 is "schema not found". Any other 404 means that the registry's address is wrong, which is not the
+            // message's fault.
             Err(error) if error.cause.as_ref().is_some_and(|cause| cause.contains("error_code: 40403")) => {
                 Err(Undecoded::Unreadable(format!("the registry does not know its schema {id}")))
             }

@@ -1,5 +1,5 @@
-//! The connection between the poll thread and the worker: a queue of deliveries in one direction, and acks and
-//! commands in the other.
+//! The link between the poll thread and the worker. Deliveries travel to the worker through [`KafkaSource`]. Acks,
+//! and the [`Command`]s of all other threads, travel to the poll thread.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -30,7 +30,8 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// Identifies one assignment of one partition. Epoch numbers are never reused.
+/// Identifies one assignment of one partition to this consumer. A new epoch also begins when the partition's offsets
+/// go backwards. Epoch numbers are never reused, and are unrelated to Kafka's leader epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Epoch(pub(crate) u64);
 
@@ -106,7 +107,8 @@ pub struct KafkaAck {
     round: Arc<DispatchRound>,
 }
 
-/// The state shared by the deliveries of a partition that are dispatched between two recalls.
+/// The state shared by the deliveries of a partition that are dispatched between two
+/// [recalls](crate::offsets::partition).
 #[derive(Debug)]
 pub(crate) struct DispatchRound {
     pub(crate) assignment: Assignment,

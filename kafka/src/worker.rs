@@ -58,7 +58,8 @@ impl KafkaWorker {
     /// commits, and leaves the group. A worker can run only once.
     ///
     /// The topics' settings are checked in the background. A warning is logged for each topic that retains messages
-    /// for longer than the policy retains outcomes, and for each missing dead-letter topic.
+    /// for longer than the worker's policy retains outcomes, and for each dead-letter topic that is missing, is
+    /// compacted or has too low a size limit.
     ///
     /// # Errors
     /// Fails if the consumer can't start, if the consumer or the store fails permanently, or if the consumer does not

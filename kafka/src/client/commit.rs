@@ -1,4 +1,4 @@
-//! The commit thread, which commits offsets and looks up committed offsets.
+//! The commit thread, which commits offsets, and looks up committed offsets and the cluster's ID.
 //!
 //! Commits are synchronous, because the client does not report the result of an asynchronous commit (rdkafka 0.39
 //! calls `commit_callback` only for automatic commits: fede1024/rust-rdkafka#856). A synchronous commit can block for
@@ -34,9 +34,9 @@ pub(crate) struct OffsetCommit {
     pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) next: NextOffset,
-    /// Names the topic ID that the offset belongs to.
+    /// The commit metadata, which names the ID of the topic that the offset belongs to.
     pub(crate) metadata: Option<String>,
-    /// Cancelled when the epoch has ended. The offset must not be committed after that.
+    /// Cancelled when this assignment of the partition has ended. The offset must not be committed after that.
     pub(crate) ended: CancellationToken,
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn run(
         if lookups.is_empty() {
             continue;
         }
-        // A client that has partitions has the cluster's metadata.
+        // Fetch the cluster's ID now. A client that was assigned partitions already has the cluster's metadata.
         if !knows_cluster && let Some(cluster) = consumer.client().fetch_cluster_id(LOOKUP_TIMEOUT) {
             knows_cluster = results.send(Command::Cluster(cluster)).is_ok();
         }

@@ -86,7 +86,7 @@ impl KafkaConsumer {
         // Topics that match a pattern are inspected when they are assigned.
         state.inspect_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
         let state = Arc::new(Mutex::new(state));
-        // Otherwise the threads that were started would wait forever.
+        // If the start fails, stop the helper threads that are already running, or they would wait forever.
         let stop_helper_threads = |_: &KafkaError| lock(&state).stop_helper_threads();
         let session = Session::start(config, &state, &commands).inspect_err(stop_helper_threads)?;
         let (ended_tx, ended) = oneshot::channel();

@@ -19,10 +19,12 @@ use crate::names;
 #[derive(Debug)]
 pub(crate) struct GroupContext {
     state: Arc<Mutex<ConsumerState>>,
+    /// See [`callback_count`](Self::callback_count).
     callback_count: AtomicU64,
-    /// The client logs at debug level for its topic IDs. Only the lines that the user asked for are passed on.
+    /// The most verbose log level to pass on to `tracing`. The client itself always logs at debug level, because
+    /// topic IDs are read from its log.
     max_level: u8,
-    /// Another client has taken over the state.
+    /// Whether this client has been replaced by another one, which now owns the state.
     retired: AtomicBool,
 }
 
@@ -108,9 +110,10 @@ impl ConsumerContext for GroupContext {
     fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         match rebalance {
             _ if self.is_retired() => {}
-            // A pause outlives the assignment in which it was made, however that ended. Resume before the assignment
-            // takes effect: afterwards the call races with the client's own start of the partition, and the client
-            // silently discards whichever of the two it sees as outdated (confluentinc/librdkafka#5591).
+            // A partition stays paused even after its assignment has ended, so resume it when it is assigned again.
+            // Do so before the assignment takes effect. A later call would race with the client's own start of the
+            // partition, and the client silently discards whichever operation it sees as outdated
+            // (confluentinc/librdkafka#5591).
             Rebalance::Assign(list) => {
                 if let Err(error) = consumer.resume(&TopicPartitionList::clone(list)) {
                     tracing::error!(%error, "partitions that may be paused could not be resumed");

@@ -17,16 +17,18 @@ use crate::names;
 /// An error that the client normally repeats is considered resolved when it has not been reported for this long.
 const ISSUE_TTL: Duration = Duration::from_secs(60);
 
+// The names of the health issues.
 const CLIENT_ISSUE: &str = "kafka client";
 pub(crate) const SECURITY_ISSUE: &str = "kafka security";
 const UNREADABLE_ISSUE: &str = "kafka unreadable messages";
 pub(crate) const COMMITS_ISSUE: &str = "kafka commits";
 pub(crate) const TRANSACTION_ISSUE: &str = "kafka open transaction";
-/// The names of all health issues of a consumer.
+/// The names of all health issues that a consumer's poll thread reports.
 pub(crate) const ISSUES: [&str; 8] =
     [CLIENT_ISSUE, SECURITY_ISSUE, UNREADABLE_ISSUE, COMMITS_ISSUE, TRANSACTION_ISSUE, READING_ISSUE, TOPICS_ISSUE, GROUP_ISSUE];
 
-/// Reports an issue that fails readiness only if the consumer can't work at all.
+/// Reports an issue. It degrades the health if the consumer `can_work` at least partly, and otherwise fails
+/// readiness.
 pub(crate) fn report(health: &HealthCell, name: &str, reason: String, can_work: bool) {
     if can_work { health.degrade(name, reason) } else { health.fail_readiness(name, reason) }
 }
@@ -161,8 +163,8 @@ impl ClientHealth {
         self.partitions.can_work = can_work;
     }
 
-    /// Records from the client's statistics whether it is a group member and which partitions are stalled. `all` is
-    /// false if a paused partition has made no progress.
+    /// Records from the client's statistics whether it is a group member and which partitions are stalled.
+    /// `all_fetched` is false if a paused partition has made no progress.
     pub(crate) fn observe_statistics(
         &mut self,
         is_member: bool,

@@ -1,7 +1,8 @@
 //! Reports a consumer that stays outside its group, and detects a lost `JoinGroup` response.
 //!
-//! librdkafka waits for that response for `max.poll.interval.ms`, because a rebalance may take that long. Only the
-//! coordinator can tell the two cases apart: it holds the response back only while the group prepares a rebalance.
+//! librdkafka waits up to `max.poll.interval.ms` for that response, because a rebalance may take that long. Only the
+//! coordinator can tell a slow rebalance from a lost response: it holds the response back only while the group
+//! prepares a rebalance.
 
 use std::time::Duration;
 
@@ -9,18 +10,22 @@ use einmal::worker::HealthCell;
 
 pub(crate) const GROUP_ISSUE: &str = "kafka group";
 
-/// A consumer that replaces a killed one waits for one session timeout. This much more is still normal.
+/// How long beyond the session timeout a consumer may stay outside its group. A consumer that replaces a killed one
+/// normally waits for one session timeout.
 const MARGIN: Duration = Duration::from_secs(5);
-/// With the interval of the statistics, the issue appears within a minute.
+/// The upper limit of the time outside the group before it is reported. Including the interval of the client's
+/// statistics, the issue appears within a minute.
 const MAX_WAIT: Duration = Duration::from_secs(50);
 
-/// librdkafka's join states.
+// Two of librdkafka's join states.
 const STEADY: &str = "steady";
 const WAIT_JOIN: &str = "wait-join";
 
-/// A single response could have crossed the end of a rebalance.
+/// How many times in a row the coordinator must report that no rebalance is being prepared, before the `JoinGroup`
+/// response counts as lost. A single report could coincide with the end of a rebalance.
 const CONFIRMATIONS: u8 = 2;
 
+/// Tracks whether the consumer is in its group, and for how long it has not been.
 #[derive(Debug)]
 pub(crate) struct Membership {
     health: HealthCell,
@@ -31,7 +36,7 @@ pub(crate) struct Membership {
     client_created_at: Duration,
     /// The `join_state` from librdkafka's statistics.
     join_state: String,
-    /// The coordinator waits for other members.
+    /// Whether the coordinator is waiting for other members to join.
     rebalancing: bool,
     /// How often in a row the coordinator had no rebalance in preparation while the client waited for its response.
     confirmations: u8,
@@ -98,7 +103,8 @@ impl Membership {
         self.was_member && self.outside_for(now) < self.max_wait
     }
 
-    /// Whether to ask the coordinator for the group's state, so that it is known when the issue is due.
+    /// Whether to ask the coordinator for the group's state now, so that the state is known by the time the issue is
+    /// reported.
     pub(crate) fn needs_group_state(&self, now: Duration) -> bool {
         self.join_state == WAIT_JOIN && self.outside_for(now) >= self.max_wait / 2
     }

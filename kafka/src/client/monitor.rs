@@ -63,7 +63,7 @@ impl ConsumerState {
                     metrics::gauge!(names::LAG, "group" => group, "topic" => topic, "partition" => number);
                 partition.lag.export(gauge, lag);
             }
-            // A partition without a leader would fail the request for all others.
+            // Probe only partitions with a leader, because one without would fail the whole request for end offsets.
             if partition_stats.is_some_and(|partition_stats| partition_stats.leader >= 0) {
                 with_leader.push((tp.clone(), partition.epoch));
             }
@@ -96,7 +96,8 @@ impl ConsumerState {
         self.probe(Request { partitions: with_leader, group_state: self.membership.needs_group_state(now) });
     }
 
-    /// The issue never fails readiness, because no other consumer could read these partitions either.
+    /// Reports the partitions that an open transaction blocks. The issue never fails readiness, because no other
+    /// consumer could read these partitions either.
     fn report_open_transactions(&self, blocked: &[String]) {
         let reason = (!blocked.is_empty()).then(|| {
             format!(
@@ -109,6 +110,7 @@ impl ConsumerState {
         self.health.set_degraded(TRANSACTION_ISSUE, reason);
     }
 
+    /// Sends `request` to the probe thread, unless the request is empty or another one is in flight.
     fn probe(&mut self, request: Request) {
         let is_due = !self.probing && (request.group_state || !request.partitions.is_empty());
         if let Some(prober) = self.prober.as_ref().filter(|_| is_due) {

@@ -2,7 +2,8 @@
 //! partitions.
 //!
 //! The client must be polled continuously, or the group reassigns its partitions. So the loop only ever waits for the
-//! next command, and only briefly. Client events wake the thread as commands, and it polls for settled deliveries.
+//! next command, and only briefly. A client event wakes the thread by sending it a command. Settled deliveries
+//! usually don't, so the thread checks for them periodically.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -28,11 +29,12 @@ const TICK: Duration = Duration::from_millis(100);
 const MAINTENANCE_INTERVAL: Duration = SETTLE_POLL_INTERVAL;
 /// The maximum number of consecutive polls before the loop does its other work.
 const MAX_POLLS_PER_TURN: usize = 256;
-/// The client's own thread serves a seek, without a request to the broker.
+/// The timeout of a seek, which the client's own thread serves without a request to the broker.
 const SEEK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client that is being replaced may take to give up its assignment.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A static member sends `LeaveGroup` shortly after its revocation, and only if it is not being closed by then.
+/// How long a static member keeps polling after its revocation. The client sends `LeaveGroup` shortly after the
+/// revocation, but only if it is not being closed by then.
 const STATIC_LEAVE_GRACE: Duration = Duration::from_millis(500);
 
 pub(crate) struct Poller<'a> {
@@ -41,15 +43,18 @@ pub(crate) struct Poller<'a> {
     is_static: bool,
     next_maintenance: Duration,
     next_health_check: Duration,
-    /// Known once a message has arrived. The cluster's ID does not depend on the bootstrap list.
+    /// The origin of the deliveries, set when the first message arrives. It names the cluster by its ID, which does
+    /// not depend on the bootstrap list.
     origin: OnceCell<Origin>,
 }
 
 /// The result of one poll.
 enum Polled {
+    /// A message or a callback was served.
     Event,
     /// A message that used up the capacity of its partition.
     Full,
+    /// The client had nothing to serve.
     Empty,
 }
 
@@ -350,7 +355,7 @@ impl<'a> Poller<'a> {
             // consumer with the same `group.instance.id`.
             let mut state = self.consumer.context().state();
             let all = state.ledger.all();
-            return state.revoke(&all, false);
+            return state.revoke(&all, /* lost */ false);
         }
         self.consumer.unsubscribe();
         while !self.consumer.context().state().ledger.is_empty() && now() < close_by {

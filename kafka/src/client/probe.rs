@@ -18,14 +18,16 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct Request {
+    /// The partitions whose end offsets to read.
     pub(crate) partitions: Vec<(Arc<TopicPartition>, Epoch)>,
+    /// Whether to read the state of the group too.
     pub(crate) group_state: bool,
 }
 
-/// A failed request has an empty response.
+/// The probe's findings. They are empty if the request failed.
 #[derive(Debug, Default)]
 pub(crate) struct Response {
-    /// With `read_committed`, these are the last stable offsets.
+    /// The end offset of each partition. With `read_committed`, this is the last stable offset.
     pub(crate) ends: Vec<(Arc<TopicPartition>, Epoch, i64)>,
     /// Whether the coordinator is preparing a rebalance.
     pub(crate) rebalancing: Option<bool>,
@@ -47,7 +49,7 @@ pub(crate) fn run(
                 cached = client;
                 response
             }
-            // The next request gets new connections and new metadata.
+            // Drop the client, so that the next request gets new connections and new metadata.
             Some(Err(error)) => {
                 tracing::debug!(%error, "the end offsets or the group's state could not be read");
                 Response::default()

@@ -78,7 +78,7 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         Self { config, password, context, slot: Mutex::default(), creation: AssertUnwindSafe::default() }
     }
 
-    /// Creates the first producer now, unless its password must be fetched first.
+    /// Creates the first producer now, unless its password must be fetched first. `purpose` appears in the error.
     pub(crate) fn started(self, purpose: &str) -> Result<Self, KafkaError> {
         if self.password.is_none() {
             let action = format!("the producer for {purpose} could not be created");
@@ -103,6 +103,7 @@ impl<C: ClientContext + Clone + 'static> ReplaceableProducer<C> {
         Some((*generation, producer.clone()?))
     }
 
+    /// Returns the current producer, creating one if there is none.
     pub(crate) async fn get(&self) -> Result<(Generation, FutureProducer<C>), String> {
         if let Some(current) = self.current() {
             return Ok(current);

@@ -53,6 +53,7 @@ impl PasswordRotation {
         close: CancellationToken,
     ) -> Result<(), KafkaError> {
         let health = self.worker.health();
+        // The outer `None` means shutdown, and the inner one that the worker has failed permanently.
         let Some(Some(mut current_password)) = stop_intake.run_until_cancelled(self.next_password(None)).await else {
             return Ok(());
         };

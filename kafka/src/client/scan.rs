@@ -120,7 +120,7 @@ impl Scan {
                     (message.offset() >= end - 1).then(|| message.partition())
                 }
                 Some(Err(ClientError::PartitionEOF(partition))) => Some(partition),
-                // Fail here, because the client would skip a batch that it can't decompress.
+                // Fail instead of polling on, because the client would skip a batch that it can't decompress.
                 Some(Err(error)) if !is_transient(code(&error)) => {
                     return Err(self.read_error(&error.to_string()));
                 }

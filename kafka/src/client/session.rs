@@ -15,7 +15,8 @@ use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::source::Command;
 
-/// How long a new session waits for the old client to close. An unresponsive broker can delay that much longer.
+/// How long a new session waits for the old client to close. With an unresponsive broker, closing can take much
+/// longer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Session {
@@ -69,7 +70,7 @@ impl Session {
         Ok(Self { consumer, threads: [committer, metadata_thread] })
     }
 
-    /// Closes this session in the background, and waits for that for a limited time.
+    /// Closes this session in the background, and waits up to [`CLOSE_TIMEOUT`] for that to finish.
     pub(crate) fn retire(self) -> Result<(), KafkaError> {
         let context = self.consumer.context().clone();
         context.retire();

@@ -28,16 +28,17 @@ impl ConsumerState {
              group and reads the new topic from the start"
         );
         let partitions: Vec<_> = self.ledger.all().into_iter().filter(|(name, _)| name == topic).collect();
-        self.revoke(&partitions, true);
+        self.revoke(&partitions, /* lost */ true);
         self.restart = Some(RestartReason::TopicRecreated);
     }
 
-    /// Advances the checks, and returns the partitions that the client must now seek to their start.
+    /// Advances the [`StartCheck`] of each partition, and returns the partitions that the client must now seek to
+    /// their start.
     pub(crate) fn check_start_offsets(&mut self, now: Duration) -> Vec<Arc<TopicPartition>> {
         let (mut lookups, mut rewinds) = (Vec::new(), Vec::new());
         for partition in self.ledger.iter_mut() {
             let topic = &*partition.tp.topic;
-            // The ID is logged before the first message arrives, unless the broker has no topic IDs.
+            // The client logs the topic's ID before the first message arrives, unless the broker has no topic IDs.
             let can_compare = || self.topic_ids.is_known(topic) || !partition.is_new();
             partition.start = match &partition.start {
                 StartCheck::Unchecked { retry_at } if now >= *retry_at => {

@@ -1,4 +1,5 @@
-//! The state of the poll thread: assigned partitions, health, and the channels to the helper threads.
+//! The state of the poll thread (assigned partitions, health, and the channels to the helper threads), and how it
+//! handles commands, assignments, revocations and commit results.
 //!
 //! Only the poll thread uses it, in its loop and in the callbacks that the client runs during a poll.
 
@@ -28,8 +29,8 @@ use crate::source::{Command, DeliveryQueue, Epoch, TopicPartition};
 
 /// The delay after a failed commit.
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The delay after the broker responds that this member does not own the partition. Either a revocation is about to
-/// arrive, or the client has just rejoined and the next commit carries its new generation.
+/// The commit retry delay after the broker responds that this member does not own the partition. Either a revocation
+/// is about to arrive, or the client has just rejoined and the next commit carries its new generation.
 const COMMIT_RETRY_DELAY_IF_LOST: Duration = Duration::from_secs(1);
 /// How often the thread checks for settled deliveries while any are in flight. A single settle does not wake it.
 pub(crate) const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -81,6 +82,7 @@ pub(crate) struct ConsumerState {
     pub(crate) fetch_timeout: Duration,
     pub(crate) membership: Membership,
     pub(crate) topic_ids: TopicIds,
+    /// Set when the client must be replaced.
     pub(crate) restart: Option<RestartReason>,
     /// Whether dispatching has stopped for shutdown.
     pub(crate) stopping: bool,
@@ -178,8 +180,8 @@ impl ConsumerState {
     /// Drains and releases `partitions`. If they are `lost`, another member may own them already, so nothing is
     /// committed.
     pub(crate) fn revoke(&mut self, partitions: &PartitionList, lost: bool) {
-        // Running handlers may finish even then. They hold their claims, and would run again if they were
-        // interrupted.
+        // Let running handlers finish even if the partitions are lost. They hold their claims, and their messages
+        // would run again if they were interrupted.
         self.drain(partitions);
         if !lost {
             self.final_commit(partitions);
@@ -244,7 +246,7 @@ impl ConsumerState {
         }
     }
 
-    /// Counts an offset reset and has it logged.
+    /// Counts an offset reset, and asks the topics thread to log it.
     pub(crate) fn reset(&self, reset: Reset) {
         metrics::counter!(names::OFFSET_RESETS).increment(1);
         if let Some(topics_thread) = &self.topics {

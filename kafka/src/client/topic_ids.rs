@@ -1,9 +1,9 @@
 //! Detects topics that were deleted and recreated, by their topic IDs.
 //!
-//! librdkafka keeps its position when a topic's ID changes, and the broker accepts commits by topic name. Either would
-//! skip the start of the new topic. rdkafka has no call that returns a topic ID, but librdkafka logs every change
-//! before it fetches with the new ID. Each commit carries the ID in its metadata, so that the next owner of a
-//! partition recognizes an offset that belongs to a deleted topic.
+//! librdkafka keeps its position when a topic's ID changes, and the broker accepts commits by topic name. Either
+//! behaviour would make the group skip the start of the new topic. rdkafka has no call that returns a topic ID, but
+//! librdkafka logs every change before it fetches with the new ID. Each commit carries the ID in its metadata, so
+//! that the next owner of a partition recognizes an offset that belongs to a deleted topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,11 +26,12 @@ pub(crate) fn parse<'a>(facility: &str, line: &'a str) -> Option<(&'a str, &'a s
 pub(crate) struct TopicIds {
     current: BTreeMap<String, String>,
     recreated: BTreeSet<String>,
-    /// Mirroring tools copy commit metadata to another cluster, where the same records have another topic ID.
+    /// The cluster's ID, which is part of the commit metadata. Mirroring tools copy that metadata to another cluster,
+    /// where the same records have another topic ID.
     pub(crate) cluster: Option<String>,
     /// False once the broker has refused commit metadata as too large.
     pub(crate) accepts_metadata: bool,
-    /// `auto.offset.reset` is `error`, so the user decides where a partition without an offset starts.
+    /// Whether `auto.offset.reset` is `error`, so that the user decides where a partition without an offset starts.
     requires_committed_offset: bool,
 }
 
@@ -68,7 +69,8 @@ impl TopicIds {
         let Some(metadata) = committed else { return recreated && !self.requires_committed_offset };
         match (self.prefix().and_then(|prefix| metadata.strip_prefix(&prefix)), self.current.get(topic)) {
             (Some(committed_id), Some(id)) => committed_id != id,
-            // An offset without an ID may be from an older release that has not noticed the new topic.
+            // An offset without a topic ID may have been committed by an older version of Einmal, which does not
+            // notice a recreated topic.
             _ => recreated,
         }
     }

@@ -1,8 +1,12 @@
 //! The thread that compares topic settings with the worker's expectations. It also logs offset resets.
 //!
-//! It warns of three risks. A message that is redelivered after its outcome has expired runs again. A dead letter
-//! whose topic is missing, or has too low a size limit, leaves its message unsettled. A compacted topic deletes
-//! dead letters. These are only warnings, and a broker that does not return the settings blocks nothing.
+//! It warns of three risks:
+//!
+//! - A topic retains messages for longer than the store retains outcomes, so a late redelivery would run again.
+//! - A dead-letter topic is missing or has too low a size limit, so a failed message would stay unsettled.
+//! - A dead-letter topic is compacted, so the broker would delete dead letters.
+//!
+//! These are only warnings. The worker also runs if the broker does not return the settings.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +47,7 @@ pub(crate) enum TopicEvent {
 }
 
 /// Starts the thread. It checks each topic once, if there are expectations, and ends when the returned sender is
-/// dropped. Nothing waits for it.
+/// dropped. Shutdown does not wait for the thread.
 pub(crate) fn watch(
     client: ClientConfig,
     expectations: Option<Expectations>,
@@ -244,7 +248,7 @@ enum Retention {
 }
 
 /// Returns how long a topic with these settings retains messages. A compacted topic retains the last message of each
-/// key forever, unless its policy also includes `delete`.
+/// key forever, unless its `cleanup.policy` also includes `delete`.
 fn retention(cleanup_policy: Option<&str>, retention_ms: Option<&str>) -> Retention {
     let Some(policy) = cleanup_policy else { return Retention::Unknown };
     if !policy.split(',').any(|part| part.trim() == "delete") {

@@ -72,7 +72,7 @@ pub(crate) fn brokers(client: &ClientConfig) -> Result<(), InvalidSetting> {
 
 pub(super) fn group(client: &ClientConfig) -> Result<String, InvalidSetting> {
     match client.get("group.id") {
-        // With the whitespace, it would name another group than intended, and would differ from the scope.
+        // A name with surrounding whitespace would select another group than intended, and differ from the scope.
         Some(group) if group.trim().len() < group.len() && !group.trim().is_empty() => {
             Err(InvalidSetting::new("group.id", format!("must have no space around it, not {group:?}")))
         }
@@ -88,8 +88,9 @@ fn is_off(value: &str) -> bool {
     ["false", "f", "0"].contains(&value.to_ascii_lowercase().as_str())
 }
 
-/// Turns off the settings that would commit unsettled offsets. A setting that the user turned on is rejected instead
-/// of overridden, because the user expects it to take effect.
+/// Turns off the settings that would commit unsettled offsets, and `enable.partition.eof`. A setting that the user
+/// turned on is rejected instead of overridden, because the user expects it to take effect. Also rejects the new
+/// consumer group protocol if librdkafka is too old for it.
 pub(super) fn force_safe_settings(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     for field in ["enable.auto.commit", "auto.commit.enable", "enable.auto.offset.store"] {
         if client.get(field).is_some_and(|value| !is_off(value)) {
@@ -108,6 +109,7 @@ pub(super) fn force_safe_settings(client: &mut ClientConfig) -> Result<(), Inval
 
     let (version, name) = get_rdkafka_version();
     let new_protocol = client.get("group.protocol").is_some_and(|p| p.eq_ignore_ascii_case("consumer"));
+    // The version is encoded as `0xMMmmrrpp`, so this is the final release 2.15.0.
     if new_protocol && version < 0x020f_00ff {
         let problem = format!(
             "must be classic: the consumer protocol needs librdkafka 2.15, and this is {name}, which fails \
@@ -174,6 +176,7 @@ pub(super) fn resets_to_end(client: &ClientConfig) -> bool {
     ["latest", "largest", "end"].iter().any(|end| reset.eq_ignore_ascii_case(end))
 }
 
+/// Rejects a mix of cooperative and eager assignment strategies.
 pub(super) fn strategy(client: &ClientConfig) -> Result<(), InvalidSetting> {
     const FIELD: &str = "partition.assignment.strategy";
     let names = client.get(FIELD).unwrap_or_default().split(',').map(str::trim);
@@ -189,7 +192,7 @@ pub(super) fn strategy(client: &ClientConfig) -> Result<(), InvalidSetting> {
     ))
 }
 
-/// Returns the session timeout and the maximum poll interval.
+/// Validates and returns the session timeout and the maximum poll interval.
 pub(super) fn intervals(
     client: &ClientConfig,
     limits: &Limits,
@@ -234,6 +237,7 @@ pub(crate) fn accepted_by_client(client: &ClientConfig, kind: RDKafkaType) -> Re
     }
 }
 
+/// Parses the setting `field` as milliseconds. `default` applies if it is not set.
 pub(crate) fn millis(
     client: &ClientConfig,
     field: &'static str,
@@ -255,7 +259,7 @@ pub(crate) fn without_group(client: &ClientConfig) -> ClientConfig {
     config
 }
 
-/// Consumer settings, for each of which a client without a group would log a warning.
+/// The settings that apply only to a consumer. A client without a group would log a warning for each.
 const CONSUMER_SETTINGS: [&str; 25] = [
     "allow.auto.create.topics",
     "auto.commit.interval.ms",

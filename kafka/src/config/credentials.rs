@@ -13,6 +13,7 @@ pub(crate) fn set(
     let protocol = client.get("security.protocol").unwrap_or_default().to_ascii_lowercase();
     tls.check((!protocol.ends_with("ssl")).then_some("`security.protocol` is neither SSL nor SASL_SSL"))?;
     let roots = tls.roots(false);
+    // `own` holds the CA certificates that the user has configured.
     if let Some(own) = roots.own {
         // The client uses the system's CA certificates by default only if no others are set.
         client.set("ssl.ca.pem", own).remove("ssl.ca.location");

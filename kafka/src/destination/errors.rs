@@ -25,6 +25,7 @@ pub(super) struct ProducerErrors {
 #[derive(Default)]
 struct ErrorState {
     last: Option<String>,
+    /// Whether the last error was a failed authentication or TLS handshake.
     is_refused: bool,
     /// Why the last producer was closed. This is reported for the records that it discarded.
     closed_reason: Option<String>,

@@ -1,7 +1,7 @@
 //! The lag of one partition: the offsets from its first unsettled message to the end of its log.
 //!
-//! The committed offset is no measure for it, because it stays before trailing transaction markers, aborted records and
-//! compacted gaps. When every received message is settled, the client's own position counts instead.
+//! The committed offset is not a good measure of lag, because it stays before trailing transaction markers, aborted
+//! records and compacted gaps. When every received message is settled, the client's own position is used instead.
 
 use std::time::Duration;
 
@@ -15,10 +15,12 @@ pub(crate) struct Lag {
     pub(crate) probed_end: Option<i64>,
     /// Every message before this offset has been received.
     drained_to: Option<i64>,
+    /// The consumer's position at the previous measurement.
     position: Option<i64>,
     /// The last stable offset while the high watermark is ahead of it, and when that offset was first seen.
     open_transaction: Option<(i64, Duration)>,
-    /// Reset when the assignment ends, so that a sum over all consumers counts each partition once.
+    /// The exported gauge. It is reset when the assignment ends, so that a sum over all consumers counts each
+    /// partition once.
     gauge: Option<metrics::Gauge>,
 }
 
@@ -26,6 +28,7 @@ pub(crate) struct Lag {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LagSample {
     pub(crate) lag: Option<i64>,
+    /// Whether the position has changed since the previous measurement.
     pub(crate) advanced: bool,
     /// The worker has no message of this partition, and the client does not fetch the messages that exist.
     pub(crate) starved: bool,
@@ -55,7 +58,8 @@ impl Lag {
     }
 
     /// Returns the first offset of the oldest open transaction, and for how long it has been seen. `statistics` is
-    /// `None` when they are outdated. With `read_uncommitted` the client reports the high watermark for both offsets.
+    /// `None` when they are outdated. With `read_uncommitted` no transaction is found, because the client then
+    /// reports the high watermark as the last stable offset.
     pub(crate) fn track_transaction(
         &mut self,
         statistics: Option<&Statistics>,

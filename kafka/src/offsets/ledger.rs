@@ -1,4 +1,5 @@
-//! The table of currently assigned partitions, which dispatches their messages fairly.
+//! The table of currently assigned partitions. It dispatches their messages fairly, and passes acks and commit
+//! results to the right [`Epoch`] of each partition.
 //!
 //! Each partition has a quota of deliveries in flight and of waiting messages. Without quotas, the messages behind
 //! one stuck message would fill the worker, and a backlog would be processed one partition at a time.
@@ -52,7 +53,8 @@ impl Ledger {
         self.partitions.entry(topic).or_default().insert(partition, new);
     }
 
-    /// Begins a new epoch within the same assignment. The client retains its pause, so the new epoch must know of it.
+    /// Begins a new epoch for a partition that stays assigned. The client keeps a paused partition paused, so the new
+    /// epoch inherits that state.
     pub(crate) fn restart_epoch(&mut self, topic: &str, partition: i32, start: StartCheck) {
         let Some(paused) = self.get(topic, partition).map(Partition::is_paused) else { return };
         self.assign(topic, partition, start);
@@ -154,6 +156,7 @@ impl Ledger {
         waiting.messages == 0 || self.waiting.may_take(waiting.twice(), self.has_single_partition())
     }
 
+    /// Applies `update` to the partition, if it is assigned, and adjusts the quotas to the change.
     fn update_partition<T>(
         &mut self,
         topic: &str,
@@ -208,7 +211,7 @@ impl Ledger {
         }
     }
 
-    /// Moves recalled deliveries back to their partition's backlog, once their redelivery is due.
+    /// Moves [recalled](super::partition) deliveries back to their partition's backlog, once their redelivery is due.
     pub(crate) fn redeliver(&mut self, now: Duration) {
         let Self { partitions, waiting, .. } = self;
         for partition in partitions.values_mut().flat_map(BTreeMap::values_mut) {

@@ -1,4 +1,7 @@
 //! The state of one assigned partition: its backlog, its deliveries in flight, and its commits.
+//!
+//! A delivery that is dropped unsettled starts a *recall*. To preserve order, the partition stops dispatching, waits
+//! for its deliveries in flight, and then redelivers all unsettled messages in a new [`DispatchRound`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,6 +43,7 @@ pub(crate) struct Partition {
     waiting_bytes: usize,
     /// Whether the client has paused the partition.
     paused: bool,
+    /// Whether the partition was ever paused in this epoch.
     was_paused: bool,
     next_commit_at: Duration,
     commit_sent_at: Option<Duration>,
@@ -51,12 +55,14 @@ pub(crate) struct Partition {
 /// the check is complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StartCheck {
+    /// The committed offset must be looked up, at `retry_at` or later.
     Unchecked {
         retry_at: Duration,
     },
     LookingUp,
-    /// The metadata of the committed offset, if there is one.
+    /// The lookup has returned the metadata of the committed offset, or `None` if the group has no offset.
     Found(Option<String>),
+    /// The offset belongs to a deleted topic, so the client must seek to the start, at `retry_at` or later.
     Rewind {
         retry_at: Duration,
     },
@@ -66,8 +72,7 @@ pub(crate) enum StartCheck {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Open,
-    /// A delivery was dropped unsettled during normal operation. To preserve order, all deliveries in flight are
-    /// recalled, and then redelivered from the first unsettled one on.
+    /// A recall is in progress. Handlers that still run at `cancel_handlers_at` are cancelled.
     Recalling {
         cancel_handlers_at: Duration,
         redeliver_at: Duration,
@@ -272,7 +277,7 @@ impl Partition {
         self.tracker.in_flight().is_some() || self.tracker.final_commit_due().is_some()
     }
 
-    /// Returns since when commits for settled offsets have been failing or getting no response.
+    /// Returns the time at which commits began to fail or to go unanswered, if settled offsets are still uncommitted.
     pub(crate) fn no_commit_since(&self) -> Option<Duration> {
         self.failing_since.or(self.commit_sent_at).filter(|_| self.has_uncommitted())
     }

@@ -27,11 +27,12 @@ pub(crate) type StalledPartition = (Arc<TopicPartition>, &'static str);
 #[derive(Debug)]
 pub(super) struct PartitionHealth {
     health: HealthCell,
-    /// While this is true, the issue does not fail readiness.
+    /// Whether the consumer reads at least some of its partitions, or has none. If so, the issue does not fail
+    /// readiness.
     pub(super) can_work: bool,
     /// The last error that the client has reported.
     last_error: Option<String>,
-    /// Whether the previous statistics were healthy. An error clears only after two healthy statistics in a row,
+    /// Whether the previous statistics report was healthy. An error clears only after two healthy reports in a row,
     /// because the first may be older than the error.
     was_healthy: bool,
     /// The stalled partitions, each with the start and the cause of its stall.

@@ -11,13 +11,14 @@ use super::{ISSUE_TTL, report};
 
 pub(super) const TOPICS_ISSUE: &str = "kafka topics";
 
-/// The prefix of librdkafka's error for such a topic. The client reports it only once.
+/// The prefix of librdkafka's error for a subscribed topic that is missing or not authorized. The client reports the
+/// error only once.
 const NOT_AVAILABLE: &str = "Subscribed topic not available: ";
 /// How often the broker is asked whether a missing topic exists now.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A pattern needs the metadata of all topics, so it is checked less often.
 const PATTERN_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The number of topics per check is limited, because shutdown waits for a check in flight.
+/// The maximum number of topics in one check. It is small, because shutdown waits for a check in flight.
 const MAX_TOPICS_PER_CHECK: usize = 3;
 
 pub(crate) fn is_pattern(subscribed: &str) -> bool {
