@@ -18,12 +18,12 @@ use einmal_tests::log_broker::id_of;
 use tokio_util::sync::CancellationToken;
 
 const PARTITIONS: usize = 6;
-const INCARNATIONS: usize = 20;
+const TOTAL_MEMBERS: usize = 20;
 const MESSAGES: usize = 10_000;
 const MAX_MEMBERS: usize = 3;
 
 /// A handler that writes a row in the outcome's transaction.
-struct Row {
+struct RowHandler {
     runs: Runs,
     /// Once this is cancelled, no run finishes.
     stuck: CancellationToken,
@@ -35,7 +35,7 @@ struct Member {
 }
 
 #[async_trait]
-impl TxHandler<SledStore> for Row {
+impl TxHandler<SledStore> for RowHandler {
     async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
         let id = context.key().id().as_str();
         self.runs.note(id);
@@ -55,7 +55,7 @@ fn join(topic: &Topic, strategy: &str, lease: Duration, store: &SledStore, runs:
     // A crashed member is evicted after this time.
     client.set("session.timeout.ms", "6000");
     let stuck = CancellationToken::new();
-    let row = Row { runs: runs.clone(), stuck: stuck.clone() };
+    let row = RowHandler { runs: runs.clone(), stuck: stuck.clone() };
     let policy = Policy::builder().lease(lease).build().unwrap();
     let worker = KafkaWorker::builder(topic.config(client).build().unwrap())
         .policy(policy)
@@ -66,47 +66,47 @@ fn join(topic: &Topic, strategy: &str, lease: Duration, store: &SledStore, runs:
     Member { running: Running::start(worker), stuck }
 }
 
-/// Checks that each committed message has its row, and that no offset has gone backwards since `before`.
-fn check(topic: &Topic, store: &SledStore, before: &mut [usize]) {
+/// Checks that each committed message has its row, and that no offset has gone backwards since `last_committed`.
+fn check_committed_offsets(topic: &Topic, store: &SledStore, last_committed: &mut [usize]) {
     let committed = topic.committed().unwrap();
     let rows = store.view("rows").unwrap();
     for (partition, end) in committed.into_iter().enumerate() {
         assert!(
-            before[partition] <= end,
+            last_committed[partition] <= end,
             "partition {partition} went back from {} to {end}",
-            before[partition]
+            last_committed[partition]
         );
-        for offset in before[partition]..end {
+        for offset in last_committed[partition]..end {
             let id = id_of(offset * PARTITIONS + partition);
             assert!(rows.get(id.as_bytes()).unwrap().is_some(), "{id} is committed without a row");
         }
-        before[partition] = end;
+        last_committed[partition] = end;
     }
 }
 
 /// Starts members one after another, and waits until each has settled a message. Then the oldest member leaves. Every
-/// `dying`-th member is instead dropped with work in flight, which simulates a crash.
-async fn churn_members(test: &str, strategy: &str, dying: usize) {
+/// `crash_every`-th member is instead dropped with work in flight, which simulates a crash.
+async fn churn_members(test: &str, strategy: &str, crash_every: usize) {
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let runs = Runs::default();
     // A crashed member holds its claims for this long. The lease must not expire for any other member.
-    let lease = Duration::from_secs(if dying > INCARNATIONS { 30 } else { 5 });
-    let (mut before, mut produced, mut deaths, mut interrupted) = (vec![0; PARTITIONS], 0, 0, 0);
+    let lease = Duration::from_secs(if crash_every > TOTAL_MEMBERS { 30 } else { 5 });
+    let (mut last_committed, mut produced, mut crashes, mut interrupted) = (vec![0; PARTITIONS], 0, 0, 0);
     let mut members = VecDeque::new();
-    for nth in 1..=INCARNATIONS {
+    for nth in 1..=TOTAL_MEMBERS {
         let member = join(&topic, strategy, lease, &store, &runs);
         let settled = member.running.until("a settle by the newest member", || {
             topic.produce(produced..produced + 120)?;
             produced += 120;
-            check(&topic, &store, &mut before);
+            check_committed_offsets(&topic, &store, &mut last_committed);
             let summary = member.running.worker().summary();
             Ok(summary.ran_ok + summary.duplicate > 0)
         });
         settled.await.unwrap();
         members.push_back(member);
-        if nth % dying == 0 {
+        if nth % crash_every == 0 {
             // Crash the newest member, because it is known to have partitions.
             let Member { running, stuck } = members.pop_back().unwrap();
             stuck.cancel();
@@ -117,26 +117,26 @@ async fn churn_members(test: &str, strategy: &str, dying: usize) {
             });
             busy.await.unwrap();
             interrupted += running.abandon().await;
-            deaths += 1;
+            crashes += 1;
         } else if members.len() > MAX_MEMBERS {
             members.pop_front().unwrap().running.stop().await.unwrap();
         }
-        check(&topic, &store, &mut before);
+        check_committed_offsets(&topic, &store, &mut last_committed);
     }
     // Round up, so that all partitions end at the same offset.
     let total = produced.max(MESSAGES).next_multiple_of(PARTITIONS);
     topic.produce(produced..total).unwrap();
     let last = &members.back().unwrap().running;
     let all = last.until("the commit of everything", || {
-        check(&topic, &store, &mut before);
-        Ok(before.iter().sum::<usize>() == total)
+        check_committed_offsets(&topic, &store, &mut last_committed);
+        Ok(last_committed.iter().sum::<usize>() == total)
     });
     all.await.unwrap();
     for member in members {
         member.running.stop().await.unwrap();
     }
-    check(&topic, &store, &mut before);
-    assert_eq!(before, vec![total / PARTITIONS; PARTITIONS]);
+    check_committed_offsets(&topic, &store, &mut last_committed);
+    assert_eq!(last_committed, vec![total / PARTITIONS; PARTITIONS]);
 
     let rows = store.view("rows").unwrap();
     for number in 0..total {
@@ -154,7 +154,7 @@ async fn churn_members(test: &str, strategy: &str, dying: usize) {
     );
     store.close().await.unwrap();
     println!(
-        "{strategy}: {INCARNATIONS} members settled something, {deaths} died and left {interrupted} deliveries; \
+        "{strategy}: {TOTAL_MEMBERS} members settled something, {crashes} died and left {interrupted} deliveries; \
          {total} messages, {} IDs, {again} repeated runs",
         runs.ids()
     );

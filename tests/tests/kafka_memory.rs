@@ -22,26 +22,26 @@ use tokio_util::sync::CancellationToken;
 /// The million messages must wait on the broker, and not in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stuck_message_blocks_only_its_partition_and_memory_stays_bounded() {
-    const BEHIND: usize = 1_000_000;
-    const OTHERS: usize = 60_000;
+    const STUCK_PARTITION_MESSAGES: usize = 1_000_000;
+    const OTHER_PARTITION_MESSAGES: usize = 60_000;
     const SPAN: usize = 1_000;
     // librdkafka's prefetch queue holds up to 64 MiB, whatever the message size. Einmal's buffers are small in
     // comparison.
     const ALLOWED_GROWTH_KIB: usize = 160 * 1_024;
     let test = "stuck_message_blocks_only_its_partition_and_memory_stays_bounded";
     let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
-    topic.fill(0, BEHIND, 100).unwrap();
-    topic.fill(1, OTHERS, 100).unwrap();
+    topic.fill(0, STUCK_PARTITION_MESSAGES, 100).unwrap();
+    topic.fill(1, OTHER_PARTITION_MESSAGES, 100).unwrap();
 
-    let (release, behind) = (CancellationToken::new(), Arc::new(AtomicUsize::new(0)));
+    let (release, stuck_partition_runs) = (CancellationToken::new(), Arc::new(AtomicUsize::new(0)));
     let handler = {
-        let (release, behind) = (release.clone(), behind.clone());
+        let (release, stuck_partition_runs) = (release.clone(), stuck_partition_runs.clone());
         move |context: Context| {
-            let (release, behind) = (release.clone(), behind.clone());
+            let (release, stuck_partition_runs) = (release.clone(), stuck_partition_runs.clone());
             async move {
                 let position = context.delivery().position();
                 if position.partition() == Some(0) {
-                    behind.fetch_add(1, Ordering::SeqCst);
+                    stuck_partition_runs.fetch_add(1, Ordering::SeqCst);
                     if position.offset() == Some(0) {
                         release.cancelled().await;
                     }
@@ -59,16 +59,16 @@ async fn stuck_message_blocks_only_its_partition_and_memory_stays_bounded() {
         .unwrap();
     let before = resident_kib();
     let running = Running::start(worker);
-    let mut max = 0;
+    let mut peak_kib = 0;
     let others = running.until("the other partition to be committed", || {
-        max = max.max(resident_kib());
-        Ok(topic.committed()? == [0, OTHERS])
+        peak_kib = peak_kib.max(resident_kib());
+        Ok(topic.committed()? == [0, OTHER_PARTITION_MESSAGES])
     });
     others.await.unwrap();
-    let ran = behind.load(Ordering::SeqCst);
+    let ran = stuck_partition_runs.load(Ordering::SeqCst);
     assert!(ran <= SPAN, "{ran} messages of the stuck partition ran");
-    println!("{ran} of {BEHIND} ran behind the stuck message; {before} KiB resident before, {max} at most");
-    assert!(max < before + ALLOWED_GROWTH_KIB, "{before} KiB resident before, {max} at most");
+    println!("{ran} of {STUCK_PARTITION_MESSAGES} ran behind the stuck message; {before} KiB resident before, {peak_kib} at most");
+    assert!(peak_kib < before + ALLOWED_GROWTH_KIB, "{before} KiB resident before, {peak_kib} at most");
     release.cancel();
     running.until("the partition to resume", || Ok(topic.committed()?[0] > 50 * SPAN)).await.unwrap();
     running.stop().await.unwrap();

@@ -56,7 +56,7 @@ async fn zstd_batch_without_the_feature_is_reported_and_not_skipped() {
         let mut list = TopicPartitionList::new();
         list.add_partition_range(&topic, 0, 1);
         let list = observer.committed_offsets(list, TIMEOUT).unwrap_or_default();
-        list.elements().iter().filter_map(|one| one.offset().to_raw()).collect::<Vec<_>>()
+        list.elements().iter().filter_map(|element| element.offset().to_raw()).collect::<Vec<_>>()
     };
 
     let runs = Arc::new(Mutex::new(Vec::new()));
@@ -71,7 +71,7 @@ async fn zstd_batch_without_the_feature_is_reported_and_not_skipped() {
         .dead_letters(None)
         .build(MemoryStore::default(), handler)
         .unwrap();
-    let reports = |text| worker.health().read().reasons.iter().any(|reason| reason.contains(text));
+    let has_issue = |text| worker.health().read().reasons.iter().any(|reason| reason.contains(text));
     let stop = CancellationToken::new();
     produce(0, 10).await;
     produce(1, 10).await;
@@ -80,7 +80,7 @@ async fn zstd_batch_without_the_feature_is_reported_and_not_skipped() {
         compress("zstd").await;
         produce(0, 5).await;
         until("the health issue", TIMEOUT, || {
-            reports("the feature `zstd` of einmal-kafka") && reports(" at 10 ")
+            has_issue("the feature `zstd` of einmal-kafka") && has_issue(" at 10 ")
         })
         .await;
         compress("uncompressed").await;
@@ -88,20 +88,20 @@ async fn zstd_batch_without_the_feature_is_reported_and_not_skipped() {
         produce(1, 10).await;
         // The other partition makes progress. The issue stays, because the client keeps retrying the batch.
         until("the other partition", TIMEOUT, || committed() == [10, 20]).await;
-        let mut read_again = 0;
+        let mut read_attempts = 0;
         until("further attempts", TIMEOUT, || {
             for (key, _, _, value) in metrics.snapshot().into_vec() {
                 if let (einmal_kafka::names::UNREADABLE, DebugValue::Counter(count)) =
                     (key.key().name(), value)
                 {
                     // Taking a snapshot resets the counter.
-                    read_again += count;
+                    read_attempts += count;
                 }
             }
-            read_again >= 3
+            read_attempts >= 3
         })
         .await;
-        until("the health issue", TIMEOUT, || reports("the feature `zstd` of einmal-kafka")).await;
+        until("the health issue", TIMEOUT, || has_issue("the feature `zstd` of einmal-kafka")).await;
         stop.cancel();
     });
     ended.unwrap();

@@ -34,7 +34,7 @@ async fn backpressure_neither_loses_nor_duplicates_messages() {
 /// whole capacity, the test would hang.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_partition_leaves_capacity_for_the_others() {
-    const BEHIND: i64 = 4_000;
+    const BACKLOG: i64 = 4_000;
     for lanes in [Lanes::Partition, Lanes::Key] {
         let cluster = Cluster::new(3);
         let produce = |partition, numbers: std::ops::Range<i64>| {
@@ -45,7 +45,7 @@ async fn stalled_partition_leaves_capacity_for_the_others() {
             }
             cluster.producer.flush(TIMEOUT).unwrap();
         };
-        produce(0, 0..BEHIND);
+        produce(0, 0..BACKLOG);
         let all_three = Arc::new(Barrier::new(3));
         let handler = move |context: Context| {
             let (all_three, offset) = (Arc::clone(&all_three), context.delivery().position().offset());
@@ -74,27 +74,27 @@ async fn stalled_partition_leaves_capacity_for_the_others() {
                 now >= 512 && unchanged_polls > 30
             })
             .await;
-            produce(1, 0..BEHIND);
+            produce(1, 0..BACKLOG);
             produce(2, 0..1);
-            let all = BTreeMap::from([(0, BEHIND), (1, BEHIND), (2, 1)]);
+            let all = BTreeMap::from([(0, BACKLOG), (1, BACKLOG), (2, 1)]);
             until("all offsets to be committed", || cluster.committed("fair", 3) == all).await;
             shutdown.cancel();
             received
         };
         let (summary, held) = tokio::join!(worker.run(shutdown.clone()), script);
-        assert_eq!(summary.unwrap().ran_ok, 2 * BEHIND as u64 + 1, "{lanes:?}");
+        assert_eq!(summary.unwrap().ran_ok, 2 * BACKLOG as u64 + 1, "{lanes:?}");
         assert_eq!(held, 512, "one partition may use half of the worker's capacity");
     }
 }
 
 async fn frequent_pauses_cause_no_gap_and_no_duplicate(cluster: &Cluster) {
     let mut member = cluster.start(cluster.config("storm").queue(4, 1 << 20).pause_after(Duration::ZERO));
-    let mut got: BTreeMap<i32, Vec<i64>> = BTreeMap::new();
+    let mut received_offsets: BTreeMap<i32, Vec<i64>> = BTreeMap::new();
     for taken in 0..3 * COUNT {
         let incoming = member.next().await;
         let (partition, offset) = position_of(&incoming);
         assert_eq!(id(&incoming.delivery), format!("{partition}:{offset}"));
-        got.entry(partition).or_default().push(offset);
+        received_offsets.entry(partition).or_default().push(offset);
         incoming.ack.settle();
         // This sleep is long enough for the partitions to be paused.
         if taken % 40 == 0 {
@@ -102,7 +102,7 @@ async fn frequent_pauses_cause_no_gap_and_no_duplicate(cluster: &Cluster) {
         }
     }
     for partition in 0..3 {
-        assert_eq!(got[&partition], (0..COUNT).collect::<Vec<_>>(), "partition {partition}");
+        assert_eq!(received_offsets[&partition], (0..COUNT).collect::<Vec<_>>(), "partition {partition}");
     }
     let all = BTreeMap::from([(0, COUNT), (1, COUNT), (2, COUNT)]);
     until("all offsets to be committed", || cluster.committed("storm", 3) == all).await;
@@ -112,12 +112,12 @@ async fn frequent_pauses_cause_no_gap_and_no_duplicate(cluster: &Cluster) {
 async fn slow_message_blocks_only_its_own_partition(cluster: &Cluster) {
     const SPAN: usize = 50;
     let mut member = cluster.start(cluster.config("slow").max_span(SPAN));
-    let (mut slow, mut got) = (None, BTreeMap::<i32, i64>::new());
-    while got.get(&1) != Some(&COUNT) || got.get(&2) != Some(&COUNT) {
+    let (mut slow, mut received_offsets) = (None, BTreeMap::<i32, i64>::new());
+    while received_offsets.get(&1) != Some(&COUNT) || received_offsets.get(&2) != Some(&COUNT) {
         let incoming = member.next().await;
         let (partition, offset) = position_of(&incoming);
-        assert_eq!(offset, *got.entry(partition).or_default());
-        got.insert(partition, offset + 1);
+        assert_eq!(offset, *received_offsets.entry(partition).or_default());
+        received_offsets.insert(partition, offset + 1);
         if (partition, offset) == (0, 0) {
             slow = Some(incoming);
         } else {
@@ -129,20 +129,20 @@ async fn slow_message_blocks_only_its_own_partition(cluster: &Cluster) {
         tokio::time::timeout(Duration::from_millis(500), member.source.next()).await
     {
         assert_eq!(incoming.delivery.position().partition(), Some(0));
-        got.entry(0).and_modify(|next| *next = offset(&incoming) + 1);
+        received_offsets.entry(0).and_modify(|next| *next = offset(&incoming) + 1);
         incoming.ack.settle();
     }
     assert!(
-        got[&0] <= i64::try_from(SPAN).unwrap(),
+        received_offsets[&0] <= i64::try_from(SPAN).unwrap(),
         "{} messages were received from the unsettled one on",
-        got[&0]
+        received_offsets[&0]
     );
     assert_eq!(cluster.committed("slow", 3).get(&0), None);
     slow.expect("partition 0 has a first message").ack.settle();
-    while got[&0] < COUNT {
+    while received_offsets[&0] < COUNT {
         let incoming = member.next().await;
-        assert_eq!(offset(&incoming), got[&0]);
-        got.entry(0).and_modify(|next| *next += 1);
+        assert_eq!(offset(&incoming), received_offsets[&0]);
+        received_offsets.entry(0).and_modify(|next| *next += 1);
         incoming.ack.settle();
     }
     member.close().await;

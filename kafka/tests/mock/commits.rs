@@ -52,9 +52,9 @@ async fn stalled_message_holds_back_the_offset(cluster: &Cluster) {
     );
 
     let mut member = cluster.start(cluster.config("stalled"));
-    let again = member.take(11).await;
-    assert_eq!(again.iter().map(offset).collect::<Vec<_>>(), (10..21).collect::<Vec<_>>());
-    for incoming in again {
+    let redelivered = member.take(11).await;
+    assert_eq!(redelivered.iter().map(offset).collect::<Vec<_>>(), (10..21).collect::<Vec<_>>());
+    for incoming in redelivered {
         incoming.ack.settle();
     }
     member.close().await;
@@ -66,16 +66,16 @@ async fn deliveries_settled_during_a_revocation_are_committed(cluster: &Cluster)
     let mut taken = member.take(21).await;
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
     drop(member.source);
-    let span = taken[0].assignment.clone();
-    let end_what_runs = async {
-        span.closing.cancelled().await;
-        assert!(!span.lost.is_cancelled(), "deliveries in flight must be allowed to finish");
+    let assignment = taken[0].assignment.clone();
+    let finish_in_flight = async {
+        assignment.closing.cancelled().await;
+        assert!(!assignment.lost.is_cancelled(), "deliveries in flight must be allowed to finish");
         taken.drain(..5).for_each(|incoming| incoming.ack.settle());
         drop(taken);
     };
-    let (closed, ()) = tokio::join!(member.consumer.close(), end_what_runs);
+    let (closed, ()) = tokio::join!(member.consumer.close(), finish_in_flight);
     closed.unwrap();
-    assert!(span.lost.is_cancelled(), "the assignment must end with the close");
+    assert!(assignment.lost.is_cancelled(), "the assignment must end with the close");
     assert_eq!(cluster.committed("revoked", 1).get(&0), Some(&10));
 }
 
@@ -124,28 +124,28 @@ async fn dropped_deliveries_are_redelivered_in_order(cluster: &Cluster) {
         incoming.ack.settle();
     }
     let (third, second) = (taken.remove(3), taken.remove(2));
-    let mut returned = taken.remove(1);
+    let mut dropped = taken.remove(1);
     taken.remove(0).ack.settle();
-    let closing = returned.assignment.closing.clone();
+    let closing = dropped.assignment.closing.clone();
     assert!(!closing.is_cancelled());
-    returned.delivery = returned.delivery.with_attempt_hint(Some(1));
-    drop(returned);
+    dropped.delivery = dropped.delivery.with_attempt_hint(Some(1));
+    drop(dropped);
     until("the recall of the partition", || closing.is_cancelled()).await;
     assert!(!third.assignment.lost.is_cancelled(), "deliveries in flight must be allowed to finish");
     second.ack.settle();
     drop(third);
     // Drop any deliveries of offsets 8 to 20 that were dispatched before the recall.
-    let mut offered = Vec::new();
-    while offered.is_empty() || offered.len() < 15 {
+    let mut redelivered = Vec::new();
+    while redelivered.is_empty() || redelivered.len() < 15 {
         let incoming = member.next().await;
         if incoming.assignment.closing.is_cancelled() {
             continue;
         }
-        offered.push(incoming);
+        redelivered.push(incoming);
     }
-    let offsets: Vec<_> = offered.iter().map(offset).collect();
+    let offsets: Vec<_> = redelivered.iter().map(offset).collect();
     assert_eq!(offsets, [1, 3].into_iter().chain(8..21).collect::<Vec<_>>());
-    for incoming in offered {
+    for incoming in redelivered {
         incoming.ack.settle();
     }
     cluster.until_committed("back", 21).await;

@@ -16,10 +16,10 @@ use crate::support::{Cluster, Member, TIMEOUT, TOPIC};
 
 const DEAD_LETTER_TOPIC: &str = "orders.dead-letter";
 
-type Text = Option<&'static [u8]>;
+type Field = Option<&'static [u8]>;
 
 /// The key, payload and headers of a record to send.
-type Message = (Text, Text, &'static [(&'static str, Text)]);
+type Message = (Field, Field, &'static [(&'static str, Field)]);
 
 /// The key, payload and headers of a received record.
 type Received = (Option<Bytes>, Option<Bytes>, Vec<(String, Option<Bytes>)>);
@@ -69,10 +69,10 @@ async fn key_payload_and_headers_reach_the_delivery_and_the_dead_letter_unchange
     let taken = member.take(MESSAGES.len()).await;
     let last_at = Timestamp::from_micros(9);
     for (incoming, (key, payload, headers)) in taken.iter().zip(MESSAGES) {
-        let own = |text: Text| text.map(Bytes::from_static);
+        let to_bytes = |text: Field| text.map(Bytes::from_static);
         let headers =
-            headers.iter().map(|(name, value)| ((*name).to_owned(), own(*value))).collect::<Vec<_>>();
-        assert_eq!(parts(&incoming.delivery), (own(key), own(payload), headers));
+            headers.iter().map(|(name, value)| ((*name).to_owned(), to_bytes(*value))).collect::<Vec<_>>();
+        assert_eq!(parts(&incoming.delivery), (to_bytes(key), to_bytes(payload), headers));
         assert_eq!(incoming.delivery.sent_at(), Some(Timestamp::from_micros(1_700_000_000_123_000)));
         let dead_letter =
             DeadLetter::from_message(incoming.delivery.clone(), DeadLetterReason::Conflict, last_at);

@@ -15,12 +15,12 @@ async fn partition_without_an_offset_stays_reported_while_others_are_read() {
     (0..2).for_each(|partition| cluster.produce(partition, 0..10));
     let mut client = cluster.client();
     client.set("group.id", "strict").set("session.timeout.ms", "4000").set("heartbeat.interval.ms", "500");
-    let begin = |consumer: &BaseConsumer, partition| {
+    let commit_offset_zero = |consumer: &BaseConsumer, partition| {
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(TOPIC, partition, Offset::Offset(0)).unwrap();
         consumer.commit(&list, CommitMode::Sync)
     };
-    begin(&client.create().unwrap(), 0).unwrap();
+    commit_offset_zero(&client.create().unwrap(), 0).unwrap();
     let mut strict = client.clone();
     strict.set("auto.offset.reset", "error").set("statistics.interval.ms", "300");
     let config = KafkaConfig::builder(strict).topics([TOPIC]).drain(Duration::from_secs(3)).build().unwrap();
@@ -28,10 +28,10 @@ async fn partition_without_an_offset_stays_reported_while_others_are_read() {
     let (source, consumer) = KafkaConsumer::start(&config, health.clone()).unwrap();
     let mut first = Member { source, consumer, health };
     until("a health issue", || first.health.read().is_degraded()).await;
-    for more in [10..20, 20..30] {
+    for next_batch in [10..20, 20..30] {
         first.take(10).await.into_iter().for_each(|incoming| incoming.ack.settle());
-        cluster.until_committed("strict", more.start).await;
-        cluster.produce(0, more);
+        cluster.until_committed("strict", next_batch.start).await;
+        cluster.produce(0, next_batch);
     }
     assert!(first.health.read().is_degraded(), "progress on another partition cleared the issue");
     until("the name of the partition", || {

@@ -16,7 +16,7 @@ const PARTITIONS: i32 = 4;
 #[derive(Default)]
 struct Progress {
     runs: BTreeMap<String, u32>,
-    by: BTreeMap<&'static str, usize>,
+    runs_by_member: BTreeMap<&'static str, usize>,
     /// The number of handlers that were still running when their partition was lost.
     interrupted: u32,
     /// The processed positions. They are added before the settle, so every committed offset must be in here.
@@ -34,17 +34,17 @@ async fn rebalances_under_load_commit_only_settled_offsets() {
     let mut produced = 0;
     let (eager, cooperative) = (Arc::<Mutex<Progress>>::default(), Arc::<Mutex<Progress>>::default());
     let groups = [("eager", "range", &eager), ("cooperative", "cooperative-sticky", &cooperative)];
-    let mut more = |cluster: &Cluster, count| {
+    let mut produce_more = |cluster: &Cluster, count| {
         (0..PARTITIONS).for_each(|partition| cluster.produce(partition, produced..produced + count));
         produced += count;
     };
-    more(&cluster, 50);
+    produce_more(&cluster, 50);
     let first: Vec<_> = groups.map(|group| start(&cluster, "first", group)).into_iter().collect();
-    wait(&cluster, &groups, || more(&cluster, 1), |done| done.by.contains_key("first")).await;
+    produce_until(&cluster, &groups, || produce_more(&cluster, 1), |progress| progress.runs_by_member.contains_key("first")).await;
 
     let second: Vec<_> = groups.map(|group| start(&cluster, "second", group)).into_iter().collect();
-    let joined = |done: &Progress| done.by.get("second").is_some_and(|count| *count > 20);
-    wait(&cluster, &groups, || more(&cluster, 1), joined).await;
+    let joined = |progress: &Progress| progress.runs_by_member.get("second").is_some_and(|count| *count > 20);
+    produce_until(&cluster, &groups, || produce_more(&cluster, 1), joined).await;
 
     for (consumer, work) in second {
         consumer.stop_intake();
@@ -53,7 +53,7 @@ async fn rebalances_under_load_commit_only_settled_offsets() {
         consumer.close().await.unwrap();
     }
     let total = usize::try_from(i64::from(PARTITIONS) * produced).unwrap();
-    wait(&cluster, &groups, || (), |done| done.runs.len() == total).await;
+    produce_until(&cluster, &groups, || (), |progress| progress.runs.len() == total).await;
     // All messages are processed, but the mock rejected some commits in the last rebalance. The remaining member
     // receives those messages again and commits them.
     let end: BTreeMap<i32, i64> = (0..PARTITIONS).map(|partition| (partition, produced)).collect();
@@ -78,7 +78,7 @@ type Group<'a> = (&'static str, &'static str, &'a Arc<Mutex<Progress>>);
 fn start(
     cluster: &Cluster,
     name: &'static str,
-    (group, strategy, done): Group<'_>,
+    (group, strategy, progress): Group<'_>,
 ) -> (KafkaConsumer, JoinHandle<()>) {
     let mut client = cluster.client();
     client.set("group.id", group).set("partition.assignment.strategy", strategy);
@@ -86,37 +86,37 @@ fn start(
     let config: KafkaConfigBuilder =
         einmal_kafka::KafkaConfig::builder(client).topics([crate::support::TOPIC]);
     let member = cluster.start(config.drain(Duration::from_secs(3)));
-    (member.consumer, tokio::spawn(work(name, member.source, done.clone())))
+    (member.consumer, tokio::spawn(work(name, member.source, progress.clone())))
 }
 
 /// Runs handlers of 20 to 120 ms concurrently and in no particular order.
-async fn work(name: &'static str, mut source: KafkaSource, done: Arc<Mutex<Progress>>) {
+async fn work(name: &'static str, mut source: KafkaSource, progress: Arc<Mutex<Progress>>) {
     let mut running = JoinSet::new();
     while let Some(incoming) = source.next().await {
         if incoming.assignment.closing.is_cancelled() {
             continue;
         }
-        let done = done.clone();
+        let progress = progress.clone();
         running.spawn(async move {
             let position = incoming.delivery.position();
             let location = (position.partition().unwrap(), position.offset().unwrap());
             tokio::time::sleep(Duration::from_millis(20 + location.1.unsigned_abs() * 37 % 100)).await;
-            let mut done = done.lock().unwrap();
+            let mut progress = progress.lock().unwrap();
             if incoming.assignment.lost.is_cancelled() {
-                done.interrupted += 1;
+                progress.interrupted += 1;
                 return;
             }
-            *done.runs.entry(id(&incoming.delivery)).or_default() += 1;
-            *done.by.entry(name).or_default() += 1;
-            done.offsets.insert(location);
-            drop(done);
+            *progress.runs.entry(id(&incoming.delivery)).or_default() += 1;
+            *progress.runs_by_member.entry(name).or_default() += 1;
+            progress.offsets.insert(location);
+            drop(progress);
             incoming.ack.settle();
         });
     }
 }
 
 /// Keeps producing until all groups are `ready`, and checks meanwhile that only processed offsets are committed.
-async fn wait(
+async fn produce_until(
     cluster: &Cluster,
     groups: &[Group<'_>],
     mut produce: impl FnMut(),
@@ -124,15 +124,15 @@ async fn wait(
 ) {
     until("all groups to make progress", || {
         produce();
-        for (group, _, done) in groups {
+        for (group, _, progress) in groups {
             let committed = cluster.committed(group, PARTITIONS);
-            let done = done.lock().unwrap();
+            let progress = progress.lock().unwrap();
             for (partition, next) in committed {
-                let unsettled = (0..next).find(|offset| !done.offsets.contains(&(partition, *offset)));
+                let unsettled = (0..next).find(|offset| !progress.offsets.contains(&(partition, *offset)));
                 assert_eq!(unsettled, None, "{group}: committed {next} in partition {partition}");
             }
         }
-        groups.iter().all(|(_, _, done)| ready(&done.lock().unwrap()))
+        groups.iter().all(|(_, _, progress)| ready(&progress.lock().unwrap()))
     })
     .await;
 }

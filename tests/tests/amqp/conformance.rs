@@ -35,8 +35,8 @@ impl<const QUORUM: bool> Broker for RabbitMq<QUORUM> {
                 id.as_deref().map(properties).unwrap_or_default().with_headers(headers),
             )
         };
-        for some in messages.chunks(500) {
-            try_join_all(some.iter().map(send)).await.unwrap();
+        for chunk in messages.chunks(500) {
+            try_join_all(chunk.iter().map(send)).await.unwrap();
         }
     }
 

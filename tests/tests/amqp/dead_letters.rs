@@ -70,9 +70,9 @@ async fn worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run(
         let program = env!("CARGO_BIN_EXE_kill-worker");
         let kill_test = KillTest::new(program, queue.source(), MESSAGES, "partition", "strict").unwrap();
         kill_at(&kill_test, point, [1, 4, 3]);
-        let mut last = kill_test.spawn(None).unwrap();
-        kill_test.until_settled(&mut last).unwrap();
-        stop_gracefully(last);
+        let mut last_worker = kill_test.spawn(None).unwrap();
+        kill_test.until_settled(&mut last_worker).unwrap();
+        stop_gracefully(last_worker);
         queue.until_empty().await.unwrap();
         let arrived = queue.take(&queue.dead_letters()).await.unwrap();
         check_dead_letters_after_kills(&kill_test, point, MESSAGES, &arrived, header);
@@ -99,7 +99,7 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
         ] {
             headers.insert(name.into(), value);
         }
-        let odd = properties("garbage")
+        let sent_properties = properties("garbage")
             .with_headers(headers.clone())
             .with_content_type("application/json".into())
             .with_correlation_id("c".into())
@@ -108,7 +108,7 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
             .with_user_id("guest".into())
             .with_expiration("600000".into());
         queue.send(b"{}".to_vec(), properties("before")).await.unwrap();
-        queue.send(garbage.clone(), odd.clone()).await.unwrap();
+        queue.send(garbage.clone(), sent_properties.clone()).await.unwrap();
         queue.send(Vec::new(), properties("empty")).await.unwrap();
         queue.send(b"{}".to_vec(), properties("after")).await.unwrap();
         let runs = Runs::default();
@@ -127,7 +127,7 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
         assert!(arrived[0].data.is_empty());
         let dead_letter = &arrived[1];
         assert_eq!(dead_letter.data, garbage);
-        let (published_properties, given) = (&dead_letter.properties, &odd);
+        let (published_properties, given) = (&dead_letter.properties, &sent_properties);
         assert_eq!(published_properties.message_id(), given.message_id());
         assert_eq!(published_properties.content_type(), given.content_type());
         assert_eq!(published_properties.correlation_id(), given.correlation_id());
@@ -180,8 +180,8 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
         assert_eq!((runs.count("order"), summary.duplicate), (1, 2), "{summary:?}");
         // Each must return to the dead-letter queue, because it may be the only copy.
         queue.until_count(&queue.dead_letters(), 2).await.unwrap();
-        for back in queue.take(&queue.dead_letters()).await.unwrap() {
-            assert_eq!((&back.data, &back.properties), (&dead_letter.data, &dead_letter.properties));
+        for returned in queue.take(&queue.dead_letters()).await.unwrap() {
+            assert_eq!((&returned.data, &returned.properties), (&dead_letter.data, &dead_letter.properties));
         }
 
         let key = DedupKey::new(Scope::new(&queue.name).unwrap(), MessageId::new("order").unwrap());

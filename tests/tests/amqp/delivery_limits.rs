@@ -204,7 +204,7 @@ async fn ordered_messages_that_the_store_cannot_back_up_are_copied_to_the_dead_l
     let faults = store.faults();
     faults.settles_down(true);
     let running = gate.start(AmqpConfig::builder(address, &queue.name), Lanes::Partition, store);
-    use_up_deliveries(&proxy, &running).await;
+    return_up_to_policy_limit(&proxy, &running).await;
     running.until_degraded_by("backup in the dead-letter queue").await.unwrap();
     assert_eq!(queue.take(&queue.dead_letters()).await.unwrap().len(), MESSAGES);
     faults.clear();
@@ -245,7 +245,7 @@ async fn quorum_queue(broker: &DedicatedBroker, name: &str) -> Queue {
 }
 
 /// Returns the messages as often as the policy allows.
-async fn use_up_deliveries(proxy: &Proxy, running: &Running<AmqpWorker>) {
+async fn return_up_to_policy_limit(proxy: &Proxy, running: &Running<AmqpWorker>) {
     running
         .until("the prefetch", || Ok(running.worker().summary().received == MESSAGES as u64))
         .await
@@ -260,7 +260,7 @@ async fn returned_below_the_limit_keeps_order_and_leaves_no_backup(broker: &Dedi
     let ((proxy, address), gate, store) = (proxy_to(&queue).await, Gate::default(), MemoryStore::default());
     let mut ids = send(&queue, 0..MESSAGES).await;
     let running = gate.start(AmqpConfig::builder(address, &queue.name), Lanes::Partition, store.clone());
-    use_up_deliveries(&proxy, &running).await;
+    return_up_to_policy_limit(&proxy, &running).await;
     let operator = Operator::new(store);
     assert_eq!(operator.dead_letters(&Filter::default(), 99).await.unwrap().len(), MESSAGES);
     running.until_degraded_by("delivery limit").await.unwrap();
@@ -284,7 +284,7 @@ async fn dropped_by_the_broker_can_be_redriven(
     let ids = send(&queue, 0..MESSAGES).await;
     let config = AmqpConfig::builder(address, name).user(login.0).password(login.1);
     let running = gate.start(config, lanes, store.clone());
-    use_up_deliveries(&proxy, &running).await;
+    return_up_to_policy_limit(&proxy, &running).await;
     proxy.down();
     until_async("the consumer to be removed", WAIT_TIMEOUT, async || queue.consumers().await.unwrap() == 0)
         .await;

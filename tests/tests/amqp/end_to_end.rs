@@ -83,9 +83,9 @@ async fn single_active_consumer_keeps_the_order_across_workers() {
             Running::start(worker.build(store.clone(), handler).unwrap())
         };
         let (first, second) = (start(), start());
-        let ran = |max: usize| {
+        let ran = |count: usize| {
             let order = order.clone();
-            move || Ok(order.lock().unwrap().len() >= max)
+            move || Ok(order.lock().unwrap().len() >= count)
         };
         first.until("the first messages to run", ran(300)).await.unwrap();
         // Either worker can be the active consumer.
@@ -104,10 +104,10 @@ async fn single_active_consumer_keeps_the_order_across_workers() {
             }
         }
         let order = order.lock().unwrap();
-        let differs = order.iter().zip(&expected).position(|(ran, expected)| ran != expected);
-        let around = differs.map(|at| (&order[at.saturating_sub(2)..], &expected[at.saturating_sub(2)..]));
-        let around =
-            around.map(|(ran, expected)| (&ran[..ran.len().min(9)], &expected[..expected.len().min(9)]));
-        assert_eq!(around, None, "after {differs:?}");
+        let first_difference = order.iter().zip(&expected).position(|(ran, expected)| ran != expected);
+        let around_difference = first_difference.map(|at| (&order[at.saturating_sub(2)..], &expected[at.saturating_sub(2)..]));
+        let around_difference =
+            around_difference.map(|(ran, expected)| (&ran[..ran.len().min(9)], &expected[..expected.len().min(9)]));
+        assert_eq!(around_difference, None, "after {first_difference:?}");
     }
 }

@@ -250,7 +250,7 @@ async fn auxiliary_queues_are_declared_for_an_existing_queue() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_that_fill_the_prefetch_are_reported_and_displace_no_message() {
     let test = "retries_that_fill_the_prefetch_are_reported_and_displace_no_message";
-    for (argument, copies) in [("x-max-length", false), ("x-max-priority", true)] {
+    for (argument, is_republished) in [("x-max-length", false), ("x-max-priority", true)] {
         let Some(queue) = existing_queue(test, &[(argument, AMQPValue::LongInt(5))]).await else { return };
         let config = AmqpConfig::builder(&queue.address, &queue.name).prefetch(4).build().unwrap();
         let fails = |_: Context| async { Err::<(), _>(Failure::retry_after(Duration::from_secs(300))) };
@@ -260,7 +260,7 @@ async fn retries_that_fill_the_prefetch_are_reported_and_displace_no_message() {
             queue.send(b"x".to_vec(), properties(&number.to_string()).with_priority(5)).await.unwrap();
         }
         running.until_degraded_by("wait for their retry").await.unwrap();
-        assert_eq!(running.stop().await.unwrap().not_yet > 0, copies);
+        assert_eq!(running.stop().await.unwrap().not_yet > 0, is_republished);
         until_at_least(&queue, 5).await;
         queue.delete().await.unwrap();
     }

@@ -38,16 +38,16 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
     let Some(mut broker) = broker(test, release, "").await else { return };
     let mut queue = queue_on(&broker, test, kind).await;
     queue.publish(0..MESSAGES).await.unwrap();
-    let (runs, calm) = (Runs::default(), Arc::new(AtomicBool::new(false)));
-    let handler = slow_until(&calm, Duration::from_millis(400), &runs);
+    let (runs, faults_ended) = (Runs::default(), Arc::new(AtomicBool::new(false)));
+    let handler = slow_until(&faults_ended, Duration::from_millis(400), &runs);
     let config = queue.config().connect_timeout(Duration::from_secs(2));
     let running =
         Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), handler).unwrap());
     let health = running.worker().health();
-    let mut floor = 0;
+    let mut ids_after_last_fault = 0;
     for fault in ["cut", "stop", "stall", "swallow acks", "half-close", "term", "kill"] {
         // Wait until the worker has recovered from the previous fault.
-        running.until("work", || Ok(runs.ids() > floor + 50 && health.read().ready)).await.unwrap();
+        running.until("work", || Ok(runs.ids() > ids_after_last_fault + 50 && health.read().ready)).await.unwrap();
         let until_unavailable =
             || running.until("the worker to notice the outage", || Ok(!health.read().ready));
         match fault {
@@ -82,9 +82,9 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
             }
         }
         println!("{fault}: {} IDs ran", runs.ids());
-        floor = runs.ids();
+        ids_after_last_fault = runs.ids();
     }
-    calm.store(true, Ordering::SeqCst);
+    faults_ended.store(true, Ordering::SeqCst);
     queue.reconnect(&broker.direct()).await.unwrap();
     let all = ids_of(0..MESSAGES).len();
     running.until("all runs", || Ok(runs.ids() == all)).await.unwrap();
@@ -114,7 +114,7 @@ async fn classic_queue_runs_each_id_once_when_the_broker_fails_under_load() {
 }
 
 /// Returns a handler that records its start in `runs`, and a sender that lets it finish.
-fn held(runs: &Runs) -> (impl einmal::Handler + use<>, watch::Sender<bool>) {
+fn gated_handler(runs: &Runs) -> (impl einmal::Handler + use<>, watch::Sender<bool>) {
     let (open, opened) = watch::channel(false);
     let runs = runs.clone();
     let handler = move |context: Context| {
@@ -139,7 +139,7 @@ async fn connection_lost_during_a_handler_causes_no_second_run() {
             queue.send(b"x".to_vec(), properties(id)).await.unwrap();
         }
         let runs = Runs::default();
-        let (handler, open) = held(&runs);
+        let (handler, open) = gated_handler(&runs);
         let running = Running::start(
             queue.worker(queue.config()).unwrap().build(MemoryStore::default(), handler).unwrap(),
         );
@@ -164,13 +164,13 @@ async fn handler_longer_than_the_consumer_timeout_runs_once() {
     let test = "handler_longer_than_the_consumer_timeout_runs_once";
     let Some(broker) = broker(test, Release::System, "consumer_timeout = 2000").await else { return };
     // By default the broker checks the timeout once a minute, and the configuration file has no setting for that.
-    let often = "application:set_env(rabbit, channel_tick_interval, 500).";
-    broker.control(&["eval", often]).await.unwrap();
+    let shorten_tick = "application:set_env(rabbit, channel_tick_interval, 500).";
+    broker.control(&["eval", shorten_tick]).await.unwrap();
     for kind in KINDS {
         let queue = queue_on(&broker, test, kind()).await;
         queue.send(b"x".to_vec(), properties("long")).await.unwrap();
         let runs = Runs::default();
-        let (handler, open) = held(&runs);
+        let (handler, open) = gated_handler(&runs);
         // The build would reject this policy if the worker were configured with the broker's consumer timeout.
         let policy = Policy::builder().time_limit(Duration::from_secs(600)).build().unwrap();
         let worker = queue.worker(queue.config()).unwrap().policy(policy);
@@ -202,11 +202,11 @@ async fn memory_alarm_blocks_dead_letters_but_not_acks() {
         for id in ["bad-0", "bad-1", "bad-2"] {
             queue.send(b"x".to_vec(), properties(id)).await.unwrap();
         }
-        let (runs, (is_short, short)) = (Runs::default(), watch::channel(false));
+        let (runs, (set_alarm, alarm)) = (Runs::default(), watch::channel(false));
         let handler = {
             let runs = runs.clone();
             move |context: Context| {
-                let (runs, mut short) = (runs.clone(), short.clone());
+                let (runs, mut alarm) = (runs.clone(), alarm.clone());
                 async move {
                     let id = context.key().id().as_str();
                     runs.note(id);
@@ -214,7 +214,7 @@ async fn memory_alarm_blocks_dead_letters_but_not_acks() {
                         return Ok(());
                     }
                     if id != "bad-0" {
-                        short.wait_for(|short| *short).await.unwrap();
+                        alarm.wait_for(|alarm| *alarm).await.unwrap();
                     }
                     Err(Failure::reject("bad"))
                 }
@@ -226,7 +226,7 @@ async fn memory_alarm_blocks_dead_letters_but_not_acks() {
         // The first dead letter opens the publishing connection, which the alarm then blocks.
         queue.until_filled(&queue.dead_letters()).await.unwrap();
         broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]).await.unwrap();
-        is_short.send(true).unwrap();
+        set_alarm.send(true).unwrap();
         let all_but_the_dead_letters = || {
             let summary = running.worker().summary();
             Ok(summary.received == MESSAGES as u64 + 3 && summary.in_flight == 2)

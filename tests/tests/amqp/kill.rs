@@ -36,16 +36,16 @@ async fn random_kills_neither_lose_nor_repeat_an_effect() {
     for (kind, lanes) in KINDS.into_iter().zip(["none", "partition"]) {
         let Some((queue, kill_test)) = start(test, kind(), MESSAGES, lanes).await else { return };
         let mut random = StdRng::seed_from_u64(21);
-        let (mut done, mut interrupted) = (0, 0);
-        while done < 10 {
-            let cut = kill_test.kill_at_random(&mut random).unwrap();
-            done += usize::from(cut > 0);
-            interrupted += cut;
+        let (mut effective_kills, mut interrupted) = (0, 0);
+        while effective_kills < 10 {
+            let interrupted_now = kill_test.kill_at_random(&mut random).unwrap();
+            effective_kills += usize::from(interrupted_now > 0);
+            interrupted += interrupted_now;
         }
         let left = queue.count(&queue.name).await.unwrap();
         run_to_completion(&kill_test, &queue).await;
         kill_test.all_done_once(interrupted).unwrap();
-        println!("{done} kills interrupted {interrupted} handlers; {left} messages were left after the last");
+        println!("{effective_kills} kills interrupted {interrupted} handlers; {left} messages were left after the last");
     }
 }
 

@@ -21,13 +21,13 @@ use crate::support::stop_gracefully;
 /// The minimum number of messages to send.
 const MESSAGES: usize = 10_000;
 /// The queue is kept at this many messages until the last kill, so that a restarted worker also gets some.
-const MORE: usize = 1_000;
+const QUEUE_DEPTH: usize = 1_000;
 const KILLS: usize = 10;
 
 /// Returns the IDs of the processes that settled each message, in no particular order.
-fn settled(trials: &[KillTest]) -> HashMap<usize, Vec<u32>> {
+fn settled(kill_tests: &[KillTest]) -> HashMap<usize, Vec<u32>> {
     let mut settled: HashMap<usize, Vec<u32>> = HashMap::new();
-    for line in trials.iter().flat_map(|kill_test| lines(&kill_test.dir.settled()).unwrap()) {
+    for line in kill_tests.iter().flat_map(|kill_test| lines(&kill_test.dir.settled()).unwrap()) {
         // The last line of a killed worker can be incomplete.
         if let Some((Ok(number), Ok(pid))) = line.split_once(' ').map(|(a, b)| (a.parse(), b.parse())) {
             settled.entry(number).or_default().push(pid);
@@ -45,8 +45,8 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
         std::fs::write(kill_test.dir.pause(), "100").unwrap();
         kill_test
     };
-    let trials: Vec<KillTest> = (0..workers).map(kill_test).collect();
-    let mut children: Vec<Child> = trials.iter().map(|kill_test| kill_test.spawn(None).unwrap()).collect();
+    let kill_tests: Vec<KillTest> = (0..workers).map(kill_test).collect();
+    let mut children: Vec<Child> = kill_tests.iter().map(|kill_test| kill_test.spawn(None).unwrap()).collect();
 
     let mut random = StdRng::seed_from_u64(5);
     let (mut killed, mut interrupted, mut sent, mut kills) = (HashSet::new(), 0, 0, 0);
@@ -54,12 +54,12 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
         if kills == KILLS {
             break;
         }
-        let (kill_test, child) = (&trials[turn % workers], &mut children[turn % workers]);
+        let (kill_test, child) = (&kill_tests[turn % workers], &mut children[turn % workers]);
         let (pid, mut tail, mut count) = (format!(" {}", child.id()), Tail::new(kill_test.dir.settled()), 0);
         while count < 100 {
-            if usize::try_from(queue.count(&queue.name).await.unwrap()).unwrap() < MORE {
-                queue.publish(sent..sent + MORE).await.unwrap();
-                sent += MORE;
+            if usize::try_from(queue.count(&queue.name).await.unwrap()).unwrap() < QUEUE_DEPTH {
+                queue.publish(sent..sent + QUEUE_DEPTH).await.unwrap();
+                sent += QUEUE_DEPTH;
             }
             assert!(child.try_wait().unwrap().is_none(), "the worker exited unexpectedly");
             count += tail.read_new().unwrap().iter().filter(|line| line.ends_with(&pid)).count();
@@ -67,37 +67,37 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
         std::thread::sleep(Duration::from_millis(random.random_range(0..300)));
         child.kill().unwrap();
         child.wait().unwrap();
-        let cut = kill_test.after(child.id()).unwrap();
-        kills += usize::from(cut > 0);
+        let interrupted_now = kill_test.after(child.id()).unwrap();
+        kills += usize::from(interrupted_now > 0);
         killed.insert(child.id());
-        interrupted += cut;
+        interrupted += interrupted_now;
         *child = kill_test.spawn(None).unwrap();
     }
-    let (done, all) = (settled(&trials).len(), sent.max(MESSAGES));
+    let (settled_at_last_kill, all) = (settled(&kill_tests).len(), sent.max(MESSAGES));
     queue.publish(sent..all).await.unwrap();
-    wait_for_all(&mut children[0], "settled", all, || Ok(settled(&trials).len())).unwrap();
+    wait_for_all(&mut children[0], "settled", all, || Ok(settled(&kill_tests).len())).unwrap();
     children.into_iter().for_each(stop_gracefully);
     queue.until_empty().await.unwrap();
 
     let mut found = HashSet::new();
-    for kill_test in &trials {
+    for kill_test in &kill_tests {
         let rows = kill_test.rows().unwrap();
         kill_test.check_settled_have_rows(&rows).unwrap();
         assert!(rows.values().all(|count| *count == 1), "an effect was applied twice in one store");
         found.extend(rows.into_keys());
     }
     assert_eq!(found, (0..all).map(id_of).collect(), "effects are missing or unexpected");
-    let settled = settled(&trials);
-    let twice = settled.iter().filter(|(_, by)| by.len() > 1);
-    for (number, by) in twice.clone() {
-        let living = by.iter().filter(|pid| !killed.contains(pid)).count();
-        assert!(living <= 1, "{number} was acknowledged and redelivered: settled by {by:?}");
+    let settled = settled(&kill_tests);
+    let settled_twice = settled.iter().filter(|(_, pids)| pids.len() > 1);
+    for (number, pids) in settled_twice.clone() {
+        let living = pids.iter().filter(|pid| !killed.contains(pid)).count();
+        assert!(living <= 1, "{number} was acknowledged and redelivered: settled by {pids:?}");
     }
     println!(
         "{workers} workers: {KILLS} kills interrupted {interrupted} handlers; {} messages were settled after the last; {} were \
          settled again, because their worker was killed before the ack",
-        all - done,
-        twice.count()
+        all - settled_at_last_kill,
+        settled_twice.count()
     );
 }
 

@@ -14,7 +14,7 @@ use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, ExchangeKind};
 
 use crate::support::relay::{
-    TRACE, TestRelay, assert_in_order, message, numbered, single_attempt, unlimited_attempts,
+    TRACEPARENT, TestRelay, assert_in_order, message, numbered, single_attempt, unlimited_attempts,
 };
 
 /// An exchange that has the same name as its queue.
@@ -62,11 +62,11 @@ async fn relayed_message_carries_its_id_and_headers_to_a_worker() {
     let test = "relayed_message_carries_its_id_and_headers_to_a_worker";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
     let test_relay = TestRelay::start(AmqpDestination::queue(&queue.address, &queue.name).build().unwrap());
-    let traced = || message().in_order_of("ann").header("traceparent", TRACE);
-    let both = || {
+    let traced = || message().in_order_of("ann").header("traceparent", TRACEPARENT);
+    let plain_and_event = || {
         [traced().header("raw", [0xff]).tombstone(), traced().cloud_event("/shop", "paid").json(&2).unwrap()]
     };
-    let ids = test_relay.send(both()).await;
+    let ids = test_relay.send(plain_and_event()).await;
     test_relay.until_sent(2, 0).await;
     let taken = queue.take(&queue.name).await.unwrap();
     let [plain, event] = &taken[..] else { panic!("{} messages", taken.len()) };
@@ -79,7 +79,7 @@ async fn relayed_message_carries_its_id_and_headers_to_a_worker() {
         assert_eq!(header(event, &format!("cloudEvents_{name}")).as_deref(), Some(value));
     }
 
-    let ids = test_relay.send(both()).await;
+    let ids = test_relay.send(plain_and_event()).await;
     let seen = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&seen);
     let handler = move |context: Context| {
@@ -92,7 +92,7 @@ async fn relayed_message_carries_its_id_and_headers_to_a_worker() {
     running.until("two runs", || Ok(seen.lock().unwrap().len() == 2)).await.unwrap();
     running.stop().await.unwrap();
     for id in [ids[0].clone(), format!("ce:5:/shop:{}", ids[1])] {
-        assert!(seen.lock().unwrap().contains(&(id, Some(TRACE.to_owned()))), "{seen:?}");
+        assert!(seen.lock().unwrap().contains(&(id, Some(TRACEPARENT.to_owned()))), "{seen:?}");
     }
 }
 
@@ -107,7 +107,7 @@ async fn exchange_deleted_under_load_loses_no_message() {
     test_relay.until_sent(200, 0).await;
     exchange.delete().await;
     test_relay.send(numbered(2000..2200, 200)).await;
-    assert!(test_relay.until_down("no exchange").await.contains("create the exchange"));
+    assert!(test_relay.until_health_issue("no exchange").await.contains("create the exchange"));
     exchange.bind("paid").await;
     test_relay.until_sent(2200, 0).await;
     test_relay.until_healthy().await;
@@ -123,7 +123,7 @@ async fn unroutable_message_does_not_count_as_delivered() {
     exchange.bind("other").await;
     let test_relay = exchange.relay("fixed");
     test_relay.send(numbered(0..10, 10)).await;
-    test_relay.until_down("no queue is bound with \"fixed\"").await;
+    test_relay.until_health_issue("no queue is bound with \"fixed\"").await;
     assert_eq!(test_relay.sent(), 0);
     exchange.bind("fixed").await;
     test_relay.until_sent(10, 0).await;
@@ -131,7 +131,7 @@ async fn unroutable_message_does_not_count_as_delivered() {
 
     // Mix routable and unroutable messages, because lapin can attribute a return to the wrong confirm.
     let mixed = numbered(10..400, 10).enumerate();
-    let ids = test_relay.send(mixed.map(|(n, one)| if n % 2 == 0 { one.address("own") } else { one })).await;
+    let ids = test_relay.send(mixed.map(|(n, message)| if n % 2 == 0 { message.address("own") } else { message })).await;
     test_relay.until_sent(205, 0).await;
     assert_eq!(
         test_relay
@@ -160,7 +160,7 @@ async fn full_queue_pauses_its_destination() {
         AmqpDestination::queue(&queue.address, &name).policy(single_attempt()).build().unwrap(),
     );
     test_relay.send(numbered(0..3, 1)).await;
-    test_relay.until_down("it is full").await;
+    test_relay.until_health_issue("it is full").await;
     queue.take(&name).await.unwrap();
     test_relay.until_sent(3, 0).await;
 }
@@ -176,7 +176,7 @@ async fn invalid_message_fails_without_affecting_other_messages() {
         (message().header("wide", vec![b'x'; 200_000]), "larger than a frame"),
         (message().address("x".repeat(256)), "not a valid routing key"),
     ];
-    let ids = test_relay.send(wrong.iter().map(|(one, _)| one.clone()).chain(numbered(0..200, 50))).await;
+    let ids = test_relay.send(wrong.iter().map(|(message, _)| message.clone()).chain(numbered(0..200, 50))).await;
     test_relay.until_sent(200, 3).await;
     for (id, (_, expected)) in ids.iter().zip(wrong) {
         assert!(
@@ -208,13 +208,13 @@ async fn relay_survives_a_size_limit_an_outage_and_a_memory_alarm() {
     test_relay.until_sent(50, 0).await;
     broker.proxy.down();
     test_relay.send(numbered(500..550, 50)).await;
-    test_relay.until_down(&broker.proxy.address().to_string()).await;
+    test_relay.until_health_issue(&broker.proxy.address().to_string()).await;
     broker.proxy.resume();
     test_relay.until_sent(550, 0).await;
 
     broker.control(&["set_vm_memory_high_watermark", "0"]).await.unwrap();
     test_relay.send(numbered(550..700, 50)).await;
-    test_relay.until_down("blocked publishing: low on memory").await;
+    test_relay.until_health_issue("blocked publishing: low on memory").await;
     broker.control(&["set_vm_memory_high_watermark", "0.6"]).await.unwrap();
     test_relay.until_sent(700, 0).await;
     test_relay.until_healthy().await;
@@ -222,7 +222,7 @@ async fn relay_survives_a_size_limit_an_outage_and_a_memory_alarm() {
 
     let refused = TestRelay::start(to_queue().password("hush").build().unwrap());
     refused.send([message()]).await;
-    assert!(!refused.until_down("ACCESS_REFUSED").await.contains("hush"));
+    assert!(!refused.until_health_issue("ACCESS_REFUSED").await.contains("hush"));
 }
 
 #[test]

@@ -13,14 +13,14 @@ async fn duplicate_request_gets_the_same_reply() {
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
         let Some(reply_queue) = Queue::for_test("replies", kind()).await.unwrap() else { return };
-        let request = |number: usize, repeat: usize| {
+        let request = |number: usize, copy_index: usize| {
             properties(&format!("request-{number}"))
                 .with_reply_to(reply_queue.name.as_str().into())
-                .with_correlation_id(format!("{number}.{repeat}").into())
+                .with_correlation_id(format!("{number}.{copy_index}").into())
         };
         for number in 0..REQUESTS {
-            for repeat in 0..2 {
-                queue.send(b"?".to_vec(), request(number, repeat)).await.unwrap();
+            for copy_index in 0..2 {
+                queue.send(b"?".to_vec(), request(number, copy_index)).await.unwrap();
             }
         }
         // The first of these requests has a reply queue that does not exist, and the second has none.

@@ -92,8 +92,8 @@ async fn duplicate_of_a_message_in_progress_elsewhere_is_delayed() {
         let worker = queue.worker(config).unwrap().policy(policy).build(Arc::clone(&store), runs.counter());
         let running = Running::start(worker.unwrap());
         running.until("two requeues", || Ok(running.worker().summary().in_progress >= 2)).await.unwrap();
-        let done = store.settle(&claim, Transition::Complete { result: None }).await.unwrap();
-        assert!(matches!(done, SettleAnswer::Applied(_)));
+        let response = store.settle(&claim, Transition::Complete { result: None }).await.unwrap();
+        assert!(matches!(response, SettleAnswer::Applied(_)));
         running
             .until("the duplicate to be settled", || Ok(running.worker().summary().duplicate == 1))
             .await

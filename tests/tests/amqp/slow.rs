@@ -108,12 +108,12 @@ async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
     for kind in [Queues::quorum(), Queues::quorum().single_active_consumer()] {
         let queue = Queue::on(broker.direct(), "last-acks", kind).await.unwrap();
         queue.publish(0..MESSAGES).await.unwrap();
-        let (go, folder) = (CancellationToken::new(), tempfile::tempdir().unwrap());
-        let goes = go.clone();
+        let (proceed, folder) = (CancellationToken::new(), tempfile::tempdir().unwrap());
+        let handler_proceed = proceed.clone();
         // Pace the handlers, so that each message gets its own ack.
         let handler = move |_: Context| {
             let paced =
-                goes.clone().cancelled_owned().then(|()| tokio::time::sleep(Duration::from_millis(10)));
+                handler_proceed.clone().cancelled_owned().then(|()| tokio::time::sleep(Duration::from_millis(10)));
             paced.map(Ok::<(), Failure>)
         };
         let ordered = WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() };
@@ -131,7 +131,7 @@ async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
              true -> timer:sleep(1000), sys:resume({leader}); false -> timer:sleep(20), Wait() end end)."
         );
         broker.control(&["eval", &stall]).await.unwrap();
-        go.cancel();
+        proceed.cancel();
         running
             .until("all deliveries to be settled", || Ok(running.worker().summary().in_flight == 0))
             .await

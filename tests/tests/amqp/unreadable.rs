@@ -39,12 +39,12 @@ fn unreadable() -> [Parts; 4] {
 }
 
 fn contains(all: &[u8], part: &[u8]) -> bool {
-    all.windows(part.len()).any(|some| some == part)
+    all.windows(part.len()).any(|window| window == part)
 }
 
 /// Asserts that only parsable messages are left in the queue. Redeliveries of processed messages may remain, because
 /// some are settled seconds after the others, and a shutdown before that requeues them.
-async fn all_readable(raw: &mut RawChannel, queue: &Queue) {
+async fn assert_only_parsable_left(raw: &mut RawChannel, queue: &Queue) {
     for _ in 0..queue.count(&queue.name).await.unwrap() {
         let (_, content) = raw.take(&queue.name).unwrap();
         assert!(content.starts_with(b"payload of"), "an unparsable message is left in the queue");
@@ -54,7 +54,7 @@ async fn all_readable(raw: &mut RawChannel, queue: &Queue) {
 /// Returns the value of the `einmal-letter-id` header from raw properties.
 fn dead_letter_id(dead_letter: &[u8]) -> &[u8] {
     let name = short(b"einmal-letter-id");
-    let index = dead_letter.windows(name.len()).position(|some| some == name).unwrap() + name.len();
+    let index = dead_letter.windows(name.len()).position(|window| window == name).unwrap() + name.len();
     // The value follows its type byte and its four-byte length.
     &dead_letter[index + 5..][..usize::from(dead_letter[index + 4])]
 }
@@ -86,7 +86,7 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
         running.until("the later messages to run", || Ok(runs.ids() == ids_of(0..60).len())).await.unwrap();
         running.stop().await.unwrap();
         assert_eq!(runs.once().unwrap(), ids_of(0..60));
-        all_readable(&mut raw, &queue).await;
+        assert_only_parsable_left(&mut raw, &queue).await;
 
         for (number, (before, headers, after)) in unreadable().into_iter().enumerate() {
             let (dead_letter, content) = raw.take(&queue.dead_letters()).unwrap();
@@ -96,13 +96,13 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
                 "{number}: {dead_letter:?}"
             );
             // The broker sorts the headers, so look for each one separately.
-            let ours = [
+            let einmal_headers = [
                 ("einmal-reason", "unreadable"),
                 ("einmal-queue", &queue.name),
                 ("einmal-routing-key", &queue.name),
             ];
-            let ours = ours.map(|(name, value)| header(name.as_bytes(), value.as_bytes()));
-            for header in headers.iter().chain(&ours) {
+            let einmal_headers = einmal_headers.map(|(name, value)| header(name.as_bytes(), value.as_bytes()));
+            for header in headers.iter().chain(&einmal_headers) {
                 assert!(contains(&dead_letter, header), "{number}: {header:?} in {dead_letter:?}");
             }
         }
@@ -194,5 +194,5 @@ async fn oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue() {
     let (dead_letter, content) = raw.take(&queue.dead_letters()).unwrap();
     assert!(dead_letter.ends_with(&full(max)[6..]) && content == b"full");
     assert_eq!(raw.take(&queue.dead_letters()).unwrap().1, b"large");
-    all_readable(&mut raw, &queue).await;
+    assert_only_parsable_left(&mut raw, &queue).await;
 }

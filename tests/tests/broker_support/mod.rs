@@ -30,14 +30,14 @@ pub(crate) fn sleeping(duration: Duration, runs: &Runs) -> impl Handler + use<> 
     }
 }
 
-/// Returns a handler that records its end in `runs`. It sleeps for `duration` until `calm` is set, so that the worker is
+/// Returns a handler that records its end in `runs`. It sleeps for `duration` until `faults_ended` is set, so that the worker is
 /// under load during all faults and finishes quickly afterwards.
-pub(crate) fn slow_until(calm: &Arc<AtomicBool>, duration: Duration, runs: &Runs) -> impl Handler + use<> {
-    let (runs, calm) = (runs.clone(), Arc::clone(calm));
+pub(crate) fn slow_until(faults_ended: &Arc<AtomicBool>, duration: Duration, runs: &Runs) -> impl Handler + use<> {
+    let (runs, faults_ended) = (runs.clone(), Arc::clone(faults_ended));
     move |context: Context| {
-        let (runs, calm) = (runs.clone(), Arc::clone(&calm));
+        let (runs, faults_ended) = (runs.clone(), Arc::clone(&faults_ended));
         async move {
-            if !calm.load(Ordering::SeqCst) {
+            if !faults_ended.load(Ordering::SeqCst) {
                 tokio::time::sleep(duration).await;
             }
             runs.note(context.key().id().as_str());

@@ -14,8 +14,8 @@ use einmal_tests::running::{POLL_INTERVAL, WAIT_TIMEOUT, until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-const OUT: &str = "out";
-pub(crate) const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+const DESTINATION: &str = "out";
+pub(crate) const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 /// Returns a policy under which one counted attempt produces a dead letter, so that the tests notice each one.
 pub(crate) fn single_attempt() -> DeliveryPolicy {
@@ -34,7 +34,7 @@ pub(crate) fn unlimited_attempts() -> DeliveryPolicy {
 }
 
 pub(crate) fn message() -> Message {
-    Message::to(OUT)
+    Message::to(DESTINATION)
 }
 
 /// Returns messages that are spread over `keys` ordering keys, each with the payload `<key> <number>`.
@@ -42,15 +42,15 @@ pub(crate) fn numbered(numbers: std::ops::Range<usize>, keys: usize) -> impl Ite
     numbers.map(move |n| message().in_order_of((n % keys).to_string()).payload(format!("{} {n}", n % keys)))
 }
 
-/// Asserts that `read`, ignoring duplicate IDs, holds exactly `numbered(0..all, keys)`, in order within each key.
-pub(crate) fn assert_in_order(read: impl IntoIterator<Item = (String, Vec<u8>)>, all: usize, keys: usize) {
+/// Asserts that `read`, ignoring duplicate IDs, holds exactly `numbered(0..count, keys)`, in order within each key.
+pub(crate) fn assert_in_order(read: impl IntoIterator<Item = (String, Vec<u8>)>, count: usize, keys: usize) {
     let (mut ids, mut by_key) = (HashSet::new(), BTreeMap::<usize, Vec<usize>>::new());
     for (_, payload) in read.into_iter().filter(|(id, _)| ids.insert(id.clone())) {
         let text = String::from_utf8(payload).unwrap();
         let (key, number) = text.split_once(' ').unwrap();
         by_key.entry(key.parse().unwrap()).or_default().push(number.parse().unwrap());
     }
-    assert_eq!(by_key, (0..keys).map(|key| (key, (key..all).step_by(keys).collect())).collect());
+    assert_eq!(by_key, (0..keys).map(|key| (key, (key..count).step_by(keys).collect())).collect());
 }
 
 pub(crate) struct TestRelay {
@@ -63,7 +63,7 @@ impl TestRelay {
     pub(crate) fn start(destination: impl Destination) -> Self {
         let store = Arc::new(MemoryStore::default());
         let relay =
-            Arc::new(Relay::builder(Arc::clone(&store)).destination(OUT, destination).build().unwrap());
+            Arc::new(Relay::builder(Arc::clone(&store)).destination(DESTINATION, destination).build().unwrap());
         let running = Arc::clone(&relay);
         let task = tokio::spawn(async move { drop(running.run(CancellationToken::new()).await.unwrap()) });
         Self { store, relay, _task: AbortOnDropHandle::new(task) }
@@ -72,7 +72,7 @@ impl TestRelay {
     /// Sends the messages with a single outcome, and returns their IDs.
     pub(crate) async fn send(&self, messages: impl IntoIterator<Item = Message>) -> Vec<String> {
         let scope = Scope::new("test").unwrap();
-        let settings = Settings::new(scope.clone()).outbox(Outbox::new([OUT]));
+        let settings = Settings::new(scope.clone()).outbox(Outbox::new([DESTINATION]));
         let unused = |_: Context| async { Ok::<(), Failure>(()) };
         let idempotent = Idempotent::new(Arc::clone(&self.store), unused, settings).unwrap();
         let key = DedupKey::new(scope, MessageId::new(rand::random::<u64>().to_string()).unwrap());
@@ -104,7 +104,7 @@ impl TestRelay {
     }
 
     /// Waits for a health issue that contains `expected`, and returns its full text.
-    pub(crate) async fn until_down(&self, expected: &str) -> String {
+    pub(crate) async fn until_health_issue(&self, expected: &str) -> String {
         let find_issue =
             || self.relay.health().read().reasons.into_iter().find(|reason| reason.contains(expected));
         let mut found = None;
@@ -126,20 +126,20 @@ impl TestRelay {
         health.ready && !health.reasons.iter().any(|reason| reason.starts_with("the destination "))
     }
 
-    async fn list(&self, which: ListKind) -> Vec<Listed> {
-        let queue = QueueName::new(OUT).unwrap();
-        self.store.queue().unwrap().list(&queue, which, None, 1000).await.unwrap().entries
+    async fn list(&self, kind: ListKind) -> Vec<Listed> {
+        let queue = QueueName::new(DESTINATION).unwrap();
+        self.store.queue().unwrap().list(&queue, kind, None, 1000).await.unwrap().entries
     }
 
     /// Waits until the last error of the message with this ID contains `expected`.
-    pub(crate) async fn until_error(&self, which: ListKind, id: &str, expected: &str) -> Listed {
+    pub(crate) async fn until_error(&self, kind: ListKind, id: &str, expected: &str) -> Listed {
         let has_error = |listed: &Listed| {
             listed.id.to_string() == id
                 && listed.history.last_error.as_ref().is_some_and(|error| error.contains(expected))
         };
         let found = async {
             loop {
-                if let Some(listed) = self.list(which).await.into_iter().find(has_error) {
+                if let Some(listed) = self.list(kind).await.into_iter().find(has_error) {
                     return listed;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -147,7 +147,7 @@ impl TestRelay {
         };
         match tokio::time::timeout(WAIT_TIMEOUT, found).await {
             Ok(listed) => listed,
-            Err(_) => panic!("no error contains {expected:?}: {:?}", self.list(which).await),
+            Err(_) => panic!("no error contains {expected:?}: {:?}", self.list(kind).await),
         }
     }
 }

@@ -46,16 +46,16 @@ async fn worker_commits_nothing_and_applies_backpressure_while_the_store_is_down
     let health = running.worker().health();
     running.until("the worker to notice the outage", || Ok(!health.read().ready)).await.unwrap();
     // Offsets of outcomes that were stored before the outage are still being committed.
-    let (mut settled, mut failed) = (committed().unwrap(), faults.total());
-    let last = running.until("the commits to stop", || {
+    let (mut settled, mut store_calls) = (committed().unwrap(), faults.total());
+    let commits_stopped = running.until("the commits to stop", || {
         if std::mem::replace(&mut settled, committed()?) != settled {
-            failed = faults.total();
+            store_calls = faults.total();
         }
-        Ok(faults.total() > failed + 20)
+        Ok(faults.total() > store_calls + 20)
     });
-    last.await.unwrap();
-    let (received, failed) = (running.worker().summary().received, faults.total());
-    running.until("further store calls", || Ok(faults.total() > failed + 40)).await.unwrap();
+    commits_stopped.await.unwrap();
+    let (received, store_calls) = (running.worker().summary().received, faults.total());
+    running.until("further store calls", || Ok(faults.total() > store_calls + 40)).await.unwrap();
     assert_eq!(running.worker().summary().received, received, "the worker must apply backpressure");
     assert_eq!(committed().unwrap(), settled, "an offset was committed during the outage");
     assert!(settled < MESSAGES, "the store went down too late");
@@ -131,15 +131,15 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
         let worker = KafkaWorker::builder(config).dead_letters(None);
         Running::start(worker.build(MemoryStore::default(), handler).unwrap())
     };
-    let (mut produced, mut floor) = (0, 0);
+    let (mut produced, mut highest_committed) = (0, 0);
     let mut produce = |count| {
         produced += count;
         topic.produce(produced - count..produced).map(|()| produced)
     };
     let mut committed = || {
         let now = topic.committed()?.iter().sum::<usize>();
-        assert!(floor <= now, "the offsets went back from {floor} to {now}");
-        floor = now;
+        assert!(highest_committed <= now, "the offsets went back from {highest_committed} to {now}");
+        highest_committed = now;
         anyhow::Ok(now)
     };
     let first = join();
@@ -161,12 +161,12 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
     first.until("a later commit", || Ok(committed()? == all)).await.unwrap();
 
     let second = join();
-    let shares = second.until("the second member to get work", || {
+    let has_work = second.until("the second member to get work", || {
         produce(2)?;
         committed()?;
         Ok(second.worker().summary().received > 0)
     });
-    shares.await.unwrap();
+    has_work.await.unwrap();
     first.stop().await.unwrap();
     committed().unwrap();
     second.stop().await.unwrap();
@@ -177,17 +177,17 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
 async fn hand_over_partitions(test: &str, strategy: &str) {
     const PARTITIONS: usize = 4;
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
-    let (runs, cut, ended) = (Runs::default(), Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (runs, active_handlers, finished) = (Runs::default(), Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let join = || {
-        let (runs, cut, ended) = (runs.clone(), Arc::clone(&cut), Arc::clone(&ended));
+        let (runs, active_handlers, finished) = (runs.clone(), Arc::clone(&active_handlers), Arc::clone(&finished));
         let handler = move |context: Context| {
-            let (runs, cut, ended) = (runs.clone(), Arc::clone(&cut), Arc::clone(&ended));
+            let (runs, active_handlers, finished) = (runs.clone(), Arc::clone(&active_handlers), Arc::clone(&finished));
             async move {
                 runs.note(context.key().id().as_str());
-                cut.fetch_add(1, Ordering::SeqCst);
+                active_handlers.fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_millis(50)).await;
-                cut.fetch_sub(1, Ordering::SeqCst);
-                ended.fetch_add(1, Ordering::SeqCst);
+                active_handlers.fetch_sub(1, Ordering::SeqCst);
+                finished.fetch_add(1, Ordering::SeqCst);
                 Ok::<(), Failure>(())
             }
         };
@@ -209,23 +209,23 @@ async fn hand_over_partitions(test: &str, strategy: &str) {
     };
     let first = join();
     produce(200).unwrap();
-    first.until("work", || Ok(ended.load(Ordering::SeqCst) > 20)).await.unwrap();
+    first.until("work", || Ok(finished.load(Ordering::SeqCst) > 20)).await.unwrap();
     for _ in 0..3 {
         let second = join();
-        let shares = second.until("the second member to get work", || {
+        let has_work = second.until("the second member to get work", || {
             // Keep producing, so that handlers are running when a partition is revoked.
             produce(4)?;
             Ok(second.worker().summary().ran_ok > 10)
         });
-        shares.await.unwrap();
+        has_work.await.unwrap();
         second.stop().await.unwrap();
     }
     let all = produce(PARTITIONS).unwrap();
-    let done = || Ok(topic.committed()?.iter().sum::<usize>() == all);
-    first.until("the commit of everything", done).await.unwrap();
+    let all_committed = || Ok(topic.committed()?.iter().sum::<usize>() == all);
+    first.until("the commit of everything", all_committed).await.unwrap();
     first.stop().await.unwrap();
     assert_eq!(runs.once().unwrap().len(), all, "{strategy}");
-    assert_eq!(cut.load(Ordering::SeqCst), 0, "handlers were interrupted");
+    assert_eq!(active_handlers.load(Ordering::SeqCst), 0, "handlers were interrupted");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,7 +9,7 @@ use rdkafka::Message;
 use crate::dead_letters::header;
 use crate::support::stop_gracefully;
 
-async fn crash_loop(test: &str, death: CrashKind, lanes: &'static str) {
+async fn crash_loop(test: &str, crash_kind: CrashKind, lanes: &'static str) {
     const MESSAGES: usize = 600;
     let Some(topic) = Topic::for_test(test, 4, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
@@ -17,11 +17,11 @@ async fn crash_loop(test: &str, death: CrashKind, lanes: &'static str) {
     let source = format!("{}/{}", topic.brokers, topic.name);
     let kill_test =
         KillTest::new(env!("CARGO_BIN_EXE_kill-worker"), source, MESSAGES, lanes, "inbox").unwrap();
-    let mut crash_loop = CrashLoop::begin(&kill_test, death).unwrap();
+    let mut crash_loop = CrashLoop::begin(&kill_test, crash_kind).unwrap();
     crash_loop.die().unwrap();
-    let mut last = kill_test.spawn(None).unwrap();
-    topic.until_committed(&mut last, MESSAGES).unwrap();
-    stop_gracefully(last);
+    let mut last_worker = kill_test.spawn(None).unwrap();
+    topic.until_committed(&mut last_worker, MESSAGES).unwrap();
+    stop_gracefully(last_worker);
     crash_loop.check().await.unwrap();
     let arrived = topic.read(&dead_letters).unwrap();
     assert_eq!(arrived.len(), 1);
@@ -31,10 +31,10 @@ async fn crash_loop(test: &str, death: CrashKind, lanes: &'static str) {
 }
 
 macro_rules! crash_loop_tests {
-    ($($name:ident: $death:ident $lanes:literal;)*) => {$(
+    ($($name:ident: $crash_kind:ident $lanes:literal;)*) => {$(
         #[tokio::test]
         async fn $name() {
-            crash_loop(stringify!($name), CrashKind::$death, $lanes).await;
+            crash_loop(stringify!($name), CrashKind::$crash_kind, $lanes).await;
         }
     )*};
 }

@@ -39,9 +39,9 @@ async fn worker_killed_around_a_publish_loses_no_dead_letter_and_repeats_no_run(
         let program = env!("CARGO_BIN_EXE_kill-worker");
         let kill_test = KillTest::new(program, source, MESSAGES, "partition", "strict").unwrap();
         kill_at(&kill_test, point, [1, 4, 6]);
-        let mut last = kill_test.spawn(None).unwrap();
-        topic.until_committed(&mut last, MESSAGES).unwrap();
-        stop_gracefully(last);
+        let mut last_worker = kill_test.spawn(None).unwrap();
+        topic.until_committed(&mut last_worker, MESSAGES).unwrap();
+        stop_gracefully(last_worker);
         check_dead_letters_after_kills(
             &kill_test,
             point,
@@ -60,15 +60,15 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
         let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
         let dead_letters = topic.dead_letters().await.unwrap();
         let garbage: Vec<u8> = (0..=255).cycle().take(1_000).collect();
-        let one =
+        let record =
             |id, payload| CustomRecord { partition: 1, id: Some(id), payload, ..CustomRecord::default() };
         let headers = vec![("x", Some(&b"1"[..])), ("x", Some(b"\xff")), ("none", None)];
         topic
             .send(&[
-                one("before", Some(b"{}")),
-                CustomRecord { key: Some(b"k\0y"), headers, ..one("garbage", Some(&garbage)) },
-                one("null", None),
-                one("after", Some(b"{}")),
+                record("before", Some(b"{}")),
+                CustomRecord { key: Some(b"k\0y"), headers, ..record("garbage", Some(&garbage)) },
+                record("null", None),
+                record("after", Some(b"{}")),
             ])
             .unwrap();
         let directory = tempfile::tempdir().unwrap();
@@ -95,11 +95,11 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
             (None, None),
             "a null key and payload must be preserved"
         );
-        let given: Vec<_> =
+        let actual_headers: Vec<_> =
             first.headers().unwrap().iter().map(|header| (header.key, header.value)).collect();
-        let own =
+        let original_headers =
             [("message-id", Some(&b"garbage"[..])), ("x", Some(b"1")), ("x", Some(b"\xff")), ("none", None)];
-        assert_eq!(given[..4], own);
+        assert_eq!(actual_headers[..4], original_headers);
         for (dead_letter, id, offset) in [(first, "garbage", "1"), (second, "null", "2")] {
             let header_value = |name| header(dead_letter, name).unwrap_or_else(|| panic!("no {name}"));
             assert_eq!(header_value("einmal-id"), id);
@@ -113,9 +113,9 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
                 (header_value("einmal-reason"), header_value("einmal-attempts")),
                 ("rejected".to_owned(), "1".to_owned())
             );
-            let at = |name| header_value(name).parse::<i64>().unwrap();
+            let timestamp = |name| header_value(name).parse::<i64>().unwrap();
             assert!(
-                at("einmal-sent-at") <= at("einmal-last-at") && at("einmal-first-at") <= at("einmal-last-at")
+                timestamp("einmal-sent-at") <= timestamp("einmal-last-at") && timestamp("einmal-first-at") <= timestamp("einmal-last-at")
             );
         }
         store.close().await.unwrap();
@@ -139,14 +139,14 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
     let running = Running::start(worker.build(store.clone(), handler).unwrap());
     running.until_committed(&topic, &[1]).await.unwrap();
     let dead_letter = topic.read(&dead_letters).unwrap().pop().unwrap();
-    let replay = |count: usize| {
+    let resend = |count: usize| {
         let headers =
             dead_letter.headers().unwrap().iter().map(|header| (header.key, header.value)).collect();
-        let again = CustomRecord { payload: dead_letter.payload(), headers, ..CustomRecord::default() };
-        topic.send(&vec![again; count]).unwrap();
+        let resent = CustomRecord { payload: dead_letter.payload(), headers, ..CustomRecord::default() };
+        topic.send(&vec![resent; count]).unwrap();
     };
     // Until its key is forced, the message is a duplicate of the failed one.
-    replay(2);
+    resend(2);
     running.until_committed(&topic, &[3]).await.unwrap();
     let summary = running.worker().summary();
     assert_eq!((runs.count("order"), summary.duplicate), (1, 2), "{summary:?}");
@@ -154,7 +154,7 @@ async fn resent_dead_letter_runs_only_after_its_key_is_forced() {
     let key = DedupKey::new(Scope::new(&topic.name).unwrap(), MessageId::new("order").unwrap());
     let before = store.get(&key).await.unwrap().unwrap();
     store.force(&key, HOUR).await.unwrap();
-    replay(2);
+    resend(2);
     running.until_committed(&topic, &[5]).await.unwrap();
     let summary = running.stop().await.unwrap();
     assert_eq!((runs.count("order"), summary.ran_ok, summary.duplicate), (2, 1, 3), "{summary:?}");

@@ -13,10 +13,10 @@ use einmal_tests::kafka_worker::Running;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backlog_is_processed_at_a_similar_rate_in_all_partitions() {
     const PARTITIONS: usize = 6;
-    const EACH: usize = 10_000;
+    const MESSAGES_PER_PARTITION: usize = 10_000;
     let test = "backlog_is_processed_at_a_similar_rate_in_all_partitions";
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
-    topic.produce(0..PARTITIONS * EACH).unwrap();
+    topic.produce(0..PARTITIONS * MESSAGES_PER_PARTITION).unwrap();
     let ran = Arc::new(Mutex::new([0_usize; PARTITIONS]));
     let handler = {
         let ran = Arc::clone(&ran);
@@ -36,10 +36,10 @@ async fn backlog_is_processed_at_a_similar_rate_in_all_partitions() {
         .dead_letters(None)
         .build(MemoryStore::default(), handler);
     let running = Running::start(worker.unwrap());
-    let all = || *ran.lock().unwrap();
+    let runs_by_partition = || *ran.lock().unwrap();
     // This is fewer than one partition has, but enough that it does not matter which partition was fetched first.
-    running.until("9,000 runs", || Ok(all().iter().sum::<usize>() >= 9_000)).await.unwrap();
-    let ran = all();
+    running.until("9,000 runs", || Ok(runs_by_partition().iter().sum::<usize>() >= 9_000)).await.unwrap();
+    let ran = runs_by_partition();
     running.stop().await.unwrap();
     let (min, max) = (ran.iter().min().unwrap(), ran.iter().max().unwrap());
     assert!(min * 2 > *max, "{ran:?}");

@@ -35,8 +35,8 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
     topic.produce(0..MESSAGES).unwrap();
 
     let runs = Runs::default();
-    let calm = Arc::new(AtomicBool::new(false));
-    let handler = slow_until(&calm, Duration::from_millis(40), &runs);
+    let faults_ended = Arc::new(AtomicBool::new(false));
+    let handler = slow_until(&faults_ended, Duration::from_millis(40), &runs);
     let mut client = topic.member();
     // Detect an unresponsive broker quickly.
     client.set("socket.timeout.ms", "3000").set("reconnect.backoff.max.ms", "1000");
@@ -48,11 +48,11 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
     .build(MemoryStore::default(), handler)
     .unwrap();
     let running = Running::start(worker);
-    let done = || topic.committed().map(|all| all.iter().sum::<usize>()).unwrap_or_default();
-    let mut floor = 0;
+    let committed_total = || topic.committed().map(|all| all.iter().sum::<usize>()).unwrap_or_default();
+    let mut ids_after_last_fault = 0;
     for fault in ["stop", "cut", "stall", "swallow", "term", "kill"] {
         // Wait until the worker has recovered from the previous fault.
-        running.until("work", || Ok(runs.ids() > floor + 50 && done() > 0)).await.unwrap();
+        running.until("work", || Ok(runs.ids() > ids_after_last_fault + 50 && committed_total() > 0)).await.unwrap();
         let health = running.worker().health();
         let until_unavailable =
             || running.until("the worker to notice the outage", || Ok(!health.read().ready));
@@ -81,11 +81,11 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
                 broker.run().await.unwrap();
             }
         }
-        println!("{fault}: {} IDs ran, {} messages are committed", runs.ids(), done());
-        floor = runs.ids();
+        println!("{fault}: {} IDs ran, {} messages are committed", runs.ids(), committed_total());
+        ids_after_last_fault = runs.ids();
     }
-    calm.store(true, Ordering::SeqCst);
-    running.until("the commit of everything", || Ok(done() == MESSAGES)).await.unwrap();
+    faults_ended.store(true, Ordering::SeqCst);
+    running.until("the commit of everything", || Ok(committed_total() == MESSAGES)).await.unwrap();
     running.stop().await.unwrap();
     for number in 0..MESSAGES {
         assert_eq!(runs.count(&id_of(number)), 1, "message {number}");
@@ -117,6 +117,6 @@ async fn corrupt_batch_stops_the_worker_and_is_not_skipped() {
     assert!(message.contains("damaged") && message.contains(&format!("{} [0]", topic.name)), "{error:?}");
     let committed = topic.committed().unwrap()[0];
     assert!(committed <= 5, "{committed}");
-    let whole = ids_of((0..30).filter(|number| number % 2 == 1 || *number < 10));
-    assert!(runs.once().unwrap().iter().all(|id| whole.contains(id)));
+    let intact_ids = ids_of((0..30).filter(|number| number % 2 == 1 || *number < 10));
+    assert!(runs.once().unwrap().iter().all(|id| intact_ids.contains(id)));
 }

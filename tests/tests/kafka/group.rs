@@ -10,7 +10,7 @@ use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::types::RDKafkaApiKey as Api;
 
-const OUTSIDE: &str = "has not been a member of the consumer group";
+const NOT_A_MEMBER_REASON: &str = "has not been a member of the consumer group";
 
 fn start(topic: &Topic, mut client: ClientConfig) -> (Running, Runs) {
     client.set("session.timeout.ms", "3500").set("statistics.interval.ms", "300");
@@ -40,7 +40,7 @@ async fn worker_that_misses_a_join_response_fails_readiness_and_rejoins() {
     proxy.delay(&[Api::JoinGroup]);
     tokio::task::spawn_blocking(move || drop(other)).await.unwrap();
     topic.produce(5..10).unwrap();
-    println!("{}", worker.until_not_ready(OUTSIDE).await.unwrap());
+    println!("{}", worker.until_not_ready(NOT_A_MEMBER_REASON).await.unwrap());
     proxy.resume();
 
     worker.until_committed(&topic, &[10]).await.unwrap();
@@ -62,7 +62,7 @@ async fn worker_that_waits_for_another_member_is_degraded_until_the_rebalance_en
 
     // The other member still sends heartbeats, but it does not rejoin, because it is no longer polled.
     let (worker, _) = start(&topic, topic.member());
-    let reason = worker.until_degraded(OUTSIDE).await.unwrap();
+    let reason = worker.until_degraded(NOT_A_MEMBER_REASON).await.unwrap();
     assert!(reason.contains("waits for another member"), "{reason}");
 
     tokio::task::spawn_blocking(move || drop(other)).await.unwrap();

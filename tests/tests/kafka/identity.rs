@@ -11,7 +11,7 @@ async fn equal_positions_in_a_recreated_topic_are_conflicts_and_not_duplicates()
     let test = "equal_positions_in_a_recreated_topic_are_conflicts_and_not_duplicates";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let (store, dead_letters) = (MemoryStore::default(), topic.dead_letters().await.unwrap());
-    let ten = async || {
+    let produce_and_consume_ten = async || {
         topic.produce(0..10).unwrap();
         let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
             .identify(Identify::new([IdSource::Position]));
@@ -21,10 +21,10 @@ async fn equal_positions_in_a_recreated_topic_are_conflicts_and_not_duplicates()
         let summary = running.stop().await.unwrap();
         (summary.ran_ok, summary.duplicate, summary.conflict)
     };
-    assert_eq!(ten().await, (10, 0, 0));
+    assert_eq!(produce_and_consume_ten().await, (10, 0, 0));
     topic.admin().unwrap().delete_topics(&[&topic.name], &options()).await.unwrap();
     topic.make(&[]).await.unwrap();
-    assert_eq!(ten().await, (0, 0, 10));
+    assert_eq!(produce_and_consume_ten().await, (0, 0, 10));
     assert_eq!(topic.read(&dead_letters).unwrap().len(), 10);
 }
 

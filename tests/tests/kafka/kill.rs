@@ -25,20 +25,20 @@ async fn start(test: &str, messages: usize, lanes: &'static str) -> Option<(Topi
     Some((topic, KillTest::new(program, source, messages, lanes, "inbox").unwrap()))
 }
 
-/// Checks that all committed messages were settled, and that no offset has gone backwards since `before`.
-fn check(kill_test: &KillTest, topic: &Topic, before: &mut Vec<usize>) {
+/// Checks that all committed messages were settled, and that no offset has gone backwards since `last_committed`.
+fn check_committed_offsets(kill_test: &KillTest, topic: &Topic, last_committed: &mut Vec<usize>) {
     let settled = kill_test.dir.read_settled().unwrap();
     let committed = topic.committed().unwrap();
     for (partition, end) in committed.iter().enumerate() {
         assert!(
-            before[partition] <= *end,
+            last_committed[partition] <= *end,
             "partition {partition} went back from {} to {end}",
-            before[partition]
+            last_committed[partition]
         );
         let unsettled = (0..*end).find(|offset| !settled.contains_key(&(offset * PARTITIONS + partition)));
         assert_eq!(unsettled, None, "partition {partition} is committed up to {end}");
     }
-    *before = committed;
+    *last_committed = committed;
 }
 
 /// Runs a worker until all messages are committed, and then shuts it down gracefully.
@@ -48,34 +48,34 @@ fn run_to_completion(kill_test: &KillTest, topic: &Topic, messages: usize) {
     stop_gracefully(child);
 }
 
-async fn killed(test: &str, lanes: &'static str, kills: usize) {
+async fn kill_at_random_times(test: &str, lanes: &'static str, kills: usize) {
     const MESSAGES: usize = 30_000;
     let Some((topic, kill_test)) = start(test, MESSAGES, lanes).await else { return };
     let mut random = StdRng::seed_from_u64(21);
-    let (mut done, mut interrupted, mut before) = (0, 0, vec![0; PARTITIONS]);
-    while done < kills {
-        let cut = kill_test.kill_at_random(&mut random).unwrap();
-        done += usize::from(cut > 0);
-        interrupted += cut;
-        check(&kill_test, &topic, &mut before);
+    let (mut effective_kills, mut interrupted, mut last_committed) = (0, 0, vec![0; PARTITIONS]);
+    while effective_kills < kills {
+        let interrupted_now = kill_test.kill_at_random(&mut random).unwrap();
+        effective_kills += usize::from(interrupted_now > 0);
+        interrupted += interrupted_now;
+        check_committed_offsets(&kill_test, &topic, &mut last_committed);
     }
-    let left = MESSAGES - before.iter().sum::<usize>();
+    let left = MESSAGES - last_committed.iter().sum::<usize>();
     run_to_completion(&kill_test, &topic, MESSAGES);
-    check(&kill_test, &topic, &mut before);
+    check_committed_offsets(&kill_test, &topic, &mut last_committed);
     kill_test.all_done_once(interrupted).unwrap();
     println!(
-        "{done} kills interrupted {interrupted} handlers; {left} messages were uncommitted after the last"
+        "{effective_kills} kills interrupted {interrupted} handlers; {left} messages were uncommitted after the last"
     );
 }
 
 #[tokio::test]
 async fn random_kills_neither_lose_nor_repeat_an_effect() {
-    killed("random_kills_neither_lose_nor_repeat_an_effect", "none", 20).await;
+    kill_at_random_times("random_kills_neither_lose_nor_repeat_an_effect", "none", 20).await;
 }
 
 #[tokio::test]
 async fn random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect() {
-    killed("random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect", "partition", 5).await;
+    kill_at_random_times("random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect", "partition", 5).await;
 }
 
 /// The worker is killed right after a settle, before that offset is committed, and then inside a handler.
@@ -84,7 +84,7 @@ async fn worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect() {
     const MESSAGES: usize = 10_000;
     let test = "worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect";
     let Some((topic, kill_test)) = start(test, MESSAGES, "partition").await else { return };
-    let (mut interrupted, mut before) = (0, vec![0; PARTITIONS]);
+    let (mut interrupted, mut last_committed) = (0, vec![0; PARTITIONS]);
     let after_settle = [1, 700, 1_500].map(|nth| (KillPoint::AfterSettle, nth));
     for kill in after_settle.into_iter().chain([(KillPoint::InHandler, 700)]) {
         let mut child = kill_test.spawn(Some(kill)).unwrap();
@@ -92,7 +92,7 @@ async fn worker_killed_before_its_commit_neither_loses_nor_repeats_an_effect() {
         let _stdin = child.stdin.take();
         assert_eq!(child.wait().unwrap().signal(), Some(SIGKILL));
         interrupted += kill_test.after(child.id()).unwrap();
-        check(&kill_test, &topic, &mut before);
+        check_committed_offsets(&kill_test, &topic, &mut last_committed);
     }
     run_to_completion(&kill_test, &topic, MESSAGES);
     kill_test.all_done_once(interrupted).unwrap();
@@ -104,16 +104,16 @@ async fn graceful_shutdown_causes_no_redelivery_of_processed_messages() {
     const MESSAGES: usize = 10_000;
     let test = "graceful_shutdown_causes_no_redelivery_of_processed_messages";
     let Some((topic, kill_test)) = start(test, MESSAGES, "partition").await else { return };
-    let mut before = vec![0; PARTITIONS];
+    let mut last_committed = vec![0; PARTITIONS];
     for _ in 0..5 {
         let child = kill_test.spawn_to_work(100).unwrap();
         let pid = child.id();
         stop_gracefully(child);
         assert_eq!(kill_test.after(pid).unwrap(), 0, "the shutdown interrupted a handler");
-        check(&kill_test, &topic, &mut before);
+        check_committed_offsets(&kill_test, &topic, &mut last_committed);
         let settled = kill_test.dir.read_settled().unwrap().len();
         assert_eq!(
-            before.iter().sum::<usize>(),
+            last_committed.iter().sum::<usize>(),
             settled,
             "in ordered lanes, all settled messages must be committed"
         );

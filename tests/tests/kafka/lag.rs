@@ -60,16 +60,16 @@ async fn lag_is_zero_at_rest_despite_markers_and_aborted_or_open_transactions() 
     let producer: ThreadedProducer<DefaultProducerContext> =
         topic.client().set("transactional.id", &topic.name).create().unwrap();
     producer.init_transactions(WAIT_TIMEOUT).unwrap();
-    let begin = |first: usize| {
+    let begin_with_three_records = |first: usize| {
         producer.begin_transaction().unwrap();
         (first..first + 3).for_each(|number| send(&producer, &topic.name, 0, number, "").unwrap());
         producer.flush(WAIT_TIMEOUT).unwrap();
     };
-    begin(0);
+    begin_with_three_records(0);
     producer.commit_transaction(WAIT_TIMEOUT).unwrap();
-    begin(100);
+    begin_with_three_records(100);
     producer.abort_transaction(WAIT_TIMEOUT).unwrap();
-    begin(200);
+    begin_with_three_records(200);
 
     let mut client = topic.member();
     let config = topic.config(client.set("statistics.interval.ms", "100").clone()).build().unwrap();

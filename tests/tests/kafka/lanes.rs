@@ -25,9 +25,9 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
     let test = "lanes_with_duplicates_of_each_others_messages_do_not_deadlock";
     let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
     let names: Vec<_> = (0..PAIRS).map(|n| (format!("x{n}"), format!("y{n}"))).collect();
-    let one = |partition, id| CustomRecord { partition, id: Some(id), ..CustomRecord::default() };
+    let record = |partition, id| CustomRecord { partition, id: Some(id), ..CustomRecord::default() };
     let messages: Vec<_> =
-        names.iter().flat_map(|(x, y)| [one(0, y), one(1, x), one(0, x), one(1, y)]).collect();
+        names.iter().flat_map(|(x, y)| [record(0, y), record(1, x), record(0, x), record(1, y)]).collect();
     topic.send(&messages).unwrap();
     let runs = Runs::default();
     let handler = sleeping(Duration::from_millis(2), &runs);
@@ -49,20 +49,20 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
 async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
     let test = "lane_is_replayed_in_order_when_an_outcome_is_not_stored";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let one = |id, payload| CustomRecord { id: Some(id), payload: Some(payload), ..CustomRecord::default() };
-    topic.send(&[one("1", b"pending"), one("2", b"paid"), one("3", b"shipped")]).unwrap();
+    let record = |id, payload| CustomRecord { id: Some(id), payload: Some(payload), ..CustomRecord::default() };
+    topic.send(&[record("1", b"pending"), record("2", b"paid"), record("3", b"shipped")]).unwrap();
     let store = FaultyStore::new(MemoryStore::default());
-    let (faults, other) = (store.faults(), store.clone());
-    let (states, go) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
+    let (faults, other_process) = (store.faults(), store.clone());
+    let (states, proceed) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
     let handler = {
-        let (states, go) = (Arc::clone(&states), go.clone());
+        let (states, proceed) = (Arc::clone(&states), proceed.clone());
         move |context: Context| {
-            let (states, faults, go) = (Arc::clone(&states), faults.clone(), go.clone());
+            let (states, faults, proceed) = (Arc::clone(&states), faults.clone(), proceed.clone());
             async move {
                 let state = String::from_utf8(context.payload().to_vec()).unwrap();
                 states.lock().unwrap().push(state.clone());
                 if state == "pending" {
-                    go.cancelled().await;
+                    proceed.cancelled().await;
                     // Fail the store's writes only on the first run.
                     faults.settles_down(states.lock().unwrap().len() == 1);
                 }
@@ -78,7 +78,7 @@ async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
         .build(store, handler);
     let running = Running::start(worker.unwrap());
     running.until("all three messages", || Ok(running.worker().summary().received == 3)).await.unwrap();
-    go.cancel();
+    proceed.cancel();
     running.until("all runs", || Ok(states.lock().unwrap().len() == 3)).await.unwrap();
     let request = ClaimRequest {
         key: DedupKey::new(Scope::new(topic.name.as_str()).unwrap(), MessageId::new("1").unwrap()),
@@ -89,14 +89,14 @@ async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
         group: None,
     };
     let taken_over = loop {
-        match other.inner().claim(request.clone()).await.unwrap() {
+        match other_process.inner().claim(request.clone()).await.unwrap() {
             ClaimAnswer::Acquired(claim) => break claim,
             ClaimAnswer::InProgress { retry_after } => tokio::time::sleep(retry_after).await,
             response => panic!("{response:?}"),
         }
     };
-    other.inner().release(&taken_over, Duration::ZERO).await.unwrap();
-    other.faults().settles_down(false);
+    other_process.inner().release(&taken_over, Duration::ZERO).await.unwrap();
+    other_process.faults().settles_down(false);
     running.until_committed(&topic, &[3]).await.unwrap();
     running.stop().await.unwrap();
     let states = states.lock().unwrap().clone();
@@ -113,8 +113,8 @@ async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         // The first 20 messages share the slow key. Each later message has its ID as its key.
         let slow: Vec<_> = (0..20).map(|n| format!("slow-{n}")).collect();
-        let one = |id| CustomRecord { id: Some(id), key: Some(b"slow"), ..CustomRecord::default() };
-        topic.send(&slow.iter().map(|id| one(id)).collect::<Vec<_>>()).unwrap();
+        let record = |id| CustomRecord { id: Some(id), key: Some(b"slow"), ..CustomRecord::default() };
+        topic.send(&slow.iter().map(|id| record(id)).collect::<Vec<_>>()).unwrap();
         topic.produce(0..MESSAGES).unwrap();
         let (release, runs) = (CancellationToken::new(), Runs::default());
         let handler = {

@@ -57,7 +57,7 @@ async fn duplicates_run_in_observe_mode_and_stop_after_the_switch_to_enforce() {
         let (worker, shutdown) = (Arc::clone(&worker), shutdown.clone());
         async move { worker.run(shutdown).await }
     });
-    let runs_of = |ids: Range<usize>, times: u64| {
+    let each_ran = |ids: Range<usize>, times: u64| {
         let runs = runs.lock().unwrap();
         ids.into_iter().all(|number| runs.get(format!("m{number}").as_str()) == Some(&times))
     };
@@ -71,7 +71,7 @@ async fn duplicates_run_in_observe_mode_and_stop_after_the_switch_to_enforce() {
     let Summary { received, ran_ok, duplicate, observed, .. } = worker.summary();
     let count = u64::try_from(IDS).unwrap();
     assert_eq!((received, ran_ok, duplicate), (2 * count, 2 * count, 0), "every duplicate must run");
-    assert!(runs_of(0..IDS, 2));
+    assert!(each_ran(0..IDS, 2));
     assert_eq!((observed.would_run, observed.would_duplicate), (count, count), "{observed:?}");
 
     // From now on duplicates are suppressed, including those of outcomes that were stored in `Observe` mode.
@@ -79,8 +79,8 @@ async fn duplicates_run_in_observe_mode_and_stop_after_the_switch_to_enforce() {
     produce(&producer, &topic, 0..IDS + 100);
     produce(&producer, &topic, 0..IDS + 100);
     until("the commit of the rest", || Ok(topic.committed()? == [2 * IDS + 100; PARTITIONS])).await.unwrap();
-    assert!(runs_of(0..IDS, 2), "a duplicate ran in Enforce mode");
-    assert!(runs_of(IDS..IDS + 100, 1), "each new ID must run once");
+    assert!(each_ran(0..IDS, 2), "a duplicate ran in Enforce mode");
+    assert!(each_ran(IDS..IDS + 100, 1), "each new ID must run once");
     let summary = worker.summary();
     assert_eq!((summary.ran_ok, summary.duplicate), (2 * count + 100, 2 * count + 100), "{summary:?}");
     assert_eq!(summary.observed, observed, "the observation counters changed in Enforce mode");

@@ -18,10 +18,10 @@ const AVRO: &str = r#"{"type":"record","name":"Paid","fields":[
     {"name":"payment_id","type":["null","string"]},{"name":"cents","type":"long"}]}"#;
 const PROTOBUF: &str = r#"syntax = "proto3"; message Paid { int64 payment_id = 1; int64 cents = 2; }"#;
 
-async fn registry(is_open: Arc<AtomicBool>) -> SchemaRegistry {
+async fn registry(accepts_login: Arc<AtomicBool>) -> SchemaRegistry {
     let schema = async move |Path(id): Path<u32>| {
         let (status, body) = match id {
-            _ if !is_open.load(Ordering::SeqCst) => {
+            _ if !accepts_login.load(Ordering::SeqCst) => {
                 (401, json!({"error_code": 401, "message": "Unauthorized"}))
             }
             1 => (200, json!({"schemaType": "JSON", "schema": "{}"})),
@@ -62,8 +62,8 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
         producer.send(record, WAIT_TIMEOUT).await.unwrap();
     }
 
-    let (is_open, read) = (Arc::<AtomicBool>::default(), Arc::new(Mutex::new(Vec::new())));
-    let (registry, recorded) = (registry(is_open.clone()).await, read.clone());
+    let (accepts_login, read) = (Arc::<AtomicBool>::default(), Arc::new(Mutex::new(Vec::new())));
+    let (registry, recorded) = (registry(accepts_login.clone()).await, read.clone());
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
         .identify(Identify::new([registry.id_at("/payment_id")]))
         .tombstones(Tombstones::PassOver);
@@ -77,7 +77,7 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
     };
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
     running.until_not_ready("401").await.unwrap();
-    is_open.store(true, Ordering::SeqCst);
+    accepts_login.store(true, Ordering::SeqCst);
     running.until_committed(&topic, &[12]).await.unwrap();
     let summary = running.stop().await.unwrap();
     assert_eq!(*read.lock().unwrap(), ["j 1", "a 2", "7 0"]);

@@ -20,7 +20,7 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Message};
 
 use crate::support::relay::{
-    TRACE, TestRelay, assert_in_order, message, numbered, single_attempt, unlimited_attempts,
+    TRACEPARENT, TestRelay, assert_in_order, message, numbered, single_attempt, unlimited_attempts,
 };
 
 fn relay(client: ClientConfig, topic: &str, policy: DeliveryPolicy) -> TestRelay {
@@ -46,13 +46,13 @@ async fn relayed_record_carries_its_id_and_headers_to_a_worker() {
     let test = "relayed_record_carries_its_id_and_headers_to_a_worker";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let test_relay = TestRelay::start(KafkaDestination::new(topic.member(), &topic.name).unwrap());
-    let traced = || message().in_order_of("ann").header("traceparent", TRACE);
+    let traced = || message().in_order_of("ann").header("traceparent", TRACEPARENT);
     let event = traced().cloud_event("/shop", "paid").header("ce_id", "another").key("bob").json(&2).unwrap();
     let ids = test_relay.send([traced().header("tenant", "a"), event, traced().tombstone()]).await;
     test_relay.until_sent(3, 0).await;
 
     let records = topic.read(&topic.name).unwrap();
-    assert_eq!(headers(&records[0]), [("message-id", &*ids[0]), ("traceparent", TRACE), ("tenant", "a")]);
+    assert_eq!(headers(&records[0]), [("message-id", &*ids[0]), ("traceparent", TRACEPARENT), ("tenant", "a")]);
     let event_headers = [
         ("message-id", &*ids[1]),
         ("content-type", "application/json"),
@@ -60,7 +60,7 @@ async fn relayed_record_carries_its_id_and_headers_to_a_worker() {
         ("ce_id", &*ids[1]),
         ("ce_source", "/shop"),
         ("ce_type", "paid"),
-        ("traceparent", TRACE),
+        ("traceparent", TRACEPARENT),
     ];
     assert_eq!(headers(&records[1]), event_headers);
     let contents: Vec<_> = records.iter().map(|record| (record.key().unwrap(), record.payload())).collect();
@@ -78,7 +78,7 @@ async fn relayed_record_carries_its_id_and_headers_to_a_worker() {
     running.until("three runs", || Ok(seen.lock().unwrap().len() == 3)).await.unwrap();
     running.stop().await.unwrap();
     let found = [ids[0].clone(), format!("ce:5:/shop:{}", ids[1]), ids[2].clone()];
-    assert_eq!(*seen.lock().unwrap(), found.map(|id| (id, Some(TRACE.to_owned()))));
+    assert_eq!(*seen.lock().unwrap(), found.map(|id| (id, Some(TRACEPARENT.to_owned()))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,8 +116,8 @@ async fn oversized_record_blocks_only_its_own_ordering_key() {
     assert!(large.history.failures > 0);
     assert_in_order(read(&topic), 100, 20);
 
-    let more = AlterConfig::new(ResourceSpecifier::Topic(&topic.name)).set("max.message.bytes", "100000");
-    topic.admin().unwrap().alter_configs([&more], &options()).await.unwrap().remove(0).unwrap();
+    let raised_limit = AlterConfig::new(ResourceSpecifier::Topic(&topic.name)).set("max.message.bytes", "100000");
+    topic.admin().unwrap().alter_configs([&raised_limit], &options()).await.unwrap().remove(0).unwrap();
     test_relay.until_sent(103, 0).await;
     let mut rest: Vec<_> = read(&topic).into_iter().filter(|(id, _)| ids[..3].contains(id)).collect();
     rest.dedup();
@@ -148,7 +148,7 @@ async fn missing_topic_is_reported_and_counts_no_attempt() {
     topic.name.push_str("-later");
     let test_relay = relay(topic.client(), &topic.name, single_attempt());
     test_relay.send(numbered(0..2000, 100)).await;
-    test_relay.until_down(&format!("there is no topic {}", topic.name)).await;
+    test_relay.until_health_issue(&format!("there is no topic {}", topic.name)).await;
     topic.make(&[]).await.unwrap();
     test_relay.until_sent(2000, 0).await;
     test_relay.until_healthy().await;
@@ -169,13 +169,13 @@ async fn missing_acl_and_unavailable_broker_are_reported_and_count_no_attempt() 
     Resource::Topic(&topic.name).allow_only_describe(address).unwrap();
     let test_relay = relay(topic.client(), &topic.name, single_attempt());
     test_relay.send(numbered(0..3000, 30)).await;
-    test_relay.until_down("may not write").await;
+    test_relay.until_health_issue("may not write").await;
     Resource::Topic(&topic.name).open(address).unwrap();
     test_relay.until_sent(100, 0).await;
 
     broker.proxy.down();
     test_relay.send(numbered(3000..3030, 30)).await;
-    test_relay.until_down(&address.to_string()).await;
+    test_relay.until_health_issue(&address.to_string()).await;
     broker.proxy.resume();
     test_relay.until_sent(3030, 0).await;
     test_relay.until_healthy().await;
@@ -198,7 +198,7 @@ async fn refused_login_is_reported_and_the_password_is_fetched_again() {
     let builder = KafkaDestination::builder(client, &topic.name).user("app").password(password);
     let test_relay = TestRelay::start(builder.policy(single_attempt()).build().unwrap());
     test_relay.send(numbered(0..100, 100)).await;
-    assert!(!test_relay.until_down("handshake with the broker failed").await.contains("hush"));
+    assert!(!test_relay.until_health_issue("handshake with the broker failed").await.contains("hush"));
     until("a second password fetch", || Ok(fetches.load(Ordering::SeqCst) > 1)).await.unwrap();
     assert!(fetches.load(Ordering::SeqCst) < 100, "the password was fetched for each message");
     assert_eq!(test_relay.sent(), 0);
@@ -214,7 +214,7 @@ async fn producer_with_a_fatal_error_is_replaced() {
     client.set("bootstrap.servers", cluster.bootstrap_servers());
     let test_relay = relay(client, "t", single_attempt());
     test_relay.send(numbered(0..10, 5)).await;
-    assert!(test_relay.until_down("a new one is created").await.contains("Cluster authorization failed"));
+    assert!(test_relay.until_health_issue("a new one is created").await.contains("Cluster authorization failed"));
     assert!(!test_relay.is_delivering());
     cluster.clear_request_errors(RDKafkaApiKey::InitProducerId);
     test_relay.until_sent(10, 0).await;
@@ -222,7 +222,7 @@ async fn producer_with_a_fatal_error_is_replaced() {
 
 #[test]
 fn invalid_destination_setting_is_named_in_the_error() {
-    let with = |field: &str, value: &str, topic: &str| {
+    let builder_with = |field: &str, value: &str, topic: &str| {
         let mut client = ClientConfig::new();
         client.set("test.mock.num.brokers", "1").set(field, value);
         KafkaDestination::builder(client, topic)
@@ -237,14 +237,14 @@ fn invalid_destination_setting_is_named_in_the_error() {
         ("max.in.flight", "6"),
         ("sasl.passwort", "hush"),
     ] {
-        let message = with(field, value, "t").build().unwrap_err().to_string();
+        let message = builder_with(field, value, "t").build().unwrap_err().to_string();
         assert!(message.contains(field) && !message.contains("hush"), "{message}");
     }
-    assert!(with("acks", "all", "a b").build().unwrap_err().to_string().starts_with("topic must"));
+    assert!(builder_with("acks", "all", "a b").build().unwrap_err().to_string().starts_with("topic must"));
     let too_short = DeliveryPolicy { time_limit: Duration::from_secs(1), ..single_attempt() };
     assert!(
-        with("acks", "all", "t").policy(too_short).build().unwrap_err().to_string().starts_with("time_limit")
+        builder_with("acks", "all", "t").policy(too_short).build().unwrap_err().to_string().starts_with("time_limit")
     );
-    let builder = with("sasl.password", "hush", "t");
+    let builder = builder_with("sasl.password", "hush", "t");
     assert!(!format!("{builder:?} {:?}", builder.clone().build().unwrap()).contains("hush"));
 }

@@ -30,25 +30,25 @@ async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_im
             break next.unwrap();
         }
     };
-    let theirs = usize::try_from(held.delivery.position().partition().unwrap()).unwrap();
-    let done = |count: usize| {
+    let moved_partition = usize::try_from(held.delivery.position().partition().unwrap()).unwrap();
+    let has_committed = |count: usize| {
         let committed = topic.committed().unwrap();
-        committed[1 - theirs] == count / 2
+        committed[1 - moved_partition] == count / 2
     };
-    first.until("the first member to commit its partition", || Ok(done(produced))).await.unwrap();
+    first.until("the first member to commit its partition", || Ok(has_committed(produced))).await.unwrap();
     first.stop().await.unwrap();
     let before = runs.ids();
     assert!(before > 0);
 
-    let (again, runs) = join().unwrap();
+    let (restarted, runs) = join().unwrap();
     topic.produce(produced..produced + 20).unwrap();
-    again.until("the restarted member to commit its partition", || Ok(done(produced + 20))).await.unwrap();
+    restarted.until("the restarted member to commit its partition", || Ok(has_committed(produced + 20))).await.unwrap();
     assert_eq!(runs.again(), 0);
     assert!(!held.assignment.closing.is_cancelled(), "the restart caused a rebalance");
 
     // When the dynamic member leaves, the static one gets both partitions.
     drop((held, source));
     tokio::time::timeout(WAIT_TIMEOUT, second.close()).await.unwrap().unwrap();
-    again.until_committed(&topic, &[(produced + 20) / 2; 2]).await.unwrap();
-    again.stop().await.unwrap();
+    restarted.until_committed(&topic, &[(produced + 20) / 2; 2]).await.unwrap();
+    restarted.stop().await.unwrap();
 }

@@ -201,8 +201,8 @@ async fn messages_of_one_mebibyte_are_consumed() {
     let settings = [("max.message.bytes", "2000000"), ("segment.bytes", "16000000")];
     let test = "messages_of_one_mebibyte_are_consumed";
     let Some(topic) = Topic::for_test(test, 2, &settings).await.unwrap() else { return };
-    let more = "x".repeat(1 << 20);
-    topic.produce_with(&topic.client(), 0..40, &more).unwrap();
+    let padding = "x".repeat(1 << 20);
+    topic.produce_with(&topic.client(), 0..40, &padding).unwrap();
     let runs = Runs::default();
     let handler = {
         let runs = runs.clone();

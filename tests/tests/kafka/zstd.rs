@@ -18,10 +18,10 @@ async fn zstd_messages_are_consumed_with_the_feature() {
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let mut client = topic.client();
     client.set("compression.type", "zstd").set("linger.ms", "20");
-    let more = " as before".repeat(20);
-    topic.produce_with(&client, 0..500, &more).unwrap();
+    let padding = " as before".repeat(20);
+    topic.produce_with(&client, 0..500, &padding).unwrap();
     compress(&topic, "zstd").await;
-    topic.produce_with(&topic.client(), 1_000..1_100, &more).unwrap();
+    topic.produce_with(&topic.client(), 1_000..1_100, &padding).unwrap();
     let (worker, runs) = Running::by_header(&topic).unwrap();
     worker.until_committed(&topic, &[600]).await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of((0..500).chain(1_000..1_100)));
