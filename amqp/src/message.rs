@@ -92,7 +92,9 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
     // A quorum queue records how often the message was delivered before.
     let earlier_deliveries =
         message.properties.headers().as_ref().and_then(|table| table.inner().get("x-delivery-count"));
-    let attempt = earlier_deliveries.and_then(integer).and_then(|earlier_deliveries| u32::try_from(earlier_deliveries.saturating_add(1)).ok());
+    let attempt = earlier_deliveries
+        .and_then(integer)
+        .and_then(|earlier_deliveries| u32::try_from(earlier_deliveries.saturating_add(1)).ok());
     let sent_at = *message.properties.timestamp();
     Delivery::new(Position::in_queue(queue), Some(payload))
         .with_key(key)
@@ -226,10 +228,12 @@ mod tests {
 
     #[test]
     fn message_from_a_custom_loop_keeps_its_properties_as_a_dead_letter() {
-        let mut lapin_delivery = LapinDelivery::mock(7, "shop".into(), "orders".into(), false, b"{}".to_vec());
+        let mut lapin_delivery =
+            LapinDelivery::mock(7, "shop".into(), "orders".into(), false, b"{}".to_vec());
         let mut headers = FieldTable::default();
         headers.insert("tenant".into(), AMQPValue::LongString("a".into()));
-        lapin_delivery.properties = BasicProperties::default().with_message_id("m-1".into()).with_headers(headers);
+        lapin_delivery.properties =
+            BasicProperties::default().with_message_id("m-1".into()).with_headers(headers);
         let delivery = delivery_of("orders", &mut lapin_delivery);
         assert_eq!(delivery.payload().unwrap(), "{}");
         let header = |name: &str| delivery.headers().iter().find(|header| *header.0 == *name);
@@ -258,7 +262,8 @@ mod tests {
         ] {
             headers.insert(name.into(), AMQPValue::Boolean(true));
         }
-        lapin_delivery.properties = BasicProperties::default().with_message_id("m\0".into()).with_headers(headers);
+        lapin_delivery.properties =
+            BasicProperties::default().with_message_id("m\0".into()).with_headers(headers);
         let copy = republish_properties(&delivery_of("orders", &mut lapin_delivery), Vec::new());
         assert_eq!(copy.message_id().as_ref().unwrap().as_str(), "m\\0");
         let names: Vec<_> =

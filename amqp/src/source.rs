@@ -121,8 +121,8 @@ impl AmqpAck {
             }
             return true;
         }
-        let requeued =
-            requeuer.publish_to_delay_queue(&self.delivery, delay).await || self.wait_then_republish(delay).await;
+        let requeued = requeuer.publish_to_delay_queue(&self.delivery, delay).await
+            || self.wait_then_republish(delay).await;
         if requeued && let Some(tag) = self.tag.take() {
             self.mailbox.settle(tag);
         }

@@ -114,8 +114,8 @@ impl KafkaConfig {
     /// Returns the client's settings, extended so that it logs topic IDs.
     pub(crate) fn with_topic_id_log(&self) -> ClientConfig {
         let contexts = self.client.get("debug").filter(|existing| !existing.trim().is_empty());
-        let contexts =
-            contexts.map_or_else(|| DEBUG_CONTEXT.to_owned(), |existing| format!("{existing},{DEBUG_CONTEXT}"));
+        let contexts = contexts
+            .map_or_else(|| DEBUG_CONTEXT.to_owned(), |existing| format!("{existing},{DEBUG_CONTEXT}"));
         let mut client = self.client.clone();
         client.set("debug", contexts).set_log_level(RDKafkaLogLevel::Debug);
         client
@@ -140,7 +140,10 @@ impl KafkaConfig {
     /// Hides the topics that match `pattern` from the consumer.
     pub(crate) fn blacklist(&mut self, pattern: &str) {
         const FIELD: &str = "topic.blacklist";
-        let all = self.client.get(FIELD).map_or_else(|| pattern.to_owned(), |existing| format!("{existing},{pattern}"));
+        let all = self
+            .client
+            .get(FIELD)
+            .map_or_else(|| pattern.to_owned(), |existing| format!("{existing},{pattern}"));
         self.client.set(FIELD, all);
     }
 

@@ -12,7 +12,8 @@ use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
 use crate::client::context::{LogContext, code};
 use crate::client::producer::{
-    Generation, ReplaceableProducer, DELIVERY_TIMEOUT_SETTINGS, compaction_hint, idempotent_producer_config, size_setting,
+    DELIVERY_TIMEOUT_SETTINGS, Generation, ReplaceableProducer, compaction_hint, idempotent_producer_config,
+    size_setting,
 };
 use crate::config::check::{TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::error::{KafkaError, KafkaErrorKind};

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use self::errors::ProducerErrors;
 use crate::client::context::code;
 use crate::client::producer::{
-    Generation, ReplaceableProducer, DELIVERY_TIMEOUT_SETTINGS, idempotent_producer_config, is_unset_or,
+    DELIVERY_TIMEOUT_SETTINGS, Generation, ReplaceableProducer, idempotent_producer_config, is_unset_or,
 };
 use crate::config::check::{self, TOPIC_NAME_RULE, is_valid_topic_name, millis, within};
 use crate::config::redact::redacted;
@@ -246,8 +246,9 @@ fn headers(message: &Outgoing) -> OwnedHeaders {
         .into_iter()
         .chain(message.content_type().map(|content_type| ("content-type", content_type)))
         .chain(event.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-    let sender_headers =
-        message.headers().filter(|(sender_header, _)| !einmal_headers.clone().any(|(name, _)| name.eq_ignore_ascii_case(sender_header)));
+    let sender_headers = message.headers().filter(|(sender_header, _)| {
+        !einmal_headers.clone().any(|(name, _)| name.eq_ignore_ascii_case(sender_header))
+    });
     let all = einmal_headers.clone().map(|(name, value)| (name, value.as_bytes()));
     all.chain(sender_headers.map(|(name, value)| (name, value.as_ref())))
         .fold(OwnedHeaders::new(), |all, (key, value)| all.insert(Header { key, value: Some(value) }))

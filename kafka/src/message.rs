@@ -67,6 +67,9 @@ mod tests {
         let all = Unreadable(["a", "b", "c"].into_iter().fold(OwnedHeaders::new(), add));
         let read = headers(&all);
         let value = |text: &'static str| Some(Bytes::from_static(text.as_bytes()));
-        assert_eq!(read, [("a".into(), value("a")), (UNREADABLE_HEADER_NAME.into(), None), ("c".into(), value("c"))]);
+        assert_eq!(
+            read,
+            [("a".into(), value("a")), (UNREADABLE_HEADER_NAME.into(), None), ("c".into(), value("c"))]
+        );
     }
 }

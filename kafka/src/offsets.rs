@@ -76,7 +76,8 @@ impl OffsetTracker {
         let Ok(index) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else {
             return false;
         };
-        let was_unsettled = self.window.get_mut(index).is_some_and(|(_, is_settled)| !std::mem::replace(is_settled, true));
+        let was_unsettled =
+            self.window.get_mut(index).is_some_and(|(_, is_settled)| !std::mem::replace(is_settled, true));
         while self.window.front().is_some_and(|(_, is_settled)| *is_settled) {
             self.window.pop_front();
         }
@@ -104,7 +105,8 @@ impl OffsetTracker {
 
     /// Returns the offset to commit before the partition is released, even if another commit is in flight.
     pub(crate) fn final_commit_due(&self) -> Option<NextOffset> {
-        let low_water_mark = self.low_water_mark().filter(|low_water_mark| Some(*low_water_mark) > self.floor)?;
+        let low_water_mark =
+            self.low_water_mark().filter(|low_water_mark| Some(*low_water_mark) > self.floor)?;
         (Some(low_water_mark) > self.in_flight).then_some(low_water_mark)
     }
 

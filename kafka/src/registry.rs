@@ -60,7 +60,9 @@ impl SchemaRegistry {
         IdSource::decoded(pointer, move |delivery| {
             let registry = registry.clone();
             // Skip Protobuf defaults, because all messages without an ID would otherwise share the ID 0.
-            async move { registry.decode(&delivery, /* with_defaults */ false).await }
+            async move {
+                registry.decode(&delivery, /* with_defaults */ false).await
+            }
         })
     }
 

@@ -1,7 +1,7 @@
 //! Members of one Kafka consumer group join, leave and crash under load. They run in one process and share one store.
 //!
-//! This is a separate test program, because a message that two crashes interrupted runs in isolation within its
-//! process, and would block other tests.
+//! This is a separate test program. Einmal runs a message in isolation after two crashes have interrupted it, which
+//! would block other tests in the same process.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests report errors by panicking")]
 
@@ -84,8 +84,9 @@ fn check_committed_offsets(topic: &Topic, store: &SledStore, last_committed: &mu
     }
 }
 
-/// Starts members one after another, and waits until each has settled a message. Then the oldest member leaves. Every
-/// `crash_every`-th member is instead dropped with work in flight, which simulates a crash.
+/// Starts members one after another, and waits until each has settled a message. Then the oldest member leaves if the
+/// group is too large. Every `crash_every`-th new member is instead dropped with work in flight, which simulates a
+/// crash.
 async fn churn_members(test: &str, strategy: &str, crash_every: usize) {
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
     let directory = tempfile::tempdir().unwrap();

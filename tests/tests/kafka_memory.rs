@@ -25,8 +25,8 @@ async fn stuck_message_blocks_only_its_partition_and_memory_stays_bounded() {
     const STUCK_PARTITION_MESSAGES: usize = 1_000_000;
     const OTHER_PARTITION_MESSAGES: usize = 60_000;
     const SPAN: usize = 1_000;
-    // librdkafka's prefetch queue holds up to 64 MiB, whatever the message size. Einmal's buffers are small in
-    // comparison.
+    // The limit is mostly for librdkafka's prefetch queue, whose size does not depend on the message size. Einmal's
+    // buffers are small in comparison.
     const ALLOWED_GROWTH_KIB: usize = 160 * 1_024;
     let test = "stuck_message_blocks_only_its_partition_and_memory_stays_bounded";
     let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
@@ -67,7 +67,9 @@ async fn stuck_message_blocks_only_its_partition_and_memory_stays_bounded() {
     others.await.unwrap();
     let ran = stuck_partition_runs.load(Ordering::SeqCst);
     assert!(ran <= SPAN, "{ran} messages of the stuck partition ran");
-    println!("{ran} of {STUCK_PARTITION_MESSAGES} ran behind the stuck message; {before} KiB resident before, {peak_kib} at most");
+    println!(
+        "{ran} of {STUCK_PARTITION_MESSAGES} ran behind the stuck message; {before} KiB resident before, {peak_kib} at most"
+    );
     assert!(peak_kib < before + ALLOWED_GROWTH_KIB, "{before} KiB resident before, {peak_kib} at most");
     release.cancel();
     running.until("the partition to resume", || Ok(topic.committed()?[0] > 50 * SPAN)).await.unwrap();

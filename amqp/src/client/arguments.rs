@@ -75,7 +75,8 @@ impl Expectations {
                 self.max_attempts
             ));
         }
-        let dropping_arguments = ["x-delivery-limit", "x-message-ttl"].into_iter().filter(|name| number(name).is_some());
+        let dropping_arguments =
+            ["x-delivery-limit", "x-message-ttl"].into_iter().filter(|name| number(name).is_some());
         let dropping_arguments: Vec<_> = dropping_arguments.chain(drop_head_limits(arguments)).collect();
         if !dropping_arguments.is_empty() && !arguments.contains_key("x-dead-letter-exchange") {
             warnings.push(format!(
@@ -85,7 +86,9 @@ impl Expectations {
             ));
         }
         let consumer_timeout = number("x-consumer-timeout").map(Duration::from_millis);
-        if let Some(consumer_timeout) = consumer_timeout.filter(|consumer_timeout| *consumer_timeout <= self.time_limit) {
+        if let Some(consumer_timeout) =
+            consumer_timeout.filter(|consumer_timeout| *consumer_timeout <= self.time_limit)
+        {
             warnings.push(format!(
                 "the queue requeues a message after {consumer_timeout:?}, but a handler may run for {:?}. Raise \
                  x-consumer-timeout, or give the worker's policy a shorter time_limit",
@@ -123,17 +126,26 @@ pub(crate) async fn read_queue(
         tracing::debug!(queue, "the queue's arguments could not be read from the broker");
         let (single_active, subscription_rule) = (None, SubscriptionRule::MustNotCancel);
         let properties = match previous {
-            Some(previous) => {
-                QueueProperties { single_active, subscription_rule: previous.subscription_rule.max(subscription_rule), ..previous }
-            }
+            Some(previous) => QueueProperties {
+                single_active,
+                subscription_rule: previous.subscription_rule.max(subscription_rule),
+                ..previous
+            },
             None => {
                 let delivery_limit = default_delivery_limit(broker).await;
-                QueueProperties { delivery_limit, consumer_timeout: None, drops_oldest: false, single_active, subscription_rule }
+                QueueProperties {
+                    delivery_limit,
+                    consumer_timeout: None,
+                    drops_oldest: false,
+                    single_active,
+                    subscription_rule,
+                }
             }
         };
         return (properties, Vec::new());
     };
-    let warnings = expectations.map(|expectations| expectations.check_arguments(&arguments)).unwrap_or_default();
+    let warnings =
+        expectations.map(|expectations| expectations.check_arguments(&arguments)).unwrap_or_default();
     tracing::debug!(queue, ?arguments, "read the arguments of the queue");
     let delivery_limit = match arguments.get("x-delivery-limit") {
         // A negative value means no limit.
@@ -155,7 +167,10 @@ pub(crate) async fn read_queue(
         SubscriptionRule::MayCancel
     };
     let consumer_timeout = number(&arguments, "x-consumer-timeout").map(Duration::from_millis);
-    (QueueProperties { delivery_limit, consumer_timeout, drops_oldest, single_active, subscription_rule }, warnings)
+    (
+        QueueProperties { delivery_limit, consumer_timeout, drops_oldest, single_active, subscription_rule },
+        warnings,
+    )
 }
 
 /// Returns the delivery limit of a quorum queue without `x-delivery-limit`, which depends on the broker's version.

@@ -33,7 +33,7 @@ use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::message;
 use crate::names;
-use crate::source::{AckContext, AmqpAck, DeliveryQueue, AckMailbox};
+use crate::source::{AckContext, AckMailbox, AmqpAck, DeliveryQueue};
 
 /// The health issue of a consumer that is not subscribed to its queue.
 pub(crate) const CONSUMER_ISSUE: &str = "consumer";
@@ -212,7 +212,8 @@ impl ConsumerState {
                 let next = deliveries.acks.take_next();
                 sending = (!next.is_empty()).then(|| self.send_acks(next));
             }
-            let is_idle = sending.is_none() && !deliveries.acks.has_pending() && self.background_tasks.is_empty();
+            let is_idle =
+                sending.is_none() && !deliveries.acks.has_pending() && self.background_tasks.is_empty();
             if closing && !consuming && is_idle && self.apply_ack_events(deliveries) == 0 {
                 return Ok(());
             }
@@ -278,16 +279,22 @@ impl ConsumerState {
 
     /// Passes a delivery to the worker. It goes through a rescue task first if it is close to the delivery limit, or
     /// if it must stay behind a delivery that is being rescued.
-    fn dispatch(&self, mut lapin_delivery: LapinDelivery, deliveries: &mut ChannelDeliveries) -> Result<(), ChannelError> {
+    fn dispatch(
+        &self,
+        mut lapin_delivery: LapinDelivery,
+        deliveries: &mut ChannelDeliveries,
+    ) -> Result<(), ChannelError> {
         let tag = lapin_delivery.delivery_tag;
         if tag != deliveries.acks.next_tag() {
             return Err(ChannelError::UnexpectedTag);
         }
-        let delivery = message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut lapin_delivery);
+        let delivery =
+            message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut lapin_delivery);
         let delivery = self.origin.get().cloned().into_iter().fold(delivery, Delivery::with_origin);
         deliveries.acks.delivered(lapin_delivery.acker);
         deliveries.subscription.count_delivery();
-        let (risk, previous_rescue) = (deliveries.delivery_limit.risk(&delivery), deliveries.last_rescue.take());
+        let (risk, previous_rescue) =
+            (deliveries.delivery_limit.risk(&delivery), deliveries.last_rescue.take());
         let previous_rescue = previous_rescue.filter(|previous_rescue| !previous_rescue.is_finished());
         if risk > Risk::None {
             self.ack_context.window.mark_at_risk(tag);
@@ -296,7 +303,8 @@ impl ConsumerState {
             self.offer(tag, delivery, deliveries);
             return Ok(());
         }
-        let rescue = Arc::clone(&self.rescue).run(self.incoming(tag, delivery, deliveries), risk, previous_rescue);
+        let rescue =
+            Arc::clone(&self.rescue).run(self.incoming(tag, delivery, deliveries), risk, previous_rescue);
         deliveries.last_rescue = Some(self.background_tasks.spawn(rescue)).filter(|_| self.in_order);
         Ok(())
     }

@@ -38,7 +38,8 @@ impl ChannelError {
     /// Returns whether the queue rejected the consumer in the way that only a stream does.
     pub(crate) fn is_stream(&self) -> bool {
         // Match only the start, because the broker may truncate the text.
-        self.reply_text().is_some_and(|reply_text| reply_text.contains(&format!("invalid arg '{PRIORITY_ARGUMENT}'")))
+        self.reply_text()
+            .is_some_and(|reply_text| reply_text.contains(&format!("invalid arg '{PRIORITY_ARGUMENT}'")))
     }
 
     /// Returns the broker's consumer timeout, if its expiry closed the channel.

@@ -261,7 +261,9 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
             }
         }
         tracing::warn!(queue = state.config.queue(), trouble = %cause, ?wait, "not consuming the queue; reconnecting");
-        state.health.fail_readiness(CONSUMER_ISSUE, format!("not consuming {:?}: {cause}", state.config.queue()));
+        state
+            .health
+            .fail_readiness(CONSUMER_ISSUE, format!("not consuming {:?}: {cause}", state.config.queue()));
         metrics::counter!(names::RECONNECTS, "queue" => queue()).increment(1);
         tokio::select! {
             () = tokio::time::sleep(wait) => {}

@@ -86,5 +86,9 @@ fn qos(prefetch_count: u16) -> AMQPClass {
 
 fn passive_declare(name: &str) -> AMQPClass {
     use amq_protocol::protocol::queue::{AMQPMethod, Declare};
-    AMQPClass::Queue(AMQPMethod::Declare(Declare { queue: short_string(name), passive: true, ..Declare::default() }))
+    AMQPClass::Queue(AMQPMethod::Declare(Declare {
+        queue: short_string(name),
+        passive: true,
+        ..Declare::default()
+    }))
 }

@@ -44,7 +44,9 @@ impl ConsumerState {
     /// Returns whether the queue may be left without a consumer. Before the first inspection, cancelling is not
     /// allowed.
     pub(crate) fn subscription_rule(&self) -> SubscriptionRule {
-        self.inspection().properties.map_or(SubscriptionRule::MustNotCancel, |properties| properties.subscription_rule)
+        self.inspection()
+            .properties
+            .map_or(SubscriptionRule::MustNotCancel, |properties| properties.subscription_rule)
     }
 
     pub(crate) fn loses_dead_letters(&self) -> bool {
@@ -64,8 +66,9 @@ impl ConsumerState {
             Some(properties) => {
                 // A republished message loses its position and the broker's retry delay, and can push another message
                 // out of a full queue.
-                let republish_has_cost =
-                    self.in_order || properties.drops_oldest || self.ack_context.requeuer.uses_broker_delays();
+                let republish_has_cost = self.in_order
+                    || properties.drops_oldest
+                    || self.ack_context.requeuer.uses_broker_delays();
                 DeliveryLimit::new(properties.delivery_limit, republish_has_cost)
             }
             // Einmal declared the queue, so the broker moves the messages that it drops to the dead-letter queue.
@@ -131,12 +134,16 @@ impl ConsumerState {
         // When a consumer timeout expires, the broker's error reveals its real value, and the prefetch window adopts
         // it. Overwrite that value only if the queue's `x-consumer-timeout` has changed.
         if properties.consumer_timeout != previous.and_then(|previous| previous.consumer_timeout) {
-            self.ack_context.window.set_timeout(properties.consumer_timeout.unwrap_or(self.config.limits.consumer_timeout));
+            self.ack_context
+                .window
+                .set_timeout(properties.consumer_timeout.unwrap_or(self.config.limits.consumer_timeout));
         }
         self.ack_context.requeuer.allow_republishing(!properties.drops_oldest);
         let ordered_expectations = self.expectations.filter(|_| self.in_order);
         warnings.extend(
-            ordered_expectations.and_then(|expectations| expectations.check_ordered_backoff(self.ack_context.window.timeout())),
+            ordered_expectations.and_then(|expectations| {
+                expectations.check_ordered_backoff(self.ack_context.window.timeout())
+            }),
         );
         let mut inspection = self.inspection();
         for warning in warnings.iter().filter(|warning| !inspection.warnings.contains(warning)) {

@@ -124,7 +124,8 @@ impl PrefetchWindow {
     pub(crate) fn widen(&self) -> bool {
         let mut state = self.lock();
         let sustainable_size = state.sustainable_size();
-        let can_grow = state.requeued == 0 && state.at_risk.is_empty() && sustainable_size / 2 >= state.current;
+        let can_grow =
+            state.requeued == 0 && state.at_risk.is_empty() && sustainable_size / 2 >= state.current;
         if can_grow {
             state.current = sustainable_size;
         }

@@ -137,7 +137,13 @@ impl Publisher {
         };
         let options = BasicPublishOptions { mandatory, immediate: false };
         let confirmed = async {
-            let published = channel.basic_publish(short_string(exchange), short_string(key), options, payload, properties);
+            let published = channel.basic_publish(
+                short_string(exchange),
+                short_string(key),
+                options,
+                payload,
+                properties,
+            );
             published.await?.await
         };
         let confirmation = timeout(confirm_timeout, confirmed).await;
@@ -160,7 +166,7 @@ impl Publisher {
 
     /// Locks the pool of channels that have no message in flight.
     fn idle(&self) -> MutexGuard<'_, Vec<Channel>> {
-    self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn channel(&self) -> Result<Channel, BrokerError> {
@@ -259,7 +265,9 @@ fn report_blocking(
                     health.degrade(BLOCKED_ISSUE, format!("the broker has blocked publishing: {reason}"));
                     *blocked_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
                 }
-                Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => health.clear(BLOCKED_ISSUE),
+                Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => {
+                    health.clear(BLOCKED_ISSUE)
+                }
                 _ => {}
             }
         }

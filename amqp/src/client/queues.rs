@@ -123,7 +123,8 @@ impl Queues {
         }
         for (name, arguments) in wanted {
             let channel = broker.with_timeout(connection.create_channel()).await?;
-            let declared = channel.queue_declare(short_string(&name), QueueDeclareOptions::durable(), arguments);
+            let declared =
+                channel.queue_declare(short_string(&name), QueueDeclareOptions::durable(), arguments);
             match broker.with_timeout(declared).await {
                 Ok(_) => broker.with_timeout(channel.close(200, "done".into())).await?,
                 // The queue exists with other arguments, and is used as it is.
@@ -249,7 +250,9 @@ impl Delays {
             return InvalidSetting::unless_within("longest delay", longest, *shortest..=*allowed.end());
         }
         InvalidSetting::unless_within("number of delays", &self.durations.len(), 1..=16)?;
-        self.durations.iter().try_for_each(|delay| InvalidSetting::unless_within("delays", delay, allowed.clone()))
+        self.durations
+            .iter()
+            .try_for_each(|delay| InvalidSetting::unless_within("delays", delay, allowed.clone()))
     }
 
     /// Returns the main queue's arguments for delayed retries.

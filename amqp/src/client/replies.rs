@@ -109,10 +109,18 @@ impl Replies {
         let einmal_headers = delivery.headers().iter().filter_map(|(name, value)| {
             let is_einmal_header =
                 name.starts_with(DeadLetter::HEADER_PREFIX) && ![EXCHANGE, ROUTING_KEY].contains(&&**name);
-            Some((&**name, String::from_utf8_lossy(value.as_ref().filter(|_| is_einmal_header)?).into_owned()))
+            Some((
+                &**name,
+                String::from_utf8_lossy(value.as_ref().filter(|_| is_einmal_header)?).into_owned(),
+            ))
         });
         let payload = delivery.payload().cloned().unwrap_or_default();
-        Some(PendingPublish { to, properties: republish_properties(delivery, einmal_headers), payload, is_dead_letter: true })
+        Some(PendingPublish {
+            to,
+            properties: republish_properties(delivery, einmal_headers),
+            payload,
+            is_dead_letter: true,
+        })
     }
 
     /// Publishes `outgoing` in the background, and then settles its message. It retries until the publish is

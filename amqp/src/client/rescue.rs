@@ -85,7 +85,8 @@ impl Rescue {
             return self.intake.push(incoming);
         }
         // If the backup failed and republishing has no drawback, republish now instead of waiting for a higher risk.
-        let republish_is_free = !self.in_order && self.requeuer.may_republish() && !self.requeuer.uses_broker_delays();
+        let republish_is_free =
+            !self.in_order && self.requeuer.may_republish() && !self.requeuer.uses_broker_delays();
         let risk = if republish_is_free && matches!(early_backup, Some(Err(_))) { Risk::High } else { risk };
         let mut failures = Vec::new();
         if risk >= Risk::High {

@@ -134,7 +134,8 @@ impl ConsumerState {
 
     /// Returns the store's error if it is unavailable. Returns `None` if the queue must be consumed regardless.
     async fn store_outage(&self) -> Option<StoreError> {
-        let worker = self.worker.as_ref().filter(|_| self.subscription_rule() != SubscriptionRule::AlwaysConsume)?;
+        let worker =
+            self.worker.as_ref().filter(|_| self.subscription_rule() != SubscriptionRule::AlwaysConsume)?;
         worker.check_store().await.err()
     }
 

@@ -232,8 +232,17 @@ async fn publish(
     // A frame has 8 bytes besides its payload.
     let max_payload = wire.frame_max().saturating_sub(8);
     let with_einmal_headers = header(properties.clone().dead_letter(&extra_headers));
-    let header = if with_einmal_headers.len() <= max_payload { with_einmal_headers } else { header(properties.dead_letter(&[])) };
-    let publish = Publish { exchange: short_string(""), routing_key: short_string(to), mandatory: true, immediate: false };
+    let header = if with_einmal_headers.len() <= max_payload {
+        with_einmal_headers
+    } else {
+        header(properties.dead_letter(&[]))
+    };
+    let publish = Publish {
+        exchange: short_string(""),
+        routing_key: short_string(to),
+        mandatory: true,
+        immediate: false,
+    };
     wire.send_method(AMQPClass::Basic(BasicMethod::Publish(publish))).await?;
     wire.send_content(constants::FRAME_HEADER, &header).await?;
     for chunk in body.chunks(max_payload) {

@@ -133,7 +133,9 @@ fn urls(text: &str) -> Vec<&str> {
     loop {
         let mut halves = rest.match_indices("amqp").map(|(index, _)| rest.split_at(index));
         let starts_address = |next: &str| next.starts_with("amqp://") || next.starts_with("amqps://");
-        let Some((url, next)) = halves.find(|(url, next)| url.ends_with(is_separator) && starts_address(next)) else {
+        let Some((url, next)) =
+            halves.find(|(url, next)| url.ends_with(is_separator) && starts_address(next))
+        else {
             urls.push(rest);
             return urls;
         };

@@ -20,7 +20,8 @@ pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -
     let (header, death) = (|name| text(field(properties.headers().as_ref(), name)), last_death(&properties));
     // Prefer the latest `x-death` entry to the first, which may only record the expiry in a delay queue.
     let from_headers = [header("einmal-queue"), text(field(death, "queue")), header("x-first-death-queue")];
-    let from_queue_name = current_queue.strip_suffix(&DeadLetterQueue::default().for_source("")).map(str::to_owned);
+    let from_queue_name =
+        current_queue.strip_suffix(&DeadLetterQueue::default().for_source("")).map(str::to_owned);
     let sources = from_headers.into_iter().chain([from_queue_name, Some(current_queue.to_owned())]).flatten();
     let scope = sources.into_iter().find_map(|queue| Scope::new(queue).ok());
 
@@ -109,7 +110,11 @@ mod tests {
 
     #[test]
     fn unparsable_properties_are_stored_and_the_rest_stays_readable() {
-        let mut raw = raw(&[("einmal-reason", long_string("unreadable")), ("a#", long_string("1")), ("b", long_string("2"))]);
+        let mut raw = raw(&[
+            ("einmal-reason", long_string("unreadable")),
+            ("a#", long_string("1")),
+            ("b", long_string("2")),
+        ]);
         raw.properties.iter_mut().filter(|byte| **byte == b'#').for_each(|byte| *byte = 0xff);
         let (dead_letter, _) = read(raw, "dlq", &OrderKey::default());
         let names: Vec<_> = dead_letter.headers().iter().map(|(name, _)| &**name).collect();

@@ -11,8 +11,23 @@ use crate::message::PERSISTENT;
 
 /// The wire type of each property, in protocol order.
 const WIRE_TYPES: [WireType; 14] = {
-    use WireType::{Timestamp, Octet, ShortString, Table};
-    [ShortString, ShortString, Table, Octet, Octet, ShortString, ShortString, ShortString, ShortString, Timestamp, ShortString, ShortString, ShortString, ShortString]
+    use WireType::{Octet, ShortString, Table, Timestamp};
+    [
+        ShortString,
+        ShortString,
+        Table,
+        Octet,
+        Octet,
+        ShortString,
+        ShortString,
+        ShortString,
+        ShortString,
+        Timestamp,
+        ShortString,
+        ShortString,
+        ShortString,
+        ShortString,
+    ]
 };
 // The indexes of some properties in `WIRE_TYPES`.
 const HEADERS: usize = 2;
@@ -138,7 +153,8 @@ impl Properties {
 
     /// Converts to lapin's properties, leaving out each property and header that lapin can't parse.
     pub(crate) fn readable(mut self) -> BasicProperties {
-        let is_table = |fields: &&[u8]| parse_field_table(&*[&encoded_length(fields), *fields].concat()).is_ok();
+        let is_table =
+            |fields: &&[u8]| parse_field_table(&*[&encoded_length(fields), *fields].concat()).is_ok();
         for (value, kind) in self.0.iter_mut().zip(WIRE_TYPES) {
             *value = value.take().and_then(|bytes| match kind {
                 WireType::ShortString => std::str::from_utf8(&bytes).is_ok().then_some(bytes),

@@ -52,7 +52,9 @@ pub(crate) fn run(
         let (mut latest_commits, mut lookups) = (BTreeMap::new(), Vec::new());
         for job in std::iter::once(first).chain(jobs.try_iter()) {
             match job {
-                CommitJob::Commit(due) => latest_commits.extend(due.into_iter().map(|entry| (entry.tp.clone(), entry))),
+                CommitJob::Commit(due) => {
+                    latest_commits.extend(due.into_iter().map(|entry| (entry.tp.clone(), entry)))
+                }
                 CommitJob::LookUp(partitions) => lookups.extend(partitions),
             }
         }

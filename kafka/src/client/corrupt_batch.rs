@@ -15,8 +15,11 @@ pub(crate) fn describe_candidates(error_text: &str, positions: &[PartitionPositi
         matching.map(|(topic, number, _)| format!("{topic} [{number}]")).collect::<Vec<_>>()
     };
     let exact_matches = partitions_where(&|next| next == Some(offset));
-    let candidates =
-        if exact_matches.is_empty() { partitions_where(&|next| next.is_none_or(|next| next <= offset)) } else { exact_matches };
+    let candidates = if exact_matches.is_empty() {
+        partitions_where(&|next| next.is_none_or(|next| next <= offset))
+    } else {
+        exact_matches
+    };
     match candidates.len() {
         0 => "a partition".to_owned(),
         1..=8 => candidates.join(" or "),

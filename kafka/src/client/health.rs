@@ -24,8 +24,16 @@ const UNREADABLE_ISSUE: &str = "kafka unreadable messages";
 pub(crate) const COMMITS_ISSUE: &str = "kafka commits";
 pub(crate) const TRANSACTION_ISSUE: &str = "kafka open transaction";
 /// The names of all health issues that a consumer's poll thread reports.
-pub(crate) const ISSUES: [&str; 8] =
-    [CLIENT_ISSUE, SECURITY_ISSUE, UNREADABLE_ISSUE, COMMITS_ISSUE, TRANSACTION_ISSUE, READING_ISSUE, TOPICS_ISSUE, GROUP_ISSUE];
+pub(crate) const ISSUES: [&str; 8] = [
+    CLIENT_ISSUE,
+    SECURITY_ISSUE,
+    UNREADABLE_ISSUE,
+    COMMITS_ISSUE,
+    TRANSACTION_ISSUE,
+    READING_ISSUE,
+    TOPICS_ISSUE,
+    GROUP_ISSUE,
+];
 
 /// Reports an issue. It degrades the health if the consumer `can_work` at least partly, and otherwise fails
 /// readiness.
@@ -308,7 +316,11 @@ mod tests {
         assert_eq!(health.read().reasons.len(), 2);
         client_health.observe_success();
         assert!(health.read().reasons.is_empty());
-        client_health.record_error(Code::BrokerTransportFailure, "Receive failed: SSL alert number 42", SECOND);
+        client_health.record_error(
+            Code::BrokerTransportFailure,
+            "Receive failed: SSL alert number 42",
+            SECOND,
+        );
         assert!(only_reason(&health).contains("alert number 42"));
     }
 

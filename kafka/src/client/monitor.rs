@@ -56,7 +56,9 @@ impl ConsumerState {
         for partition in self.ledger.iter_mut() {
             let tp = partition.tp.clone();
             let partition_stats = partition_statistics(statistics, &tp);
-            let measured = partition_stats.map(|partition_stats| partition.measure_lag(partition_stats)).unwrap_or_default();
+            let measured = partition_stats
+                .map(|partition_stats| partition.measure_lag(partition_stats))
+                .unwrap_or_default();
             if let Some(lag) = measured.lag {
                 let (group, topic, number) = (self.group.clone(), tp.topic.clone(), tp.partition.to_string());
                 let gauge =

@@ -32,7 +32,12 @@ impl Reset {
 
     /// Logs the reset, with message counts if the broker returns the partition's watermarks. `resets_to_end` is true
     /// if `auto.offset.reset` moves the group to the end of the log.
-    pub(crate) fn log_warning<C: ClientContext>(&self, client: &Client<C>, resets_to_end: bool, timeout: Duration) {
+    pub(crate) fn log_warning<C: ClientContext>(
+        &self,
+        client: &Client<C>,
+        resets_to_end: bool,
+        timeout: Duration,
+    ) {
         let Self { topic, partition, at } = self;
         match client.fetch_watermarks(topic, *partition, timeout) {
             Ok((first, end)) => {

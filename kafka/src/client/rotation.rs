@@ -54,7 +54,9 @@ impl PasswordRotation {
     ) -> Result<(), KafkaError> {
         let health = self.worker.health();
         // The outer `None` means shutdown, and the inner one that the worker has failed permanently.
-        let Some(Some(mut current_password)) = stop_intake.run_until_cancelled(self.next_password(None)).await else {
+        let Some(Some(mut current_password)) =
+            stop_intake.run_until_cancelled(self.next_password(None)).await
+        else {
             return Ok(());
         };
         loop {
@@ -91,7 +93,8 @@ impl PasswordRotation {
     async fn next_password(&self, current_password: Option<&str>) -> Option<String> {
         let health = self.worker.health();
         while health.read().live {
-            let is_due = current_password.is_none() || health.readiness_issues().iter().any(|name| name == SECURITY_ISSUE);
+            let is_due = current_password.is_none()
+                || health.readiness_issues().iter().any(|name| name == SECURITY_ISSUE);
             let result = if is_due { fetch_password(&self.password).await.map(Some) } else { Ok(None) };
             match result {
                 Ok(password) => {

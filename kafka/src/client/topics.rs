@@ -64,13 +64,20 @@ pub(crate) fn watch(
     }
 }
 
-fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expectations: Option<&Expectations>, resets_to_end: bool) {
+fn run(
+    client: &ClientConfig,
+    events: &Receiver<TopicEvent>,
+    expectations: Option<&Expectations>,
+    resets_to_end: bool,
+) {
     let (mut checked_topics, mut dead_letter_limits) = (BTreeSet::new(), BTreeMap::new());
     while let Ok(first) = events.recv() {
         let (mut new, mut resets) = (Vec::new(), Vec::new());
         for event in std::iter::once(first).chain(events.try_iter()) {
             match event {
-                TopicEvent::Topic(topic) if expectations.is_some() && checked_topics.insert(topic.clone()) => {
+                TopicEvent::Topic(topic)
+                    if expectations.is_some() && checked_topics.insert(topic.clone()) =>
+                {
                     new.push(topic)
                 }
                 TopicEvent::Topic(_) => {}
@@ -79,9 +86,9 @@ fn run(client: &ClientConfig, events: &Receiver<TopicEvent>, expectations: Optio
         }
         if !resets.is_empty() {
             match admin(client) {
-                Ok(admin) => {
-                    resets.iter().for_each(|reset| reset.log_warning(admin.inner(), resets_to_end, REQUEST_TIMEOUT))
-                }
+                Ok(admin) => resets
+                    .iter()
+                    .for_each(|reset| reset.log_warning(admin.inner(), resets_to_end, REQUEST_TIMEOUT)),
                 Err(error) => tracing::warn!(
                     error,
                     ?resets,

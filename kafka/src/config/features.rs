@@ -117,7 +117,8 @@ mod tests {
     fn setting_that_needs_a_missing_feature_is_rejected_with_its_name() {
         let check = |capability_name, settings: &[(&str, &str)], feature: &str| {
             let error = without(capability_name, settings);
-            let names_feature = error.contains(&format!("the feature `{feature}`")) && !error.contains("hush");
+            let names_feature =
+                error.contains(&format!("the feature `{feature}`")) && !error.contains("hush");
             assert!(names_feature && !error.contains('\n'), "{error}");
         };
         check("ssl", &[("security.protocol", "SSL")], "tls");

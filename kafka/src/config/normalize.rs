@@ -56,7 +56,8 @@ pub fn tidy(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
     for field in secrets.into_iter().chain(["ssl.key.password", "ssl.keystore.password"]) {
         given.get(field).map(|value| client.set(field, trimmed(value)));
     }
-    for field in BROKER_SETTINGS.into_iter().chain(["security.protocol", "sasl.mechanism", "sasl.mechanisms"]) {
+    for field in BROKER_SETTINGS.into_iter().chain(["security.protocol", "sasl.mechanism", "sasl.mechanisms"])
+    {
         given.get(field).map(|value| client.set(field, unquoted(value)));
     }
     let protocol = client.get("security.protocol").unwrap_or("plaintext");

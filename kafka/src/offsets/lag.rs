@@ -35,7 +35,12 @@ pub(crate) struct LagSample {
 }
 
 impl Lag {
-    pub(crate) fn measure(&mut self, statistics: &Statistics, tracker: &OffsetTracker, paused: bool) -> LagSample {
+    pub(crate) fn measure(
+        &mut self,
+        statistics: &Statistics,
+        tracker: &OffsetTracker,
+        paused: bool,
+    ) -> LagSample {
         // librdkafka uses negative offsets for unknown ones.
         let known = |offset: i64| (offset >= 0).then_some(offset);
         let fetch_position = known(statistics.next_offset).filter(|_| statistics.fetch_state == "active");
@@ -46,10 +51,12 @@ impl Lag {
         } else if statistics.fetchq_cnt == 0 {
             self.drained_to = fetch_position;
         }
-        let position = low_water_mark.or(known(statistics.committed_offset)).or(fetch_position).map(|position| {
-            let passed = statistics.app_offset.max(statistics.lo_offset).max(self.drained_to.unwrap_or(0));
-            if idle { position.max(passed) } else { position }
-        });
+        let position =
+            low_water_mark.or(known(statistics.committed_offset)).or(fetch_position).map(|position| {
+                let passed =
+                    statistics.app_offset.max(statistics.lo_offset).max(self.drained_to.unwrap_or(0));
+                if idle { position.max(passed) } else { position }
+            });
         let end = known(statistics.ls_offset).max(self.probed_end);
         let lag = end.zip(position).map(|(end, position)| end.saturating_sub(position).max(0));
         let advanced = std::mem::replace(&mut self.position, position) != position;

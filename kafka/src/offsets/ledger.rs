@@ -199,8 +199,9 @@ impl Ledger {
             return;
         }
         let TopicPartition { topic, partition } = &*ticket.tp;
-        let recalled =
-            self.update_partition(topic, *partition, |partition| partition.dropped(ticket.offset, now, drain_timeout));
+        let recalled = self.update_partition(topic, *partition, |partition| {
+            partition.dropped(ticket.offset, now, drain_timeout)
+        });
         if recalled == Some(true) {
             tracing::warn!(
                 topic = &**topic,
@@ -254,7 +255,9 @@ impl Ledger {
     pub(crate) fn final_commit(&mut self, partitions: &PartitionList, now: Duration) -> Vec<OffsetCommit> {
         let mut due = Vec::new();
         for (topic, number) in partitions {
-            due.extend(self.update_partition(topic, *number, |partition| partition.final_commit(now)).flatten());
+            due.extend(
+                self.update_partition(topic, *number, |partition| partition.final_commit(now)).flatten(),
+            );
         }
         due
     }

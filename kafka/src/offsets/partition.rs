@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::OffsetCommit;
 use crate::offsets::lag::{Lag, LagSample};
-use crate::offsets::{NextOffset, Received, OffsetTracker};
+use crate::offsets::{NextOffset, OffsetTracker, Received};
 use crate::source::{AckSender, DispatchRound, Epoch, KafkaAck, Ticket, TopicPartition};
 
 /// A delivery that was dropped unsettled is redelivered after this time.
@@ -148,7 +148,10 @@ impl Partition {
             return false;
         }
         self.round.assignment.closing.cancel();
-        self.stage = Stage::Recalling { cancel_handlers_at: now + drain_timeout, redeliver_at: now + REDELIVERY_DELAY };
+        self.stage = Stage::Recalling {
+            cancel_handlers_at: now + drain_timeout,
+            redeliver_at: now + REDELIVERY_DELAY,
+        };
         true
     }
 

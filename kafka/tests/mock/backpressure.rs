@@ -71,6 +71,7 @@ async fn stalled_partition_leaves_capacity_for_the_others() {
                 let now = worker.summary().received;
                 unchanged_polls = if now == received { unchanged_polls + 1 } else { 0 };
                 received = now;
+                // One partition may use half of the worker's default capacity of 1,024 deliveries.
                 now >= 512 && unchanged_polls > 30
             })
             .await;

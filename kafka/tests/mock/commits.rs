@@ -134,7 +134,7 @@ async fn dropped_deliveries_are_redelivered_in_order(cluster: &Cluster) {
     assert!(!third.assignment.lost.is_cancelled(), "deliveries in flight must be allowed to finish");
     second.ack.settle();
     drop(third);
-    // Drop any deliveries of offsets 8 to 20 that were dispatched before the recall.
+    // Skip any deliveries that were dispatched before the recall. The 15 to redeliver are offsets 1, 3 and 8 to 20.
     let mut redelivered = Vec::new();
     while redelivered.is_empty() || redelivered.len() < 15 {
         let incoming = member.next().await;

@@ -16,6 +16,7 @@ use crate::support::{Cluster, Member, TIMEOUT, TOPIC};
 
 const DEAD_LETTER_TOPIC: &str = "orders.dead-letter";
 
+/// A key, a payload or a header value, any of which can be null.
 type Field = Option<&'static [u8]>;
 
 /// The key, payload and headers of a record to send.
@@ -130,6 +131,7 @@ async fn key_payload_and_headers_reach_the_delivery_and_the_dead_letter_unchange
     client.set("delivery.timeout.ms", "1000");
     let dead_letters =
         KafkaDeadLetters::new(&client, DeadLetterTopic::Fixed("no.such.topic".to_owned())).unwrap();
+    // The ID -1 means all brokers.
     cluster.mock.broker_down(-1).unwrap();
     let dead_letter = DeadLetter::from_message(read[0].delivery.clone(), DeadLetterReason::Conflict, last_at);
     let error = tokio::time::timeout(TIMEOUT, dead_letters.publish(dead_letter))

@@ -1,4 +1,4 @@
-//! Tests of failed commits, fatal client errors and an unavailable broker.
+//! Tests of failed commits, lost assignments, fatal client errors and an unavailable broker.
 
 use std::time::Duration;
 
@@ -125,6 +125,7 @@ async fn close_without_a_broker_ends_in_time_and_does_not_block_the_runtime() {
     let mut taken = member.take(21).await;
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
     cluster.until_committed("outage", 5).await;
+    // The ID -1 means all brokers.
     cluster.mock.broker_down(-1).unwrap();
     taken.drain(..5).for_each(|incoming| incoming.ack.settle());
     drop(taken);

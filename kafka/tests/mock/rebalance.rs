@@ -40,7 +40,13 @@ async fn rebalances_under_load_commit_only_settled_offsets() {
     };
     produce_more(&cluster, 50);
     let first: Vec<_> = groups.map(|group| start(&cluster, "first", group)).into_iter().collect();
-    produce_until(&cluster, &groups, || produce_more(&cluster, 1), |progress| progress.runs_by_member.contains_key("first")).await;
+    produce_until(
+        &cluster,
+        &groups,
+        || produce_more(&cluster, 1),
+        |progress| progress.runs_by_member.contains_key("first"),
+    )
+    .await;
 
     let second: Vec<_> = groups.map(|group| start(&cluster, "second", group)).into_iter().collect();
     let joined = |progress: &Progress| progress.runs_by_member.get("second").is_some_and(|count| *count > 20);
@@ -73,6 +79,7 @@ async fn rebalances_under_load_commit_only_settled_offsets() {
     assert_eq!((eager.lock().unwrap().interrupted, cooperative.lock().unwrap().interrupted), (0, 0));
 }
 
+/// A group's name, its assignment strategy, and its progress.
 type Group<'a> = (&'static str, &'static str, &'a Arc<Mutex<Progress>>);
 
 fn start(

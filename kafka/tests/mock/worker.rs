@@ -60,7 +60,7 @@ async fn worker_commits_nothing_during_a_store_outage_and_then_runs_each_id_once
         .unwrap();
     let shutdown = CancellationToken::new();
     let script = async {
-        // While the store is down, nothing may run or be committed.
+        // While the store is unavailable, nothing may run or be committed.
         until("the worker to notice the outage", || !worker.health().read().ready).await;
         assert!(runs.lock().unwrap().is_empty());
         assert_eq!(cluster.committed("app", 2), BTreeMap::new());

@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 type SeenMethods = Arc<Mutex<Vec<&'static str>>>;
 
+/// Reads one AMQP frame: a 7-byte header that ends with the payload's length, the payload, and an end byte.
 async fn frame(from: &mut OwnedReadHalf) -> std::io::Result<Vec<u8>> {
     let mut frame = vec![0; 7];
     from.read_exact(&mut frame).await?;
@@ -35,11 +36,13 @@ async fn intercept(
     to_broker.write_u64(from_client.read_u64().await?).await?;
     let mut start = frame(&mut from_broker).await?;
     let at = start.windows(version.len()).rposition(|bytes| bytes == version.as_bytes()).unwrap();
+    // Change the major version in `connection.start` to 9.
     start[at] = b'9';
     to_client.write_all(&start).await?;
     tokio::spawn(async move { copy(&mut from_broker, &mut to_client).await });
     loop {
         let frame = frame(&mut from_client).await?;
+        // Frame type 1 is a method, class 60 is `basic`, and its methods 90 and 120 are `reject` and `nack`.
         match (frame[0], &frame[7..]) {
             (1, [0, 60, 0, 90, ..]) => seen.lock().unwrap().push("reject"),
             (1, [0, 60, 0, 120, ..]) => seen.lock().unwrap().push("nack"),
@@ -80,8 +83,8 @@ async fn only_a_failed_attempt_is_requeued_with_reject() {
     assert_eq!(seen.lock().unwrap()[..3], ["reject", "nack", "nack"]);
     queue.until_count(&queue.name, 1).await.unwrap();
     if release >= vec![4, 3] {
-        // The delay grows with this count. It includes the failure, and the channel's end if the message was
-        // unacknowledged then.
+        // The broker's delay grows with the delivery count. That count includes the failed attempt, and also the end
+        // of the channel if the message was unacknowledged at that time.
         let mut message = queue.take(&queue.name).await.unwrap().remove(0);
         let attempt = einmal_amqp::delivery_of("q", &mut message).attempt_hint();
         assert!(matches!(attempt, Some(2 | 3)), "{attempt:?}");

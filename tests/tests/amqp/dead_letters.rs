@@ -1,4 +1,5 @@
-//! Tests dead letters on a real RabbitMQ: their confirms, their contents, crashes while publishing, and resending.
+//! Tests dead letters on a real RabbitMQ: their confirms, their contents, crashes while publishing, and resending
+//! them by hand to their source queue.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -214,6 +215,7 @@ async fn message_with_unwritable_properties_is_still_dead_lettered() {
         let sent = [(&b"nul\0"[..], Vec::new()), (b"nested", nested), (b"large", large)];
         let mut raw = RawChannel::open(&queue.address).unwrap();
         for (id, headers) in &sent {
+            // Property 2 is the headers, and property 8 is `message_id`.
             let all = raw_properties(&[(2, long(headers)), (8, short(id))]);
             raw.publish("", queue.name.as_bytes(), &all, b"bad").unwrap();
         }

@@ -55,6 +55,7 @@ impl Gate {
     }
 }
 
+/// Sends one message for each of `numbers`, and returns their IDs.
 pub(crate) async fn send(queue: &Queue, numbers: std::ops::Range<usize>) -> Vec<String> {
     let ids: Vec<_> = numbers.map(|number| format!("{number:02}")).collect();
     for id in &ids {
@@ -63,7 +64,7 @@ pub(crate) async fn send(queue: &Queue, numbers: std::ops::Range<usize>) -> Vec<
     ids
 }
 
-/// Cuts the connection, and waits until the worker has received `messages` again.
+/// Cuts the connection, and waits until the worker has received that many `messages` again.
 pub(crate) async fn cut(proxy: &Proxy, running: &Running<AmqpWorker>, messages: u64) {
     let before = running.worker().summary().received;
     proxy.cut();
@@ -106,8 +107,8 @@ async fn restarts_during_a_store_outage_do_not_count_towards_the_delivery_limit(
     }
 }
 
-/// With a consumer, the messages of a restarting worker would pass through all other workers, and each would count
-/// towards the delivery limit.
+/// If workers kept their consumers, the messages of a restarting worker would pass through all other workers, and
+/// each of these deliveries would count towards the delivery limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_worker_has_no_consumer_while_the_store_is_down() {
     let test = "running_worker_has_no_consumer_while_the_store_is_down";
@@ -192,7 +193,8 @@ async fn full_queue_that_refuses_the_republished_message_loses_none() {
     queue.delete().await.unwrap();
 }
 
-/// A policy could have set a lower limit than the argument shows.
+/// The messages are backed up well below the queue's `x-delivery-limit`, because a RabbitMQ policy could have set a
+/// lower limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ordered_messages_that_the_store_cannot_back_up_are_copied_to_the_dead_letter_queue_once() {
     let test = "ordered_messages_that_the_store_cannot_back_up_are_copied_to_the_dead_letter_queue_once";
@@ -215,6 +217,7 @@ async fn ordered_messages_that_the_store_cannot_back_up_are_copied_to_the_dead_l
     queue.delete().await.unwrap();
 }
 
+/// The delivery limit that the RabbitMQ policy sets.
 const POLICY_LIMIT: usize = 4;
 const MESSAGES: usize = 5;
 
@@ -244,7 +247,7 @@ async fn quorum_queue(broker: &DedicatedBroker, name: &str) -> Queue {
     Queue::watch(broker.direct(), name.to_owned(), Queues::quorum()).await.unwrap()
 }
 
-/// Returns the messages as often as the policy allows.
+/// Cuts the connection [`POLICY_LIMIT`] times, so that one more return would make the broker drop the messages.
 async fn return_up_to_policy_limit(proxy: &Proxy, running: &Running<AmqpWorker>) {
     running
         .until("the prefetch", || Ok(running.worker().summary().received == MESSAGES as u64))

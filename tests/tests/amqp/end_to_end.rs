@@ -105,9 +105,10 @@ async fn single_active_consumer_keeps_the_order_across_workers() {
         }
         let order = order.lock().unwrap();
         let first_difference = order.iter().zip(&expected).position(|(ran, expected)| ran != expected);
-        let around_difference = first_difference.map(|at| (&order[at.saturating_sub(2)..], &expected[at.saturating_sub(2)..]));
         let around_difference =
-            around_difference.map(|(ran, expected)| (&ran[..ran.len().min(9)], &expected[..expected.len().min(9)]));
+            first_difference.map(|at| (&order[at.saturating_sub(2)..], &expected[at.saturating_sub(2)..]));
+        let around_difference = around_difference
+            .map(|(ran, expected)| (&ran[..ran.len().min(9)], &expected[..expected.len().min(9)]));
         assert_eq!(around_difference, None, "after {first_difference:?}");
     }
 }

@@ -245,8 +245,8 @@ async fn auxiliary_queues_are_declared_for_an_existing_queue() {
     queue.delete().await.unwrap();
 }
 
-/// With `x-max-length`, a republished copy would push another message out. With priorities, the copy is delivered
-/// first again.
+/// With `x-max-length`, a republished copy would push another message out, so none is published. With priorities, the
+/// copy is delivered first again. In both cases the retries keep the prefetch full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_that_fill_the_prefetch_are_reported_and_displace_no_message() {
     let test = "retries_that_fill_the_prefetch_are_reported_and_displace_no_message";

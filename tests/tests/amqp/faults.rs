@@ -1,5 +1,5 @@
-//! Tests a worker while RabbitMQ freezes, stops, is killed, requeues messages or deletes its queue, and while the
-//! network fails.
+//! Tests a worker while RabbitMQ freezes, stops, is killed, requeues messages or has a memory alarm, while its queue
+//! is deleted or missing, and while the network fails.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +47,10 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
     let mut ids_after_last_fault = 0;
     for fault in ["cut", "stop", "stall", "swallow acks", "half-close", "term", "kill"] {
         // Wait until the worker has recovered from the previous fault.
-        running.until("work", || Ok(runs.ids() > ids_after_last_fault + 50 && health.read().ready)).await.unwrap();
+        running
+            .until("work", || Ok(runs.ids() > ids_after_last_fault + 50 && health.read().ready))
+            .await
+            .unwrap();
         let until_unavailable =
             || running.until("the worker to notice the outage", || Ok(!health.read().ready));
         match fault {

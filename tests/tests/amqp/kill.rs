@@ -1,7 +1,7 @@
 //! Kills, stops and crashes worker processes that have RabbitMQ messages in flight.
 //!
-//! A trial blocks its thread for minutes. The tests use a second runtime thread, so that their own connection does
-//! not miss its heartbeats.
+//! Waiting for the worker processes blocks a test's thread for minutes. The tests use a second runtime thread, so
+//! that their own connection does not miss its heartbeats.
 
 use einmal_amqp::Queues;
 use einmal_tests::amqp::{KINDS, Queue, header};
@@ -45,7 +45,9 @@ async fn random_kills_neither_lose_nor_repeat_an_effect() {
         let left = queue.count(&queue.name).await.unwrap();
         run_to_completion(&kill_test, &queue).await;
         kill_test.all_done_once(interrupted).unwrap();
-        println!("{effective_kills} kills interrupted {interrupted} handlers; {left} messages were left after the last");
+        println!(
+            "{effective_kills} kills interrupted {interrupted} handlers; {left} messages were left after the last"
+        );
     }
 }
 

@@ -24,7 +24,7 @@ const MESSAGES: usize = 10_000;
 const QUEUE_DEPTH: usize = 1_000;
 const KILLS: usize = 10;
 
-/// Returns the IDs of the processes that settled each message, in no particular order.
+/// Returns the process IDs of the workers that settled each message number, in no particular order.
 fn settled(kill_tests: &[KillTest]) -> HashMap<usize, Vec<u32>> {
     let mut settled: HashMap<usize, Vec<u32>> = HashMap::new();
     for line in kill_tests.iter().flat_map(|kill_test| lines(&kill_test.dir.settled()).unwrap()) {
@@ -46,7 +46,8 @@ async fn kill_workers_in_turn(test: &str, kind: Queues, workers: usize) {
         kill_test
     };
     let kill_tests: Vec<KillTest> = (0..workers).map(kill_test).collect();
-    let mut children: Vec<Child> = kill_tests.iter().map(|kill_test| kill_test.spawn(None).unwrap()).collect();
+    let mut children: Vec<Child> =
+        kill_tests.iter().map(|kill_test| kill_test.spawn(None).unwrap()).collect();
 
     let mut random = StdRng::seed_from_u64(5);
     let (mut killed, mut interrupted, mut sent, mut kills) = (HashSet::new(), 0, 0, 0);

@@ -131,7 +131,9 @@ async fn unroutable_message_does_not_count_as_delivered() {
 
     // Mix routable and unroutable messages, because lapin can attribute a return to the wrong confirm.
     let mixed = numbered(10..400, 10).enumerate();
-    let ids = test_relay.send(mixed.map(|(n, message)| if n % 2 == 0 { message.address("own") } else { message })).await;
+    let ids = test_relay
+        .send(mixed.map(|(n, message)| if n % 2 == 0 { message.address("own") } else { message }))
+        .await;
     test_relay.until_sent(205, 0).await;
     assert_eq!(
         test_relay
@@ -176,7 +178,8 @@ async fn invalid_message_fails_without_affecting_other_messages() {
         (message().header("wide", vec![b'x'; 200_000]), "larger than a frame"),
         (message().address("x".repeat(256)), "not a valid routing key"),
     ];
-    let ids = test_relay.send(wrong.iter().map(|(message, _)| message.clone()).chain(numbered(0..200, 50))).await;
+    let ids =
+        test_relay.send(wrong.iter().map(|(message, _)| message.clone()).chain(numbered(0..200, 50))).await;
     test_relay.until_sent(200, 3).await;
     for (id, (_, expected)) in ids.iter().zip(wrong) {
         assert!(

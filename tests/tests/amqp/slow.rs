@@ -1,4 +1,5 @@
-//! Tests a quorum queue whose leader responds slowly, and handlers that exceed the broker's consumer timeout.
+//! Tests a quorum queue whose leader responds slowly, and messages that stay unacknowledged beyond the broker's
+//! consumer timeout.
 
 use std::time::Duration;
 
@@ -112,8 +113,10 @@ async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
         let handler_proceed = proceed.clone();
         // Pace the handlers, so that each message gets its own ack.
         let handler = move |_: Context| {
-            let paced =
-                handler_proceed.clone().cancelled_owned().then(|()| tokio::time::sleep(Duration::from_millis(10)));
+            let paced = handler_proceed
+                .clone()
+                .cancelled_owned()
+                .then(|()| tokio::time::sleep(Duration::from_millis(10)));
             paced.map(Ok::<(), Failure>)
         };
         let ordered = WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() };

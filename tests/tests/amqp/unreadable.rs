@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 const NOT_UTF8: &[u8] = b"\xffcaf\xe9";
 
+// The indexes of AMQP's basic properties, in protocol order.
 const HEADERS: u8 = 2;
 const DELIVERY_MODE: u8 = 3;
 const MESSAGE_ID: u8 = 8;
@@ -25,6 +26,7 @@ type Parts = (Vec<u8>, Vec<Vec<u8>>, Vec<u8>);
 /// Returns messages that each have invalid UTF-8 in a different property.
 fn unreadable() -> [Parts; 4] {
     let build = |headers: Vec<Vec<u8>>, id: &[u8], kind: &[u8]| {
+        // Delivery mode 2 is persistent.
         let after = [vec![2], short(id), short(kind)];
         let flags = [0, HEADERS, DELIVERY_MODE, MESSAGE_ID, TYPE].map(|index| (index, Vec::new()));
         ([properties(&flags), short(b"text/plain")].concat(), headers, after.concat())
@@ -101,7 +103,8 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
                 ("einmal-queue", &queue.name),
                 ("einmal-routing-key", &queue.name),
             ];
-            let einmal_headers = einmal_headers.map(|(name, value)| header(name.as_bytes(), value.as_bytes()));
+            let einmal_headers =
+                einmal_headers.map(|(name, value)| header(name.as_bytes(), value.as_bytes()));
             for header in headers.iter().chain(&einmal_headers) {
                 assert!(contains(&dead_letter, header), "{number}: {header:?} in {dead_letter:?}");
             }
@@ -173,6 +176,7 @@ async fn oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue() {
         let headers = (HEADERS, long(&header(NOT_UTF8, &vec![b'a'; length])));
         properties(&[headers, (DELIVERY_MODE, vec![2])])
     };
+    // Subtract the overhead of a frame (8 bytes) and of a content header (12 bytes) from the broker's `frame_max`.
     let max = 131_072 - 8 - 12 - full(0).len();
     raw.publish("", queue.name.as_bytes(), &full(max), b"full").unwrap();
     let large = properties(&[(HEADERS, long(&header(b"a", &[b'a'; 10_000]))), (MESSAGE_ID, short(b"large"))]);

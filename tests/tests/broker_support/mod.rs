@@ -30,9 +30,13 @@ pub(crate) fn sleeping(duration: Duration, runs: &Runs) -> impl Handler + use<> 
     }
 }
 
-/// Returns a handler that records its end in `runs`. It sleeps for `duration` until `faults_ended` is set, so that the worker is
-/// under load during all faults and finishes quickly afterwards.
-pub(crate) fn slow_until(faults_ended: &Arc<AtomicBool>, duration: Duration, runs: &Runs) -> impl Handler + use<> {
+/// Returns a handler that records its end in `runs`. Each run sleeps for `duration`, until `faults_ended` is set. So
+/// the worker is under load during all faults, and finishes quickly afterwards.
+pub(crate) fn slow_until(
+    faults_ended: &Arc<AtomicBool>,
+    duration: Duration,
+    runs: &Runs,
+) -> impl Handler + use<> {
     let (runs, faults_ended) = (runs.clone(), Arc::clone(faults_ended));
     move |context: Context| {
         let (runs, faults_ended) = (runs.clone(), Arc::clone(&faults_ended));
@@ -75,7 +79,8 @@ pub(crate) fn stop_gracefully(mut worker: Child) {
     assert!(worker.wait().unwrap().success());
 }
 
-/// Starts three workers in turn. Each is killed when it reaches `point` for the given number of times.
+/// Starts three workers in turn. Each is killed the nth time that it reaches `point`, with n taken from
+/// `occurrences`.
 pub(crate) fn kill_at(kill_test: &KillTest, point: KillPoint, occurrences: [usize; 3]) {
     for nth in occurrences {
         let mut worker = kill_test.spawn(Some((point, nth))).unwrap();

@@ -17,7 +17,8 @@ use tokio_util::task::AbortOnDropHandle;
 const DESTINATION: &str = "out";
 pub(crate) const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-/// Returns a policy under which one counted attempt produces a dead letter, so that the tests notice each one.
+/// Returns a delivery policy under which one counted attempt produces a dead letter, so that the tests notice each
+/// counted attempt.
 pub(crate) fn single_attempt() -> DeliveryPolicy {
     let backoff =
         Backoff { initial: Duration::from_millis(50), factor: 2.0, max: Duration::from_millis(400) };
@@ -62,14 +63,15 @@ pub(crate) struct TestRelay {
 impl TestRelay {
     pub(crate) fn start(destination: impl Destination) -> Self {
         let store = Arc::new(MemoryStore::default());
-        let relay =
-            Arc::new(Relay::builder(Arc::clone(&store)).destination(DESTINATION, destination).build().unwrap());
+        let relay = Arc::new(
+            Relay::builder(Arc::clone(&store)).destination(DESTINATION, destination).build().unwrap(),
+        );
         let running = Arc::clone(&relay);
         let task = tokio::spawn(async move { drop(running.run(CancellationToken::new()).await.unwrap()) });
         Self { store, relay, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Sends the messages with a single outcome, and returns their IDs.
+    /// Adds the messages to the outbox as part of one outcome, and returns their IDs.
     pub(crate) async fn send(&self, messages: impl IntoIterator<Item = Message>) -> Vec<String> {
         let scope = Scope::new("test").unwrap();
         let settings = Settings::new(scope.clone()).outbox(Outbox::new([DESTINATION]));
@@ -85,6 +87,7 @@ impl TestRelay {
         ids
     }
 
+    /// Returns the number of messages that the destination has confirmed.
     pub(crate) fn sent(&self) -> u64 {
         self.relay.summary()[0].sent
     }

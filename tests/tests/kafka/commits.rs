@@ -45,7 +45,8 @@ async fn worker_commits_nothing_and_applies_backpressure_while_the_store_is_down
     faults.down(true);
     let health = running.worker().health();
     running.until("the worker to notice the outage", || Ok(!health.read().ready)).await.unwrap();
-    // Offsets of outcomes that were stored before the outage are still being committed.
+    // Offsets of outcomes that were stored before the outage are still being committed. Wait until the committed
+    // offsets have stayed the same for 20 store calls.
     let (mut settled, mut store_calls) = (committed().unwrap(), faults.total());
     let commits_stopped = running.until("the commits to stop", || {
         if std::mem::replace(&mut settled, committed()?) != settled {
@@ -173,15 +174,19 @@ async fn timed_out_commit_never_overwrites_a_later_one() {
     committed().unwrap();
 }
 
-/// Each member has its own store, so a processed message that is redelivered to the other member would run twice.
+/// Lets a second member join and leave three times, and checks that no message runs twice. Each member has its own
+/// store, so a processed message that is redelivered to the other member would run again.
 async fn hand_over_partitions(test: &str, strategy: &str) {
     const PARTITIONS: usize = 4;
     let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
-    let (runs, active_handlers, finished) = (Runs::default(), Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (runs, active_handlers, finished) =
+        (Runs::default(), Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let join = || {
-        let (runs, active_handlers, finished) = (runs.clone(), Arc::clone(&active_handlers), Arc::clone(&finished));
+        let (runs, active_handlers, finished) =
+            (runs.clone(), Arc::clone(&active_handlers), Arc::clone(&finished));
         let handler = move |context: Context| {
-            let (runs, active_handlers, finished) = (runs.clone(), Arc::clone(&active_handlers), Arc::clone(&finished));
+            let (runs, active_handlers, finished) =
+                (runs.clone(), Arc::clone(&active_handlers), Arc::clone(&finished));
             async move {
                 runs.note(context.key().id().as_str());
                 active_handlers.fetch_add(1, Ordering::SeqCst);

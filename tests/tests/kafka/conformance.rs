@@ -33,7 +33,8 @@ impl Broker for Kafka {
     }
 
     async fn unsettled(&self) -> usize {
-        self.topic.bounds(0).unwrap().1 - self.topic.committed().unwrap()[0]
+        let (_, end_offset) = self.topic.bounds(0).unwrap();
+        end_offset - self.topic.committed().unwrap()[0]
     }
 
     async fn dead_letters(&self) -> Vec<Vec<u8>> {

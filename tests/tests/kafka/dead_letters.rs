@@ -1,5 +1,5 @@
 //! Tests dead letters on a real Kafka broker: their contents, their size limits, crashes while publishing, and
-//! resending.
+//! resending them by hand to their source topic.
 
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, DedupKey, DedupStore, Failure, MemoryStore, MessageId, Scope, SledConfig, SledStore};
@@ -115,7 +115,8 @@ async fn unparsable_payload_is_dead_lettered_unchanged() {
             );
             let timestamp = |name| header_value(name).parse::<i64>().unwrap();
             assert!(
-                timestamp("einmal-sent-at") <= timestamp("einmal-last-at") && timestamp("einmal-first-at") <= timestamp("einmal-last-at")
+                timestamp("einmal-sent-at") <= timestamp("einmal-last-at")
+                    && timestamp("einmal-first-at") <= timestamp("einmal-last-at")
             );
         }
         store.close().await.unwrap();

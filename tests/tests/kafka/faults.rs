@@ -52,7 +52,10 @@ async fn each_id_runs_once_when_the_broker_fails_under_load() {
     let mut ids_after_last_fault = 0;
     for fault in ["stop", "cut", "stall", "swallow", "term", "kill"] {
         // Wait until the worker has recovered from the previous fault.
-        running.until("work", || Ok(runs.ids() > ids_after_last_fault + 50 && committed_total() > 0)).await.unwrap();
+        running
+            .until("work", || Ok(runs.ids() > ids_after_last_fault + 50 && committed_total() > 0))
+            .await
+            .unwrap();
         let health = running.worker().health();
         let until_unavailable =
             || running.until("the worker to notice the outage", || Ok(!health.read().ready));

@@ -23,7 +23,7 @@ fn other_member(topic: &Topic) -> BaseConsumer {
     other
 }
 
-/// librdkafka waits for the response for `max.poll.interval.ms`, which is longer than this test waits.
+/// librdkafka waits up to `max.poll.interval.ms` for the `JoinGroup` response, which is longer than this test waits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_that_misses_a_join_response_fails_readiness_and_rejoins() {
     let test = "worker_that_misses_a_join_response_fails_readiness_and_rejoins";

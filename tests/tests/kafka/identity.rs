@@ -11,6 +11,7 @@ async fn equal_positions_in_a_recreated_topic_are_conflicts_and_not_duplicates()
     let test = "equal_positions_in_a_recreated_topic_are_conflicts_and_not_duplicates";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let (store, dead_letters) = (MemoryStore::default(), topic.dead_letters().await.unwrap());
+    // Returns the numbers of messages that ran, were duplicates, and were conflicts.
     let produce_and_consume_ten = async || {
         topic.produce(0..10).unwrap();
         let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())

@@ -48,6 +48,7 @@ fn run_to_completion(kill_test: &KillTest, topic: &Topic, messages: usize) {
     stop_gracefully(child);
 }
 
+/// Kills workers at random times until `kills` of these kills have interrupted a handler, and checks each effect.
 async fn kill_at_random_times(test: &str, lanes: &'static str, kills: usize) {
     const MESSAGES: usize = 30_000;
     let Some((topic, kill_test)) = start(test, MESSAGES, lanes).await else { return };
@@ -75,7 +76,8 @@ async fn random_kills_neither_lose_nor_repeat_an_effect() {
 
 #[tokio::test]
 async fn random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect() {
-    kill_at_random_times("random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect", "partition", 5).await;
+    kill_at_random_times("random_kills_in_ordered_lanes_neither_lose_nor_repeat_an_effect", "partition", 5)
+        .await;
 }
 
 /// The worker is killed right after a settle, before that offset is committed, and then inside a handler.

@@ -74,7 +74,8 @@ async fn lag_is_zero_at_rest_despite_markers_and_aborted_or_open_transactions() 
     let mut client = topic.member();
     let config = topic.config(client.set("statistics.interval.ms", "100").clone()).build().unwrap();
     let (mut source, consumer) = KafkaConsumer::start(&config, HealthCell::default()).unwrap();
-    // Three messages and three aborted ones, each with a marker. The open transaction does not count.
+    // The lag is 8: three committed and three aborted records, and a marker after each group. The open transaction
+    // does not count.
     until_lag(&topic, 8).await;
     for _ in 0..3 {
         source.next().await.unwrap().ack.settle();
@@ -129,7 +130,7 @@ async fn lag_of_a_paused_partition_grows_and_is_reset_when_the_consumer_leaves()
     let config = topic.config(client).queue(1, 1 << 20).pause_after(Duration::ZERO).build().unwrap();
     let (source, consumer) = KafkaConsumer::start(&config, HealthCell::default()).unwrap();
     until_lag(&topic, 200).await;
-    // A fetch that was in flight at the pause may still report the first of these.
+    // A fetch that was in flight at the pause may still report the first new end offset, so produce twice.
     for end in [210, 220] {
         topic.produce(end - 10..end).unwrap();
         until_lag(&topic, end.try_into().unwrap()).await;

@@ -49,7 +49,8 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
 async fn lane_is_replayed_in_order_when_an_outcome_is_not_stored() {
     let test = "lane_is_replayed_in_order_when_an_outcome_is_not_stored";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let record = |id, payload| CustomRecord { id: Some(id), payload: Some(payload), ..CustomRecord::default() };
+    let record =
+        |id, payload| CustomRecord { id: Some(id), payload: Some(payload), ..CustomRecord::default() };
     topic.send(&[record("1", b"pending"), record("2", b"paid"), record("3", b"shipped")]).unwrap();
     let store = FaultyStore::new(MemoryStore::default());
     let (faults, other_process) = (store.faults(), store.clone());
@@ -139,6 +140,7 @@ async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
         let worker = running.worker();
         let others = || {
             let summary = worker.summary();
+            // 1,024 is the worker's default limit of deliveries in flight.
             assert!(summary.in_flight <= 1_024, "{summary:?}");
             Ok(summary.ran_ok + summary.duplicate == MESSAGES as u64)
         };

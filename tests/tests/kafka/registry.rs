@@ -43,6 +43,7 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
     let test = "schema_registry_payloads_are_identified_and_decoded";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let dead_letters = topic.dead_letters().await.unwrap();
+    // Each payload starts with a zero byte and a four-byte schema ID: 1 is JSON, 2 is Avro and 3 is Protobuf.
     let good: [&[u8]; 3] = [
         b"\0\0\0\0\x01{\"payment_id\":\"j\",\"cents\":1}",
         b"\0\0\0\0\x02\x02\x02a\x04",
@@ -78,6 +79,7 @@ async fn schema_registry_payloads_are_identified_and_decoded() {
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
     running.until_not_ready("401").await.unwrap();
     accepts_login.store(true, Ordering::SeqCst);
+    // The 12 records are the good ones twice, the bad ones, and a tombstone.
     running.until_committed(&topic, &[12]).await.unwrap();
     let summary = running.stop().await.unwrap();
     assert_eq!(*read.lock().unwrap(), ["j 1", "a 2", "7 0"]);

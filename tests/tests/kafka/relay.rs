@@ -52,7 +52,10 @@ async fn relayed_record_carries_its_id_and_headers_to_a_worker() {
     test_relay.until_sent(3, 0).await;
 
     let records = topic.read(&topic.name).unwrap();
-    assert_eq!(headers(&records[0]), [("message-id", &*ids[0]), ("traceparent", TRACEPARENT), ("tenant", "a")]);
+    assert_eq!(
+        headers(&records[0]),
+        [("message-id", &*ids[0]), ("traceparent", TRACEPARENT), ("tenant", "a")]
+    );
     let event_headers = [
         ("message-id", &*ids[1]),
         ("content-type", "application/json"),
@@ -89,6 +92,7 @@ async fn keys_are_partitioned_as_in_the_java_client_unless_a_partition_is_named(
     // These hashes come from Kafka's own test of murmur2.
     let hashes = [("21", -973_932_308), ("foobar", -790_332_482), ("abc", 479_470_107_i32)];
     let mut expected = [0; 7];
+    // The keys get 1, 2 and 4 messages, so that each partition's total shows which keys it received.
     for (nth, (key, hash)) in hashes.into_iter().enumerate() {
         test_relay.send((0..1 << nth).map(|_| message().key(key))).await;
         expected[usize::try_from(hash & i32::MAX).unwrap() % 7] += 1 << nth;
@@ -116,7 +120,8 @@ async fn oversized_record_blocks_only_its_own_ordering_key() {
     assert!(large.history.failures > 0);
     assert_in_order(read(&topic), 100, 20);
 
-    let raised_limit = AlterConfig::new(ResourceSpecifier::Topic(&topic.name)).set("max.message.bytes", "100000");
+    let raised_limit =
+        AlterConfig::new(ResourceSpecifier::Topic(&topic.name)).set("max.message.bytes", "100000");
     topic.admin().unwrap().alter_configs([&raised_limit], &options()).await.unwrap().remove(0).unwrap();
     test_relay.until_sent(103, 0).await;
     let mut rest: Vec<_> = read(&topic).into_iter().filter(|(id, _)| ids[..3].contains(id)).collect();
@@ -214,7 +219,9 @@ async fn producer_with_a_fatal_error_is_replaced() {
     client.set("bootstrap.servers", cluster.bootstrap_servers());
     let test_relay = relay(client, "t", single_attempt());
     test_relay.send(numbered(0..10, 5)).await;
-    assert!(test_relay.until_health_issue("a new one is created").await.contains("Cluster authorization failed"));
+    assert!(
+        test_relay.until_health_issue("a new one is created").await.contains("Cluster authorization failed")
+    );
     assert!(!test_relay.is_delivering());
     cluster.clear_request_errors(RDKafkaApiKey::InitProducerId);
     test_relay.until_sent(10, 0).await;
@@ -243,7 +250,12 @@ fn invalid_destination_setting_is_named_in_the_error() {
     assert!(builder_with("acks", "all", "a b").build().unwrap_err().to_string().starts_with("topic must"));
     let too_short = DeliveryPolicy { time_limit: Duration::from_secs(1), ..single_attempt() };
     assert!(
-        builder_with("acks", "all", "t").policy(too_short).build().unwrap_err().to_string().starts_with("time_limit")
+        builder_with("acks", "all", "t")
+            .policy(too_short)
+            .build()
+            .unwrap_err()
+            .to_string()
+            .starts_with("time_limit")
     );
     let builder = builder_with("sasl.password", "hush", "t");
     assert!(!format!("{builder:?} {:?}", builder.clone().build().unwrap()).contains("hush"));

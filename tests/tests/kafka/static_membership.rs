@@ -42,7 +42,10 @@ async fn static_member_restarts_without_a_rebalance_and_dynamic_member_leaves_im
 
     let (restarted, runs) = join().unwrap();
     topic.produce(produced..produced + 20).unwrap();
-    restarted.until("the restarted member to commit its partition", || Ok(has_committed(produced + 20))).await.unwrap();
+    restarted
+        .until("the restarted member to commit its partition", || Ok(has_committed(produced + 20)))
+        .await
+        .unwrap();
     assert_eq!(runs.again(), 0);
     assert!(!held.assignment.closing.is_cancelled(), "the restart caused a rebalance");
 

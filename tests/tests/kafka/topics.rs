@@ -78,7 +78,7 @@ async fn aborted_records_are_not_delivered_and_commits_pass_transaction_markers(
         };
         end.unwrap();
     };
-    // These numbers all have distinct IDs, because none of them duplicates a committed message.
+    // The ranges are far apart, so that no message has the ID of a message in another transaction.
     transaction(0..3, true);
     transaction(100..103, false);
     transaction(200..203, true);
@@ -235,7 +235,8 @@ async fn gzip_snappy_and_lz4_messages_are_consumed() {
     worker.stop().await.unwrap();
 }
 
-/// Subscribes to an existing and a missing topic, and creates the missing one later.
+/// Subscribes to an existing and a missing topic, and creates the missing one later. With `default_refresh`, the
+/// client uses the default metadata refresh interval instead of the tests' short one.
 async fn create_missing_topic_later(test: &str, default_refresh: bool) {
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let missing = Topic::create(topic.brokers.clone(), test, 1, &[]).await.unwrap();

@@ -68,7 +68,8 @@ impl PartitionHealth {
     }
 
     fn update_health(&self, now: Duration) {
-        let is_reportable = |since: Duration| self.last_error.is_some() || now.saturating_sub(since) >= STALL_TIMEOUT;
+        let is_reportable =
+            |since: Duration| self.last_error.is_some() || now.saturating_sub(since) >= STALL_TIMEOUT;
         let stalled = || self.stalled.iter().filter(|(_, (since, _))| is_reportable(*since));
         let names = format_list(&stalled().map(|(partition, _)| &**partition).collect::<Vec<_>>());
         let message = match (&self.last_error, stalled().next()) {

@@ -90,7 +90,12 @@ impl TopicHealth {
         };
         let all: Vec<_> = self.missing.iter().map(text).collect();
         let can_work = self.subscription.iter().any(|topic| !self.missing.contains_key(topic));
-        report(&self.health, TOPICS_ISSUE, format!("no messages can be read from {}", all.join(", ")), can_work);
+        report(
+            &self.health,
+            TOPICS_ISSUE,
+            format!("no messages can be read from {}", all.join(", ")),
+            can_work,
+        );
     }
 
     /// Returns the next missing topics to check, or none if no check is due.
