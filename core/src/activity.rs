@@ -86,7 +86,7 @@ impl Activity {
     }
 
     /// Records why a delivery has to be retried. The pause before the retry does not count as progress.
-    pub(crate) fn setback(&self, reason: String) {
+    pub(crate) fn record_setback(&self, reason: String) {
         *self.last_setback.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((self.clock.monotonic(), reason));
     }

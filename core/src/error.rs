@@ -40,7 +40,7 @@ pub enum StoreErrorKind {
 pub struct StoreError {
     kind: StoreErrorKind,
     message: String,
-    at: Option<String>,
+    subject: Option<String>,
     source: Option<Arc<dyn Error + Send + Sync>>,
     /// Set if the message, or an outer error, already says what to do.
     omits_advice: bool,
@@ -50,12 +50,12 @@ impl StoreError {
     /// Creates an error. `message` should say what happened in one sentence.
     #[must_use]
     pub fn new(kind: StoreErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), at: None, source: None, omits_advice: false }
+        Self { kind, message: message.into(), subject: None, source: None, omits_advice: false }
     }
 
     /// Adds the key or scope that the error concerns.
     pub(crate) fn concerning(mut self, subject: &impl fmt::Display) -> Self {
-        self.at = Some(subject.to_string());
+        self.subject = Some(subject.to_string());
         self
     }
 
@@ -109,8 +109,8 @@ impl StoreError {
 impl fmt::Display for StoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        if let Some(at) = &self.at {
-            write!(f, " (at {at})")?;
+        if let Some(subject) = &self.subject {
+            write!(f, " (at {subject})")?;
         }
         if self.omits_advice {
             return Ok(());

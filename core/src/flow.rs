@@ -56,7 +56,7 @@ pub(crate) use handle::{Caller, Handled, after_conflict, handle, identify};
 pub(crate) use isolation::RunPermit;
 pub(crate) use lease::{Lease, Write, placeholder_claim};
 pub(crate) use message::Message;
-pub(crate) use modes::{SHORT_TIMEOUT, count_missing_key, without_key};
+pub(crate) use modes::{SHORT_TIMEOUT, count_missing_key, lease_without_key};
 pub use observed::Observed;
 pub(crate) use observed::Observer;
 pub(crate) use renewal::Leases;

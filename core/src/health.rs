@@ -65,7 +65,7 @@ struct HealthState {
 impl HealthCell {
     /// Reports an issue that only a restart fixes. The first such report is retained.
     pub fn fatal(&self, reason: impl Into<String>) {
-        self.change(|state| {
+        self.with_state(|state| {
             state.fatal.get_or_insert(reason.into());
         });
     }
@@ -76,7 +76,7 @@ impl HealthCell {
     /// `name` becomes a metric label, so it must not contain message IDs or other unbounded values.
     pub fn fail_readiness(&self, name: impl Into<String>, reason: impl Into<String>) {
         let issue = Issue { severity: Severity::NotReady, reason: reason.into() };
-        self.change(|state| state.issues.insert(name.into(), issue));
+        self.with_state(|state| state.issues.insert(name.into(), issue));
     }
 
     /// Reports an issue that needs attention but does not fail readiness, until `name` is [cleared](HealthCell::clear).
@@ -92,7 +92,7 @@ impl HealthCell {
     /// [`degrade`](HealthCell::degrade) for callers that log the cause themselves. Returns whether the issue is new.
     pub(crate) fn degrade_quietly(&self, name: impl Into<String>, reason: String) -> bool {
         let issue = Issue { severity: Severity::Degraded, reason };
-        self.change(|state| state.issues.insert(name.into(), issue)).is_none()
+        self.with_state(|state| state.issues.insert(name.into(), issue)).is_none()
     }
 
     /// Calls [`degrade`](HealthCell::degrade) if there is a `reason`, and otherwise [`clear`](HealthCell::clear).
@@ -105,7 +105,7 @@ impl HealthCell {
 
     /// Removes an issue, because its cause is gone.
     pub fn clear(&self, name: &str) {
-        self.change(|state| state.issues.remove(name));
+        self.with_state(|state| state.issues.remove(name));
     }
 
     /// The names of the issues that currently fail readiness.
@@ -138,7 +138,7 @@ impl HealthCell {
     /// Makes the issues of `store` part of this component's health.
     pub(crate) fn include(&self, store: &Self) {
         let is_store = |cell: &Self| Arc::ptr_eq(&cell.0, &store.0);
-        self.change(|state| {
+        self.with_state(|state| {
             if !is_store(self) && !state.included.iter().any(is_store) {
                 state.included.push(store.clone());
             }
@@ -169,14 +169,14 @@ impl HealthCell {
 
     /// All issues with their names, the most severe first.
     fn issues(&self) -> Vec<(String, Issue)> {
-        let included = self.change(|state| state.included.clone());
+        let included = self.with_state(|state| state.included.clone());
         let mut issues: Vec<_> = [self].into_iter().chain(&included).flat_map(Self::own_issues).collect();
         issues.sort_by_key(|(_, issue)| issue.severity);
         issues
     }
 
     fn own_issues(&self) -> Vec<(String, Issue)> {
-        self.change(|state| {
+        self.with_state(|state| {
             let fatal = state
                 .fatal
                 .clone()
@@ -185,8 +185,8 @@ impl HealthCell {
         })
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut HealthState) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_state<T>(&self, access: impl FnOnce(&mut HealthState) -> T) -> T {
+        access(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

@@ -149,7 +149,7 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
         };
         let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
         match flow::handle(flow, &*self.handler, &message, claimed, stop, &mut ()).await {
-            Handled::Done(completion) => {
+            Handled::Succeeded(completion) => {
                 let written = completion.write(flow, WaitLimit::Stopped(stop)).await;
                 written.map_or_else(Disposition::Unsettled, Disposition::Settle)
             }

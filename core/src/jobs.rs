@@ -52,7 +52,7 @@ pub use status::Status;
 pub use worker::{JobLetters, JobWorker, JobWorkerBuilder};
 
 /// The maximum size of one write.
-const MAX_WRITE: usize = 2 * MAX_JOB;
+const MAX_WRITE_BYTES: usize = 2 * MAX_JOB;
 
 /// The error of an operation on a job queue.
 #[derive(Debug, thiserror::Error)]
@@ -153,7 +153,7 @@ impl Jobs {
         let request = |job| {
             let request = self.request(job)?;
             bytes += request.entry.body.len();
-            if bytes > MAX_WRITE {
+            if bytes > MAX_WRITE_BYTES {
                 Err(JobError::Invalid("one write can hold at most 64 MiB"))
             } else {
                 Ok(request)
@@ -206,8 +206,8 @@ impl Jobs {
         });
         let Some((origins, position)) = &self.shared.origins else { return };
         // A webhook receiver is the same origin whether it accepts its events first or handles them directly.
-        let own = job.origin.as_ref().filter(|origin| origin.0.separated_by.is_some());
-        let origin = Some(own.unwrap_or(&JOB_QUEUE));
+        let own_origin = job.origin.as_ref().filter(|origin| origin.0.separated_by.is_some());
+        let origin = Some(own_origin.unwrap_or(&JOB_QUEUE));
         origins.observe(&Arrival { scope: &self.scope, position, origin, id_has_source: false });
     }
 
@@ -223,11 +223,11 @@ impl Jobs {
 impl Shared {
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
         self.local.start_maintenance();
-        let monitor = self.monitor.check_capacity().await;
+        let capacity = self.monitor.check_capacity().await;
         self.fill_level.update(&self.queue, self.monitor.waiting(&self.queue));
-        match monitor {
+        match capacity {
             Err(full) if full.kind() == StoreErrorKind::Full => {
-                return self.store.call(self.known(&requests, full)).await;
+                return self.store.call(self.respond_while_full(&requests, full)).await;
             }
             other => other?,
         }
@@ -240,12 +240,12 @@ impl Shared {
             .iter()
             .zip(&responses)
             .filter(|(_, response)| matches!(response, AcceptAnswer::Accepted(_)));
-        stored.for_each(|(entry, _)| self.monitor.stored(std::slice::from_ref(entry)));
+        stored.for_each(|(entry, _)| self.monitor.record_stored(std::slice::from_ref(entry)));
         Ok(responses)
     }
 
     /// Responds to requests while the queue is full. Returns `full` if any of them would store a new job.
-    async fn known(
+    async fn respond_while_full(
         &self,
         requests: &[AcceptRequest],
         full: StoreError,

@@ -131,14 +131,14 @@ impl Operator {
         self.store.call(call).await
     }
 
-    fn ago(&self, age: Duration) -> Timestamp {
+    fn now_minus(&self, age: Duration) -> Timestamp {
         let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
         Timestamp::from_micros(self.now().as_micros().saturating_sub(age))
     }
 }
 
 /// Awaits `calls` concurrently, so that the store can share one fsync among them, and returns their results in order.
-async fn all<T, F>(calls: Vec<F>) -> Result<Vec<T>, StoreError>
+async fn join_calls<T, F>(calls: Vec<F>) -> Result<Vec<T>, StoreError>
 where
     F: Future<Output = Result<T, StoreError>>,
 {

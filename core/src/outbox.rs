@@ -91,7 +91,7 @@ impl Outbox {
         self.total(total)
     }
 
-    pub(crate) fn without_bound_of(mut self, destination: &str) -> Self {
+    pub(crate) fn without_limit_for(mut self, destination: &str) -> Self {
         self.destinations
             .iter_mut()
             .filter(|(name, _)| name == destination)

@@ -29,7 +29,7 @@ pub(crate) fn entry_id(key: &DedupKey) -> EntryId {
 pub(crate) struct DecodedEntry {
     pub(crate) delivery: Delivery,
     /// `None` for a plain outbox message that was sent to this queue.
-    pub(crate) keyed: Option<(DedupKey, Option<Fingerprint>)>,
+    pub(crate) key_and_fingerprint: Option<(DedupKey, Option<Fingerprint>)>,
     /// Present if the entry is a dead letter, or was redriven from one.
     pub(crate) metadata: Option<Metadata>,
 }
@@ -38,7 +38,7 @@ impl DecodedEntry {
     /// Converts the entry into a dead letter that can be redriven through a claim. Returns `None` for a plain outbox message.
     pub(crate) fn into_dead_letter(self) -> Option<StoredDeadLetter> {
         let metadata = self.metadata.or_else(|| {
-            let (key, _) = self.keyed?;
+            let (key, _) = self.key_and_fingerprint?;
             let (scope, message_id) = (key.scope().clone(), Some(key.id().clone()));
             Some(Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None })
         })?;
@@ -50,15 +50,15 @@ impl DecodedEntry {
         if content.address.as_deref() == Some(dead_letter::ADDRESS) {
             let stored = StoredDeadLetter::read(content)?;
             return Some(Self {
-                keyed: Some((stored.key()?, None)),
+                key_and_fingerprint: Some((stored.key()?, None)),
                 delivery: stored.delivery,
                 metadata: Some(stored.metadata),
             });
         }
         let Content { address, key, headers, content_type, payload, .. } = content;
-        let keyed = match key.filter(|_| address.as_deref() == Some(JOB_ADDRESS)) {
-            Some(keyed) => {
-                let (key, fingerprint): (&[u8], _) = postcard::from_bytes(&keyed).ok()?;
+        let key_and_fingerprint = match key.filter(|_| address.as_deref() == Some(JOB_ADDRESS)) {
+            Some(key_and_fingerprint) => {
+                let (key, fingerprint): (&[u8], _) = postcard::from_bytes(&key_and_fingerprint).ok()?;
                 Some((DedupKey::decode(key)?, fingerprint))
             }
             None => None,
@@ -68,6 +68,6 @@ impl DecodedEntry {
             headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
         let delivery =
             Delivery::new(Position::in_queue(queue.label()), payload).with_headers(headers.collect());
-        Some(Self { delivery, keyed, metadata: None })
+        Some(Self { delivery, key_and_fingerprint, metadata: None })
     }
 }

@@ -158,7 +158,7 @@ impl Settings {
     /// Configures the worker of the job queue `queue`. If jobs enqueue further jobs, the worker must not stop because
     /// that queue is full.
     pub(crate) fn for_jobs(mut self, queue: &QueueName) -> Self {
-        self.outbox = self.outbox.map(|outbox| outbox.without_bound_of(queue.as_str()));
+        self.outbox = self.outbox.map(|outbox| outbox.without_limit_for(queue.as_str()));
         self.job_queue = Some(queue.clone());
         self
     }
@@ -237,8 +237,9 @@ impl Settings {
         };
         let scope_label: Arc<str> = scope.to_string().into();
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
-        let open = |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
-        let outbox = self.outbox.map(open).transpose()?;
+        let new_monitor =
+            |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
+        let outbox = self.outbox.map(new_monitor).transpose()?;
         let store = StoreHandle::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let client = StoreClient { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };

@@ -38,7 +38,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
-use self::erased::{AnySource, Arrived};
+use self::erased::{AnySource, ErasedIncoming};
 use crate::cancellation::Signal;
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
@@ -262,7 +262,7 @@ impl Worker {
     /// source too.
     pub(crate) async fn run_queue(
         &self,
-        mut source: Receiver<Arrived>,
+        mut source: Receiver<ErasedIncoming>,
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
         self.run_boxed(&mut source, None, shutdown).await
@@ -272,7 +272,7 @@ impl Worker {
     fn run_boxed<'a>(
         &'a self,
         source: &'a mut dyn AnySource,
-        redrives: Option<(Sender<Arrived>, Receiver<Arrived>)>,
+        redrives: Option<(Sender<ErasedIncoming>, Receiver<ErasedIncoming>)>,
         shutdown: CancellationToken,
     ) -> BoxFuture<'a, Result<Summary, WorkerError>> {
         Box::pin(self.work(source, redrives, shutdown))
@@ -281,7 +281,7 @@ impl Worker {
     async fn work(
         &self,
         source: &mut dyn AnySource,
-        redrives: Option<(Sender<Arrived>, Receiver<Arrived>)>,
+        redrives: Option<(Sender<ErasedIncoming>, Receiver<ErasedIncoming>)>,
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
         let (shared, tasks) = (&self.shared, Tasks::new());
@@ -296,7 +296,7 @@ impl Worker {
             () = agent.serve() => {}
             () = intake::run_intake(shared, source, redriven, self.config.lanes, tasks.spawner()) => {}
         }
-        let (panicked, ()) = tokio::join!(self.drain(&tasks, &shutdown), Box::pin(agent.leave()));
+        let (panicked, ()) = tokio::join!(self.drain(&tasks, &shutdown), Box::pin(agent.release_leases()));
         if timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
         }
@@ -307,14 +307,14 @@ impl Worker {
                  and the handlers run again if the process exits first"
             );
         }
-        self.end(panicked)
+        self.final_result(panicked)
     }
 
     /// Waits for running handlers. After `shutdown`, it waits for at most the drain period, plus a short time to
     /// release claims.
     async fn drain(&self, tasks: &Tasks, shutdown: &CancellationToken) -> Option<JoinError> {
         let shared = &self.shared;
-        let budget = async {
+        let drain_period = async {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => shared.closing.raise(),
@@ -333,20 +333,20 @@ impl Worker {
             }
             panicked
         };
-        let over = tokio::select! {
+        let still_running = tokio::select! {
             biased;
             panicked = finished => return panicked,
-            () = budget => self.summary().in_flight,
+            () = drain_period => self.summary().in_flight,
         };
         tracing::warn!(
-            running = over,
+            running = still_running,
             "the drain period has ended; cancelling the handlers that are still running"
         );
         shared.cancelled.raise();
         timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.join()).await.flatten()
     }
 
-    fn end(&self, panicked: Option<JoinError>) -> Result<Summary, WorkerError> {
+    fn final_result(&self, panicked: Option<JoinError>) -> Result<Summary, WorkerError> {
         if let Some(error) = panicked {
             self.shared.health.fatal("a task of the worker panicked");
             return Err(WorkerError::Panicked(error));

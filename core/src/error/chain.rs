@@ -10,7 +10,7 @@ pub const MAX_REASON_LEN: usize = 512;
 /// A `source()` chain can be cyclic.
 const MAX_DEPTH: usize = 256;
 const SEPARATOR: &str = ": ";
-const GAP: &str = " … ";
+const ELLIPSIS: &str = " … ";
 
 /// The text of an error with all its causes, outermost first: `charging the card: connection refused`.
 ///
@@ -96,8 +96,8 @@ fn without_middle(text: &str, max_len: usize) -> String {
     if text.len() <= max_len {
         return text.to_owned();
     }
-    let available = max_len.saturating_sub(GAP.len());
+    let available = max_len.saturating_sub(ELLIPSIS.len());
     let head = text.get(..text.floor_char_boundary(available / 2)).unwrap_or_default();
     let tail = text.get(text.ceil_char_boundary(text.len() - (available - head.len()))..).unwrap_or_default();
-    format!("{head}{GAP}{tail}")
+    format!("{head}{ELLIPSIS}{tail}")
 }

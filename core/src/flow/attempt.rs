@@ -48,7 +48,7 @@ pub(super) async fn attempt(
     if let Stage::DeadLetter(reason) = &lease.claim().stage {
         return Err(AttemptError::DeadLetterPending(reason.clone()));
     }
-    if let Some(stopped) = is_stopped(lease, stop) {
+    if let Some(stopped) = stop_reason(lease, stop) {
         return Err(stopped);
     }
     if late_messages::check_before_run(flow, lease, delivery) == Some(OnLate::DeadLetter) {
@@ -58,8 +58,8 @@ pub(super) async fn attempt(
     if lease.permit.is_none() {
         lease.permit = Some(tokio::select! {
             biased;
-            permit = may_start(flow, lease) => permit.map_err(AttemptError::Stopped)?,
-            stopped = stopped(lease, stop) => return Err(stopped),
+            permit = acquire_permit(flow, lease) => permit.map_err(AttemptError::Stopped)?,
+            stopped = wait_for_stop(lease, stop) => return Err(stopped),
         });
     }
     lease.start();
@@ -75,7 +75,7 @@ pub(super) async fn attempt(
 }
 
 /// Waits for a permit, and only then tells the store that the handler is starting.
-async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
+async fn acquire_permit(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
     let permit =
         if lease.runs_in_isolation() { RunPermit::exclusive().await } else { RunPermit::shared().await };
     if lease.must_announce() {
@@ -84,7 +84,7 @@ async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
             .write(vec![lease.request(Transition::Started, None)], flow.client.call_timeout())
             .await;
         if let SettleAnswer::Refused(refusal) = only(responses).map_err(Unsettled::Store)? {
-            return Err(flow.client.refused(refusal));
+            return Err(flow.client.count_refusal(refusal));
         }
     }
     Ok(permit)
@@ -103,32 +103,37 @@ pub(super) async fn run(
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
     let began = flow.clock.monotonic();
-    let limit = AttemptTimer::new(&*flow.clock, time_limit, began).reporting_to(&flow.client.activity);
-    let run = Caught::new(handler.run_within(context.clone(), claim, &limit)).instrument(span.clone());
+    let timer = AttemptTimer::new(&*flow.clock, time_limit, began).reporting_to(&flow.client.activity);
+    let run = Caught::new(handler.run_within(context.clone(), claim, &timer)).instrument(span.clone());
     flow.runs.add(1);
-    let ended = tokio::select! {
+    let run_result = tokio::select! {
         biased;
-        ended = limit.run(run) => ended,
-        stopped = stopped(lease, stop) => return Err(stopped),
+        run_result = timer.run(run) => run_result,
+        stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
     flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
     let _in_span = span.enter();
-    let has_returned = matches!(ended, Some(Ok(_)));
-    let attempt_error = match ended {
+    let has_returned = matches!(run_result, Some(Ok(_)));
+    let attempt_error = match run_result {
         Some(Ok(Ok(effect))) => {
             std::mem::forget(abort_guard);
             return Ok((effect, context));
         }
-        Some(Ok(Err(failure))) => failed(flow, claim, failure),
+        Some(Ok(Err(failure))) => classify_failure(flow, claim, failure),
         Some(Err(panic)) => {
             tracing::error!(panic = panic_text(&*panic), "the handler panicked");
             let error = format!("the handler panicked: {}", panic_text(&*panic));
             drop_caught(panic);
-            retry(flow, claim, None, Some(error))
+            retry_error(flow, claim, None, Some(error))
         }
         None => {
             tracing::error!(?time_limit, "the handler exceeded its time limit and was cancelled");
-            retry(flow, claim, None, Some(format!("the handler exceeded its time limit of {time_limit:?}")))
+            retry_error(
+                flow,
+                claim,
+                None,
+                Some(format!("the handler exceeded its time limit of {time_limit:?}")),
+            )
         }
     };
     lease.set_effect_possible(!has_returned);
@@ -138,7 +143,7 @@ pub(super) async fn run(
 /// Does not count a failure as an attempt if the handler had been told to stop.
 pub(super) fn unless_stopped(attempt_error: AttemptError, lease: &Lease, stop: Stop<'_>) -> AttemptError {
     let is_retry = matches!(attempt_error, AttemptError::Failed { failing: Failing::Retry { .. }, .. });
-    is_stopped(lease, stop).filter(|_| is_retry).unwrap_or(attempt_error)
+    stop_reason(lease, stop).filter(|_| is_retry).unwrap_or(attempt_error)
 }
 
 /// When dropped, discards the run's outbox messages and cancels the tasks that work for its handler. A successful run
@@ -152,7 +157,7 @@ impl Drop for AbortGuard<'_> {
 }
 
 /// Completes with the reason when the handler must stop.
-pub(super) async fn stopped(lease: &Lease, stop: Stop<'_>) -> AttemptError {
+pub(super) async fn wait_for_stop(lease: &Lease, stop: Stop<'_>) -> AttemptError {
     AttemptError::Stopped(tokio::select! {
         biased;
         () = lease.held.lost.raised() => Unsettled::LeaseLost,
@@ -161,16 +166,16 @@ pub(super) async fn stopped(lease: &Lease, stop: Stop<'_>) -> AttemptError {
 }
 
 /// Returns the reason if the handler must stop now.
-pub(super) fn is_stopped(lease: &Lease, stop: Stop<'_>) -> Option<AttemptError> {
+pub(super) fn stop_reason(lease: &Lease, stop: Stop<'_>) -> Option<AttemptError> {
     if lease.held.lost.is_raised() {
         return Some(AttemptError::Stopped(Unsettled::LeaseLost));
     }
     stop.is_requested().then(|| AttemptError::Stopped(Unsettled::Cancelled))
 }
 
-pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> AttemptError {
+pub(super) fn classify_failure(flow: &Flow, claim: &Claim, failure: Failure) -> AttemptError {
     if let Some(error) = failure.store_error() {
-        flow.client.count(error);
+        flow.client.count_error(error);
         return AttemptError::Stopped(Unsettled::Store(error.clone()));
     }
     let chain = failure.chain();
@@ -182,7 +187,7 @@ pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> AttemptErr
         FailureKind::Postpone(delay) => return AttemptError::Postponed(delay),
         FailureKind::Retry(delay) => {
             tracing::warn!(cause, "the handler failed");
-            return retry(flow, claim, delay, error);
+            return retry_error(flow, claim, delay, error);
         }
         FailureKind::Reject(reason) if reason == CANCELLED => FailReason::Rejected(reason),
         FailureKind::Reject(reason) => {
@@ -197,13 +202,13 @@ pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> AttemptErr
     match flow.retry_rejected {
         true => {
             let chain = error.into_iter().fold(ErrorChain::from_display(&reason), ErrorChain::then);
-            retry(flow, claim, None, Some(chain.shortened()))
+            retry_error(flow, claim, None, Some(chain.shortened()))
         }
         false => AttemptError::Failed { failing: Failing::ForGood(reason), requested_delay: None, error },
     }
 }
 
-pub(super) fn retry(
+pub(super) fn retry_error(
     flow: &Flow,
     claim: &Claim,
     requested_delay: Option<Duration>,

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::disposition::Unsettled;
-use super::writer::{Entry, WaitLimit, Writer};
+use super::writer::{WaitLimit, Writer, WriterEntry};
 use super::{Completion, Flow, Lease, Order, Write};
 use crate::claim::Transition;
 use crate::store::local::writes::InBacklog;
@@ -20,12 +20,12 @@ pub(crate) enum Finished {
 }
 
 /// An outcome that counts towards the backlog for as long as it lives.
-struct Counted {
+struct BacklogEntry {
     finished: Finished,
-    share: InBacklog,
+    backlog_share: InBacklog,
 }
 
-impl Entry for Counted {
+impl WriterEntry for BacklogEntry {
     fn lease(&self) -> &Lease {
         match &self.finished {
             Finished::Completion(completion) => &completion.lease,
@@ -35,50 +35,50 @@ impl Entry for Counted {
 
     fn write(&self) -> Write {
         match &self.finished {
-            Finished::Completion(completion) => completion.verb().into(),
-            Finished::Failure(_, verb) => verb.clone().into(),
+            Finished::Completion(completion) => completion.transition().into(),
+            Finished::Failure(_, transition) => transition.clone().into(),
         }
     }
 
-    fn attached(&self) -> Option<QueueChanges> {
+    fn queue_changes(&self) -> Option<QueueChanges> {
         match &self.finished {
-            Finished::Completion(completion) => completion.attached(),
-            Finished::Failure(lease, _) => lease.attached(&self.write(), None),
+            Finished::Completion(completion) => completion.queue_changes(),
+            Finished::Failure(lease, _) => lease.queue_changes(&self.write(), None),
         }
     }
 
-    fn until(&self) -> WaitLimit<'_> {
+    fn wait_limit(&self) -> WaitLimit<'_> {
         WaitLimit::Stored
     }
 }
 
 /// Stores `outcomes` in a task of their own, in the given order.
 pub(crate) fn store(flow: &Arc<Flow>, order: Order, outcomes: impl IntoIterator<Item = Finished>) {
-    let count = |mut finished: Finished| {
+    let to_entry = |mut finished: Finished| {
         let (bytes, lease) = match &mut finished {
             Finished::Completion(completion) => (completion.size(), &mut completion.lease),
             Finished::Failure(lease, _) => (0, lease),
         };
         // A message that ran in isolation must not block every handler in the process for a whole outage.
         lease.permit = None;
-        Counted { finished, share: flow.client.store.writes().add_to_backlog(bytes) }
+        BacklogEntry { finished, backlog_share: flow.client.store.writes().add_to_backlog(bytes) }
     };
-    let outcomes: Vec<_> = outcomes.into_iter().map(count).collect();
+    let outcomes: Vec<_> = outcomes.into_iter().map(to_entry).collect();
     // There is no runtime if the caller's future is dropped outside of one.
     if let (false, Ok(runtime)) = (outcomes.is_empty(), tokio::runtime::Handle::try_current()) {
         runtime.spawn(write_all(Arc::clone(flow), order, outcomes));
     }
 }
 
-async fn write_all(flow: Arc<Flow>, order: Order, outcomes: Vec<Counted>) {
+async fn write_all(flow: Arc<Flow>, order: Order, outcomes: Vec<BacklogEntry>) {
     let mut writer = Writer::new(&flow, order);
     outcomes.into_iter().for_each(|outcome| writer.push(outcome));
     while !writer.entries().is_empty() {
-        let (mut to_release, mut shares) = (Vec::new(), Vec::new());
+        let (mut to_release, mut backlog_shares) = (Vec::new(), Vec::new());
         writer
             .step(|outcome, result| {
-                log(outcome.lease(), result.as_ref().err());
-                shares.push(outcome.share);
+                log_result(outcome.lease(), result.as_ref().err());
+                backlog_shares.push(outcome.backlog_share);
                 match (outcome.finished, result) {
                     (Finished::Completion(completion), Ok(_)) => drop(completion.finish(&flow)),
                     (Finished::Failure(_, Transition::DeadLettered), Ok(_)) => {}
@@ -94,7 +94,7 @@ async fn write_all(flow: Arc<Flow>, order: Order, outcomes: Vec<Counted>) {
     }
 }
 
-fn log(lease: &Lease, problem: Option<&Unsettled>) {
+fn log_result(lease: &Lease, problem: Option<&Unsettled>) {
     let (key, position, attempt) = lease.log_fields();
     match problem {
         None => tracing::info!(%key, position, attempt, "the outcome was stored in the background"),

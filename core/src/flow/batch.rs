@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
-use super::attempt::{AbortGuard, failed, is_stopped, stopped, unless_stopped};
+use super::attempt::{AbortGuard, classify_failure, stop_reason, unless_stopped, wait_for_stop};
 use super::claim::{Claimed, Unclaimed};
 use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
@@ -48,7 +48,7 @@ pub(crate) struct BatchMember<'a> {
 }
 
 impl BatchMember<'_> {
-    fn set(&mut self, batch_role: BatchRole) {
+    fn set_role(&mut self, batch_role: BatchRole) {
         if let Ok(lease) = self.claimed {
             lease.batch_role = batch_role;
         }
@@ -56,12 +56,12 @@ impl BatchMember<'_> {
 }
 
 /// Returns whether `claimed` can still join a batch.
-pub(crate) const fn is_open(claimed: &Claimed) -> bool {
+pub(crate) const fn can_join_batch(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::Open | BatchRole::Last, .. }))
 }
 
 /// Takes the completion that a batch produced for `claimed`, if it has yet to be stored.
-pub(crate) fn take_done(claimed: &mut Claimed) -> Option<Completion> {
+pub(crate) fn take_completion(claimed: &mut Claimed) -> Option<Completion> {
     let Ok(Lease { batch_role: BatchRole::Ran(ran), .. }) = claimed else { return None };
     let (reply, context) = ran.as_ref().as_ref().ok()?.clone();
     let mut lease = std::mem::replace(claimed, Err(Unclaimed::Behind)).ok()?;
@@ -69,7 +69,7 @@ pub(crate) fn take_done(claimed: &mut Claimed) -> Option<Completion> {
     Some(Completion::new(lease, reply.into(), Some(context)))
 }
 
-/// Runs the first of `members` together with as many others as possible, until it is no longer [open](is_open).
+/// Runs the first of `members` together with as many others as possible, until it is no longer [open](can_join_batch).
 pub(crate) async fn run(
     flow: &Arc<Flow>,
     handler: &dyn Run,
@@ -85,21 +85,21 @@ pub(crate) async fn run(
     }
     if members.iter().any(|member| member.claimed.as_ref().is_ok_and(|lease| recover::is_needed(flow, lease)))
     {
-        Box::pin(prepare(flow, &mut members)).await;
+        Box::pin(check_before_batch(flow, &mut members)).await;
     }
-    while members.first().is_some_and(|first| is_open(first.claimed)) {
+    while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
         if batch.len() < 2 {
-            return members.iter_mut().take(1).for_each(|first| first.set(BatchRole::Single));
+            return members.iter_mut().take(1).for_each(|first| first.set_role(BatchRole::Single));
         }
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         let began = flow.clock.monotonic();
         let batch_result = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
-            Ended::Ran(ran) => record_results(flow, &mut batch, ran).await,
-            Ended::Failed(cause) => Err(cause),
-            Ended::Interrupted(cause) => {
+            BatchEnd::Ran(ran) => record_results(flow, &mut batch, ran).await,
+            BatchEnd::Failed(cause) => Err(cause),
+            BatchEnd::Interrupted(cause) => {
                 let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
                 leases.for_each(|lease| lease.set_effect_possible(true));
                 cause.map_or(Ok(()), Err)
@@ -111,9 +111,9 @@ pub(crate) async fn run(
             tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and is retried in halves");
             // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
             // deadline.
-            let hangs = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
+            let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
             for (index, member) in (1..).zip(batch) {
-                member.set(if hangs || index == messages / 2 || index == messages {
+                member.set_role(if stops_bisecting || index == messages / 2 || index == messages {
                     BatchRole::Last
                 } else {
                     BatchRole::Open
@@ -125,28 +125,28 @@ pub(crate) async fn run(
 
 /// Marks late messages to run by themselves, so that the ordinary path applies `on_late` to them.
 fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
-    for member in members.iter_mut().filter(|member| is_open(member.claimed)) {
+    for member in members.iter_mut().filter(|member| can_join_batch(member.claimed)) {
         if member
             .claimed
             .as_ref()
-            .is_ok_and(|lease| late_messages::policy_for(flow, lease, member.delivery).is_some())
+            .is_ok_and(|lease| late_messages::late_action(flow, lease, member.delivery).is_some())
         {
-            member.set(BatchRole::Single);
+            member.set_role(BatchRole::Single);
         }
     }
 }
 
 /// Does the checks of [`recover`] for the whole batch. A message that fails them runs by itself, and is checked again
 /// there.
-async fn prepare(flow: &Flow, members: &mut [BatchMember<'_>]) {
-    let mut open: Vec<_> = members.iter_mut().filter(|member| is_open(member.claimed)).collect();
+async fn check_before_batch(flow: &Flow, members: &mut [BatchMember<'_>]) {
+    let mut open: Vec<_> = members.iter_mut().filter(|member| can_join_batch(member.claimed)).collect();
     open.retain(|member| member.claimed.as_ref().is_ok_and(Lease::runs_concurrently));
     let leases: Vec<_> = open.iter().filter_map(|member| member.claimed.as_ref().ok()).collect();
     let cancelled = join_all(leases.iter().map(|lease| recover::is_cancelled(flow, lease))).await;
     let are_synced = recover::sync_starts(flow, &leases).await.is_ok();
     for (member, cancelled) in open.into_iter().zip(cancelled) {
         if !are_synced || !matches!(cancelled, Ok(false)) {
-            member.set(BatchRole::Single);
+            member.set_role(BatchRole::Single);
         }
     }
 }
@@ -162,11 +162,11 @@ fn form_batch<'m, 'a>(
     for member in members {
         match &*member.claimed {
             Ok(lease)
-                if is_open(member.claimed)
+                if can_join_batch(member.claimed)
                     && lease.runs_concurrently()
                     && lease.claim().counters.failures == 0
                     && !(flow.recovers() && recover::was_interrupted(lease))
-                    && is_stopped(lease, member.stop).is_none() =>
+                    && stop_reason(lease, member.stop).is_none() =>
             {
                 let is_last = matches!(lease.batch_role, BatchRole::Last);
                 batch.push(member);
@@ -188,7 +188,7 @@ struct Ran {
     spans: Vec<Span>,
 }
 
-enum Ended {
+enum BatchEnd {
     Ran(Ran),
     /// The batch failed as a whole, with this cause.
     Failed(String),
@@ -202,7 +202,7 @@ async fn run_handler(
     batch: &mut [&mut BatchMember<'_>],
     order: Order,
     permit: Option<RunPermit>,
-) -> Ended {
+) -> BatchEnd {
     let (mut contexts, mut spans, mut stops) = (Vec::new(), Vec::new(), FuturesUnordered::new());
     let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
     for member in batch {
@@ -212,9 +212,9 @@ async fn run_handler(
         contexts.push(lease.context(flow, member.delivery));
         spans.push(flow.spans.attempt(lease.claim(), member.delivery));
         span.follows_from(spans.last().and_then(Span::id));
-        stops.push(stopped(lease, member.stop));
+        stops.push(wait_for_stop(lease, member.stop));
     }
-    let Some(first) = contexts.first().map(Context::claim) else { return Ended::Interrupted(None) };
+    let Some(first) = contexts.first().map(Context::claim) else { return BatchEnd::Interrupted(None) };
     let (abort_guard, clock, time_limit) = (AbortGuard(&contexts), &*flow.clock, flow.policy.time_limit());
     let run = async {
         let _permit = match permit {
@@ -225,33 +225,34 @@ async fn run_handler(
         let time_limit = &AttemptTimer::new(clock, time_limit, began).reporting_to(&flow.client.activity);
         let _running = flow.client.activity.progressing();
         let batch = Batch { first, contexts: &contexts, spans: &spans, in_order, clock, time_limit };
-        let ended = time_limit.run(Caught::new(handler.run_batch(batch)).instrument(span)).await;
+        let run_result = time_limit.run(Caught::new(handler.run_batch(batch)).instrument(span)).await;
         flow.handler_seconds.record(clock.monotonic().saturating_sub(began));
-        let ran = if let Some(Ok(Ok(effects))) = &ended { effects.results.len() } else { contexts.len() };
+        let ran =
+            if let Some(Ok(Ok(effects))) = &run_result { effects.results.len() } else { contexts.len() };
         flow.runs.add(ran as u64);
-        ended
+        run_result
     };
-    let ended = tokio::select! {
+    let run_result = tokio::select! {
         biased;
-        ended = run => ended,
-        _ = stops.next() => return Ended::Interrupted(None),
+        run_result = run => run_result,
+        _ = stops.next() => return BatchEnd::Interrupted(None),
     };
-    match ended {
+    match run_result {
         Some(Ok(Ok(effects))) => {
             std::mem::forget(abort_guard);
-            Ended::Ran(Ran { effects, contexts, spans })
+            BatchEnd::Ran(Ran { effects, contexts, spans })
         }
-        Some(Ok(Err(failure))) => Ended::Failed(cause(failure)),
+        Some(Ok(Err(failure))) => BatchEnd::Failed(describe_failure(failure)),
         Some(Err(panic)) => {
             let cause = format!("the handler panicked: {}", panic_text(&*panic));
             drop_caught(panic);
-            Ended::Interrupted(Some(cause))
+            BatchEnd::Interrupted(Some(cause))
         }
-        None => Ended::Interrupted(Some(format!("the handler exceeded its time limit of {time_limit:?}"))),
+        None => BatchEnd::Interrupted(Some(format!("the handler exceeded its time limit of {time_limit:?}"))),
     }
 }
 
-fn cause(failure: Failure) -> String {
+fn describe_failure(failure: Failure) -> String {
     let cause = failure.chain().map(|chain| chain.to_string());
     drop_caught(failure.source);
     cause.unwrap_or_else(|| format!("{:?}", failure.kind))
@@ -281,7 +282,7 @@ async fn record_results(
                 BatchRole::Ran(Box::new(Ok((reply, context))))
             }
             Err(failure) => {
-                let attempt_error = span.in_scope(|| failed(flow, lease.claim(), failure));
+                let attempt_error = span.in_scope(|| classify_failure(flow, lease.claim(), failure));
                 // In a shared transaction, the failure counts only if the other messages' writes are committed.
                 if tx.is_none() {
                     lease.retain_rejection(flow, &attempt_error);
@@ -301,18 +302,21 @@ async fn commit(
     batch: &mut [&mut BatchMember<'_>],
     mut tx: Box<dyn Commit>,
 ) -> Result<(), String> {
-    let mut done: Vec<_> =
-        batch.iter_mut().filter_map(|member| Some((take_done(member.claimed)?, member))).collect();
-    let requests =
-        done.iter().map(|(completion, _)| completion.lease.request(completion.verb(), None)).collect();
-    let attached: Vec<_> = done.iter().filter_map(|(completion, _)| completion.attached()).collect();
-    let Some((Completion { lease: first, .. }, _)) = done.first_mut() else { return Ok(()) };
-    let committed = match attach(flow, &mut *tx, attached).await {
+    let mut completions: Vec<_> =
+        batch.iter_mut().filter_map(|member| Some((take_completion(member.claimed)?, member))).collect();
+    let requests = completions
+        .iter()
+        .map(|(completion, _)| completion.lease.request(completion.transition(), None))
+        .collect();
+    let queue_changes: Vec<_> =
+        completions.iter().filter_map(|(completion, _)| completion.queue_changes()).collect();
+    let Some((Completion { lease: first, .. }, _)) = completions.first_mut() else { return Ok(()) };
+    let committed = match attach(flow, &mut *tx, queue_changes).await {
         Ok(()) => commit_many(flow, tx, first, requests).await,
         Err(unsettled) => Err(unsettled),
     };
     let is_refused = matches!(&committed, Err(Unsettled::OutcomeUnknown(Some(error))) if error.kind() == StoreErrorKind::Misuse);
-    for (mut completion, member) in done {
+    for (mut completion, member) in completions {
         completion.lease.set_effect_possible(committed.is_err() && !is_refused);
         *member.claimed = match committed {
             Ok(CommitResult::Committed) => Err(Unclaimed::Committed(completion.finish(flow))),
@@ -332,6 +336,6 @@ async fn commit(
     }
     // This includes the messages that failed, because they may have failed on what the others wrote.
     let unknown = || AttemptError::Stopped(Unsettled::OutcomeUnknown(error.clone()));
-    batch.iter_mut().for_each(|member| member.set(BatchRole::Ran(Box::new(Err(unknown())))));
+    batch.iter_mut().for_each(|member| member.set_role(BatchRole::Ran(Box::new(Err(unknown())))));
     Ok(())
 }

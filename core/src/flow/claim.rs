@@ -32,7 +32,7 @@ pub(crate) enum Unclaimed {
     /// The claim was not tried: an earlier message in the order is blocked, or the key is held in this process.
     Behind,
     /// The message has no key, or the mode does not call the store.
-    NotAsked,
+    StoreNotCalled,
     Error(StoreError),
 }
 
@@ -83,17 +83,17 @@ pub(crate) async fn many(
 ) -> Vec<Claimed> {
     // A redriven message runs only under `Enforce`. It waits if the mode was switched after it was taken from the
     // queue.
-    let waits = |subject: &Subject<'_>| !mode.is_enforced() && subject.queued().is_some();
-    let others: Option<Vec<_>> = subjects
+    let must_wait = |subject: &Subject<'_>| !mode.is_enforced() && subject.queued().is_some();
+    let claimable: Option<Vec<_>> = subjects
         .iter()
-        .any(waits)
-        .then(|| subjects.iter().filter(|subject| !waits(subject)).copied().collect());
-    let claims = request_claims(flow, mode, others.as_deref().unwrap_or(subjects), order, permit).await;
-    if others.is_none() {
+        .any(must_wait)
+        .then(|| subjects.iter().filter(|subject| !must_wait(subject)).copied().collect());
+    let claims = request_claims(flow, mode, claimable.as_deref().unwrap_or(subjects), order, permit).await;
+    if claimable.is_none() {
         return claims;
     }
     let mut claims = claims.into_iter();
-    let claimed = |subject| (!waits(subject)).then(|| claims.next()).flatten();
+    let claimed = |subject| (!must_wait(subject)).then(|| claims.next()).flatten();
     let later = || Err(Unclaimed::Wait(Later::NotYet, Duration::from_secs(1)));
     subjects.iter().map(claimed).map(|claimed| claimed.unwrap_or_else(later)).collect()
 }
@@ -105,13 +105,14 @@ async fn request_claims(
     order: Order,
     permit: Option<(RunPermit, usize)>,
 ) -> Vec<Claimed> {
-    let keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
-    let subjects = keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
+    let first_keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
+    let subjects = first_keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
     if let Err(error) = check_capacity(flow, mode, subjects).await {
         return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
     }
-    let permit_of =
-        |index: usize| permit.as_ref().filter(|(_, starting)| index < *starting).map(|(permit, _)| permit);
+    let permit_of = |index: usize| {
+        permit.as_ref().filter(|(_, starting_count)| index < *starting_count).map(|(permit, _)| permit)
+    };
 
     let (rules, sent_at) = (flow.policy.rules(), flow.clock.monotonic());
     let mut requests = Vec::with_capacity(subjects.len());
@@ -137,9 +138,9 @@ async fn request_claims(
 
     let mut responses = responses.into_iter();
     let claimed = |(index, subject): (usize, &Subject<'_>)| {
-        let response = subject.key().and_then(|_| responses.next()).ok_or(Unclaimed::NotAsked);
+        let response = subject.key().and_then(|_| responses.next()).ok_or(Unclaimed::StoreNotCalled);
         let claimed = response.and_then(|response| from_response(flow, mode, *subject, response, sent_at));
-        let mut lease = modes::claimed(flow, mode, *subject, claimed)?;
+        let mut lease = modes::apply_to_claim(flow, mode, *subject, claimed)?;
         if let Some(permit) = permit_of(index)
             && lease.claim().stage == Stage::Run
             && !lease.runs_in_isolation()

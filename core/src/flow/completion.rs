@@ -40,7 +40,7 @@ pub(crate) struct Completion {
     pub(crate) result: Option<Bytes>,
     tx: Option<Box<dyn Commit>>,
     /// The outbox messages of the run; never an empty list.
-    sent: Option<Arc<[Entry]>>,
+    outbox_entries: Option<Arc<[Entry]>>,
     context: Option<Context>,
 }
 
@@ -52,9 +52,18 @@ impl Completion {
             let (key, position, attempt) = lease.log_fields();
             tracing::error!(%key, position, attempt, len, max, "the result is too large, so duplicates will not receive it");
         }
-        let sent =
-            context.as_ref().and_then(Context::close).or(effect.sender).and_then(|sender| sender.sent());
-        Self { lease, result, tx: effect.commit, sent, context: context.take_if(Context::is_needed_later) }
+        let outbox_entries = context
+            .as_ref()
+            .and_then(Context::close)
+            .or(effect.sender)
+            .and_then(|sender| sender.take_entries());
+        Self {
+            lease,
+            result,
+            tx: effect.commit,
+            outbox_entries,
+            context: context.take_if(Context::may_have_completion_tasks),
+        }
     }
 
     pub(crate) const fn is_in_tx(&self) -> bool {
@@ -64,29 +73,37 @@ impl Completion {
     /// Stores the outbox messages by themselves outside `Enforce`, where nothing waits for the outcome. Messages in a
     /// transaction are left to it.
     pub(crate) async fn send_without_outcome(&mut self, flow: &Flow) -> Result<(), Unsettled> {
-        let Some(sent) = self.sent.take_if(|_| self.tx.is_none() && !self.lease.is_enforced()) else {
+        let Some(outbox_entries) =
+            self.outbox_entries.take_if(|_| self.tx.is_none() && !self.lease.is_enforced())
+        else {
             return Ok(());
         };
         let push = async {
-            flow.client.store.queue().ok_or_else(crate::store::no_queue_error)?.push(sent.to_vec()).await
+            flow.client
+                .store
+                .queue()
+                .ok_or_else(crate::store::no_queue_error)?
+                .push(outbox_entries.to_vec())
+                .await
         };
         Box::pin(flow.client.call(push, flow.client.call_timeout())).await.map_err(Unsettled::Store)?;
-        stored(flow, &sent);
+        notify_outbox(flow, &outbox_entries);
         Ok(())
     }
 
-    pub(crate) const fn has_sent(&self) -> bool {
-        self.sent.is_some()
+    pub(crate) const fn has_outbox_entries(&self) -> bool {
+        self.outbox_entries.is_some()
     }
 
     /// Returns the size of the result and the outbox messages, in bytes.
     pub(crate) fn size(&self) -> usize {
-        self.result.as_ref().map_or(0, Bytes::len) + self.attached().map_or(0, |attached| attached.bytes())
+        self.result.as_ref().map_or(0, Bytes::len)
+            + self.queue_changes().map_or(0, |queue_changes| queue_changes.bytes())
     }
 
     /// Returns the queue changes that are written with the outcome.
-    pub(crate) fn attached(&self) -> Option<QueueChanges> {
-        self.lease.attached(&Transition::Complete { result: None }.into(), self.sent.as_ref())
+    pub(crate) fn queue_changes(&self) -> Option<QueueChanges> {
+        self.lease.queue_changes(&Transition::Complete { result: None }.into(), self.outbox_entries.as_ref())
     }
 
     /// Returns whether a completion without a transaction has to be written. It does not if the mode bypasses the
@@ -96,17 +113,25 @@ impl Completion {
     }
 
     /// Returns the transition that the writer sends.
-    pub(crate) fn verb(&self) -> Transition {
+    pub(crate) fn transition(&self) -> Transition {
         Transition::Complete { result: self.result.clone() }
     }
 
     /// Stores this completion by itself. If the caller stops waiting or is dropped first, it is stored in the
     /// background.
-    pub(crate) async fn write(self, flow: &Arc<Flow>, until: WaitLimit<'_>) -> Result<Settled, Unsettled> {
+    pub(crate) async fn write(
+        self,
+        flow: &Arc<Flow>,
+        wait_limit: WaitLimit<'_>,
+    ) -> Result<Settled, Unsettled> {
         let this =
             scopeguard::guard(self, |this| background::store(flow, Order::Any, [Finished::Completion(this)]));
-        let single =
-            SingleWrite { lease: &this.lease, write: this.verb().into(), sent: this.sent.as_ref(), until };
+        let single = SingleWrite {
+            lease: &this.lease,
+            write: this.transition().into(),
+            outbox_entries: this.outbox_entries.as_ref(),
+            wait_limit,
+        };
         match writer::write(flow, single).await {
             Ok(_) => Ok(ScopeGuard::into_inner(this).finish(flow)),
             Err(undecided) if undecided.is_undecided() => Err(undecided),
@@ -132,7 +157,7 @@ impl Completion {
         let Some(mut tx) = self.tx.take() else {
             return self.send_without_outcome(flow).await.map(|()| CommitResult::Committed);
         };
-        attach(flow, &mut *tx, self.attached().into_iter().collect()).await?;
+        attach(flow, &mut *tx, self.queue_changes().into_iter().collect()).await?;
         let (lease, client) = (&self.lease, &flow.client);
         let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
         // A transaction can be large, so its commit may take longer than other calls.
@@ -143,21 +168,22 @@ impl Completion {
         if let Some(next) = next.filter(|next| next.must_announce() && next.runs_concurrently())
             && let Some(permit) = RunPermit::try_shared()
         {
-            let requests = vec![lease.request(self.verb(), None), next.request(Transition::Started, None)];
+            let requests =
+                vec![lease.request(self.transition(), None), next.request(Transition::Started, None)];
             let result = commit_many(flow, tx, lease, requests).await?;
             next.permit = (result == CommitResult::Committed).then_some(permit);
             return Ok(result);
         }
-        let last = lease.request(self.verb(), None);
+        let request = lease.request(self.transition(), None);
         let response = tokio::select! {
             biased;
-            response = client.call(tx.commit(&last.claim, self.result.clone()), limit) => response,
+            response = client.call(tx.commit(&request.claim, self.result.clone()), limit) => response,
             () = lease.held.lost.raised() => return Err(Unsettled::OutcomeUnknown(None)),
         };
         match response {
             Ok(TxAnswer::Settled(SettleAnswer::Applied(_))) => Ok(CommitResult::Committed),
             Ok(TxAnswer::Settled(SettleAnswer::Refused(refusal))) => {
-                let refused = client.refused(refusal);
+                let refused = client.count_refusal(refusal);
                 if lease.is_enforced() {
                     return Err(refused);
                 }
@@ -166,7 +192,7 @@ impl Completion {
                     Lease::unclaimed(flow, claim.key.clone(), lease.held.position.clone(), lease.mode);
                 Ok(CommitResult::Conflict)
             }
-            Ok(TxAnswer::Conflict) => Ok(conflict(flow)),
+            Ok(TxAnswer::Conflict) => Ok(count_conflict(flow)),
             Err(error) => check_committed(flow, claim, error).await,
         }
     }
@@ -174,16 +200,16 @@ impl Completion {
     /// Call this once the outcome is durable. It unlocks the key and starts the `after_completion` tasks.
     pub(crate) fn finish(self, flow: &Flow) -> Settled {
         let (mode, result) = (self.lease.mode, self.result);
-        self.sent.iter().for_each(|sent| stored(flow, sent));
+        self.outbox_entries.iter().for_each(|outbox_entries| notify_outbox(flow, outbox_entries));
         self.lease.share_outcome(result.as_ref());
         drop(self.lease);
-        settled(mode, result, self.context)
+        finish_run(mode, result, self.context)
     }
 
     /// Settles an observed run before its outcome is written. Returns `None` under `Enforce`.
     pub(crate) fn finish_early(&mut self) -> Option<Settled> {
         (!self.lease.is_enforced())
-            .then(|| settled(self.lease.mode, self.result.clone(), self.context.take()))
+            .then(|| finish_run(self.lease.mode, self.result.clone(), self.context.take()))
     }
 }
 
@@ -191,17 +217,19 @@ impl Completion {
 pub(super) async fn attach(
     flow: &Flow,
     tx: &mut dyn Commit,
-    mut all: Vec<QueueChanges>,
+    mut all_changes: Vec<QueueChanges>,
 ) -> Result<(), Unsettled> {
-    if all.len() > 1 {
+    if all_changes.len() > 1 {
         // Each call can cost a statement, so the outbox messages are merged. Only queue entries must be removed one
         // by one.
-        let sent = all.iter_mut().flat_map(|attached| std::mem::take(&mut attached.entries).to_vec());
-        let sent = QueueChanges::from(sent.collect::<Vec<_>>());
-        all.push(sent);
+        let outbox_entries = all_changes
+            .iter_mut()
+            .flat_map(|queue_changes| std::mem::take(&mut queue_changes.entries).to_vec());
+        let outbox_entries = QueueChanges::from(outbox_entries.collect::<Vec<_>>());
+        all_changes.push(outbox_entries);
     }
-    for attached in all.into_iter().filter(|attached| !attached.is_empty()) {
-        let attach = flow.client.call(tx.attach(attached), flow.client.lease);
+    for queue_changes in all_changes.into_iter().filter(|queue_changes| !queue_changes.is_empty()) {
+        let attach = flow.client.call(tx.attach(queue_changes), flow.client.lease);
         attach.await.map_err(|error| Unsettled::OutcomeUnknown(Some(error)))?;
     }
     Ok(())
@@ -221,17 +249,17 @@ pub(super) async fn commit_many(
     };
     match response {
         Ok(true) => Ok(CommitResult::Committed),
-        Ok(false) => Ok(conflict(flow)),
+        Ok(false) => Ok(count_conflict(flow)),
         Err(error) => check_committed(flow, first.claim(), error).await,
     }
 }
 
-fn stored(flow: &Flow, entries: &[Entry]) {
-    flow.outbox.iter().for_each(|outbox| outbox.stored(entries));
+fn notify_outbox(flow: &Flow, entries: &[Entry]) {
+    flow.outbox.iter().for_each(|outbox| outbox.record_stored(entries));
 }
 
 /// Counts a transaction conflict.
-fn conflict(flow: &Flow) -> CommitResult {
+fn count_conflict(flow: &Flow) -> CommitResult {
     metrics::counter!(names::TX_CONFLICTS, "scope" => flow.client.scope_label.clone()).increment(1);
     CommitResult::Conflict
 }
@@ -246,7 +274,7 @@ async fn check_committed(flow: &Flow, claim: &Claim, error: StoreError) -> Resul
     }
 }
 
-fn settled(mode: Mode, result: Option<Bytes>, context: Option<Context>) -> Settled {
-    context.iter().for_each(Context::completed);
+fn finish_run(mode: Mode, result: Option<Bytes>, context: Option<Context>) -> Settled {
+    context.iter().for_each(Context::spawn_completion_tasks);
     if mode.uses_store() { Settled::Ran { result } } else { Settled::Passed { result } }
 }

@@ -137,7 +137,7 @@ pub(super) async fn publish_failed_operation(
         }
     }
     // Otherwise a store outage would publish the dead letter again after every lease.
-    lease.unstored = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));
+    lease.unstored_transition = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));
     write_one(flow, lease, Transition::DeadLettered).await?;
     flow.dead_letters.last_errors().remove(&operation);
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::retry;
+use super::attempt::retry_error;
 use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::writer::write_one;
 use super::{AttemptError, Flow, Lease, Write, dead_letters, modes};
@@ -20,7 +20,7 @@ pub(super) async fn store(
     // Publishing a dead letter is an effect too.
     lease.start();
     let disposition = match lease.is_enforced() {
-        false => modes::attempt_error(flow, &lease, attempt_error),
+        false => modes::dispose_failure(flow, &lease, attempt_error),
         true => match write(flow, &mut lease, delivery, attempt_error).await {
             Ok(disposition) => return disposition,
             Err(refused) if !refused.leaves_claim() => return Disposition::Unsettled(refused),
@@ -70,7 +70,7 @@ pub(super) fn from_commit_error(flow: &Flow, lease: &Lease, unsettled: Unsettled
         Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => {
             let (key, position, attempt) = lease.log_fields();
             tracing::warn!(%key, position, attempt, %error, "the handler's transaction was refused");
-            retry(flow, lease.claim(), None, Some(error.to_string()))
+            retry_error(flow, lease.claim(), None, Some(error.to_string()))
         }
         other => AttemptError::Stopped(other),
     }

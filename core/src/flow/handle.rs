@@ -16,7 +16,7 @@ use crate::message::identify::NotNow;
 use crate::mode::Mode;
 
 /// Up to this many consecutive conflicts are treated as ordinary contention.
-const CONTENTION_CONFLICTS: u32 = 24;
+const MAX_ORDINARY_CONFLICTS: u32 = 24;
 
 /// Determines the key of `message` before its claim. Only `Enforce` waits the full timeout for an ID lookup.
 pub(crate) async fn identify(
@@ -41,7 +41,7 @@ pub(crate) async fn identify(
 /// The result of [`handle`].
 pub(crate) enum Handled {
     /// The handler succeeded. Pass the completion to a writer, and settle the delivery once it is stored.
-    Done(Completion),
+    Succeeded(Completion),
     Decided(Disposition),
 }
 
@@ -59,7 +59,7 @@ pub(crate) trait Caller: Send {
     }
 
     /// Returns the claim whose handler starts as soon as this message's outcome is stored.
-    fn next(&mut self) -> Option<&mut Lease> {
+    fn next_lease(&mut self) -> Option<&mut Lease> {
         None
     }
 }
@@ -80,7 +80,7 @@ pub(crate) async fn handle(
         Ok(lease) => lease,
         Err(unclaimed) => return Handled::Decided(dispose(flow, message, unclaimed).await),
     };
-    let (mut conflicts, mut in_conflict) = (0, None);
+    let (mut conflicts, mut conflict_wait) = (0, None);
     let attempt_error = loop {
         let ran = tokio::select! {
             biased;
@@ -98,11 +98,11 @@ pub(crate) async fn handle(
         };
         let stored = match completion.is_in_tx() {
             false => match completion.send_without_outcome(flow).await {
-                Ok(()) if completion.needs_write(flow) => return Handled::Done(completion),
+                Ok(()) if completion.needs_write(flow) => return Handled::Succeeded(completion),
                 sent => sent.map(|()| CommitResult::Committed),
             },
             true if caller.before_write(None).await => {
-                let next = caller.next().filter(|_| conflicts == 0 && handler.commits_on_server());
+                let next = caller.next_lease().filter(|_| conflicts == 0 && handler.commits_on_server());
                 Box::pin(completion.commit(flow, next)).await
             }
             true => Err(Unsettled::Cancelled),
@@ -119,7 +119,7 @@ pub(crate) async fn handle(
         conflicts += 1;
         // A single conflict is normal, and the handler may run for a long time after it.
         if conflicts > 2 {
-            in_conflict.get_or_insert_with(|| flow.client.activity.waiting(Wait::Conflicts));
+            conflict_wait.get_or_insert_with(|| flow.client.activity.waiting(Wait::Conflicts));
         }
         tokio::select! {
             biased;
@@ -127,7 +127,7 @@ pub(crate) async fn handle(
             () = stop.requested() => {}
         }
     };
-    drop(in_conflict);
+    drop(conflict_wait);
     Handled::Decided(Box::pin(failure::store(flow, lease, &message.delivery, attempt_error)).await)
 }
 
@@ -136,7 +136,7 @@ pub(crate) async fn handle(
 /// Ordinary contention ends within a few short waits. Conflicts that go on have another cause, and the waits grow to 10 s.
 pub(crate) async fn after_conflict(flow: &Flow, conflicts: u32) {
     if let Some(exponent) = conflicts.checked_sub(2) {
-        let ceiling = Duration::from_millis(match conflicts.checked_sub(CONTENTION_CONFLICTS) {
+        let ceiling = Duration::from_millis(match conflicts.checked_sub(MAX_ORDINARY_CONFLICTS) {
             None => 200.min(1 << exponent.min(10)),
             Some(further) => 10_000.min(200 << (further / 2).min(10)),
         });

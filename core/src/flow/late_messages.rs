@@ -15,20 +15,20 @@ const EARLIEST: Timestamp = Timestamp::from_micros(1_000_000_000_000_000);
 const EARLIEST_IN_MILLIS: u64 = EARLIEST.as_micros() * 1000;
 
 /// Returns the policy's action for `delivery` if it is late.
-pub(super) fn policy_for(flow: &Flow, lease: &Lease, delivery: &Delivery) -> Option<OnLate> {
+pub(super) fn late_action(flow: &Flow, lease: &Lease, delivery: &Delivery) -> Option<OnLate> {
     let age = lease.claim().first_at.since(sent_at(delivery)?);
     // The key of a queued message does not expire while it waits.
     let is_late = age > flow.policy.rules().retention && !lease.is_queued() && lease.is_enforced();
     is_late.then(|| flow.policy.on_late())
 }
 
-/// Returns [`policy_for`] the message, and counts it as late before the first run of its first attempt.
+/// Returns [`late_action`] the message, and counts it as late before the first run of its first attempt.
 pub(super) fn check_before_run(flow: &Flow, lease: &Lease, delivery: &Delivery) -> Option<OnLate> {
-    let policy_for = policy_for(flow, lease, delivery)?;
+    let action = late_action(flow, lease, delivery)?;
     if !lease.has_started() && lease.claim().attempt() == 1 {
         metrics::counter!(names::LATE, "scope" => flow.client.scope_label.clone()).increment(1);
     }
-    Some(policy_for)
+    Some(action)
 }
 
 /// Corrects the unit here instead of in the adapters, so that fingerprints and dead letters keep the original

@@ -48,20 +48,23 @@ enum Progress {
 /// A transition to write, and whether it ends the operation. The queue entry of a delivery is removed with the final write.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
-    pub(super) verb: Transition,
+    pub(super) transition: Transition,
     is_final: bool,
 }
 
 impl Write {
     /// Returns the release of a message that its handler ignored. Unlike other releases, it is final.
     pub(super) const fn ignored() -> Self {
-        Self { verb: Transition::Release { delay: Duration::ZERO }, is_final: true }
+        Self { transition: Transition::Release { delay: Duration::ZERO }, is_final: true }
     }
 }
 
 impl From<Transition> for Write {
-    fn from(verb: Transition) -> Self {
-        Self { is_final: matches!(verb, Transition::Complete { .. } | Transition::DeadLettered), verb }
+    fn from(transition: Transition) -> Self {
+        Self {
+            is_final: matches!(transition, Transition::Complete { .. } | Transition::DeadLettered),
+            transition,
+        }
     }
 }
 
@@ -71,14 +74,14 @@ pub(crate) struct Lease {
     /// An attempt ends in the mode in which it began. An observed message without a key has `Off`.
     pub(super) mode: Mode,
     /// The renewal table and this lease's index in it. `None` for a run without a claim.
-    renewed: Option<(Arc<Leases>, usize)>,
+    renewal: Option<(Arc<Leases>, usize)>,
     progress: Progress,
     pub(super) permit: Option<RunPermit>,
     pub(super) batch_role: BatchRole,
     /// Where duplicates in the same batch find the outcome once it is durable.
     pub(super) shared_outcome: Option<Arc<OnceLock<Outcome>>>,
     /// The handler's rejection, or the confirmation of the dead letter, until the store has accepted or refused it.
-    pub(super) unstored: Option<Box<(Arc<Flow>, Transition)>>,
+    pub(super) unstored_transition: Option<Box<(Arc<Flow>, Transition)>>,
 }
 
 impl Lease {
@@ -92,9 +95,9 @@ impl Lease {
         sent_at: Duration,
     ) -> Self {
         let held = Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued });
-        let renewed = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
+        let renewal = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
         let progress = if mode.is_enforced() { Progress::Unannounced } else { Progress::Ready };
-        Self::from_parts(held, mode, renewed, progress)
+        Self::from_parts(held, mode, renewal, progress)
     }
 
     /// Returns a placeholder for a run without a claim, with attempt 1 and fencing token 0.
@@ -107,11 +110,20 @@ impl Lease {
     const fn from_parts(
         held: Arc<HeldClaim>,
         mode: Mode,
-        renewed: Option<(Arc<Leases>, usize)>,
+        renewal: Option<(Arc<Leases>, usize)>,
         progress: Progress,
     ) -> Self {
-        let (permit, shared_outcome, unstored) = (None, None, None);
-        Self { held, mode, renewed, progress, permit, batch_role: BatchRole::Open, shared_outcome, unstored }
+        let (permit, shared_outcome, unstored_transition) = (None, None, None);
+        Self {
+            held,
+            mode,
+            renewal,
+            progress,
+            permit,
+            batch_role: BatchRole::Open,
+            shared_outcome,
+            unstored_transition,
+        }
     }
 
     pub(crate) fn claim(&self) -> &Claim {
@@ -124,7 +136,7 @@ impl Lease {
     }
 
     pub(crate) const fn is_claimed(&self) -> bool {
-        self.renewed.is_some()
+        self.renewal.is_some()
     }
 
     pub(crate) const fn is_enforced(&self) -> bool {
@@ -179,7 +191,7 @@ impl Lease {
 
     /// Passes a durable completion to the duplicates in the same batch. They get this process's time, not the store's.
     pub(super) fn share_outcome(&self, result: Option<&Bytes>) {
-        if let (Some(shared), Some((leases, _))) = (&self.shared_outcome, &self.renewed) {
+        if let (Some(shared), Some((leases, _))) = (&self.shared_outcome, &self.renewal) {
             let result = StoredResult::within(result.cloned(), self.claim().rules.max_result);
             let (at, attempt) = (leases.client.clock.wall(), self.claim().attempt());
             let _ = shared.set(Outcome { result, at, attempt });
@@ -192,14 +204,14 @@ impl Lease {
             && self.is_enforced()
         {
             flow.dead_letters.note_error(self.claim(), error.clone());
-            self.unstored =
+            self.unstored_transition =
                 Some(Box::new((Arc::clone(flow), Transition::Fail(Failing::ForGood(reason.clone())))));
         }
     }
 
     /// Returns for how long the lease can still be relied on, or `None` if it was lost or not renewed in time.
     pub(super) fn remaining(&self) -> Option<Duration> {
-        let (leases, index) = self.renewed.as_ref()?;
+        let (leases, index) = self.renewal.as_ref()?;
         leases.remaining(*index)
     }
 
@@ -208,15 +220,19 @@ impl Lease {
         if let Some(entry) = self.entry_removed_by(&write) {
             claim.rules.retention = entry.retention;
         }
-        SettleRequest { claim, verb: write.verb, group }
+        SettleRequest { claim, verb: write.transition, group }
     }
 
-    /// Returns the queue changes that are atomic with `write`: the outbox messages in `sent`, and the removal of the entry that
+    /// Returns the queue changes that are atomic with `write`: the outbox messages in `outbox_entries`, and the removal of the entry that
     /// the message came from.
-    pub(super) fn attached(&self, write: &Write, sent: Option<&Arc<[Entry]>>) -> Option<QueueChanges> {
+    pub(super) fn queue_changes(
+        &self,
+        write: &Write,
+        outbox_entries: Option<&Arc<[Entry]>>,
+    ) -> Option<QueueChanges> {
         let done = self.entry_removed_by(write).map(|entry| (entry.queue.clone(), entry.place));
-        (sent.is_some() || done.is_some())
-            .then(|| QueueChanges { entries: sent.cloned().unwrap_or_default(), done })
+        (outbox_entries.is_some() || done.is_some())
+            .then(|| QueueChanges { entries: outbox_entries.cloned().unwrap_or_default(), done })
     }
 
     fn entry_removed_by(&self, write: &Write) -> Option<&QueuedEntry> {
@@ -239,7 +255,7 @@ impl Lease {
         // Otherwise dropping them would release them a second time.
         all.iter_mut().for_each(Self::start);
         all.retain(Self::may_be_released);
-        let Some((leases, _)) = all.first().and_then(|first| first.renewed.as_ref()) else { return };
+        let Some((leases, _)) = all.first().and_then(|first| first.renewal.as_ref()) else { return };
         let release = |lease: &Self| lease.request(Transition::Release { delay: Duration::ZERO }, None);
         let (client, mut failed) = (&leases.client, Vec::new());
         let responses = client.write(all.iter().map(release).collect(), RELEASE_TIMEOUT).await;
@@ -247,7 +263,7 @@ impl Lease {
             let (key, position, attempt) = lease.log_fields();
             match response {
                 Ok(SettleAnswer::Applied(_)) => {}
-                Ok(SettleAnswer::Refused(refusal)) => drop(client.refused(refusal)),
+                Ok(SettleAnswer::Refused(refusal)) => drop(client.count_refusal(refusal)),
                 // One log line per claim would drown out the line that explains why the worker stops.
                 Err(problem) if problem.kind() == StoreErrorKind::Poisoned => {}
                 Err(problem) => {
@@ -265,26 +281,27 @@ impl Lease {
     fn may_be_released(&self) -> bool {
         let must_expire =
             |leases: &Leases| leases.tracks_interruptions && self.is_effect_possible() && self.is_enforced();
-        self.unstored.is_none() && self.renewed.as_ref().is_some_and(|(leases, _)| !must_expire(leases))
+        self.unstored_transition.is_none()
+            && self.renewal.as_ref().is_some_and(|(leases, _)| !must_expire(leases))
     }
 
     /// Moves the claim into a new lease that outlives this one.
     fn successor(&mut self) -> Self {
         self.start();
-        Self::from_parts(Arc::clone(&self.held), self.mode, self.renewed.take(), self.progress)
+        Self::from_parts(Arc::clone(&self.held), self.mode, self.renewal.take(), self.progress)
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Some(unstored) = self.unstored.take() {
-            let (flow, verb) = *unstored;
-            background::store(&flow, Order::Any, [Finished::Failure(self.successor(), verb)]);
+        if let Some(unstored_transition) = self.unstored_transition.take() {
+            let (flow, transition) = *unstored_transition;
+            background::store(&flow, Order::Any, [Finished::Failure(self.successor(), transition)]);
         } else if !self.has_started()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn(self.successor().release());
-        } else if let Some((leases, index)) = self.renewed.take() {
+        } else if let Some((leases, index)) = self.renewal.take() {
             leases.remove(index);
             leases.client.store.unlock(&self.claim().key);
         }

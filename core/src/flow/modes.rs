@@ -20,7 +20,7 @@ use crate::mode::Mode;
 /// The longest that a handler waits for a response that it does not depend on.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `Observe` bypasses a store that has failed.
-const BYPASS_FOR: Duration = Duration::from_secs(5);
+const BYPASS_PERIOD: Duration = Duration::from_secs(5);
 
 /// Returns the timeout for a claim, or `None` if the store is not called.
 pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
@@ -34,14 +34,14 @@ pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
 }
 
 /// Applies `mode` to the result of a claim.
-pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Claimed) -> Claimed {
+pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Claimed) -> Claimed {
     let no_id = subject.message().and_then(Message::no_id);
     if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id)) {
         return claimed;
     }
     let position = subject.position();
     let at = position.as_ref().map(tracing::field::display);
-    let seen = match (&claimed, no_id) {
+    let observation = match (&claimed, no_id) {
         (_, Some(problem)) => {
             tracing::debug!(position = at, %problem, "the message has no usable ID, but runs in this mode");
             Observation::Rejected
@@ -61,7 +61,7 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
         }
         (Err(Unclaimed::Wait(Later::NotYet, _)), _) => Observation::NotYet,
         (Err(Unclaimed::Wait(..)), _) => Observation::InProgress,
-        (Err(Unclaimed::NotAsked), _) => Observation::Unknown,
+        (Err(Unclaimed::StoreNotCalled), _) => Observation::Unknown,
         (Err(Unclaimed::Error(error)), _) => {
             bypass_store(flow, error);
             if error.kind() == StoreErrorKind::Undecodable {
@@ -72,12 +72,12 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
         }
     };
     if mode == Mode::Observe && subject.message().is_none_or(Message::mark_observed) {
-        flow.observer.count(seen);
+        flow.observer.count(observation);
     }
     match subject.key() {
-        _ if seen == Observation::Run => claimed,
+        _ if observation == Observation::Run => claimed,
         Some(key) => Ok(Lease::unclaimed(flow, key.clone(), position, mode)),
-        None => Ok(without_key(flow, position)),
+        None => Ok(lease_without_key(flow, position)),
     }
 }
 
@@ -98,13 +98,15 @@ pub(super) fn needs_write(flow: &Flow, lease: &Lease) -> bool {
 }
 
 /// Applies the mode of `lease` to the response to a completion.
-pub(super) fn written(
+pub(super) fn apply_to_write(
     flow: &Flow,
     lease: &Lease,
     response: Result<SettleAnswer, StoreError>,
 ) -> Result<SettleAnswer, StoreError> {
     match response {
-        Ok(SettleAnswer::Refused(refusal)) if !lease.is_enforced() => drop(flow.client.refused(refusal)),
+        Ok(SettleAnswer::Refused(refusal)) if !lease.is_enforced() => {
+            drop(flow.client.count_refusal(refusal))
+        }
         Err(error) if !lease.is_enforced() => bypass_store(flow, &error),
         response => return response,
     }
@@ -114,7 +116,7 @@ pub(super) fn written(
 
 /// Decides what happens to an unsuccessful message outside `Enforce`. A rejected or parked message is retried,
 /// because it would be lost without a dead letter.
-pub(super) fn attempt_error(flow: &Flow, lease: &Lease, attempt_error: AttemptError) -> Disposition {
+pub(super) fn dispose_failure(flow: &Flow, lease: &Lease, attempt_error: AttemptError) -> Disposition {
     let retry_after = match attempt_error {
         AttemptError::Ignored if lease.mode == Mode::Observe => return Disposition::Settle(Settled::Ignored),
         AttemptError::Ignored => return Disposition::Settle(Settled::Passed { result: None }),
@@ -124,7 +126,7 @@ pub(super) fn attempt_error(flow: &Flow, lease: &Lease, attempt_error: AttemptEr
                 flow.observer.count(if matches!(failing, Failing::Retry { .. }) {
                     Observation::Failed
                 } else {
-                    Observation::GivenUp
+                    Observation::FailedPermanently
                 });
             }
             requested_delay.unwrap_or_default().min(flow.policy.rules().max_delay)
@@ -147,17 +149,17 @@ fn bypass_store(flow: &Flow, error: &StoreError) {
         && !flow.observer.is_store_bypassed(now)
     {
         tracing::warn!(%error, "the store failed; messages run without it");
-        flow.observer.bypass_store(now.saturating_add(BYPASS_FOR));
+        flow.observer.bypass_store(now.saturating_add(BYPASS_PERIOD));
     }
 }
 
 /// Returns a lease for a message without an ID. The substitute ID is derived from the offset, so it is the same on
 /// every attempt, or is random if there is no offset. Its prefix can't occur in a real ID.
-pub(crate) fn without_key(flow: &Flow, position: Option<Position>) -> Lease {
-    let name = match position.as_ref().filter(|position| position.offset().is_some()) {
+pub(crate) fn lease_without_key(flow: &Flow, position: Option<Position>) -> Lease {
+    let id_bytes = match position.as_ref().filter(|position| position.offset().is_some()) {
         Some(position) => Sha256::digest(position.to_string()).to_vec(),
         None => Token::random().as_bytes().to_vec(),
     };
-    let id = MessageId::internal(&crate::dead_letter::hex(&name));
+    let id = MessageId::internal(&crate::dead_letter::hex(&id_bytes));
     Lease::unclaimed(flow, DedupKey::new(flow.identifier.scope.clone(), id), position, Mode::Off)
 }

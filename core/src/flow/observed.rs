@@ -52,7 +52,7 @@ pub(crate) enum Observation {
     Rejected,
     Unknown,
     Failed,
-    GivenUp,
+    FailedPermanently,
     NotStored,
 }
 
@@ -67,7 +67,7 @@ impl Observation {
         (Self::Rejected, "reject"),
         (Self::Unknown, "unknown"),
         (Self::Failed, "fail"),
-        (Self::GivenUp, "give_up"),
+        (Self::FailedPermanently, "give_up"),
         (Self::NotStored, "not_stored"),
     ];
 }
@@ -118,7 +118,7 @@ impl Observer {
             would_reject: count_of(Observation::Rejected),
             unknown: count_of(Observation::Unknown),
             would_fail: count_of(Observation::Failed),
-            would_give_up: count_of(Observation::GivenUp),
+            would_give_up: count_of(Observation::FailedPermanently),
             not_stored: count_of(Observation::NotStored),
         }
     }

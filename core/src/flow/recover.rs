@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use super::attempt::{AbortGuard, Attempt, failed, retry, run, stopped};
+use super::attempt::{AbortGuard, Attempt, classify_failure, retry_error, run, wait_for_stop};
 use super::disposition::Unsettled;
 use super::{AttemptError, Flow, Lease, late_messages};
 use crate::cancellation::Stop;
@@ -24,7 +24,7 @@ use crate::unwind::{Caught, drop_caught, panic_text};
 /// A job gives up its permit after this time. Jobs can run for hours, and an isolated job, or one that waits for
 /// isolation, would block every queue in the process for that long. A job that crashes its process usually does so
 /// immediately.
-const JOB_HOLDS_PERMIT: Duration = Duration::from_secs(1);
+const MAX_JOB_PERMIT_TIME: Duration = Duration::from_secs(1);
 
 /// Returns whether the run of `lease` needs the checks in [`attempt`].
 pub(super) fn is_needed(flow: &Flow, lease: &Lease) -> bool {
@@ -45,9 +45,9 @@ pub(super) async fn attempt(
 ) -> Attempt {
     let is_queued = lease.is_queued();
     let mut permit = lease.permit.take_if(|_| is_queued);
-    let lets_go = async {
+    let release_permit = async {
         if permit.is_some() {
-            flow.clock.sleep(JOB_HOLDS_PERMIT).await;
+            flow.clock.sleep(MAX_JOB_PERMIT_TIME).await;
             permit = None;
         }
         std::future::pending().await
@@ -55,7 +55,7 @@ pub(super) async fn attempt(
     let attempt = tokio::select! {
         biased;
         attempt = run_with_recovery(flow, handler, lease, delivery, stop) => attempt,
-        never = lets_go => never,
+        never = release_permit => never,
     };
     lease.permit = lease.permit.take().or(permit);
     attempt
@@ -68,13 +68,14 @@ async fn run_with_recovery(
     delivery: &Delivery,
     stop: Stop<'_>,
 ) -> Attempt {
-    let parks = flow.policy.on_unknown() == OnUnknown::Park;
+    let parks_unknown = flow.policy.on_unknown() == OnUnknown::Park;
     let needs_recovery =
-        was_interrupted(lease) || late_messages::policy_for(flow, lease, delivery) == Some(OnLate::Recover);
-    let before = if needs_recovery { call(flow, lease, delivery, stop).await? } else { Recovered::NotDone };
-    let is_unknown = match before {
+        was_interrupted(lease) || late_messages::late_action(flow, lease, delivery) == Some(OnLate::Recover);
+    let recovered =
+        if needs_recovery { call_recover(flow, lease, delivery, stop).await? } else { Recovered::NotDone };
+    let is_unknown = match recovered {
         Recovered::Done((reply, context)) => return Ok((reply.into(), context)),
-        Recovered::Unknown if parks => return Err(permanent_failure(unknown_outcome_reason(lease))),
+        Recovered::Unknown if parks_unknown => return Err(permanent_failure(unknown_outcome_reason(lease))),
         Recovered::Unknown => true,
         Recovered::NotDone => false,
     };
@@ -92,9 +93,9 @@ async fn run_with_recovery(
         // The handler panicked or timed out. That is stored as an ordinary failure, so the next attempt would not
         // know to ask.
         Err(failure @ AttemptError::Failed { .. }) if lease.is_effect_possible() && flow.recovers() => {
-            match call(flow, lease, delivery, stop).await? {
+            match call_recover(flow, lease, delivery, stop).await? {
                 Recovered::Done((reply, context)) => Ok((reply.into(), context)),
-                Recovered::Unknown if parks => Err(permanent_failure(FailReason::interrupted())),
+                Recovered::Unknown if parks_unknown => Err(permanent_failure(FailReason::interrupted())),
                 Recovered::Unknown | Recovered::NotDone => Err(failure),
             }
         }
@@ -112,7 +113,7 @@ pub(super) const fn permanent_failure(reason: FailReason) -> AttemptError {
 }
 
 /// Calls the user's `recover` function. A `Done` result comes with its context, which holds any outbox messages.
-async fn call(
+async fn call_recover(
     flow: &Flow,
     lease: &Lease,
     delivery: &Delivery,
@@ -122,11 +123,11 @@ async fn call(
     let (claim, context) = (lease.claim(), lease.context(flow, delivery));
     let (abort_guard, span) =
         (AbortGuard(std::slice::from_ref(&context)), flow.spans.attempt(claim, delivery));
-    let requested_delay = Caught::new(recover.call(context.clone())).instrument(span.clone());
+    let recovery = Caught::new(recover.call(context.clone())).instrument(span.clone());
     let response = tokio::select! {
         biased;
-        response = timeout(&*flow.clock, flow.policy.time_limit(), requested_delay) => response,
-        stopped = stopped(lease, stop) => return Err(stopped),
+        response = timeout(&*flow.clock, flow.policy.time_limit(), recovery) => response,
+        stopped = wait_for_stop(lease, stop) => return Err(stopped),
     };
     let _in_span = span.enter();
     let attempt_error = match response {
@@ -138,7 +139,7 @@ async fn call(
             }
             return Ok(recovered.map(|reply| (reply, context.clone())));
         }
-        Some(Ok(Err(failure))) => failed(flow, claim, failure),
+        Some(Ok(Err(failure))) => classify_failure(flow, claim, failure),
         other => {
             let problem = match &other {
                 Some(Err(panic)) => format!("`recover` panicked: {}", panic_text(&**panic)),
@@ -146,7 +147,7 @@ async fn call(
             };
             drop_caught(other);
             tracing::error!("{problem}");
-            retry(flow, claim, None, Some(problem))
+            retry_error(flow, claim, None, Some(problem))
         }
     };
     Err(match attempt_error {
@@ -185,7 +186,7 @@ pub(super) async fn sync_starts(flow: &Flow, leases: &[&Lease]) -> Result<(), Un
     let started = leases.iter().map(|lease| lease.request(Transition::Started, None)).collect();
     for response in client.write(started, limit).await {
         if let SettleAnswer::Refused(refusal) = response.map_err(Unsettled::Store)? {
-            return Err(client.refused(refusal));
+            return Err(client.count_refusal(refusal));
         }
     }
     let claims: Vec<_> = leases.iter().map(|lease| lease.claim().clone()).collect();

@@ -36,7 +36,7 @@ struct Entry {
     held: Arc<HeldClaim>,
     mode: Mode,
     /// When the current lease period started; `None` once the lease is lost.
-    counted_from: Option<Duration>,
+    period_start: Option<Duration>,
 }
 
 impl Leases {
@@ -50,7 +50,7 @@ impl Leases {
 
     pub(super) fn insert(self: &Arc<Self>, held: Arc<HeldClaim>, mode: Mode, sent_at: Duration) -> usize {
         let mut table = self.lock();
-        let index = table.entries.insert(Entry { held, mode, counted_from: Some(sent_at) });
+        let index = table.entries.insert(Entry { held, mode, period_start: Some(sent_at) });
         if !std::mem::replace(&mut table.is_task_running, true) {
             drop(table);
             tokio::spawn(RenewalTask(Some(Arc::clone(self))).run());
@@ -63,20 +63,20 @@ impl Leases {
     }
 
     pub(super) fn remaining(&self, index: usize) -> Option<Duration> {
-        let counted_from = self.lock().entries.get(index)?.counted_from?;
-        self.remaining_since(counted_from)
+        let period_start = self.lock().entries.get(index)?.period_start?;
+        self.remaining_since(period_start)
     }
 
     /// Returns the time left. The last tenth of a lease is a safety margin.
-    fn remaining_since(&self, counted_from: Duration) -> Option<Duration> {
+    fn remaining_since(&self, period_start: Duration) -> Option<Duration> {
         let StoreClient { clock, lease, .. } = &self.client;
-        (counted_from + *lease - *lease / 10)
+        (period_start + *lease - *lease / 10)
             .checked_sub(clock.monotonic())
             .filter(|remaining| !remaining.is_zero())
     }
 
     /// Returns the polling interval. A renewal is due after a third of the lease.
-    fn tick(&self) -> Duration {
+    fn poll_interval(&self) -> Duration {
         self.client.lease / 12
     }
 
@@ -85,9 +85,10 @@ impl Leases {
     fn due(&self) -> Option<Vec<(usize, Arc<HeldClaim>)>> {
         let mut table = self.lock();
         table.is_task_running = !table.entries.is_empty();
-        let soon = self.client.clock.monotonic() + self.tick();
-        let is_due =
-            |entry: &Entry| entry.counted_from.is_some_and(|from| from + self.client.lease / 3 <= soon);
+        let next_poll = self.client.clock.monotonic() + self.poll_interval();
+        let is_due = |entry: &Entry| {
+            entry.period_start.is_some_and(|start| start + self.client.lease / 3 <= next_poll)
+        };
         let due = table.entries.iter().filter(|(_, entry)| is_due(entry));
         table.is_task_running.then(|| due.map(|(index, entry)| (index, Arc::clone(&entry.held))).collect())
     }
@@ -105,23 +106,23 @@ impl Leases {
             tokio::select! {
                 biased;
                 responses = &mut call => break responses,
-                () = self.client.clock.sleep(self.tick()) => self.expire_overdue(),
+                () = self.client.clock.sleep(self.poll_interval()) => self.expire_overdue(),
             }
         };
         for ((index, held), response) in due.iter().zip(responses) {
             let mut table = self.lock();
             // The index may have been reused for another claim by now.
             let is_current =
-                |entry: &&mut Entry| Arc::ptr_eq(&entry.held, held) && entry.counted_from.is_some();
+                |entry: &&mut Entry| Arc::ptr_eq(&entry.held, held) && entry.period_start.is_some();
             let Some(entry) = table.entries.get_mut(*index).filter(is_current) else { continue };
             match response {
-                Ok(SettleAnswer::Applied(_)) => entry.counted_from = Some(sent_at),
+                Ok(SettleAnswer::Applied(_)) => entry.period_start = Some(sent_at),
                 // `AlreadyEnded` means that the holder has just ended the claim and awaits the response, so nothing
                 // is lost.
                 Ok(SettleAnswer::Refused(Refusal::AlreadyEnded)) | Err(_) => {}
                 Ok(SettleAnswer::Refused(refusal)) => {
-                    self.client.refused(refusal);
-                    self.lose(entry, &refusal.to_string());
+                    self.client.count_refusal(refusal);
+                    self.mark_lost(entry, &refusal.to_string());
                 }
             }
         }
@@ -135,18 +136,18 @@ impl Leases {
             return;
         }
         for (_, entry) in &mut self.lock().entries {
-            if entry.counted_from.is_some_and(|from| self.remaining_since(from).is_none()) {
-                self.lose(entry, "it could not be renewed");
+            if entry.period_start.is_some_and(|start| self.remaining_since(start).is_none()) {
+                self.mark_lost(entry, "it could not be renewed");
             }
         }
     }
 
-    fn lose(&self, entry: &mut Entry, reason: &str) {
+    fn mark_lost(&self, entry: &mut Entry, reason: &str) {
         let HeldClaim { claim, position, lost, .. } = &*entry.held;
         let position = position.as_ref().map(tracing::field::display);
         tracing::warn!(key = %claim.key, position, attempt = claim.attempt(), "the lease was lost: {reason}");
         metrics::counter!(names::LEASE_LOST, "scope" => self.client.scope_label.clone()).increment(1);
-        entry.counted_from = None;
+        entry.period_start = None;
         // An observed run continues; only its outcome is not stored.
         if entry.mode.is_enforced() {
             lost.raise();
@@ -160,7 +161,7 @@ struct RenewalTask(Option<Arc<Leases>>);
 impl RenewalTask {
     async fn run(mut self) {
         while let Some(leases) = &self.0 {
-            leases.client.clock.sleep(leases.tick()).await;
+            leases.client.clock.sleep(leases.poll_interval()).await;
             match leases.due() {
                 Some(due) if due.is_empty() => {}
                 Some(due) => leases.renew(due).await,

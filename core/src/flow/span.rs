@@ -45,7 +45,7 @@ impl Spans {
             fence = claim.fence.get(),
             traceparent = delivery.traceparent(),
         );
-        self.show(span, delivery)
+        self.call_hook(span, delivery)
     }
 
     /// Creates the span for a duplicate. It names the attempt whose outcome is replayed.
@@ -58,7 +58,7 @@ impl Spans {
             answered_by_attempt,
             traceparent = delivery.traceparent(),
         );
-        self.show(span, delivery)
+        self.call_hook(span, delivery)
     }
 
     /// Creates the span for publishing a dead letter.
@@ -77,10 +77,10 @@ impl Spans {
             reason = dead_letter.reason.code(),
             traceparent = dead_letter.delivery.traceparent(),
         );
-        self.show(span, &dead_letter.delivery)
+        self.call_hook(span, &dead_letter.delivery)
     }
 
-    fn show(&self, span: Span, delivery: &Delivery) -> Span {
+    fn call_hook(&self, span: Span, delivery: &Delivery) -> Span {
         if let Some(hook) = self.0.as_ref().filter(|_| !span.is_disabled()) {
             let _ = caught_at(delivery.position(), || hook(&span, delivery));
         }

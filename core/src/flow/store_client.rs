@@ -34,7 +34,7 @@ impl StoreClient {
     }
 
     pub(super) async fn claim(&self, requests: Vec<ClaimRequest>, limit: Duration) -> Responses<ClaimAnswer> {
-        let (count, _waiting) = (requests.len(), self.waiting(limit));
+        let (count, _waiting) = (requests.len(), self.track_wait(limit));
         self.pad_responses(timeout(&*self.clock, limit, self.store.claim_many(requests)).await, count, limit)
     }
 
@@ -43,28 +43,28 @@ impl StoreClient {
         requests: Vec<SettleRequest>,
         limit: Duration,
     ) -> Responses<SettleAnswer> {
-        let (count, _waiting) = (requests.len(), self.waiting(limit));
+        let (count, _waiting) = (requests.len(), self.track_wait(limit));
         self.pad_responses(timeout(&*self.clock, limit, self.store.settle_many(requests)).await, count, limit)
     }
 
-    /// Like [`write`](Self::write), with the queue changes of each request. `attached` is empty if no request has
+    /// Like [`write`](Self::write), with the queue changes of each request. `queue_changes` is empty if no request has
     /// any.
     pub(super) async fn write_with(
         &self,
         requests: Vec<SettleRequest>,
-        attached: Vec<Option<QueueChanges>>,
+        queue_changes: Vec<Option<QueueChanges>>,
         limit: Duration,
     ) -> Responses<SettleAnswer> {
-        if attached.is_empty() {
+        if queue_changes.is_empty() {
             return self.write(requests, limit).await;
         }
-        let (count, _waiting) = (requests.len(), self.waiting(limit));
+        let (count, _waiting) = (requests.len(), self.track_wait(limit));
         let Some(queue) = self.store.queue() else { return vec![Err(crate::store::no_queue_error()); count] };
         let responses = timeout(
             &*self.clock,
             limit,
             queue.settle_with(
-                requests.into_iter().zip(attached.into_iter().map(Option::unwrap_or_default)).collect(),
+                requests.into_iter().zip(queue_changes.into_iter().map(Option::unwrap_or_default)).collect(),
             ),
         )
         .await;
@@ -80,13 +80,13 @@ impl StoreClient {
         call: impl Future<Output = Result<T, StoreError>>,
         limit: Duration,
     ) -> Result<T, StoreError> {
-        let _waiting = self.waiting(limit);
+        let _waiting = self.track_wait(limit);
         let response = timeout(&*self.clock, limit, call).await;
-        response.unwrap_or_else(|| Err(timeout_error(limit))).inspect_err(|error| self.count(error))
+        response.unwrap_or_else(|| Err(timeout_error(limit))).inspect_err(|error| self.count_error(error))
     }
 
     /// A call with a shorter timeout reports a stall by failing.
-    fn waiting(&self, limit: Duration) -> Option<Waiting<'_>> {
+    fn track_wait(&self, limit: Duration) -> Option<Waiting<'_>> {
         (limit >= STALL_AFTER).then(|| self.activity.waiting(Wait::Store))
     }
 
@@ -100,18 +100,18 @@ impl StoreClient {
         let (in_time, mut responses) = (responses.is_some(), responses.unwrap_or_default());
         responses.resize_with(count, || Err(if in_time { missing_response() } else { timeout_error(limit) }));
         if let Some(error) = responses.iter().find_map(|response| response.as_ref().err()) {
-            self.count(error);
+            self.count_error(error);
         }
         responses
     }
 
-    pub(super) fn count(&self, error: &StoreError) {
+    pub(super) fn count_error(&self, error: &StoreError) {
         let kind = format!("{:?}", error.kind());
         metrics::counter!(names::STORE_ERRORS, "scope" => self.scope_label.clone(), "kind" => kind)
             .increment(1);
     }
 
-    pub(super) fn refused(&self, refusal: Refusal) -> Unsettled {
+    pub(super) fn count_refusal(&self, refusal: Refusal) -> Unsettled {
         metrics::counter!(names::REFUSED, "scope" => self.scope_label.clone(), "refusal" => refusal.to_string()).increment(1);
         Unsettled::Refused(refusal)
     }

@@ -15,7 +15,7 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
     let Some(Identity { key, content, .. }) = message.identity() else {
         return match unclaimed {
             Unclaimed::Error(error) => Disposition::Unsettled(Unsettled::Store(error)),
-            _ => without_key(flow, message).await,
+            _ => dispose_without_key(flow, message).await,
         };
     };
     // The store does not compare fingerprints of different versions, so an older record would match any content.
@@ -38,7 +38,7 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
             return Disposition::Settle(Settled::FailedBefore(failed));
         }
         Unclaimed::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
-        Unclaimed::Behind | Unclaimed::NotAsked => return retry_now,
+        Unclaimed::Behind | Unclaimed::StoreNotCalled => return retry_now,
         Unclaimed::Conflict => {
             tracing::error!(%key, %position, "the message ID was already used for a message with different content");
             DeadLetterReason::Conflict
@@ -65,7 +65,7 @@ fn trace_duplicate(flow: &Flow, message: &Message, answered_by_attempt: u32) {
     }
 }
 
-async fn without_key(flow: &Flow, message: &Message) -> Disposition {
+async fn dispose_without_key(flow: &Flow, message: &Message) -> Disposition {
     let reason = match message.no_id() {
         // The ID lookup has not finished, and is retried.
         None => return Disposition::Later { why: Later::NotYet, retry_after: Duration::ZERO },

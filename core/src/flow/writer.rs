@@ -23,11 +23,11 @@ const RETRY_INITIAL: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// An outcome that is waiting to be written.
-pub(crate) trait Entry: Send {
+pub(crate) trait WriterEntry: Send {
     fn lease(&self) -> &Lease;
     fn write(&self) -> Write;
-    fn attached(&self) -> Option<QueueChanges>;
-    fn until(&self) -> WaitLimit<'_>;
+    fn queue_changes(&self) -> Option<QueueChanges>;
+    fn wait_limit(&self) -> WaitLimit<'_>;
 }
 
 /// How long the caller waits for a failing store. After that, a finished outcome moves to the
@@ -68,7 +68,7 @@ impl WaitLimit<'_> {
 
     async fn passed(self, flow: &Flow, lease: &Lease) {
         while !self.has_passed(flow, lease) {
-            let left = match self {
+            let remaining = match self {
                 Self::Stored => std::future::pending().await,
                 Self::Stopped(stop) => {
                     stop.requested().await;
@@ -79,7 +79,7 @@ impl WaitLimit<'_> {
             };
             tokio::select! {
                 () = lease.held.lost.raised() => {}
-                () = flow.clock.sleep(left) => {}
+                () = flow.clock.sleep(remaining) => {}
             }
         }
     }
@@ -96,11 +96,11 @@ pub(crate) struct Writer<'a, E> {
     call: Option<Call<'a>>,
     /// The most entries in one call. It is halved after a timeout, which the size of the batch may have caused.
     max_batch: usize,
-    back_off: Duration,
-    failing: Option<Retrying<'a>>,
+    backoff: Duration,
+    retry_guard: Option<Retrying<'a>>,
 }
 
-impl<'a, E: Entry> Writer<'a, E> {
+impl<'a, E: WriterEntry> Writer<'a, E> {
     pub(crate) const fn new(flow: &'a Flow, order: Order) -> Self {
         Self {
             flow,
@@ -108,8 +108,8 @@ impl<'a, E: Entry> Writer<'a, E> {
             entries: VecDeque::new(),
             call: None,
             max_batch: usize::MAX,
-            back_off: Duration::ZERO,
-            failing: None,
+            backoff: Duration::ZERO,
+            retry_guard: None,
         }
     }
 
@@ -126,11 +126,11 @@ impl<'a, E: Entry> Writer<'a, E> {
         std::mem::take(&mut self.entries)
     }
 
-    pub(crate) fn entry_of(&mut self, key: &DedupKey) -> Option<&mut E> {
+    pub(crate) fn entry_for_key(&mut self, key: &DedupKey) -> Option<&mut E> {
         self.entries.iter_mut().rfind(|entry| entry.lease().claim().key == *key)
     }
 
-    /// Makes one call, and passes each entry that it decided to `ended`. Returns the error that blocks the remaining
+    /// Makes one call, and passes each entry that it decided to `on_decided`. Returns the error that blocks the remaining
     /// entries.
     ///
     /// In strict order, an entry that fails also fails all entries after it.
@@ -139,42 +139,46 @@ impl<'a, E: Entry> Writer<'a, E> {
     /// If the future is dropped, the next `step` resumes the same call.
     pub(crate) async fn step(
         &mut self,
-        mut ended: impl FnMut(E, Result<Standing, Unsettled>),
+        mut on_decided: impl FnMut(E, Result<Standing, Unsettled>),
     ) -> Option<StoreError> {
-        let Self { flow, order, entries, call, max_batch, back_off, failing } = self;
+        let Self { flow, order, entries, call, max_batch, backoff, retry_guard } = self;
         let (flow, is_strict) = (*flow, *order == Order::Strict);
-        let passed = entries.front().map(|first| first.until().passed(flow, first.lease()))?;
+        let passed = entries.front().map(|first| first.wait_limit().passed(flow, first.lease()))?;
         let in_flight =
-            call.get_or_insert_with(|| send(flow, entries.iter().take(*max_batch), *order, *back_off));
+            call.get_or_insert_with(|| send(flow, entries.iter().take(*max_batch), *order, *backoff));
         let (responses, timed_out) = tokio::select! {
             biased;
             responses = in_flight => responses,
             () = passed => (Vec::new(), false),
         };
         *call = None;
-        let (sent, before) = (responses.len(), entries.len());
-        *max_batch = if timed_out { sent.div_ceil(2) } else { max_batch.saturating_add(1 + *max_batch / 8) };
+        let (sent_count, entry_count) = (responses.len(), entries.len());
+        *max_batch =
+            if timed_out { sent_count.div_ceil(2) } else { max_batch.saturating_add(1 + *max_batch / 8) };
         // Switching the mode is the operator's way out when the store stays unavailable.
         let stops_waiting = responses.iter().any(Result::is_err) && !flow.mode.get().is_enforced();
 
         let (mut responses, mut blocked_by) = (responses.into_iter(), None);
-        let (mut one_waits, mut one_failed, mut one_undecided) = (false, false, false);
+        let (mut earlier_waits, mut earlier_failed, mut earlier_undecided) = (false, false, false);
         // Each entry is taken from the front, and goes to the back if it is still undecided.
-        for _ in 0..before {
+        for _ in 0..entry_count {
             let Some(entry) = entries.pop_front() else { break };
-            let response = responses.next().map(|response| modes::written(flow, entry.lease(), response));
+            let response =
+                responses.next().map(|response| modes::apply_to_write(flow, entry.lease(), response));
             let result = match response {
-                _ if is_strict && one_undecided => Some(Err(unknown_result(&entry, None))),
-                _ if is_strict && one_failed => Some(Err(Unsettled::Refused(Refusal::Behind))),
-                _ if is_strict && one_waits => None,
+                _ if is_strict && earlier_undecided => Some(Err(unknown_result(&entry, None))),
+                _ if is_strict && earlier_failed => Some(Err(Unsettled::Refused(Refusal::Behind))),
+                _ if is_strict && earlier_waits => None,
                 Some(Ok(SettleAnswer::Applied(standing))) => Some(Ok(standing)),
-                Some(Ok(SettleAnswer::Refused(refusal))) => Some(Err(flow.client.refused(refusal))),
-                Some(Err(error)) if !entry.until().retries(&error) => {
+                Some(Ok(SettleAnswer::Refused(refusal))) => Some(Err(flow.client.count_refusal(refusal))),
+                Some(Err(error)) if !entry.wait_limit().retries(&error) => {
                     Some(Err(unknown_result(&entry, Some(error))))
                 }
-                _ if entry.until().has_passed(flow, entry.lease()) => Some(Err(unknown_result(&entry, None))),
+                _ if entry.wait_limit().has_passed(flow, entry.lease()) => {
+                    Some(Err(unknown_result(&entry, None)))
+                }
                 _ if stops_waiting
-                    && entry.until().has_caller()
+                    && entry.wait_limit().has_caller()
                     && entry.lease().is_enforced()
                     && entry.lease().remaining().is_none() =>
                 {
@@ -182,57 +186,61 @@ impl<'a, E: Entry> Writer<'a, E> {
                 }
                 Some(Err(error)) if blocked_by.is_none() => {
                     let (key, position, attempt) = entry.lease().log_fields();
-                    tracing::warn!(%key, position, attempt, %error, verb = ?entry.write().verb, "the store failed; retrying the write");
+                    tracing::warn!(%key, position, attempt, %error, verb = ?entry.write().transition, "the store failed; retrying the write");
                     blocked_by = Some(error);
                     None
                 }
                 Some(Err(_)) | None => None,
             };
-            one_waits |= result.is_none();
-            one_failed |= matches!(result, Some(Err(_)));
-            one_undecided |= matches!(&result, Some(Err(unsettled)) if unsettled.is_undecided());
+            earlier_waits |= result.is_none();
+            earlier_failed |= matches!(result, Some(Err(_)));
+            earlier_undecided |= matches!(&result, Some(Err(unsettled)) if unsettled.is_undecided());
             match result {
-                Some(result) => ended(entry, result),
+                Some(result) => on_decided(entry, result),
                 None => entries.push_back(entry),
             }
         }
         if timed_out && !is_strict {
-            entries.rotate_left(sent.min(entries.len()));
+            entries.rotate_left(sent_count.min(entries.len()));
         }
         // One outcome that the store keeps failing must not slow down the others.
-        let grown = if entries.len() < before {
+        let next_backoff = if entries.len() < entry_count {
             RETRY_INITIAL
         } else {
-            (*back_off * 2).clamp(RETRY_INITIAL, RETRY_MAX)
+            (*backoff * 2).clamp(RETRY_INITIAL, RETRY_MAX)
         };
-        *back_off = if blocked_by.is_some() { grown } else { Duration::ZERO };
-        *failing = blocked_by.clone().map(|error| flow.client.store.writes().retrying(error));
+        *backoff = if blocked_by.is_some() { next_backoff } else { Duration::ZERO };
+        *retry_guard = blocked_by.clone().map(|error| flow.client.store.writes().retrying(error));
         blocked_by
     }
 }
 
-fn send<'a, 'e, E: Entry + 'e>(
+fn send<'a, 'e, E: WriterEntry + 'e>(
     flow: &'a Flow,
     entries: impl Iterator<Item = &'e E> + Clone,
     order: Order,
-    back_off: Duration,
+    backoff: Duration,
 ) -> Call<'a> {
     let group = |lease: &Lease| order.group().filter(|_| lease.is_enforced());
-    let any_attached = entries.clone().any(|entry| entry.attached().is_some());
-    let attached = if any_attached { entries.clone().map(E::attached).collect() } else { Vec::new() };
+    let has_queue_changes = entries.clone().any(|entry| entry.queue_changes().is_some());
+    let queue_changes =
+        if has_queue_changes { entries.clone().map(E::queue_changes).collect() } else { Vec::new() };
     let requests = entries.map(|entry| entry.lease().request(entry.write(), group(entry.lease()))).collect();
     Box::pin(async move {
-        if !back_off.is_zero() {
-            flow.clock.sleep(back_off).await;
+        if !backoff.is_zero() {
+            flow.clock.sleep(backoff).await;
         }
         let (began, limit) = (flow.clock.monotonic(), flow.client.call_timeout());
-        (flow.client.write_with(requests, attached, limit).await, flow.clock.monotonic() >= began + limit)
+        (
+            flow.client.write_with(requests, queue_changes, limit).await,
+            flow.clock.monotonic() >= began + limit,
+        )
     })
 }
 
 /// Returns the error for a write that may or may not have been applied. Only a completion implies an effect.
-fn unknown_result(entry: &impl Entry, error: Option<StoreError>) -> Unsettled {
-    match entry.write().verb {
+fn unknown_result(entry: &impl WriterEntry, error: Option<StoreError>) -> Unsettled {
+    match entry.write().transition {
         Transition::Complete { .. } => Unsettled::OutcomeUnknown(error),
         _ => error.map_or(Unsettled::LeaseLost, Unsettled::Store),
     }
@@ -244,11 +252,15 @@ pub(super) async fn write_one(
     lease: &mut Lease,
     transition: impl Into<Write>,
 ) -> Result<Standing, Unsettled> {
-    let single =
-        SingleWrite { lease, write: transition.into(), sent: None, until: WaitLimit::lease_ends(flow) };
+    let single = SingleWrite {
+        lease,
+        write: transition.into(),
+        outbox_entries: None,
+        wait_limit: WaitLimit::lease_ends(flow),
+    };
     let written = write(flow, single).await;
     if !written.as_ref().is_err_and(Unsettled::is_undecided) {
-        lease.unstored = None;
+        lease.unstored_transition = None;
     }
     written
 }
@@ -267,11 +279,11 @@ pub(super) async fn write(flow: &Flow, single: SingleWrite<'_>) -> Result<Standi
 pub(super) struct SingleWrite<'a> {
     pub(super) lease: &'a Lease,
     pub(super) write: Write,
-    pub(super) sent: Option<&'a Arc<[queue::Entry]>>,
-    pub(super) until: WaitLimit<'a>,
+    pub(super) outbox_entries: Option<&'a Arc<[queue::Entry]>>,
+    pub(super) wait_limit: WaitLimit<'a>,
 }
 
-impl Entry for SingleWrite<'_> {
+impl WriterEntry for SingleWrite<'_> {
     fn lease(&self) -> &Lease {
         self.lease
     }
@@ -280,11 +292,11 @@ impl Entry for SingleWrite<'_> {
         self.write.clone()
     }
 
-    fn attached(&self) -> Option<QueueChanges> {
-        self.lease.attached(&self.write, self.sent)
+    fn queue_changes(&self) -> Option<QueueChanges> {
+        self.lease.queue_changes(&self.write, self.outbox_entries)
     }
 
-    fn until(&self) -> WaitLimit<'_> {
-        self.until
+    fn wait_limit(&self) -> WaitLimit<'_> {
+        self.wait_limit
     }
 }

@@ -66,7 +66,7 @@ pub struct Batched<H>(pub(crate) H);
 #[async_trait]
 impl<H: BatchHandler> Run for Batched<H> {
     async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
-        Ok(only(self.0.handle(vec![context]).await?)?.into())
+        Ok(single_result(self.0.handle(vec![context]).await?)?.into())
     }
 
     fn batch(&self, policy: &Policy) -> Option<(usize, Duration)> {
@@ -74,7 +74,8 @@ impl<H: BatchHandler> Run for Batched<H> {
     }
 
     async fn run_batch(&self, batch: Batch<'_>) -> Result<Effects, Failure> {
-        checked(self.0.handle(batch.contexts.to_vec()).await?, batch.contexts.len()).map(Effects::new)
+        check_result_count(self.0.handle(batch.contexts.to_vec()).await?, batch.contexts.len())
+            .map(Effects::new)
     }
 }
 
@@ -96,9 +97,9 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
     ) -> Running<'a> {
         Box::pin(async move {
             let mut tx = time_limit.begin(&*self.0.store, claim).await?;
-            let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(only);
+            let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(single_result);
             Ok(Effect::in_tx(
-                reply.map_err(|failure| self.0.failure(claim, failure))?,
+                reply.map_err(|failure| self.0.translate_failure(claim, failure))?,
                 Arc::clone(&self.0.store),
                 tx,
             ))
@@ -115,8 +116,10 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
             Err(failed) => return Ok(failed),
         };
         let results = self.0.handler.handle(batch.contexts.to_vec(), &mut tx).await;
-        let results =
-            checked(results.map_err(|failure| self.0.failure(batch.first, failure))?, batch.contexts.len())?;
+        let results = check_result_count(
+            results.map_err(|failure| self.0.translate_failure(batch.first, failure))?,
+            batch.contexts.len(),
+        )?;
         Ok(match results.iter().all(Result::is_ok) {
             true => self.0.effects(results, tx),
             false => Effects { is_rolled_back: true, ..Effects::new(results) },
@@ -124,21 +127,21 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
     }
 }
 
-fn checked(results: Answers, messages: usize) -> Result<Answers, Failure> {
+fn check_result_count(results: Answers, messages: usize) -> Result<Answers, Failure> {
     let ends_early = results.len() < messages && matches!(results.last(), Some(Err(_)));
     if results.len() == messages || ends_early {
         Ok(results)
     } else {
-        Err(miscounted(results.len(), messages))
+        Err(wrong_count_failure(results.len(), messages))
     }
 }
 
-fn only(results: Answers) -> Result<Reply, Failure> {
-    let [result] = results.try_into().map_err(|results: Answers| miscounted(results.len(), 1))?;
+fn single_result(results: Answers) -> Result<Reply, Failure> {
+    let [result] = results.try_into().map_err(|results: Answers| wrong_count_failure(results.len(), 1))?;
     result
 }
 
-fn miscounted(results: usize, messages: usize) -> Failure {
+fn wrong_count_failure(results: usize, messages: usize) -> Failure {
     Failure::retry(format!(
         "the handler returned {results} results for a batch of {messages}: it must return one for each message"
     ))

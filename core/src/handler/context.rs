@@ -40,7 +40,7 @@ struct Inner {
     held: Arc<HeldClaim>,
     /// Created on first use, because most handlers never need it.
     cancelled: OnceLock<CancellationToken>,
-    after: Mutex<Vec<BoxFuture<'static, ()>>>,
+    completion_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
     outbox: Option<Arc<OutboxMonitor>>,
     mode: Mode,
     /// Created when the first message is sent. It holds `None` if the run ended without sending.
@@ -61,8 +61,8 @@ impl Context {
         outbox: Option<Arc<OutboxMonitor>>,
         mode: Mode,
     ) -> Self {
-        let (cancelled, after, sender) = Default::default();
-        Self(Arc::new(Inner { delivery, held, cancelled, after, outbox, mode, sender }))
+        let (cancelled, completion_tasks, sender) = Default::default();
+        Self(Arc::new(Inner { delivery, held, cancelled, completion_tasks, outbox, mode, sender }))
     }
 
     /// Marks the run as ended, and returns its sender if it sent anything.
@@ -82,15 +82,17 @@ impl Context {
     }
 
     /// Returns whether `after_completion` tasks are registered, or a clone could still register one.
-    pub(crate) fn is_needed_later(&mut self) -> bool {
-        Arc::get_mut(&mut self.0)
-            .is_none_or(|inner| !inner.after.get_mut().is_ok_and(|after| after.is_empty()))
+    pub(crate) fn may_have_completion_tasks(&mut self) -> bool {
+        Arc::get_mut(&mut self.0).is_none_or(|inner| {
+            !inner.completion_tasks.get_mut().is_ok_and(|completion_tasks| completion_tasks.is_empty())
+        })
     }
 
     /// Spawns the [`after_completion`](Context::after_completion) tasks.
-    pub(crate) fn completed(&self) {
-        let after = std::mem::take(&mut *self.0.after.lock().unwrap_or_else(PoisonError::into_inner));
-        after.into_iter().for_each(|future| drop(tokio::spawn(future)));
+    pub(crate) fn spawn_completion_tasks(&self) {
+        let completion_tasks =
+            std::mem::take(&mut *self.0.completion_tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        completion_tasks.into_iter().for_each(|future| drop(tokio::spawn(future)));
     }
 
     /// Returns the message as it was delivered.
@@ -180,7 +182,7 @@ impl Context {
     /// happen. In [`Observe` and `Off`](crate::Mode), it runs after every successful run, including those of
     /// duplicates.
     pub fn after_completion(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.0.after.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(future));
+        self.0.completion_tasks.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(future));
     }
 
     /// Reports the progress of a [job](crate::jobs) in up to 1 KiB, which appears in the job's status. Each call

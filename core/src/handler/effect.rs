@@ -26,7 +26,7 @@ impl Effect {
     /// Combines a result with the writes in `tx`, so that both are stored or neither is. `tx` must have been begun in
     /// `store` for this work's claim.
     pub fn in_tx<S: TransactionalStore>(result: impl Into<Reply>, store: Arc<S>, tx: S::Tx) -> Self {
-        Self { reply: result.into(), commit: Some(Box::new(Pending { store, tx })), sender: None }
+        Self { reply: result.into(), commit: Some(Box::new(OpenTransaction { store, tx })), sender: None }
     }
 
     /// Adds the outbox messages of `sender`, which must have been [created](crate::Idempotent::sender) for this
@@ -54,7 +54,7 @@ impl fmt::Debug for Effect {
 /// An open transaction that is ready to be committed.
 #[async_trait]
 pub(crate) trait Commit: Send {
-    async fn attach(&mut self, attached: QueueChanges) -> Result<(), StoreError>;
+    async fn attach(&mut self, queue_changes: QueueChanges) -> Result<(), StoreError>;
 
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
 
@@ -64,15 +64,15 @@ pub(crate) trait Commit: Send {
     async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError>;
 }
 
-pub(super) struct Pending<S: TransactionalStore> {
+pub(super) struct OpenTransaction<S: TransactionalStore> {
     pub(super) store: Arc<S>,
     pub(super) tx: S::Tx,
 }
 
 #[async_trait]
-impl<S: TransactionalStore> Commit for Pending<S> {
-    async fn attach(&mut self, attached: QueueChanges) -> Result<(), StoreError> {
-        self.store.attach(&mut self.tx, attached).await
+impl<S: TransactionalStore> Commit for OpenTransaction<S> {
+    async fn attach(&mut self, queue_changes: QueueChanges) -> Result<(), StoreError> {
+        self.store.attach(&mut self.tx, queue_changes).await
     }
 
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {

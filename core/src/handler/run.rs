@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tracing::{Instrument, Span};
 
-use super::effect::{Commit, Pending};
+use super::effect::{Commit, OpenTransaction};
 use super::{Answers, AttemptTimer, Context, Effect, Failure, Handler, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
@@ -17,7 +17,7 @@ use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 
 /// A shared transaction takes no more messages after this time, because it holds the locks of all of them.
-const SHARED_FOR: Duration = Duration::from_millis(100);
+const MAX_SHARED_TX_TIME: Duration = Duration::from_millis(100);
 
 pub(super) type Running<'a> = BoxFuture<'a, Result<Effect, Failure>>;
 
@@ -106,13 +106,13 @@ impl<S: TransactionalStore, H> InTx<S, H> {
 
     pub(super) fn effects(&self, results: Answers, tx: S::Tx) -> Effects {
         Effects {
-            tx: Some(Box::new(Pending { store: Arc::clone(&self.store), tx })),
+            tx: Some(Box::new(OpenTransaction { store: Arc::clone(&self.store), tx })),
             ..Effects::new(results)
         }
     }
 
     /// Replaces a database client's error with the corresponding store error.
-    pub(super) fn failure(&self, claim: &Claim, failure: Failure) -> Failure {
+    pub(super) fn translate_failure(&self, claim: &Claim, failure: Failure) -> Failure {
         let store_error = |error: &(dyn Error + Send + Sync + 'static)| {
             self.store.handler_error(claim, error).or_else(|| wrapped_outage(error))
         };
@@ -151,7 +151,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
                 .handler
                 .handle(context, &mut tx)
                 .await
-                .map_err(|failure| self.failure(claim, failure))?;
+                .map_err(|failure| self.translate_failure(claim, failure))?;
             Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))
         })
     }
@@ -165,12 +165,12 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
             Ok(tx) => tx,
             Err(failed) => return Ok(failed),
         };
-        let (until, mut results) = (batch.clock.monotonic() + SHARED_FOR, Vec::new());
+        let (until, mut results) = (batch.clock.monotonic() + MAX_SHARED_TX_TIME, Vec::new());
         for (context, span) in batch.contexts.iter().zip(batch.spans) {
             self.store.savepoint(&mut tx, results.len()).await?;
             let result = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
             let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
-            results.push(match result.map_err(|failure| self.failure(context.claim(), failure)) {
+            results.push(match result.map_err(|failure| self.translate_failure(context.claim(), failure)) {
                 // An error such as a deadlock can be caused by the locks of the other messages.
                 Err(failure) if failure.store_error().is_some() => return Err(failure),
                 Err(failure) if !self.store.roll_back_to_savepoint(&mut tx, results.len()).await => {

@@ -15,13 +15,13 @@ pub struct AttemptTimer<'a> {
     clock: &'a dyn Clock,
     limit: Duration,
     /// When the measurement started; `None` while waiting for a transaction.
-    from: Mutex<Option<Duration>>,
+    started_at: Mutex<Option<Duration>>,
     activity: Option<&'a Activity>,
 }
 
 impl<'a> AttemptTimer<'a> {
-    pub(crate) const fn new(clock: &'a dyn Clock, limit: Duration, from: Duration) -> Self {
-        Self { clock, limit, from: Mutex::new(Some(from)), activity: None }
+    pub(crate) const fn new(clock: &'a dyn Clock, limit: Duration, started_at: Duration) -> Self {
+        Self { clock, limit, started_at: Mutex::new(Some(started_at)), activity: None }
     }
 
     /// Reports a long wait for a transaction to `activity` as a stall.
@@ -48,25 +48,27 @@ impl<'a> AttemptTimer<'a> {
         store: &S,
         claim: &Claim,
     ) -> Result<S::Tx, StoreError> {
-        *self.from() = None;
+        *self.started_at() = None;
         let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
         let deadline = self.limit.max(claim.rules.lease);
         let begun = timeout(self.clock, deadline, store.begin_for(claim, self.limit)).await;
-        *self.from() = Some(self.clock.monotonic());
+        *self.started_at() = Some(self.clock.monotonic());
         begun.unwrap_or_else(|| Err(timeout_error(deadline)))
     }
 
     async fn expired(&self) {
         loop {
-            let used = self.from().map_or(Duration::ZERO, |from| self.clock.monotonic().saturating_sub(from));
-            if used >= self.limit {
+            let elapsed = self
+                .started_at()
+                .map_or(Duration::ZERO, |started_at| self.clock.monotonic().saturating_sub(started_at));
+            if elapsed >= self.limit {
                 return;
             }
-            self.clock.sleep(self.limit - used).await;
+            self.clock.sleep(self.limit - elapsed).await;
         }
     }
 
-    fn from(&self) -> MutexGuard<'_, Option<Duration>> {
-        self.from.lock().unwrap_or_else(PoisonError::into_inner)
+    fn started_at(&self) -> MutexGuard<'_, Option<Duration>> {
+        self.started_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

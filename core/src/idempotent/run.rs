@@ -136,14 +136,14 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         Fut: Future<Output = Result<Effect, E>>,
     {
         let to_effect = |effect: Effect| (effect.reply.0.clone().unwrap_or_default(), Ok(effect));
-        let read = |result: &StoredResult| {
+        let replay = |result: &StoredResult| {
             Ok(match result {
                 StoredResult::NotKept { .. } => Answer::ReplayedWithoutResult,
                 StoredResult::Kept(bytes) => Answer::Replayed(bytes.clone()),
                 StoredResult::None => Answer::Replayed(Bytes::new()),
             })
         };
-        self.run_once(key, fingerprint, work, to_effect, read).await
+        self.run_once(key, fingerprint, work, to_effect, replay).await
     }
 
     /// For adapters: returns whether a claim of `key` would end without a run, because the key is completed, failed
@@ -162,7 +162,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     #[doc(hidden)]
     #[must_use]
     pub fn unclaimed(&self) -> Claim {
-        flow::without_key(&self.flow, None).claim().clone()
+        flow::lease_without_key(&self.flow, None).claim().clone()
     }
 
     /// For adapters: commits the writes made under an [`unclaimed`](Idempotent::unclaimed) claim, without storing a
@@ -172,7 +172,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// When the store fails. The writes may have been committed, as they may if the future is dropped.
     #[doc(hidden)]
     pub async fn commit_alone(&self, effect: Effect) -> Result<bool, Unsettled> {
-        let mut completion = Completion::new(flow::without_key(&self.flow, None), effect, None);
+        let mut completion = Completion::new(flow::lease_without_key(&self.flow, None), effect, None);
         let is_committed = completion.commit(&self.flow, None).await? == CommitResult::Committed;
         drop(is_committed.then(|| completion.finish(&self.flow)));
         Ok(is_committed)
@@ -191,13 +191,13 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     pub async fn wait_for(&self, key: &DedupKey, timeout: Duration) {
         let clock = &self.flow.clock;
         // The jitter spreads out callers that started waiting together.
-        let soon = jittered(&**clock, POLL_INTERVAL, 0.5..1.0);
+        let poll_delay = jittered(&**clock, POLL_INTERVAL, 0.5..1.0);
         match self.flow.client.store.released(key) {
             Some(unlock) => tokio::select! {
                 () = unlock.cancelled() => {}
                 () = clock.sleep(timeout) => {}
             },
-            None => clock.sleep(timeout.min(soon)).await,
+            None => clock.sleep(timeout.min(poll_delay)).await,
         }
     }
 
@@ -220,7 +220,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         fingerprint: Option<Fingerprint>,
         work: F,
         to_effect: impl FnOnce(W) -> (T, Result<Effect, Category>),
-        read: impl FnOnce(&StoredResult) -> Result<Answer<T>, RunError<E>>,
+        replay: impl FnOnce(&StoredResult) -> Result<Answer<T>, RunError<E>>,
     ) -> Result<Answer<T>, RunError<E>>
     where
         F: FnOnce(Claim) -> Fut,
@@ -240,14 +240,14 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                     continue;
                 }
                 Err(Unclaimed::Error(error)) => return Err(RunError::Store(error)),
-                Err(Unclaimed::Completed(outcome)) => read(&outcome.result)?,
+                Err(Unclaimed::Completed(outcome)) => replay(&outcome.result)?,
                 Err(Unclaimed::Failed(failed)) => Answer::GivenUp(failed.reason),
                 Err(Unclaimed::Conflict) => Answer::Conflict,
                 Err(Unclaimed::Wait(Later::NotYet, retry_after)) => Answer::NotYet { retry_after },
                 Err(Unclaimed::Wait(_, retry_after)) => Answer::InProgress { retry_after },
                 Err(
                     Unclaimed::Behind
-                    | Unclaimed::NotAsked
+                    | Unclaimed::StoreNotCalled
                     | Unclaimed::Duplicate(_)
                     | Unclaimed::Committed(_),
                 ) => Answer::InProgress { retry_after: Duration::ZERO },
@@ -268,7 +268,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         let result = match work_result {
             Ok(Ok((value, Ok(effect)))) => {
                 return self
-                    .complete(Completion::new(lease, effect, None))
+                    .store_completion(Completion::new(lease, effect, None))
                     .await
                     .map(|()| Answer::Ran(value));
             }
@@ -282,15 +282,18 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    async fn complete<E>(&self, mut completion: Completion) -> Result<(), RunError<E>> {
+    async fn store_completion<E>(&self, mut completion: Completion) -> Result<(), RunError<E>> {
         let flow = &self.flow;
         let committed = match completion.is_in_tx() {
             true => Box::pin(completion.commit(flow, None)).await,
             false => match completion.send_without_outcome(flow).await {
                 Ok(()) if completion.needs_write(flow) => {
                     // The work is not complete without its outbox messages.
-                    let error =
-                        if completion.has_sent() { RunError::NotCommitted } else { RunError::Unsettled };
+                    let error = if completion.has_outbox_entries() {
+                        RunError::NotCommitted
+                    } else {
+                        RunError::Unsettled
+                    };
                     return completion
                         .write(flow, WaitLimit::lease_ends(flow))
                         .await

@@ -99,20 +99,20 @@ impl JobsBuilder {
         crate::store::require_queue(&*store, "a job queue or accept mode")?;
         within("bound.messages", &bound.messages, 1..=u64::MAX)?;
         within("bound.bytes", &bound.bytes, 1..=u64::MAX)?;
-        let named = Scope::with_prefix(&prefix, &name).ok();
-        let (scope, queue) = named
+        let prefixed_scope = Scope::with_prefix(&prefix, &name).ok();
+        let (scope, queue) = prefixed_scope
             .and_then(|scope| Some((scope.clone(), QueueName::new(scope.as_str()).ok()?)))
             .ok_or_else(|| {
                 let max = MAX_LEN.saturating_sub(prefix.len());
                 InvalidSetting::new("name", format!("must have 1 to {max} bytes, and no control character"))
             })?;
-        let times = |factor| Bound {
+        let scaled_bound = |factor| Bound {
             messages: bound.messages.saturating_mul(factor),
             bytes: bound.bytes.saturating_mul(factor),
         };
-        let mut outbox =
-            Outbox::new([queue.as_str()]).destination(queue.as_str(), times(1 + u64::from(has_reserve)));
-        outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(times(2)) };
+        let mut outbox = Outbox::new([queue.as_str()])
+            .destination(queue.as_str(), scaled_bound(1 + u64::from(has_reserve)));
+        outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(scaled_bound(2)) };
         let monitor =
             Arc::new(OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.for_jobs());
         let store = StoreHandle::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());

@@ -53,10 +53,11 @@ impl Jobs {
     pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadJob>, JobError> {
         let (store, queue, mut after) = (&self.shared.store, &self.shared.queue, None::<Bytes>);
         let decode = |row: Listed| {
-            let (delivery, keyed) =
-                DecodedEntry::read(queue, &row.body).map(|job| (job.delivery, job.keyed)).unzip();
+            let (delivery, key_and_fingerprint) = DecodedEntry::read(queue, &row.body)
+                .map(|job| (job.delivery, job.key_and_fingerprint))
+                .unzip();
             let (reason, history) = (row.reason.clone().unwrap_or_default(), row.history.clone());
-            DeadJob { key: keyed.flatten().map(|(key, _)| key), delivery, reason, history, row }
+            DeadJob { key: key_and_fingerprint.flatten().map(|(key, _)| key), delivery, reason, history, row }
         };
         loop {
             let page = store.call(store.queue_store()?.list(queue, ListKind::Dead, after, limit)).await?;

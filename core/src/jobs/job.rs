@@ -113,11 +113,12 @@ impl Job {
     }
 
     pub(super) fn content(self, key: &DedupKey) -> Content {
-        let keyed = postcard::to_allocvec(&(key.encode(), self.fingerprint())).ok().map(Bytes::from);
+        let key_and_fingerprint =
+            postcard::to_allocvec(&(key.encode(), self.fingerprint())).ok().map(Bytes::from);
         let headers = self.headers.into_iter().map(|(name, value)| (name.into(), value)).collect();
         Content {
             address: Some(JOB_ADDRESS.to_owned()),
-            key: keyed,
+            key: key_and_fingerprint,
             headers,
             payload: self.payload,
             ..Content::default()
@@ -160,8 +161,9 @@ mod tests {
             entry.body,
             &b"\x01\0\x01\t\x07\x01\0\x01s\0\x01k\0\0\x01\neinmal:job\0\x01\x01h\x01v\0\x01\x02hi"[..]
         );
-        let DecodedEntry { delivery, keyed, .. } = DecodedEntry::read(&queue, &entry.body).unwrap();
-        assert_eq!(keyed, Some((key, None)));
+        let DecodedEntry { delivery, key_and_fingerprint, .. } =
+            DecodedEntry::read(&queue, &entry.body).unwrap();
+        assert_eq!(key_and_fingerprint, Some((key, None)));
         assert_eq!((delivery.payload().unwrap().as_ref(), delivery.header("h").count()), (&b"hi"[..], 1));
     }
 }

@@ -106,39 +106,42 @@ impl Jobs {
         let (until, mut pause) = (clock.monotonic().saturating_add(max), POLL_INITIAL);
         loop {
             // Subscribe before reading, because the job may end in between.
-            let held_here = self.shared.local.released(&key);
-            let (status, left) = (self.read(&key).await?, until.saturating_sub(clock.monotonic()));
+            let key_released = self.shared.local.released(&key);
+            let (status, remaining) =
+                (self.read_status(&key).await?, until.saturating_sub(clock.monotonic()));
             if !status.as_ref().is_some_and(Status::is_open) {
                 return Ok(status);
             }
-            if left.is_zero() {
+            if remaining.is_zero() {
                 return self.status(id).await;
             }
-            match held_here {
-                Some(unlock) => drop(unlock.run_until_cancelled(clock.sleep(left)).await),
-                None => clock.sleep(pause.min(left)).await,
+            match key_released {
+                Some(unlock) => drop(unlock.run_until_cancelled(clock.sleep(remaining)).await),
+                None => clock.sleep(pause.min(remaining)).await,
             }
             pause = (2 * pause).min(POLL_MAX);
         }
     }
 
-    async fn read(&self, key: &DedupKey) -> Result<Option<Status>, StoreError> {
+    async fn read_status(&self, key: &DedupKey) -> Result<Option<Status>, StoreError> {
         let record = self.shared.store.call(self.shared.store.get(key)).await?;
-        let is_left =
+        let is_released_without_entry =
             |record: &Record| matches!(record.phase, Phase::Released { .. }) && !record.is_accepted();
-        Ok(record.filter(|record| !is_left(record)).map(|record| Status::from_phase(record.phase)))
+        Ok(record
+            .filter(|record| !is_released_without_entry(record))
+            .map(|record| Status::from_phase(record.phase)))
     }
 
-    /// Applies `noting` and returns the status. The note is removed with the outcome, so the record is read for a job
+    /// Applies `request` and returns the status. The note is removed with the outcome, so the record is read for a job
     /// that has ended.
     async fn status_from_note(
         &self,
         key: &DedupKey,
-        noting: NoteRequest,
+        request: NoteRequest,
     ) -> Result<Option<Status>, StoreError> {
-        match self.shared.store.call(self.shared.store.queue_store()?.note(entry_id(key), noting)).await? {
+        match self.shared.store.call(self.shared.store.queue_store()?.note(entry_id(key), request)).await? {
             Some(progress) => Ok(Some(Status::open(progress))),
-            None => self.read(key).await,
+            None => self.read_status(key).await,
         }
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Actor, DeadLetterInfo, Operator, Result, Selection, all};
+use super::{Actor, DeadLetterInfo, Operator, Result, Selection, join_calls};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
 use crate::outbox::Content;
@@ -16,7 +16,7 @@ use crate::store::queue::{Entry, ListKind, Listed, MAX_BYTES, QueueName};
 use crate::store::system_tables::{archive_queue, encoding_error};
 
 /// The number of dead letters that are moved in one step.
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 
 /// A row of the archive. This is a stored format.
 #[derive(Serialize, Deserialize)]
@@ -44,11 +44,14 @@ impl Operator {
     /// # Errors
     /// When the store fails, or the selection is from the archive.
     pub async fn archive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
-        self.begin("archive", selection, false, actor).await?;
+        self.begin_action("archive", selection, false, actor).await?;
         Ok(self
             .move_all(selection, |queue, row| {
-                let archived =
-                    Archived { queue: queue.to_string(), at: self.ago(row.age), body: row.body.clone() };
+                let archived = Archived {
+                    queue: queue.to_string(),
+                    at: self.now_minus(row.age),
+                    body: row.body.clone(),
+                };
                 Some((archive_queue(), postcard::to_allocvec(&archived).ok()?.into()))
             })
             .await?)
@@ -59,7 +62,7 @@ impl Operator {
     /// # Errors
     /// When the store fails, or the selection is not from the archive.
     pub async fn unarchive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
-        self.begin("unarchive", selection, true, actor).await?;
+        self.begin_action("unarchive", selection, true, actor).await?;
         Ok(self.move_all(selection, |_, row| unpack(row).map(|(queue, _, body)| (queue, body))).await?)
     }
 
@@ -68,7 +71,7 @@ impl Operator {
     /// # Errors
     /// When the store fails, or the selection is not from the archive.
     pub async fn delete(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
-        self.begin("delete", selection, true, actor).await?;
+        self.begin_action("delete", selection, true, actor).await?;
         let mut removed = 0;
         for (queue, part) in &selection.parts {
             let numbers: Vec<_> = part.dead_letters.iter().map(|(number, _)| *number).collect();
@@ -79,15 +82,15 @@ impl Operator {
     }
 
     /// Checks that the selection is inside or outside the archive as `action` requires, and writes the audit entry.
-    pub(super) async fn begin(
+    pub(super) async fn begin_action(
         &self,
         action: &str,
         selection: &Selection,
-        of_archive: bool,
+        needs_archived: bool,
         actor: &Actor,
     ) -> Result<()> {
-        if selection.is_archived != of_archive {
-            let location = if of_archive { "in" } else { "outside" };
+        if selection.is_archived != needs_archived {
+            let location = if needs_archived { "in" } else { "outside" };
             return Err(InvalidSetting::new(
                 "selection",
                 format!("must consist of dead letters {location} the archive to {action} them"),
@@ -101,17 +104,19 @@ impl Operator {
     async fn move_all(
         &self,
         selection: &Selection,
-        to: impl Fn(&QueueName, &Listed) -> Option<(QueueName, Bytes)> + Sync,
+        destination: impl Fn(&QueueName, &Listed) -> Option<(QueueName, Bytes)> + Sync,
     ) -> Result<u64, StoreError> {
         let mut moved = 0;
         for (from, part) in &selection.parts {
-            let (mut rows, mut left) =
+            let (mut rows, mut remaining) =
                 (self.store.rows(from.clone(), ListKind::Dead), part.dead_letters.iter().peekable());
-            while left.peek().is_some() {
+            while remaining.peek().is_some() {
                 let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
-                while let Some((number, _)) = left.next_if(|_| numbers.len() < BATCH && bytes < MAX_BYTES) {
+                while let Some((number, _)) =
+                    remaining.next_if(|_| numbers.len() < BATCH_SIZE && bytes < MAX_BYTES)
+                {
                     let Some(row) = rows.seek(*number).await? else { continue };
-                    let (queue, body) = to(from, &row).ok_or_else(encoding_error)?;
+                    let (queue, body) = destination(from, &row).ok_or_else(encoding_error)?;
                     let key = Content::decode(&body).and_then(|content| content.ordering_key);
                     let order = xxh3_64(key.as_deref().unwrap_or(row.id.as_bytes()));
                     bytes += body.len();
@@ -123,7 +128,7 @@ impl Operator {
                         row.history,
                     )));
                 }
-                all(writes).await?;
+                join_calls(writes).await?;
                 moved += self.store.remove_rows(from, &numbers).await?;
             }
             self.store.remove_rows(from, &part.duplicates).await?;

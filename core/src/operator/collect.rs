@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::str::FromStr;
 
 use super::markers::{COLLECTED, marker};
-use super::{Filter, Operator, Result, all};
+use super::{Filter, Operator, Result, join_calls};
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, hex};
 use crate::error::StoreError;
@@ -51,7 +51,7 @@ impl Operator {
         self.queue()?;
         let calls: Vec<_> =
             dead_letters.iter().map(|dead_letter| self.collect_one(dead_letter, scope, reading)).collect();
-        Ok(all(calls).await?)
+        Ok(join_calls(calls).await?)
     }
 
     async fn collect_one(
@@ -60,16 +60,19 @@ impl Operator {
         scope: Option<&Scope>,
         reading: Reading,
     ) -> Result<Collected, StoreError> {
-        let Some((stored, reason)) = read(dead_letter, scope) else { return Ok(Collected::NoScope) };
+        let Some((stored, reason)) = parse_dead_letter(dead_letter, scope) else {
+            return Ok(Collected::NoScope);
+        };
         let entry = stored.entry(&consumer_queue(&stored.metadata.scope)).ok_or_else(encoding_error)?;
-        let description = text(dead_letter, "einmal-detail").or(text(dead_letter, "einmal-last-error"));
-        let history = history(number(dead_letter, "einmal-attempts").unwrap_or_default(), description);
+        let description =
+            header_text(dead_letter, "einmal-detail").or(header_text(dead_letter, "einmal-last-error"));
+        let history = history(header_number(dead_letter, "einmal-attempts").unwrap_or_default(), description);
         let store = self.call(self.queue()?.bury(entry, reason, history));
         if reading == Reading::Moves {
             return store.await.map(|()| Collected::Stored);
         }
 
-        let is_new = self.once(marker(COLLECTED, &stored)?, store).await?;
+        let is_new = self.run_with_marker(marker(COLLECTED, &stored)?, store).await?;
         Ok(if is_new { Collected::Stored } else { Collected::Known })
     }
 
@@ -96,27 +99,27 @@ impl Operator {
     }
 }
 
-fn text<'a>(dead_letter: &'a Delivery, name: &'a str) -> Option<&'a str> {
+fn header_text<'a>(dead_letter: &'a Delivery, name: &'a str) -> Option<&'a str> {
     std::str::from_utf8(dead_letter.header(name).last()??).ok()
 }
 
-fn number<T: FromStr>(dead_letter: &Delivery, name: &str) -> Option<T> {
-    text(dead_letter, name)?.parse().ok()
+fn header_number<T: FromStr>(dead_letter: &Delivery, name: &str) -> Option<T> {
+    header_text(dead_letter, name)?.parse().ok()
 }
 
 /// Reconstructs the original message and the code of its reason. The key comes from the dead letter's headers, never
 /// from its position in the dead-letter queue.
-fn read(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(StoredDeadLetter, String)> {
-    let time = |name| number(dead_letter, name).map(Timestamp::from_micros);
-    let of_header = |name| Scope::stored(text(dead_letter, name)?);
+fn parse_dead_letter(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(StoredDeadLetter, String)> {
+    let time = |name| header_number(dead_letter, name).map(Timestamp::from_micros);
+    let scope_from_header = |name| Scope::stored(header_text(dead_letter, name)?);
     let is_code = |code: &&str| {
         (1..=32).contains(&code.len()) && code.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
     };
-    let reason = text(dead_letter, "einmal-reason").filter(is_code).unwrap_or(FOREIGN);
-    let message_id = text(dead_letter, "einmal-id").and_then(|id| MessageId::new(id).ok());
-    let id = text(dead_letter, "einmal-letter-id").filter(|id| MessageId::new(id).is_ok());
+    let reason = header_text(dead_letter, "einmal-reason").filter(is_code).unwrap_or(FOREIGN);
+    let message_id = header_text(dead_letter, "einmal-id").and_then(|id| MessageId::new(id).ok());
+    let id = header_text(dead_letter, "einmal-letter-id").filter(|id| MessageId::new(id).is_ok());
     // In a queue, two messages with equal bytes are still distinct, so each gets a random ID.
-    let of_foreign = || {
+    let foreign_id = || {
         if dead_letter.position().offset().is_some() {
             crate::dead_letter::message_id(dead_letter)
         } else {
@@ -127,17 +130,19 @@ fn read(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(StoredDeadLett
         is_operation: id.is_some()
             && message_id.is_some()
             && ["attempts", "crash_loop", "rejected", "parked"].contains(&reason),
-        id: Some(id.map_or_else(of_foreign, str::to_owned)),
-        scope: of_header("einmal-scope").or(scope.cloned()).or_else(|| of_header("einmal-queue"))?,
+        id: Some(id.map_or_else(foreign_id, str::to_owned)),
+        scope: scope_from_header("einmal-scope")
+            .or(scope.cloned())
+            .or_else(|| scope_from_header("einmal-queue"))?,
         message_id,
         first_at: time("einmal-first-at"),
         last_at: time("einmal-last-at"),
     };
-    let in_log = text(dead_letter, "einmal-topic")
-        .zip(number(dead_letter, "einmal-partition").zip(number(dead_letter, "einmal-offset")));
+    let in_log = header_text(dead_letter, "einmal-topic")
+        .zip(header_number(dead_letter, "einmal-partition").zip(header_number(dead_letter, "einmal-offset")));
     let position = match in_log {
         Some((topic, (partition, offset))) => Position::in_log(topic, partition, offset),
-        None => text(dead_letter, "einmal-queue")
+        None => header_text(dead_letter, "einmal-queue")
             .map_or_else(|| dead_letter.position().clone(), Position::in_queue),
     };
     let mut headers = dead_letter.headers().to_vec();

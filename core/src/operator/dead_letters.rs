@@ -111,7 +111,7 @@ impl DeadLetterInfo {
         let delivery = stored.as_ref().map(|stored| stored.delivery.clone());
         let stored = stored.and_then(DecodedEntry::into_dead_letter);
         let metadata = stored.as_ref().map(|stored| &stored.metadata);
-        let before =
+        let failed_before =
             delivery.as_ref().and_then(|delivery| delivery.header(DeadLetter::FAILED_BEFORE).last()?);
         let dead_letter = Self {
             id: stored.as_ref().and_then(StoredDeadLetter::id).unwrap_or_else(|| listed.id.to_string()),
@@ -129,7 +129,7 @@ impl DeadLetterInfo {
             error: listed.history.last_error.clone(),
             attempts: listed.history.failures,
             redrives: stored.as_ref().map_or(0, StoredDeadLetter::redrives),
-            failed_before: before.map(|text| String::from_utf8_lossy(text).into_owned()),
+            failed_before: failed_before.map(|text| String::from_utf8_lossy(text).into_owned()),
             position: stored.as_ref().map(|stored| stored.delivery.position().to_string()),
             first_at: metadata.and_then(|metadata| metadata.first_at),
             at: metadata.and_then(|metadata| metadata.last_at).unwrap_or(at),
@@ -139,20 +139,20 @@ impl DeadLetterInfo {
         (dead_letter, stored)
     }
 
-    fn pattern(&self) -> String {
+    fn error_pattern(&self) -> String {
         let mask = |part: &str| {
             let word = part.trim_end_matches(|c: char| !c.is_alphanumeric());
             let has_digit = word.contains(|c: char| c.is_ascii_digit());
             if has_digit { part.replacen(word, "#", 1) } else { part.to_owned() }
         };
-        let is_end = |c: char| !c.is_alphanumeric() && !"-_".contains(c);
-        self.error.as_deref().unwrap_or_default().split_inclusive(is_end).map(mask).collect()
+        let ends_word = |c: char| !c.is_alphanumeric() && !"-_".contains(c);
+        self.error.as_deref().unwrap_or_default().split_inclusive(ends_word).map(mask).collect()
     }
 
     /// Returns the ID of its [`Group`].
     #[must_use]
     pub fn group(&self) -> String {
-        let hash = xxh3_64([&*self.scope, &self.reason, &self.pattern()].join("\0").as_bytes());
+        let hash = xxh3_64([&*self.scope, &self.reason, &self.error_pattern()].join("\0").as_bytes());
         format!("{:08x}", hash >> 32)
     }
 }
@@ -181,17 +181,17 @@ impl Operator {
         mut visit: impl FnMut(Match<'_>) -> ControlFlow<()> + Send,
     ) -> Result<(), StoreError> {
         let tables = self.store.all_counts().await?.into_iter().filter(|counts| counts.dead_letters() > 0);
-        let is_meant =
+        let is_searched =
             |queue: &QueueName| if filter.archived { *queue == archive_queue() } else { !is_internal(queue) };
-        let (mut seen, mut left) = (HashSet::new(), filter.limit.unwrap_or(usize::MAX));
-        for table in tables.map(|counts| counts.queue).filter(is_meant).collect::<Vec<_>>() {
+        let (mut seen, mut remaining) = (HashSet::new(), filter.limit.unwrap_or(usize::MAX));
+        for table in tables.map(|counts| counts.queue).filter(is_searched).collect::<Vec<_>>() {
             let mut rows = self.store.rows(table.clone(), ListKind::Dead);
             while let Some(row) = rows.next().await? {
                 let (dead_letter, stored) = match filter.archived {
-                    true => archive::dead_letter(&row, self.ago(row.age)),
-                    false => DeadLetterInfo::read(&table, &row, self.ago(row.age)),
+                    true => archive::dead_letter(&row, self.now_minus(row.age)),
+                    false => DeadLetterInfo::read(&table, &row, self.now_minus(row.age)),
                 };
-                if left == 0 {
+                if remaining == 0 {
                     return Ok(());
                 } else if !filter.matches(&dead_letter) {
                     continue;
@@ -199,7 +199,7 @@ impl Operator {
                 let has_id = stored.as_ref().is_some_and(|stored| stored.metadata.id.is_some());
                 let is_duplicate = has_id
                     && !seen.insert(xxh3_128([&*dead_letter.queue, &dead_letter.id].concat().as_bytes()));
-                left -= usize::from(!is_duplicate);
+                remaining -= usize::from(!is_duplicate);
                 if visit(Match { dead_letter, table: &table, number: row.number, is_duplicate }).is_break() {
                     return Ok(());
                 }
@@ -236,7 +236,7 @@ impl Operator {
         self.walk(filter, |Match { dead_letter, is_duplicate, .. }| {
             if !is_duplicate {
                 let (id, error, at) =
-                    (Some(dead_letter.group()), Some(dead_letter.pattern()), dead_letter.at);
+                    (Some(dead_letter.group()), Some(dead_letter.error_pattern()), dead_letter.at);
                 let (scope, reason, example) = (
                     dead_letter.scope.clone(),
                     dead_letter.reason.clone(),
@@ -249,9 +249,9 @@ impl Operator {
         })
         .await?;
 
-        let (mut shown, mut of_reason) = (Groups::default(), BTreeMap::<_, usize>::new());
+        let (mut shown, mut groups_per_reason) = (Groups::default(), BTreeMap::<_, usize>::new());
         for group in groups.largest_first() {
-            let count = of_reason.entry((group.scope.clone(), group.reason.clone())).or_default();
+            let count = groups_per_reason.entry((group.scope.clone(), group.reason.clone())).or_default();
             *count += 1;
             shown.add(group, *count <= MAX_GROUPS_PER_REASON);
         }
@@ -270,7 +270,7 @@ impl Groups {
         if !has_capacity && !self.0.contains_key(&key) {
             (key.2, group.id, group.error) = (None, None, None);
         }
-        self.0.entry(key).and_modify(|known| known.add(&group)).or_insert(group);
+        self.0.entry(key).and_modify(|existing| existing.add(&group)).or_insert(group);
     }
 
     fn largest_first(self) -> Vec<Group> {

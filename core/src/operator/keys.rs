@@ -257,11 +257,11 @@ impl Operator {
         record: &Record,
         fail: Option<FailReason>,
     ) -> Result<Decided, StoreError> {
-        let (usual, now) = (Policy::default().rules(), self.call(self.store.store_time()).await?);
+        let (default_rules, now) = (Policy::default().rules(), self.call(self.store.store_time()).await?);
         let retention = if record.is_accepted() {
             UNTIL_OUTCOME
         } else {
-            record.expires_at.since(now).max(usual.retention)
+            record.expires_at.since(now).max(default_rules.retention)
         };
         // The worker's limits are unknown here. The worker applies them at its next claim.
         let rules = Rules {
@@ -269,7 +269,7 @@ impl Operator {
             max_failures: i32::MAX.cast_unsigned(),
             max_crashes: i32::MAX.cast_unsigned(),
             max_delay: Duration::ZERO,
-            ..usual
+            ..default_rules
         };
         let request = ClaimRequest {
             key: key.clone(),
@@ -285,13 +285,13 @@ impl Operator {
             ClaimAnswer::Failed(_) => return Ok(REFUSED_FAILED),
             _ => return Ok(REFUSED_CLAIMED),
         };
-        let runs = claim.stage == Stage::Run;
-        let fail = fail.filter(|_| runs).map(|reason| Transition::Fail(Failing::ForGood(reason)));
-        for verb in fail.into_iter().chain([Transition::Release { delay: Duration::ZERO }]) {
-            if let SettleAnswer::Refused(_) = self.call(self.store.settle(&claim, verb)).await? {
+        let is_runnable = claim.stage == Stage::Run;
+        let fail = fail.filter(|_| is_runnable).map(|reason| Transition::Fail(Failing::ForGood(reason)));
+        for transition in fail.into_iter().chain([Transition::Release { delay: Duration::ZERO }]) {
+            if let SettleAnswer::Refused(_) = self.call(self.store.settle(&claim, transition)).await? {
                 return Ok(REFUSED_CLAIMED);
             }
         }
-        Ok(if runs { Decided::Done } else { REFUSED_PENDING })
+        Ok(if is_runnable { Decided::Done } else { REFUSED_PENDING })
     }
 }

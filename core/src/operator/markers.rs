@@ -33,7 +33,7 @@ pub(super) fn marker(kind: &str, dead_letter: &StoredDeadLetter) -> Result<Dedup
 
 impl Operator {
     /// Runs `work` and sets the marker, unless it is already set. Returns whether the work ran.
-    pub(super) async fn once(
+    pub(super) async fn run_with_marker(
         &self,
         key: DedupKey,
         work: impl Future<Output = Result<(), StoreError>>,

@@ -158,22 +158,25 @@ pub struct Redrive {
     entry: EntryId,
 }
 
-fn short(entry: EntryId) -> String {
+fn short_id(entry: EntryId) -> String {
     entry.to_string().chars().take(8).collect()
 }
 
 /// Returns the key under which a plan is accepted. Only accepted entries have a note.
-fn key_of(entry: EntryId) -> Result<DedupKey, StoreError> {
+fn plan_key(entry: EntryId) -> Result<DedupKey, StoreError> {
     let key = Scope::new(REDRIVES_PREFIX)
         .and_then(|scope| Ok(DedupKey::new(scope, MessageId::new(entry.to_string())?)));
     key.map_err(|_| encoding_error())
 }
 
-fn deltas<T: Copy + Default + std::ops::Sub<Output = T>>(rising: &[T]) -> Vec<T> {
-    rising.iter().scan(T::default(), |last, &number| Some(number - std::mem::replace(last, number))).collect()
+fn delta_encode<T: Copy + Default + std::ops::Sub<Output = T>>(ascending: &[T]) -> Vec<T> {
+    ascending
+        .iter()
+        .scan(T::default(), |last, &number| Some(number - std::mem::replace(last, number)))
+        .collect()
 }
 
-fn sums<T: Copy + Into<u64>>(deltas: &[T]) -> impl Iterator<Item = u64> {
+fn delta_decode<T: Copy + Into<u64>>(deltas: &[T]) -> impl Iterator<Item = u64> {
     deltas.iter().scan(0u64, |sum, &delta| {
         *sum = sum.saturating_add(delta.into());
         Some(*sum)
@@ -196,28 +199,34 @@ impl Operator {
         actor: &Actor,
     ) -> Result<Started> {
         let kinds = options.check(selection)?;
-        self.begin("redrive", selection, false, actor).await?;
+        self.begin_action("redrive", selection, false, actor).await?;
         let mut started = Started::default();
         for (queue, part) in &selection.parts {
-            let (claimed, sent) =
+            let (to_redrive, to_resend) =
                 (part.numbers_of_kind(&kinds), part.numbers_of_kind(&[DeadLetterKind::Sent]));
-            started.left += (part.dead_letters.len() - claimed.len() - sent.len()) as u64;
+            started.left += (part.dead_letters.len() - to_redrive.len() - to_resend.len()) as u64;
             self.store.remove_rows(queue, &part.duplicates).await?;
-            for numbers in sent.chunks(512) {
+            for numbers in to_resend.chunks(512) {
                 started.resent += self.call(self.queue()?.resend(queue, numbers.to_vec())).await?;
             }
-            if claimed.is_empty() {
+            if to_redrive.is_empty() {
                 continue;
             }
             let (actor, options) = (actor.clone(), options.clone());
-            let plan =
-                Plan { queue: queue.to_string(), at: self.now(), actor, options, numbers: deltas(&claimed) };
+            let plan = Plan {
+                queue: queue.to_string(),
+                at: self.now(),
+                actor,
+                options,
+                numbers: delta_encode(&to_redrive),
+            };
             let entry = new_row(
                 redrive_queue(queue),
                 serde_json::to_vec(&plan).map_err(|_| encoding_error())?.into(),
             );
-            started.redrives.push(short(entry.id));
-            let request = AcceptRequest { key: key_of(entry.id)?, fingerprint: None, failed_in: None, entry };
+            started.redrives.push(short_id(entry.id));
+            let request =
+                AcceptRequest { key: plan_key(entry.id)?, fingerprint: None, failed_in: None, entry };
             self.call(self.queue()?.accept(vec![request])).await?;
         }
         Ok(started)
@@ -239,18 +248,20 @@ impl Operator {
         {
             // Read the finished ones last, so that a redrive that ends in between is still found.
             for row in self.store.rows(counts.queue.clone(), ListKind::Waiting).all().await? {
-                let Some(noted) = self.call(self.queue()?.note(row.id, NoteRequest::Read)).await? else {
+                let Some(note_state) = self.call(self.queue()?.note(row.id, NoteRequest::Read)).await? else {
                     continue;
                 };
-                let state = match (noted.cancel, counts.is_held && !noted.note.is_empty()) {
+                let state = match (note_state.cancel, counts.is_held && !note_state.note.is_empty()) {
                     (true, _) => RedriveState::Stopping,
                     (false, true) => RedriveState::Running,
                     (false, false) => RedriveState::Waiting,
                 };
-                let mut redrive = read(&row, state, |total| Some(Progress::read(&noted.note)?.counts(total)));
+                let mut redrive =
+                    read_redrive(&row, state, |total| Some(Progress::read(&note_state.note)?.counts(total)));
                 // Only the cleanup is left for the next worker.
-                if let Some(idle) =
-                    redrive.as_mut().filter(|of| noted.cancel && !counts.is_held && of.counts.under_way == 0)
+                if let Some(idle) = redrive
+                    .as_mut()
+                    .filter(|redrive| note_state.cancel && !counts.is_held && redrive.counts.under_way == 0)
                 {
                     idle.state = RedriveState::Stopped;
                 }
@@ -263,7 +274,7 @@ impl Operator {
                     _ => RedriveState::Stopped,
                 };
                 all.retain(|redrive| redrive.entry != row.id);
-                all.extend(read(&row, state, |_| {
+                all.extend(read_redrive(&row, state, |_| {
                     serde_json::from_str(row.history.last_error.as_ref()?).ok()
                 }));
             }
@@ -283,13 +294,13 @@ impl Operator {
     }
 }
 
-fn read(
+fn read_redrive(
     row: &Listed,
     state: RedriveState,
     counts: impl FnOnce(usize) -> Option<RedriveCounts>,
 ) -> Option<Redrive> {
     let Plan { queue, at, actor, numbers, .. } = serde_json::from_slice(&row.body).ok()?;
-    let (id, total) = (short(row.id), numbers.len());
+    let (id, total) = (short_id(row.id), numbers.len());
     Some(Redrive { id, queue, actor, at, state, total, counts: counts(total)?, entry: row.id })
 }
 

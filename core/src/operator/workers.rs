@@ -17,9 +17,9 @@ use crate::store::system_tables::{Table, find};
 /// How often a worker polls the store for operator requests.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long workers respond to one request. A watcher renews its request after half of this time.
-const WATCHED_FOR: Duration = Duration::from_secs(30);
+const REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 /// A worker whose last report is older than this is considered gone.
-const FRESH: Duration = Duration::from_secs(5);
+const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 
 /// Each row is a request for reports.
 const WATCHERS: Table<()> = Table::new("watchers");
@@ -107,16 +107,16 @@ impl Operator {
             return Ok(Vec::new());
         }
         let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
-        let asked = watchers.iter().map(|row| row.age).filter(|age| *age < WATCHED_FOR).max();
-        if watchers.iter().all(|row| row.age > WATCHED_FOR / 2) {
+        let request_age = watchers.iter().map(|row| row.age).filter(|age| *age < REQUEST_LIFETIME).max();
+        if watchers.iter().all(|row| row.age > REQUEST_LIFETIME / 2) {
             WATCHERS.append(store, &()).await?;
-            WATCHERS.remove_expired(store, &watchers, WATCHED_FOR).await?;
+            WATCHERS.remove_expired(store, &watchers, REQUEST_LIFETIME).await?;
         }
-        self.store.clock.sleep((2 * POLL_INTERVAL).saturating_sub(asked.unwrap_or_default())).await;
+        self.store.clock.sleep((2 * POLL_INTERVAL).saturating_sub(request_age.unwrap_or_default())).await;
 
         let rows = REPORTS.read(store).await?;
-        REPORTS.remove_expired(store, &rows, FRESH).await?;
-        let reports = rows.into_iter().filter(|row| row.age < FRESH).filter_map(|row| row.value);
+        REPORTS.remove_expired(store, &rows, MAX_REPORT_AGE).await?;
+        let reports = rows.into_iter().filter(|row| row.age < MAX_REPORT_AGE).filter_map(|row| row.value);
         let last: BTreeMap<_, _> =
             reports.map(|report| ((report.scope.clone(), report.worker), report)).collect();
         Ok(last.into_values().collect())
@@ -132,10 +132,10 @@ impl Operator {
             return Ok(());
         }
         let (store, watchers) = (&self.store, WATCHERS.read(&self.store).await?);
-        if watchers.iter().any(|row| row.age < WATCHED_FOR) {
+        if watchers.iter().any(|row| row.age < REQUEST_LIFETIME) {
             return REPORTS.append(store, report).await;
         }
-        WATCHERS.remove_expired(store, &watchers, WATCHED_FOR).await?;
-        REPORTS.remove_expired(store, &REPORTS.read(store).await?, FRESH).await
+        WATCHERS.remove_expired(store, &watchers, REQUEST_LIFETIME).await?;
+        REPORTS.remove_expired(store, &REPORTS.read(store).await?, MAX_REPORT_AGE).await
     }
 }

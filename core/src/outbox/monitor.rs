@@ -16,8 +16,8 @@ use crate::store::queue::{Counts, Entry, QueueName};
 use crate::store::system_tables::is_internal;
 
 /// How long the store's counts are cached. The second value applies while the outbox is full.
-const FRESH: Duration = Duration::from_secs(1);
-const FRESH_WHEN_FULL: Duration = Duration::from_millis(100);
+const CACHE_TTL: Duration = Duration::from_secs(1);
+const CACHE_TTL_WHEN_FULL: Duration = Duration::from_millis(100);
 /// How long a message may wait for a relay before a warning is logged.
 const NO_RELAY_AFTER: Duration = Duration::from_secs(10);
 /// The same for other queues in the store, which may only be waiting for their next worker.
@@ -28,7 +28,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct OutboxMonitor {
     pub(super) outbox: Outbox,
     store: Arc<dyn DedupStore>,
-    destinations: Vec<Declared>,
+    destinations: Vec<DeclaredDestination>,
     total: Level,
     /// Set if this guards a job queue, which changes the wording of errors and warnings.
     is_job_queue: bool,
@@ -48,7 +48,7 @@ pub(crate) struct OutboxMonitor {
 type Refresh = (Duration, Result<(), StoreError>);
 
 #[derive(Debug)]
-struct Declared {
+struct DeclaredDestination {
     queue: QueueName,
     level: Level,
     relay: Arc<Notify>,
@@ -82,10 +82,11 @@ impl Level {
     }
 
     /// Returns the limit that is reached, and its unit.
-    fn reached(&self) -> Option<(u64, &'static str)> {
-        let both =
+    fn reached_limit(&self) -> Option<(u64, &'static str)> {
+        let limits =
             [(&self.messages, self.bound.messages, "messages"), (&self.bytes, self.bound.bytes, "bytes")];
-        both.into_iter()
+        limits
+            .into_iter()
             .find(|(now, max, _)| now.load(Ordering::Relaxed) >= *max)
             .map(|(_, max, unit)| (max, unit))
     }
@@ -104,7 +105,12 @@ impl OutboxMonitor {
         let declared = |(name, bound): &(String, Bound)| {
             let queue = QueueName::new(name)?;
             let relay = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
-            Ok(Declared { queue, level: Level::new(*bound)?, relay, is_unattended: AtomicBool::new(false) })
+            Ok(DeclaredDestination {
+                queue,
+                level: Level::new(*bound)?,
+                relay,
+                is_unattended: AtomicBool::new(false),
+            })
         };
         let destinations = outbox.destinations.iter().map(declared).collect::<Result<_, InvalidSetting>>()?;
         Ok(Self {
@@ -162,7 +168,7 @@ impl OutboxMonitor {
     }
 
     /// Records that `entries` are durable, and wakes their relays.
-    pub(crate) fn stored(&self, entries: &[Entry]) {
+    pub(crate) fn record_stored(&self, entries: &[Entry]) {
         for entry in entries {
             self.total.add(entry);
             if let Some(declared) = self.destinations.iter().find(|declared| declared.queue == entry.queue) {
@@ -197,20 +203,20 @@ impl OutboxMonitor {
 
     async fn refresh(&self) -> Result<(), StoreError> {
         if self.is_stale() {
-            let _only = self.refresh_lock.lock().await;
+            let _guard = self.refresh_lock.lock().await;
             if self.is_stale() {
                 let queue = self.store.queue().ok_or_else(crate::store::no_queue_error)?;
                 let counts = timeout(&*self.clock, REFRESH_TIMEOUT, queue.look()).await;
-                let seen = counts
+                let result = counts
                     .unwrap_or_else(|| Err(timeout_error(REFRESH_TIMEOUT)))
                     .map(|counts| self.update(&counts));
-                *self.last_refresh() = Some((self.clock.monotonic(), seen));
+                *self.last_refresh() = Some((self.clock.monotonic(), result));
             }
         }
         match &*self.last_refresh() {
             // If the store is unavailable, the claim reports that.
             Some((_, Err(error))) if !error.is_retryable() => Err(error.clone()),
-            _ => self.full().map_or(Ok(()), Err),
+            _ => self.full_error().map_or(Ok(()), Err),
         }
     }
 
@@ -219,22 +225,31 @@ impl OutboxMonitor {
     }
 
     fn is_stale(&self) -> bool {
-        self.last_refresh().as_ref().is_none_or(|(at, seen)| {
-            let fresh = if seen.is_ok() && self.full().is_none() { FRESH } else { FRESH_WHEN_FULL };
-            self.clock.monotonic() >= *at + fresh
+        self.last_refresh().as_ref().is_none_or(|(at, result)| {
+            let ttl =
+                if result.is_ok() && self.full_error().is_none() { CACHE_TTL } else { CACHE_TTL_WHEN_FULL };
+            self.clock.monotonic() >= *at + ttl
         })
     }
 
     fn update(&self, counts: &[Counts]) {
-        let counts: &[_] = &counts.iter().filter(|of| !is_internal(&of.queue)).cloned().collect::<Vec<_>>();
-        let with_dead = |(messages, bytes): (u64, u64), of: &Counts| {
-            (messages + of.waiting + of.dead_letters(), bytes + of.bytes + of.dead_bytes)
+        let counts: &[_] = &counts
+            .iter()
+            .filter(|queue_counts| !is_internal(&queue_counts.queue))
+            .cloned()
+            .collect::<Vec<_>>();
+        let with_dead = |(messages, bytes): (u64, u64), queue_counts: &Counts| {
+            (
+                messages + queue_counts.waiting + queue_counts.dead_letters(),
+                bytes + queue_counts.bytes + queue_counts.dead_bytes,
+            )
         };
         self.total.set(counts.iter().fold((0, 0), with_dead));
-        for Declared { queue, level, is_unattended, .. } in &self.destinations {
-            let counts = counts.iter().find(|of| of.queue == *queue);
-            level.set(counts.map_or((0, 0), |of| (of.waiting, of.bytes)));
-            let unattended = counts.filter(|of| !of.is_held && of.oldest >= Some(NO_RELAY_AFTER));
+        for DeclaredDestination { queue, level, is_unattended, .. } in &self.destinations {
+            let counts = counts.iter().find(|queue_counts| queue_counts.queue == *queue);
+            level.set(counts.map_or((0, 0), |queue_counts| (queue_counts.waiting, queue_counts.bytes)));
+            let unattended = counts
+                .filter(|queue_counts| !queue_counts.is_held && queue_counts.oldest >= Some(NO_RELAY_AFTER));
             let was_reported = is_unattended.swap(unattended.is_some(), Ordering::Relaxed);
             if let Some(Counts { waiting, .. }) =
                 unattended.filter(|_| !was_reported && !self.is_stopping.load(Ordering::Relaxed))
@@ -261,10 +276,11 @@ impl OutboxMonitor {
         let (now, mut orphans) =
             (self.clock.monotonic(), self.orphans.lock().unwrap_or_else(PoisonError::into_inner));
         let before = std::mem::take(&mut *orphans);
-        for Counts { queue, waiting, .. } in counts
-            .iter()
-            .filter(|of| !of.is_held && of.oldest.is_some() && self.find(of.queue.as_str()).is_none())
-        {
+        for Counts { queue, waiting, .. } in counts.iter().filter(|queue_counts| {
+            !queue_counts.is_held
+                && queue_counts.oldest.is_some()
+                && self.find(queue_counts.queue.as_str()).is_none()
+        }) {
             let mut since = before.get(queue).copied().unwrap_or(Some(now));
             if since.take_if(|since| now >= *since + ORPHANED_AFTER).is_some() {
                 tracing::warn!(
@@ -277,22 +293,22 @@ impl OutboxMonitor {
         }
     }
 
-    fn full(&self) -> Option<StoreError> {
-        let (what, who, total) = match self.is_job_queue {
+    fn full_error(&self) -> Option<StoreError> {
+        let (component, reader, total) = match self.is_job_queue {
             true => ("queue", "worker", "this queue's `bound`"),
             false => ("outbox", "relay", "`Outbox::total`"),
         };
-        let of_one = self.destinations.iter().find_map(|Declared { queue, level, .. }| {
-            let (max, unit) = level.reached()?;
+        let full_destination = self.destinations.iter().find_map(|DeclaredDestination { queue, level, .. }| {
+            let (max, unit) = level.reached_limit()?;
             Some(format!(
-                "the {what} is full: {max} {unit} wait for {:?}; run its {who}, or raise its limit",
+                "the {component} is full: {max} {unit} wait for {:?}; run its {reader}, or raise its limit",
                 queue.as_str()
             ))
         });
-        let message = of_one.or_else(|| {
-            let (max, unit) = self.total.reached()?;
+        let message = full_destination.or_else(|| {
+            let (max, unit) = self.total.reached_limit()?;
             Some(format!(
-                "the {what} is full: the store's queues hold {max} {unit}; run their {who}s, resend or discard dead letters, \
+                "the {component} is full: the store's queues hold {max} {unit}; run their {reader}s, resend or discard dead letters, \
                  or raise {total}"
             ))
         });
@@ -309,14 +325,14 @@ mod tests {
 
     #[tokio::test]
     async fn fresh_counts_are_read_without_taking_the_lock() {
-        let open = OutboxMonitor::new(
+        let monitor = OutboxMonitor::new(
             Outbox::new(["mail"]),
             Arc::new(MemoryStore::default()),
             Arc::new(SystemClock),
         )
         .unwrap();
-        *open.last_refresh() = Some((SystemClock.monotonic() + Duration::from_secs(3600), Ok(())));
-        let _held = open.refresh_lock.lock().await;
-        assert!(matches!(open.refresh().now_or_never(), Some(Ok(()))));
+        *monitor.last_refresh() = Some((SystemClock.monotonic() + Duration::from_secs(3600), Ok(())));
+        let _held = monitor.refresh_lock.lock().await;
+        assert!(matches!(monitor.refresh().now_or_never(), Some(Ok(()))));
     }
 }

@@ -69,7 +69,7 @@ struct Draft {
     ids: BTreeSet<EntryId>,
     unnamed: u32,
     bytes: usize,
-    continues: Option<Delivery>,
+    traced_delivery: Option<Delivery>,
     is_closed: bool,
 }
 
@@ -89,7 +89,7 @@ impl Sender {
     }
 
     /// [Closes](Self::close) the sender, and returns its entries if there are any.
-    pub(crate) fn sent(&self) -> Option<Arc<[Entry]>> {
+    pub(crate) fn take_entries(&self) -> Option<Arc<[Entry]>> {
         Some(self.close()).filter(|entries| !entries.is_empty()).map(Into::into)
     }
 
@@ -100,7 +100,7 @@ impl Sender {
     /// Propagates the trace context of `delivery` to the messages that are sent from now on.
     #[must_use]
     pub fn continuing(self, delivery: &Delivery) -> Self {
-        self.draft().continues = delivery.traceparent().map(|_| delivery.clone());
+        self.draft().traced_delivery = delivery.traceparent().map(|_| delivery.clone());
         self
     }
 
@@ -159,7 +159,7 @@ impl Sender {
         let mut trace = outbox.outbox.trace.as_ref().map(|trace| trace()).unwrap_or_default();
         trace.retain(|(_, value)| !value.is_empty());
         if trace.is_empty() {
-            trace.extend(self.draft().continues.iter().flat_map(Delivery::trace_context));
+            trace.extend(self.draft().traced_delivery.iter().flat_map(Delivery::trace_context));
         }
         headers.extend(trace.into_iter().map(|(name, value)| (name.into(), value.into())));
     }
@@ -168,7 +168,11 @@ impl Sender {
     /// be sent afterwards.
     pub fn discard(&self) {
         let mut draft = self.draft();
-        *draft = Draft { continues: draft.continues.take(), is_closed: draft.is_closed, ..Draft::default() };
+        *draft = Draft {
+            traced_delivery: draft.traced_delivery.take(),
+            is_closed: draft.is_closed,
+            ..Draft::default()
+        };
     }
 
     /// Closes the sender and returns its entries. Nothing can be sent afterwards.

@@ -77,8 +77,8 @@ impl StoredDeadLetter {
         let id = id.clone()?;
         Some(match last_at.filter(|_| !is_operation && self.delivery.position().offset().is_none()) {
             Some(at) => {
-                let message_key = message_id.as_ref().map_or("", MessageId::as_str);
-                format!("{:032x}", xxh3_128(format!("{id} {} {message_key}", at.as_micros()).as_bytes()))
+                let message_id = message_id.as_ref().map_or("", MessageId::as_str);
+                format!("{:032x}", xxh3_128(format!("{id} {} {message_id}", at.as_micros()).as_bytes()))
             }
             None => id,
         })
@@ -114,7 +114,8 @@ impl StoredDeadLetter {
             (DeadLetter::FAILED_BEFORE, cause),
         ];
         let mut headers = self.delivery.headers().to_vec();
-        headers.retain(|(name, _)| !added.iter().any(|(ours, _)| name.eq_ignore_ascii_case(ours)));
+        headers
+            .retain(|(name, _)| !added.iter().any(|(added_name, _)| name.eq_ignore_ascii_case(added_name)));
         headers.extend(added.map(|(name, value)| (name.into(), Some(value.into()))));
         let metadata = Metadata {
             id: None,

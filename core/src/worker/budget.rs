@@ -17,49 +17,49 @@ use crate::message::delivery::{Delivery, Position};
 pub(super) struct Budget {
     limits: Limits,
     health: HealthCell,
-    used: Mutex<Used>,
+    used: Mutex<Usage>,
     freed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Used {
+struct Usage {
     /// The deliveries in flight, each with its arrival time.
     deliveries: Slab<(Duration, Delivery)>,
     bytes: usize,
-    holds: BTreeMap<Cause, usize>,
+    holds: BTreeMap<BlockCause, usize>,
     intake_waits: bool,
     freeing: bool,
 }
 
-impl Used {
-    fn held_by(&self, cause: Cause) -> usize {
+impl Usage {
+    fn blocked_count(&self, cause: BlockCause) -> usize {
         self.holds.get(&cause).copied().unwrap_or_default()
     }
 }
 
 /// Why a delivery is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Cause {
+pub(super) enum BlockCause {
     /// It waits for a running duplicate or for its backoff.
     Waiting,
     /// The store is unavailable. The intake stops until it is back.
     Store,
     DeadLetters,
-    LookUps,
+    IdLookup,
     /// Consecutive messages in its lane are failing.
     Failures,
     /// Its handler is run again and again without an attempt being counted.
     Retries,
 }
 
-impl Cause {
+impl BlockCause {
     /// Returns the name of the corresponding health issue.
     const fn issue_name(self) -> Option<&'static str> {
         match self {
             Self::Waiting => None,
             Self::Store => Some("store"),
             Self::DeadLetters => Some("dead letters"),
-            Self::LookUps => Some("look-ups of message ids"),
+            Self::IdLookup => Some("look-ups of message ids"),
             Self::Failures => Some("failures"),
             Self::Retries => Some("retries"),
         }
@@ -67,16 +67,16 @@ impl Cause {
 
     /// Whether it affects every message, so that the process can't work.
     const fn fails_readiness(self) -> bool {
-        matches!(self, Self::Store | Self::LookUps)
+        matches!(self, Self::Store | Self::IdLookup)
     }
 }
 
 /// Counts a blocked delivery while it lives. A health issue clears when the last hold with its cause is dropped.
 #[derive(Debug)]
-pub(super) struct Hold(Arc<Budget>, Cause);
+pub(super) struct Hold(Arc<Budget>, BlockCause);
 
 impl Hold {
-    pub(super) fn because(self, reason: String) -> Self {
+    pub(super) fn with_reason(self, reason: String) -> Self {
         match self.1.issue_name() {
             Some(name) if self.1.fails_readiness() => self.0.health.fail_readiness(name, reason),
             Some(name) => _ = self.0.health.degrade_quietly(name, reason),
@@ -113,17 +113,18 @@ impl Budget {
         Self { limits, health, used: Mutex::default(), freed: Notify::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Used> {
+    fn lock(&self) -> MutexGuard<'_, Usage> {
         self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns how much more the intake may take now.
     pub(super) fn capacity(&self) -> Amount {
         let mut used = self.lock();
-        let bound = Amount { messages: self.limits.deliveries, bytes: self.limits.bytes };
-        let is_open = used.held_by(Cause::Waiting) < self.limits.waiting && used.held_by(Cause::Store) == 0;
+        let limit = Amount { messages: self.limits.deliveries, bytes: self.limits.bytes };
+        let is_open = used.blocked_count(BlockCause::Waiting) < self.limits.waiting
+            && used.blocked_count(BlockCause::Store) == 0;
         let capacity = if is_open {
-            bound - Amount { messages: used.deliveries.len(), bytes: used.bytes }
+            limit - Amount { messages: used.deliveries.len(), bytes: used.bytes }
         } else {
             Amount::default()
         };
@@ -138,7 +139,7 @@ impl Budget {
         }
     }
 
-    fn wake_intake(&self, mut used: MutexGuard<'_, Used>) {
+    fn wake_intake(&self, mut used: MutexGuard<'_, Usage>) {
         if !used.freeing && std::mem::take(&mut used.intake_waits) {
             drop(used);
             self.freed.notify_one();
@@ -146,7 +147,7 @@ impl Budget {
     }
 
     /// Registers `deliveries`, and returns an index for each.
-    pub(super) fn take<'a>(
+    pub(super) fn register<'a>(
         &self,
         at: Duration,
         deliveries: impl Iterator<Item = &'a Delivery>,
@@ -173,7 +174,7 @@ impl Budget {
         Freeing(self)
     }
 
-    pub(super) fn hold(self: &Arc<Self>, cause: Cause) -> Hold {
+    pub(super) fn hold(self: &Arc<Self>, cause: BlockCause) -> Hold {
         *self.lock().holds.entry(cause).or_default() += 1;
         Hold(Arc::clone(self), cause)
     }
@@ -187,8 +188,8 @@ impl Budget {
     }
 
     /// Returns the number of deliveries in flight, their size, and the number that are waiting.
-    pub(super) fn gauges(&self) -> (usize, usize, usize) {
+    pub(super) fn usage(&self) -> (usize, usize, usize) {
         let used = self.lock();
-        (used.deliveries.len(), used.bytes, used.held_by(Cause::Waiting))
+        (used.deliveries.len(), used.bytes, used.blocked_count(BlockCause::Waiting))
     }
 }

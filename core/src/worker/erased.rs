@@ -10,20 +10,20 @@ use crate::flow::Message;
 use crate::flow::disposition::{Later, Settled};
 
 /// An [`Incoming`] whose ack is boxed.
-pub(crate) struct Arrived {
+pub(crate) struct ErasedIncoming {
     pub(super) message: Message,
     pub(super) assignment: Assignment,
     pub(super) ack: Box<dyn AnyAck>,
 }
 
-fn erase(Incoming { delivery, assignment, ack }: Incoming<impl Ack>) -> Arrived {
-    Arrived { message: Message::new(delivery), assignment, ack: Box::new(ack) }
+fn erase(Incoming { delivery, assignment, ack }: Incoming<impl Ack>) -> ErasedIncoming {
+    ErasedIncoming { message: Message::new(delivery), assignment, ack: Box::new(ack) }
 }
 
 pub(super) trait AnyAck: Send {
     fn settle(self: Box<Self>, settled: &Settled);
 
-    fn release(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool>;
+    fn requeue(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool>;
 }
 
 impl<A: Ack> AnyAck for A {
@@ -31,33 +31,33 @@ impl<A: Ack> AnyAck for A {
         self.settle_as(settled);
     }
 
-    fn release(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool> {
+    fn requeue(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool> {
         if reason == Later::Failed { self.return_failed(delay) } else { self.return_later(delay) }
     }
 }
 
 pub(super) trait AnySource: Send {
-    fn next(&mut self) -> BoxFuture<'_, Option<Arrived>>;
+    fn next(&mut self) -> BoxFuture<'_, Option<ErasedIncoming>>;
 
     /// Like `next`, but returns `None` instead of waiting.
-    fn try_next(&mut self) -> Option<Option<Arrived>>;
+    fn try_next(&mut self) -> Option<Option<ErasedIncoming>>;
 }
 
 impl<S: Source> AnySource for S {
-    fn next(&mut self) -> BoxFuture<'_, Option<Arrived>> {
+    fn next(&mut self) -> BoxFuture<'_, Option<ErasedIncoming>> {
         Box::pin(Source::next(self).map(|next| next.map(erase)))
     }
 
-    fn try_next(&mut self) -> Option<Option<Arrived>> {
+    fn try_next(&mut self) -> Option<Option<ErasedIncoming>> {
         Some(Source::next(self).now_or_never()?.map(erase))
     }
 }
-impl AnySource for tokio::sync::mpsc::Receiver<Arrived> {
-    fn next(&mut self) -> BoxFuture<'_, Option<Arrived>> {
+impl AnySource for tokio::sync::mpsc::Receiver<ErasedIncoming> {
+    fn next(&mut self) -> BoxFuture<'_, Option<ErasedIncoming>> {
         Box::pin(self.recv())
     }
 
-    fn try_next(&mut self) -> Option<Option<Arrived>> {
+    fn try_next(&mut self) -> Option<Option<ErasedIncoming>> {
         self.recv().now_or_never()
     }
 }

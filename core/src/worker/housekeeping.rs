@@ -8,7 +8,7 @@ use crate::flow::disposition::Unsettled;
 use crate::names;
 use crate::outbox::OutboxMonitor;
 
-const EVERY: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until it is dropped.
 pub(super) async fn run_housekeeping(shared: &Shared) {
@@ -18,11 +18,11 @@ pub(super) async fn run_housekeeping(shared: &Shared) {
         // These must run even if no message arrives.
         shared.flow.client.store.start_maintenance();
         shared.flow.outbox.iter().for_each(OutboxMonitor::watch);
-        shared.flow.clock.sleep(EVERY).await;
+        shared.flow.clock.sleep(INTERVAL).await;
         let mode = shared.flow.mode.get();
         metrics::gauge!(names::MODE, "scope" => shared.flow.client.scope_label.clone())
             .set(f64::from(mode as u8));
-        in_flight(shared);
+        export_in_flight_gauges(shared);
         if let Some(error) = shared.flow.client.store.maintenance_error()
             && error.is_fatal()
             && mode.is_enforced()
@@ -36,8 +36,8 @@ pub(super) async fn run_housekeeping(shared: &Shared) {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
-fn in_flight(shared: &Shared) {
-    let (deliveries, bytes, waiting) = shared.budget.gauges();
+fn export_in_flight_gauges(shared: &Shared) {
+    let (deliveries, bytes, waiting) = shared.budget.usage();
     let scope = || shared.flow.client.scope_label.clone();
     metrics::gauge!(names::IN_FLIGHT, "scope" => scope()).set(deliveries as f64);
     metrics::gauge!(names::IN_FLIGHT_BYTES, "scope" => scope()).set(bytes as f64);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Shared;
-use super::erased::{AnyAck, Arrived};
+use super::erased::{AnyAck, ErasedIncoming};
 use super::source::Assignment;
 use super::summary::FinalResult;
 use super::wait::WaitState;
@@ -33,12 +33,12 @@ pub(super) struct InFlight {
 
 impl InFlight {
     /// Registers the deliveries that have arrived.
-    pub(super) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<Arrived>) -> Vec<Self> {
+    pub(super) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<ErasedIncoming>) -> Vec<Self> {
         let received_at = shared.flow.clock.monotonic();
         let indexes =
-            shared.budget.take(received_at, arrived.iter().map(|incoming| &incoming.message.delivery));
-        shared.counters.received(arrived.len() as u64);
-        let item = |(Arrived { message, assignment, ack }, budget_index)| {
+            shared.budget.register(received_at, arrived.iter().map(|incoming| &incoming.message.delivery));
+        shared.counters.record_received(arrived.len() as u64);
+        let item = |(ErasedIncoming { message, assignment, ack }, budget_index)| {
             let shared = Arc::clone(shared);
             Self { message, wait_state: None, assignment, ack: Some(ack), shared, received_at, budget_index }
         };
@@ -49,28 +49,28 @@ impl InFlight {
     pub(super) async fn identify(&mut self) -> Result<(), Unsettled> {
         let (flow, closing) = (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
         flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
-        self.wait_state.iter_mut().for_each(|wait_state| wait_state.identified());
+        self.wait_state.iter_mut().for_each(|wait_state| wait_state.record_identified());
         Ok(())
     }
 
-    pub(super) fn claimed(&mut self, claimed: &Claimed) {
+    pub(super) fn record_claim(&mut self, claimed: &Claimed) {
         if let (Some(wait_state), Ok(lease)) = (&mut self.wait_state, claimed) {
-            wait_state.claimed(&lease.claim().stage);
+            wait_state.record_claim(&lease.claim().stage);
         }
     }
 
-    pub(super) fn member<'a>(&'a mut self, claimed: &'a mut Claimed) -> BatchMember<'a> {
-        self.claimed(claimed);
+    pub(super) fn batch_member<'a>(&'a mut self, claimed: &'a mut Claimed) -> BatchMember<'a> {
+        self.record_claim(claimed);
         BatchMember { claimed, delivery: &self.message.delivery, stop: self.stop() }
     }
 
-    /// Lingers for more messages, if this is the first of `have` messages in a batch that is not full. Returns
+    /// Lingers for more messages, if this is the first of `batch_len` messages in a batch that is not full. Returns
     /// whether it waited.
-    pub(super) async fn wait_for_batch(&mut self, have: usize, arrived: &Notify) -> bool {
+    pub(super) async fn wait_for_batch(&mut self, batch_len: usize, arrived: &Notify) -> bool {
         let (flow, closing) = (&self.shared.flow, self.closing());
         let Some((max, wait)) = self.shared.batch(flow.mode.get()) else { return false };
         let left = (self.received_at + wait).saturating_sub(flow.clock.monotonic());
-        if have >= max || left.is_zero() {
+        if batch_len >= max || left.is_zero() {
             return false;
         }
         let _scheduled = flow.client.activity.progressing();
@@ -119,7 +119,7 @@ impl InFlight {
             return false;
         };
         let _waiting = self.shared.flow.client.activity.waiting(Wait::Requeue);
-        let returned = ack.release(reason, delay).await;
+        let returned = ack.requeue(reason, delay).await;
         if returned {
             self.ack = None;
             self.shared.counters.record_result(if reason == Later::InProgress {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::erased::{AnySource, Arrived};
+use super::erased::{AnySource, ErasedIncoming};
 use super::in_flight::InFlight;
 use super::quota::Amount;
 use super::task_queues::TaskQueues;
@@ -23,7 +23,7 @@ const MAX_BATCH: usize = 64;
 pub(super) async fn run_intake(
     shared: &Arc<Shared>,
     source: &mut dyn AnySource,
-    mut redriven: Option<mpsc::Receiver<Arrived>>,
+    mut redriven: Option<mpsc::Receiver<ErasedIncoming>>,
     lanes: Lanes,
     tasks: Spawner,
 ) {
@@ -52,12 +52,13 @@ pub(super) async fn run_intake(
             next = if capacity.is_used_up() || arrived.len() == MAX_BATCH { None } else { source.try_next() };
         }
         let (is_full, has_ended) = (arrived.len() == MAX_BATCH, matches!(next, Some(None)));
-        let sort = |item: InFlight| {
+        let route_to_lane = |item: InFlight| {
             let Some(lane) = lanes.lane_id(&item.message.delivery) else { return Some(item) };
             ordered.push((lane, item));
             None
         };
-        unordered.receive(InFlight::receive(shared, &mut arrived).into_iter().filter_map(sort).collect());
+        unordered
+            .receive(InFlight::receive(shared, &mut arrived).into_iter().filter_map(route_to_lane).collect());
         for id in queues.push(ordered.drain(..)) {
             tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id));
         }

@@ -19,9 +19,9 @@ use self::failure_streak::FailureStreak;
 use super::Shared;
 use super::in_flight::InFlight;
 use super::ordering::LaneId;
-use super::pipeline::{Done, Pipeline};
+use super::pipeline::{PendingOutcome, Pipeline};
 use super::task_queues::TaskQueues;
-use super::wait::{local_claim, settle_or_wait};
+use super::wait::{key_release_token, settle_or_wait};
 use crate::claim::Failing;
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
@@ -46,10 +46,10 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
     };
     loop {
         queues.take(&id, depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
-        let (have, mut waits) = (lane.window.len(), None);
+        let (batch_len, mut wait_reason) = (lane.window.len(), None);
         if let Some(head) = lane.window.front_mut() {
-            if !lane.pipeline.during(head.wait_for_batch(have, &arrived)).await {
-                waits = lane.advance().await;
+            if !lane.pipeline.write_during(head.wait_for_batch(batch_len, &arrived)).await {
+                wait_reason = lane.advance().await;
             }
         } else if lane.pipeline.len() > 0 {
             tokio::select! {
@@ -57,11 +57,11 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
                 () = lane.pipeline.step() => {}
                 () = arrived.notified() => {}
             }
-        } else if queues.end(&id) {
+        } else if queues.remove_if_empty(&id) {
             return;
         }
-        if waits.is_some() || lane.pipeline.is_broken() {
-            Box::pin(lane.wait(waits)).await;
+        if wait_reason.is_some() || lane.pipeline.has_failed_write() {
+            Box::pin(lane.wait(wait_reason)).await;
         }
     }
 }
@@ -86,8 +86,8 @@ struct Lane<'a> {
 /// If the worker is dropped, the results of a finished batch handler are stored along with the pipeline's outcomes.
 impl Drop for Lane<'_> {
     fn drop(&mut self) {
-        for completion in self.claims.as_mut_slice().iter_mut().filter_map(batch::take_done) {
-            self.pipeline.push(Done::new(completion, None));
+        for completion in self.claims.as_mut_slice().iter_mut().filter_map(batch::take_completion) {
+            self.pipeline.push(PendingOutcome::new(completion, None));
         }
     }
 }
@@ -100,67 +100,72 @@ impl Lane<'_> {
         let _ = self.pipeline.step().now_or_never();
         // The broker redelivers these to the next owner of their partition.
         self.window.retain(|item| !item.is_closing());
-        if let Some(waits) = self.identify().await {
-            return Some(waits);
+        if let Some(wait_reason) = self.identify().await {
+            return Some(wait_reason);
         }
-        let closing = self.window.front().filter(|_| !self.pipeline.is_broken())?.closing();
+        let closing = self.window.front().filter(|_| !self.pipeline.has_failed_write())?.closing();
         let (slot, permit) = tokio::select! {
             biased;
-            both = async { (slots.acquire().await, RunPermit::shared().await) } => both,
+            slot_and_permit = async { (slots.acquire().await, RunPermit::shared().await) } => slot_and_permit,
             () = closing.requested() => return None,
-            () = self.pipeline.broken() => return None,
+            () = self.pipeline.write_until_failure() => return None,
         };
         let (mode, key) =
             (flow.mode.get(), self.window.front().filter(|head| !head.is_closing())?.message.key());
         // Finish the work of another mode first. An observed duplicate waits for the outcome, so that it is counted
         // as a duplicate.
-        if mode != self.mode || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.holds(key))) {
+        if mode != self.mode
+            || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.contains_key(key)))
+        {
             drop((slot, permit));
             self.pipeline.drain_to(0).await;
             self.mode = mode;
             return None;
         }
-        let count = if mode.is_enforced() { self.batch_size.now() } else { 1 };
+        let count = if mode.is_enforced() { self.batch_size.current() } else { 1 };
         let subjects: Vec<_> =
             self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
-        let starting = if self.shared.batch(mode).is_some() {
+        let starting_count = if self.shared.batch(mode).is_some() {
             count
         } else {
             usize::from(self.pipeline.len() < self.depth)
         };
-        let permit = Some((permit, starting)).filter(|_| starting > 0);
+        let permit = Some((permit, starting_count)).filter(|_| starting_count > 0);
         let any_ran = self.pipeline.len() > 0;
-        let claims = self.pipeline.during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
-        let unclaimed = self.window.len().saturating_sub(claims.len());
+        let claims =
+            self.pipeline.write_during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
+        let unclaimed_count = self.window.len().saturating_sub(claims.len());
         self.claims = claims.into_iter();
-        let waits = self.run(any_ran).await;
+        let wait_reason = self.run(any_ran).await;
         let mut claims = std::mem::take(&mut self.claims);
         // A batch handler may have continued after a failure. The messages that it completed must not run again.
-        let mut at = self.window.len().saturating_sub(unclaimed + claims.len());
+        let mut index = self.window.len().saturating_sub(unclaimed_count + claims.len());
         for claimed in claims.as_mut_slice() {
-            match batch::take_done(claimed) {
-                Some(completion) => self.pipeline.push(Done::new(completion, self.window.remove(at))),
-                None => at += 1,
+            match batch::take_completion(claimed) {
+                Some(completion) => {
+                    self.pipeline.push(PendingOutcome::new(completion, self.window.remove(index)))
+                }
+                None => index += 1,
             }
         }
         // Release the unused claims in one call, before the lane waits.
-        self.pipeline.during(Lease::release_all(claims.flatten().collect())).await;
-        waits
+        self.pipeline.write_during(Lease::release_all(claims.flatten().collect())).await;
+        wait_reason
     }
 
     /// Identifies the next messages. Lookups run concurrently, and finished outcomes are stored meanwhile.
     async fn identify(&mut self) -> Option<Disposition> {
-        let (flow, count) = (&self.shared.flow, self.batch_size.now());
+        let (flow, count) = (&self.shared.flow, self.batch_size.current());
         if self.window.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
             return None;
         }
         let mut next = self.window.iter_mut().take(count).map(InFlight::identify);
         // Slow lookups must not delay the head. They are retried later, at the latest when their message is the head.
-        let all = join(next.next()?, timeout(&*flow.clock, SHORT_TIMEOUT, join_all(next)));
+        let lookups = join(next.next()?, timeout(&*flow.clock, SHORT_TIMEOUT, join_all(next)));
         tokio::select! {
             biased;
-            (head, _) = all => head.err().map(Disposition::Unsettled),
-            () = self.pipeline.broken() => None,
+            (head, _) = lookups => head.err().map(Disposition::Unsettled),
+            () = self.pipeline.write_until_failure() => None,
         }
     }
 
@@ -168,10 +173,10 @@ impl Lane<'_> {
     /// in flight during the claim.
     async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
-        let (began, mut done) = (flow.clock.monotonic(), 0);
+        let (began, mut handled_count) = (flow.clock.monotonic(), 0);
         loop {
             match self.claims.as_slice().first()? {
-                Err(Unclaimed::Behind) if done > 0 => return None,
+                Err(Unclaimed::Behind) if handled_count > 0 => return None,
                 // It may be a duplicate of an outcome that is still in flight.
                 Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
                 Err(Unclaimed::Duplicate(outcome)) if outcome.get().is_none() => {
@@ -182,28 +187,30 @@ impl Lane<'_> {
                         return None;
                     }
                     self.claims.next();
-                    done += 1;
+                    handled_count += 1;
                     continue;
                 }
                 Err(_) => {}
-                claimed if in_batches && batch::is_open(claimed) => {
+                claimed if in_batches && batch::can_join_batch(claimed) => {
                     self.pipeline.drain_to(0).await.then_some(())?;
                     let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
-                    let members = members.map(|(item, claimed)| item.member(claimed)).collect();
+                    let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
                     Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict)).await;
                     any_ran = true;
                 }
                 Ok(_) if self.pipeline.drain_to(self.depth.saturating_sub(1)).await => any_ran = true,
                 Ok(_) => return None,
             }
-            if let Some(waits) = self.run_head().await {
-                return Some(waits);
+            if let Some(wait_reason) = self.run_head().await {
+                return Some(wait_reason);
             }
-            done += 1;
+            handled_count += 1;
             // After slow handlers, store their outcomes before starting anything else.
             if self.mode.is_enforced()
                 && !in_batches
-                && !self.batch_size.has_time(flow.clock.monotonic().saturating_sub(began), done)
+                && !self
+                    .batch_size
+                    .record_progress(flow.clock.monotonic().saturating_sub(began), handled_count)
             {
                 break;
             }
@@ -215,50 +222,51 @@ impl Lane<'_> {
     async fn run_head(&mut self) -> Option<Disposition> {
         let Self { shared, window, claims, pipeline, streak, mode, .. } = self;
         let (mut claimed, head) = (claims.next()?, window.front_mut()?);
-        head.claimed(&claimed);
+        head.record_claim(&claimed);
         let (message, stop) = (&head.message, head.stop());
         let mut caller = LaneCaller {
             shared,
-            later: claims.as_mut_slice(),
+            later_claims: claims.as_mut_slice(),
             pipeline,
             streak,
             mode: *mode,
             position: message.delivery.position(),
         };
-        let handled = match batch::take_done(&mut claimed) {
-            Some(completion) => Handled::Done(completion),
+        let handled = match batch::take_completion(&mut claimed) {
+            Some(completion) => Handled::Succeeded(completion),
             None => flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut caller).await,
         };
         match handled {
-            Handled::Done(mut completion) => {
+            Handled::Succeeded(mut completion) => {
                 *streak = FailureStreak::default();
                 let mut item = window.pop_front();
                 if let Some(settled) = completion.finish_early() {
                     item.take()?.settle(&settled);
                 }
-                pipeline.push(Done::new(completion, item));
+                pipeline.push(PendingOutcome::new(completion, item));
             }
             Handled::Decided(Disposition::Settle(settled)) => {
-                streak.settled(&settled);
+                streak.record_settled(&settled);
                 window.pop_front()?.settle(&settled);
             }
-            Handled::Decided(waits) => return Some(waits),
+            Handled::Decided(wait_reason) => return Some(wait_reason),
         }
         None
     }
 
     /// Waits for the head, which blocks its lane. Deliveries whose outcomes were not stored are put back first, so
     /// that they are processed again in order.
-    async fn wait(&mut self, mut waits: Option<Disposition>) {
+    async fn wait(&mut self, mut wait_reason: Option<Disposition>) {
         self.pipeline.drain_to(0).await;
         for (item, reason) in self.pipeline.take_failed().await.into_iter().rev() {
             self.window.push_front(item);
-            waits = Some(Disposition::Unsettled(reason));
+            wait_reason = Some(Disposition::Unsettled(reason));
         }
-        if let Some(waits) = waits
+        if let Some(wait_reason) = wait_reason
             && let Some(head) = self.window.pop_front()
-            && let duplicate = local_claim(self.shared, &head.message)
-            && let Some(head) = settle_or_wait(self.shared, head, waits, duplicate, Order::Strict).await
+            && let key_released = key_release_token(self.shared, &head.message)
+            && let Some(head) =
+                settle_or_wait(self.shared, head, wait_reason, key_released, Order::Strict).await
         {
             self.window.push_front(head);
         }
@@ -272,19 +280,19 @@ struct LaneCaller<'a, 'b> {
     streak: &'a mut FailureStreak,
     mode: Mode,
     position: &'a Position,
-    later: &'a mut [Claimed],
+    later_claims: &'a mut [Claimed],
 }
 
 impl Caller for LaneCaller<'_, '_> {
     async fn cancelled(&mut self) {
-        self.pipeline.broken().await;
+        self.pipeline.write_until_failure().await;
     }
 
-    fn next(&mut self) -> Option<&mut Lease> {
+    fn next_lease(&mut self) -> Option<&mut Lease> {
         let is_duplicate = |claimed: &Claimed| {
             matches!(claimed, Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Duplicate(_)))
         };
-        self.later.iter_mut().find(|claimed| !is_duplicate(claimed))?.as_mut().ok()
+        self.later_claims.iter_mut().find(|claimed| !is_duplicate(claimed))?.as_mut().ok()
     }
 
     async fn before_write(&mut self, failure: Option<&mut AttemptError>) -> bool {
@@ -293,8 +301,9 @@ impl Caller for LaneCaller<'_, '_> {
         }
         if let Some(AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, .. }) = failure
         {
-            self.streak.failed(self.shared, self.position);
-            *delay = requested_delay.unwrap_or_else(|| self.streak.shorten(*delay, &self.shared.flow.policy));
+            self.streak.record_failure(self.shared, self.position);
+            *delay =
+                requested_delay.unwrap_or_else(|| self.streak.cap_backoff(*delay, &self.shared.flow.policy));
         }
         self.pipeline.drain_to(0).await
     }

@@ -83,20 +83,20 @@ impl Worker {
         // Spawn a task. Otherwise every message would wake the caller's thread, which is often the main thread
         // outside the runtime's pool.
         let mut work = AbortOnDropHandle::new(tokio::spawn(async move { worker.run(source, stop).await }));
-        let worked = tokio::select! {
-            worked = &mut work => worked,
+        let worker_result = tokio::select! {
+            worker_result = &mut work => worker_result,
             () = shutdown.cancelled() => {
                 member.stop_intake();
                 work.await
             }
         };
-        let worked = worked.unwrap_or_else(|error| Err(WorkerError::Panicked(error)));
-        match (worked, member.close().await) {
+        let worker_result = worker_result.unwrap_or_else(|error| Err(WorkerError::Panicked(error)));
+        match (worker_result, member.close().await) {
             (Ok(summary), Ok(())) => Ok(summary),
-            (Ok(_), Err(closing)) => Err(closing.into()),
+            (Ok(_), Err(close_error)) => Err(close_error.into()),
             (Err(worker), Ok(())) => Err(worker.into()),
-            (Err(worker), Err(closing)) => {
-                tracing::error!(error = %closing, "the consumer failed as well");
+            (Err(worker), Err(close_error)) => {
+                tracing::error!(error = %close_error, "the consumer failed as well");
                 Err(worker.into())
             }
         }

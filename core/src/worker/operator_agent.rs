@@ -11,7 +11,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, watch};
 
 use super::Shared;
-use super::erased::Arrived;
+use super::erased::ErasedIncoming;
 use super::queue_source::QueueSource;
 use crate::claim::Token;
 use crate::clock::timeout;
@@ -23,18 +23,18 @@ use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
 
 /// The pause after a poll that failed permanently, for example because the database role has no privileges on the queue.
-const POLL_RETRY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL_AFTER_ERROR: Duration = Duration::from_secs(10);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const REDRIVE_ISSUE: &str = "redrive";
 
 /// The work that the last poll found in the store.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Pending {
+struct PendingWork {
     has_redrive: bool,
     has_entries: bool,
 }
 
-impl Pending {
+impl PendingWork {
     const fn is_any(&self) -> bool {
         self.has_redrive || self.has_entries
     }
@@ -44,14 +44,14 @@ pub(super) struct OperatorAgent<'a> {
     shared: &'a Shared,
     operator: Operator,
     holder: Token,
-    pending: watch::Sender<Pending>,
+    pending: watch::Sender<PendingWork>,
     fill_level: FillLevel,
     /// The channel for redriven messages. `None` for a job worker, which reads its queue anyway.
-    redriven: Option<mpsc::Sender<Arrived>>,
+    redriven: Option<mpsc::Sender<ErasedIncoming>>,
 }
 
 impl<'a> OperatorAgent<'a> {
-    pub(super) fn new(shared: &'a Shared, redriven: Option<mpsc::Sender<Arrived>>) -> Self {
+    pub(super) fn new(shared: &'a Shared, redriven: Option<mpsc::Sender<ErasedIncoming>>) -> Self {
         let operator = Operator::from_parts(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock));
         let (pending, fill_level) = (watch::Sender::default(), FillLevel::new(Bound::default()));
         Self { shared, operator, holder: Token::random(), pending, fill_level, redriven }
@@ -70,9 +70,9 @@ impl<'a> OperatorAgent<'a> {
     }
 
     /// Releases the agent's leases, so that the next worker need not wait for them to expire.
-    pub(super) async fn leave(&self) {
+    pub(super) async fn release_leases(&self) {
         let pending = *self.pending.borrow();
-        let leave = async {
+        let release_leases = async {
             if pending.has_redrive {
                 let _ = self.operator.release_redrives(&self.shared.flow.queue, self.holder).await;
             }
@@ -80,57 +80,58 @@ impl<'a> OperatorAgent<'a> {
                 self.source().release().await;
             }
         };
-        timeout(&*self.shared.flow.clock, RELEASE_TIMEOUT, leave).await;
+        timeout(&*self.shared.flow.clock, RELEASE_TIMEOUT, release_leases).await;
     }
 
     async fn poll(&self) {
         let flow = &self.shared.flow;
         let mut report = Report::new(flow.identifier.scope.clone());
-        let (mut last, mut pause, mut had_counts) = ((flow.clock.monotonic(), 0), POLL_INTERVAL, false);
+        let (mut previous, mut pause, mut had_counts) = ((flow.clock.monotonic(), 0), POLL_INTERVAL, false);
         loop {
             flow.clock.sleep(pause).await;
-            self.update_report(&mut report, &mut last);
+            self.update_report(&mut report, &mut previous);
             let poll = async {
                 let mode = flow.mode.get();
-                let all =
+                let all_counts =
                     if mode.uses_store() { self.operator.store.all_counts().await? } else { Vec::new() };
-                let has_waiting =
-                    |queue| mode.is_enforced() && find(&all, queue).is_some_and(|counts| counts.waiting > 0);
+                let has_waiting = |queue| {
+                    mode.is_enforced() && find(&all_counts, queue).is_some_and(|counts| counts.waiting > 0)
+                };
                 let (has_redrive, has_entries) =
                     (has_waiting(&redrive_queue(&flow.queue)), has_waiting(&flow.queue));
-                self.pending.send_replace(Pending { has_redrive, has_entries });
-                match find(&all, &flow.queue) {
+                self.pending.send_replace(PendingWork { has_redrive, has_entries });
+                match find(&all_counts, &flow.queue) {
                     Some(counts) => counts.export_gauges(),
                     None if had_counts => Counts::empty(flow.queue.clone()).export_gauges(),
                     None => {}
                 }
-                had_counts = find(&all, &flow.queue).is_some();
-                self.operator.report_if_watched(&all, &report).await
+                had_counts = find(&all_counts, &flow.queue).is_some();
+                self.operator.report_if_watched(&all_counts, &report).await
             };
             let result: Result<(), StoreError> = poll.await;
             pause = match result {
                 Err(error) if !error.is_retryable() => {
                     tracing::debug!(%error, "operator requests can't be read from the store");
-                    POLL_RETRY
+                    POLL_INTERVAL_AFTER_ERROR
                 }
                 _ => POLL_INTERVAL,
             };
         }
     }
 
-    /// Refreshes `report`. `last` holds the time of the previous update, and the number of deliveries finished by then.
+    /// Refreshes `report`. `previous` holds the time of the previous update, and the number of deliveries finished by then.
     #[allow(clippy::cast_precision_loss, reason = "it is a rate")]
-    fn update_report(&self, report: &mut Report, last: &mut (Duration, u64)) {
+    fn update_report(&self, report: &mut Report, previous: &mut (Duration, u64)) {
         let Shared { flow, counters, budget, health, .. } = self.shared;
         let (now, summary) = (flow.clock.monotonic(), counters.summary(Default::default()));
         let finished = summary.received - summary.in_flight;
-        let (then, before) = std::mem::replace(last, (now, finished));
-        report.per_second = finished.saturating_sub(before) as f64
-            / now.saturating_sub(then).max(POLL_INTERVAL).as_secs_f64();
+        let (previous_at, previously_finished) = std::mem::replace(previous, (now, finished));
+        report.per_second = finished.saturating_sub(previously_finished) as f64
+            / now.saturating_sub(previous_at).max(POLL_INTERVAL).as_secs_f64();
         let health = health.read();
         (report.mode, report.degraded, report.troubles) =
             (flow.mode.get().to_string(), health.is_degraded(), health.reasons);
-        (report.in_flight, report.waiting) = (summary.in_flight, budget.gauges().2 as u64);
+        (report.in_flight, report.waiting) = (summary.in_flight, budget.usage().2 as u64);
         report.oldest_seconds = budget.oldest().map(|(since, _)| now.saturating_sub(since).as_secs_f64());
         (report.done, report.duplicates) = (summary.ran_ok, summary.duplicate);
         report.dead_lettered = summary.ran_failed
@@ -159,7 +160,7 @@ impl<'a> OperatorAgent<'a> {
     async fn feed_redriven(&self) {
         let Some(worker) = &self.redriven else { return };
         let mut pending = self.pending.subscribe();
-        while pending.wait_for(Pending::is_any).await.is_ok() {
+        while pending.wait_for(PendingWork::is_any).await.is_ok() {
             let source = self.source();
             tokio::select! {
                 // If the store has failed permanently, the next claim reports that.

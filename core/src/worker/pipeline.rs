@@ -3,18 +3,18 @@
 use std::sync::{Arc, OnceLock};
 
 use super::Shared;
-use super::budget::{Cause, Hold};
+use super::budget::{BlockCause, Hold};
 use super::in_flight::InFlight;
 use crate::claim::Refusal;
 use crate::flow::background::{self, Finished};
 use crate::flow::disposition::Unsettled;
-use crate::flow::writer::{Entry, WaitLimit, Writer};
+use crate::flow::writer::{WaitLimit, Writer, WriterEntry};
 use crate::flow::{self, Completion, Lease, Order, Write};
 use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
 use crate::store::queue::QueueChanges;
 
-pub(super) struct Done {
+pub(super) struct PendingOutcome {
     completion: Completion,
     /// `None` for an observed message, which is settled already.
     item: Option<InFlight>,
@@ -22,33 +22,33 @@ pub(super) struct Done {
     duplicates: Vec<(InFlight, Arc<OnceLock<Outcome>>)>,
 }
 
-impl Done {
+impl PendingOutcome {
     pub(super) const fn new(completion: Completion, item: Option<InFlight>) -> Self {
         Self { completion, item, duplicates: Vec::new() }
     }
 }
 
-impl Entry for Done {
+impl WriterEntry for PendingOutcome {
     fn lease(&self) -> &Lease {
         &self.completion.lease
     }
 
     fn write(&self) -> Write {
-        self.completion.verb().into()
+        self.completion.transition().into()
     }
 
-    fn attached(&self) -> Option<QueueChanges> {
-        self.completion.attached()
+    fn queue_changes(&self) -> Option<QueueChanges> {
+        self.completion.queue_changes()
     }
 
-    fn until(&self) -> WaitLimit<'_> {
+    fn wait_limit(&self) -> WaitLimit<'_> {
         self.item.as_ref().map_or(WaitLimit::Stored, |item| WaitLimit::Stopped(item.cancellation()))
     }
 }
 
-impl From<Done> for Finished {
-    fn from(done: Done) -> Self {
-        Self::Completion(done.completion)
+impl From<PendingOutcome> for Finished {
+    fn from(pending: PendingOutcome) -> Self {
+        Self::Completion(pending.completion)
     }
 }
 
@@ -56,10 +56,10 @@ impl From<Done> for Finished {
 /// are stored in the background.
 pub(super) struct Pipeline<'a> {
     shared: &'a Shared,
-    writer: Writer<'a, Done>,
+    writer: Writer<'a, PendingOutcome>,
     order: Order,
     /// The outcomes that were refused or whose result is unknown, in order.
-    failed: Vec<(Done, Unsettled)>,
+    failed: Vec<(PendingOutcome, Unsettled)>,
     blocked_by: Option<Hold>,
 }
 
@@ -68,13 +68,13 @@ impl<'a> Pipeline<'a> {
         Self { shared, writer: Writer::new(&shared.flow, order), order, failed: Vec::new(), blocked_by: None }
     }
 
-    pub(super) fn push(&mut self, done: Done) {
+    pub(super) fn push(&mut self, pending: PendingOutcome) {
         // It must not pass the outcomes ahead of it, which are about to move to the background.
         if self.order == Order::Strict && self.failed.last().is_some_and(|(_, reason)| reason.is_undecided())
         {
-            return self.failed.push((done, Unsettled::OutcomeUnknown(None)));
+            return self.failed.push((pending, Unsettled::OutcomeUnknown(None)));
         }
-        self.writer.push(done);
+        self.writer.push(pending);
     }
 
     /// Arranges for `duplicate` to be settled with its original. Returns it if the original is not in the pipeline.
@@ -83,7 +83,7 @@ impl<'a> Pipeline<'a> {
         duplicate: InFlight,
         outcome: Arc<OnceLock<Outcome>>,
     ) -> Option<InFlight> {
-        let Some(original) = duplicate.message.key().and_then(|key| self.writer.entry_of(key)) else {
+        let Some(original) = duplicate.message.key().and_then(|key| self.writer.entry_for_key(key)) else {
             return Some(duplicate);
         };
         original.duplicates.push((duplicate, outcome));
@@ -95,33 +95,34 @@ impl<'a> Pipeline<'a> {
         self.writer.entries().len()
     }
 
-    pub(super) fn holds(&self, key: &DedupKey) -> bool {
-        self.writer.entries().iter().any(|done| done.lease().claim().key == *key)
+    pub(super) fn contains_key(&self, key: &DedupKey) -> bool {
+        self.writer.entries().iter().any(|pending| pending.lease().claim().key == *key)
     }
 
-    pub(super) const fn is_broken(&self) -> bool {
+    pub(super) const fn has_failed_write(&self) -> bool {
         !self.failed.is_empty()
     }
 
     /// Makes one call to the store.
     pub(super) async fn step(&mut self) {
         let mut freeing = None;
-        let ended = |done: Done, result| match result {
+        let on_decided = |pending: PendingOutcome, result| match result {
             Ok(_) => {
                 freeing.get_or_insert_with(|| self.shared.budget.freeing());
-                let settled = done.completion.finish(&self.shared.flow);
-                done.item.into_iter().for_each(|item| item.settle(&settled));
-                for (duplicate, outcome) in done.duplicates {
+                let settled = pending.completion.finish(&self.shared.flow);
+                pending.item.into_iter().for_each(|item| item.settle(&settled));
+                for (duplicate, outcome) in pending.duplicates {
                     let Some(outcome) = outcome.get().cloned() else { continue };
                     let settled = flow::settle_duplicate(&self.shared.flow, &duplicate.message, outcome);
                     duplicate.settle(&settled);
                 }
             }
-            Err(unsettled) => self.failed.push((done, unsettled)),
+            Err(unsettled) => self.failed.push((pending, unsettled)),
         };
-        let error = self.writer.step(ended).await;
-        self.blocked_by = error
-            .map(|error| self.shared.budget.hold(Cause::Store).because(format!("the store failed: {error}")));
+        let error = self.writer.step(on_decided).await;
+        self.blocked_by = error.map(|error| {
+            self.shared.budget.hold(BlockCause::Store).with_reason(format!("the store failed: {error}"))
+        });
     }
 
     /// Writes until at most `max` outcomes are left. Returns `false` if a write has failed.
@@ -129,22 +130,22 @@ impl<'a> Pipeline<'a> {
         while self.len() > max {
             self.step().await;
         }
-        !self.is_broken()
+        !self.has_failed_write()
     }
 
     /// Keeps writing, and completes only if a write fails. Use it in `select!` alongside other work.
-    pub(super) async fn broken(&mut self) {
+    pub(super) async fn write_until_failure(&mut self) {
         if self.drain_to(0).await {
             std::future::pending::<()>().await;
         }
     }
 
     /// Keeps writing while `call` runs, because `call` may need the connection that the current write holds.
-    pub(super) async fn during<T>(&mut self, call: impl Future<Output = T>) -> T {
+    pub(super) async fn write_during<T>(&mut self, call: impl Future<Output = T>) -> T {
         let mut call = std::pin::pin!(call);
         tokio::select! {
             biased;
-            answer = &mut call => answer,
+            output = &mut call => output,
             _ = self.drain_to(0) => call.await,
         }
     }
@@ -155,7 +156,7 @@ impl<'a> Pipeline<'a> {
     /// released. The store refuses that if it has the outcome after all, and the next claim then finds the outcome.
     pub(super) async fn take_failed(&mut self) -> Vec<(InFlight, Unsettled)> {
         let (mut undecided, mut leases, mut items) = (Vec::new(), Vec::new(), Vec::new());
-        for (Done { completion, item, duplicates }, reason) in self.failed.drain(..) {
+        for (PendingOutcome { completion, item, duplicates }, reason) in self.failed.drain(..) {
             if reason.is_undecided() {
                 undecided.push(Finished::Completion(completion));
             } else if reason.leaves_claim() {
@@ -175,7 +176,7 @@ impl<'a> Pipeline<'a> {
 impl Drop for Pipeline<'_> {
     fn drop(&mut self) {
         let undecided =
-            self.failed.drain(..).filter(|(_, reason)| reason.is_undecided()).map(|(done, _)| done);
+            self.failed.drain(..).filter(|(_, reason)| reason.is_undecided()).map(|(pending, _)| pending);
         let unstored = undecided.chain(self.writer.take_entries()).map(Finished::from);
         background::store(&self.shared.flow, self.order, unstored);
     }

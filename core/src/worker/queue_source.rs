@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{Notify, mpsc};
 
-use super::erased::Arrived;
+use super::erased::ErasedIncoming;
 use super::{Ack, Assignment, Worker};
 use crate::claim::Token;
 use crate::clock::{jittered, timeout};
@@ -42,7 +42,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Creates the channel from a [`QueueSource`] to its worker.
-pub(crate) fn channel() -> (mpsc::Sender<Arrived>, mpsc::Receiver<Arrived>) {
+pub(crate) fn channel() -> (mpsc::Sender<ErasedIncoming>, mpsc::Receiver<ErasedIncoming>) {
     mpsc::channel(MAX_BATCH)
 }
 
@@ -117,9 +117,9 @@ impl<'a> QueueSource<'a> {
     }
 
     /// Feeds `worker` until it stops. Returns an error if the store has failed permanently.
-    pub(crate) async fn run(&self, worker: &mpsc::Sender<Arrived>) -> Result<(), StoreError> {
+    pub(crate) async fn run(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
         let _clear = scopeguard::guard((), |()| {
-            ["hold", "take", "finish"].into_iter().for_each(|call| self.health.clear(&self.issue(call)));
+            ["hold", "take", "finish"].into_iter().for_each(|call| self.health.clear(&self.issue_name(call)));
         });
         tokio::select! {
             biased;
@@ -145,7 +145,7 @@ impl<'a> QueueSource<'a> {
         let (lease, mut is_standby) = (self.flow.policy.rules().lease, false);
         loop {
             let held = store.call(store.queue_store()?.hold(self.holder, vec![(queue.clone(), lease)])).await;
-            if let Some(holding) = self.track("hold", held)?.into_iter().flatten().next() {
+            if let Some(holding) = self.track_call("hold", held)?.into_iter().flatten().next() {
                 if !std::mem::replace(&mut is_standby, holding.leases.is_empty()) && is_standby {
                     tracing::info!(
                         queue = queue.as_str(),
@@ -164,7 +164,7 @@ impl<'a> QueueSource<'a> {
                 if !surplus.is_empty() {
                     let numbers = surplus.iter().map(|lease| lease.shard.number).collect();
                     let release = store.queue_store()?.release(self.holder, queue, Some(numbers));
-                    self.track("hold", store.call(release).await)?;
+                    self.track_call("hold", store.call(release).await)?;
                 }
             }
             self.report_finish_error();
@@ -180,10 +180,10 @@ impl<'a> QueueSource<'a> {
         let reason = last.as_ref().map(|(_, error)| {
             format!("entries can't be removed from the queue {:?}, and are retried: {error}", queue.as_str())
         });
-        self.health.set_degraded(&self.issue("finish"), reason);
+        self.health.set_degraded(&self.issue_name("finish"), reason);
     }
 
-    async fn take(&self, worker: &mpsc::Sender<Arrived>) -> Result<(), StoreError> {
+    async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
         let InFlightEntries { store, queue, numbers, .. } = &*self.in_flight;
         let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_INITIAL);
         // Reserving the whole channel waits until the worker has received the previous batch.
@@ -195,7 +195,7 @@ impl<'a> QueueSource<'a> {
             } else {
                 store.call(store.queue_store()?.take(take)).await
             };
-            let Some(taken) = self.track("take", taken)? else {
+            let Some(taken) = self.track_call("take", taken)? else {
                 // Retry even if nothing new arrives, so that the health issue clears.
                 store.clock.sleep(POLL_MAX).await;
                 continue;
@@ -220,32 +220,33 @@ impl<'a> QueueSource<'a> {
     }
 
     /// Turns an entry into a delivery. An unreadable entry is dead-lettered instead.
-    fn decode(&self, Taken { place, id, body, history, .. }: Taken) -> Option<Arrived> {
+    fn decode(&self, Taken { place, id, body, history, .. }: Taken) -> Option<ErasedIncoming> {
         let InFlightEntries { store, queue, numbers, .. } = &*self.in_flight;
         lock(numbers).insert(place.number);
-        let ack = QueueAck { in_flight: Arc::clone(&self.in_flight), place, history };
-        let Some(DecodedEntry { delivery, keyed, .. }) = DecodedEntry::read(queue, &body) else {
+        let ack = QueueAck { in_flight: Arc::clone(&self.in_flight), location: place, history };
+        let Some(DecodedEntry { delivery, key_and_fingerprint, .. }) = DecodedEntry::read(queue, &body)
+        else {
             tracing::error!(queue = queue.as_str(), %id, "an entry can't be read; it becomes a dead letter");
             ack.dead_letter(DeadLetterReason::Unreadable.code());
             return None;
         };
-        let (key, fingerprint) = match keyed {
-            Some(keyed) => keyed,
+        let (key, fingerprint) = match key_and_fingerprint {
+            Some(key_and_fingerprint) => key_and_fingerprint,
             None => (DedupKey::new(self.scope.clone(), MessageId::new(id.to_string()).ok()?), None),
         };
         let (identity, retention) =
             (Identity { key, fingerprint, content: None }, self.flow.policy.rules().retention);
         let entry = QueuedEntry { store: store.clone(), queue: queue.clone(), id, place, retention };
         let message = Message::from_queue((self.prepare)(delivery), identity, entry);
-        Some(Arrived { message, assignment: Assignment::default(), ack: Box::new(ack) })
+        Some(ErasedIncoming { message, assignment: Assignment::default(), ack: Box::new(ack) })
     }
 
     /// Records the result of a call in the health. Only a fatal error is returned.
-    fn track<T>(&self, call: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        self.health.track_store_call(&self.issue(call), result)
+    fn track_call<T>(&self, call: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+        self.health.track_store_call(&self.issue_name(call), result)
     }
 
-    fn issue(&self, call: &str) -> String {
+    fn issue_name(&self, call: &str) -> String {
         format!("{call} {}", self.in_flight.queue.as_str())
     }
 }
@@ -253,7 +254,7 @@ impl<'a> QueueSource<'a> {
 /// Settles one entry. If the ack is dropped while the entry still exists, the entry is taken again.
 struct QueueAck {
     in_flight: Arc<InFlightEntries>,
-    place: EntryLocation,
+    location: EntryLocation,
     history: History,
 }
 
@@ -261,7 +262,7 @@ impl QueueAck {
     /// Returns whether the store responded. If another worker holds the shard by now, the entry is left to that worker.
     async fn finish(&self, verdict: Verdict) -> bool {
         let InFlightEntries { store, queue, finish_error, .. } = &*self.in_flight;
-        let finish = async { store.queue_store()?.finish(queue, vec![(self.place, verdict)]).await };
+        let finish = async { store.queue_store()?.finish(queue, vec![(self.location, verdict)]).await };
         let Err(error) = store.call(finish).await else { return true };
         *lock(finish_error) = Some((store.clock.monotonic(), error));
         false
@@ -309,6 +310,6 @@ impl Ack for QueueAck {
 
 impl Drop for QueueAck {
     fn drop(&mut self) {
-        lock(&self.in_flight.numbers).remove(&self.place.number);
+        lock(&self.in_flight.numbers).remove(&self.location.number);
     }
 }

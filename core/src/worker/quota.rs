@@ -58,7 +58,7 @@ impl Sub for Amount {
 /// A limit that all partitions share, and their total usage.
 #[derive(Clone, Copy, Debug)]
 pub struct Quota {
-    bound: Amount,
+    limit: Amount,
     used: Amount,
 }
 
@@ -66,7 +66,7 @@ impl Quota {
     /// Creates a quota with nothing used.
     #[must_use]
     pub const fn new(bound: Amount) -> Self {
-        Self { bound, used: Amount { messages: 0, bytes: 0 } }
+        Self { limit: bound, used: Amount { messages: 0, bytes: 0 } }
     }
 
     /// Returns the total usage.
@@ -80,11 +80,15 @@ impl Quota {
         self.used = self.used - before + now;
     }
 
-    /// Returns whether a partition that uses `mine` may take another message of any size. If it is the only
+    /// Returns whether a partition that uses `partition_usage` may take another message of any size. If it is the only
     /// partition, it may use the whole limit.
     #[must_use]
-    pub fn may_take(&self, mine: Amount, is_only_one: bool) -> bool {
-        if is_only_one { self.used.is_below(self.bound) } else { mine.is_below(self.bound - self.used) }
+    pub fn may_take(&self, partition_usage: Amount, is_only_one: bool) -> bool {
+        if is_only_one {
+            self.used.is_below(self.limit)
+        } else {
+            partition_usage.is_below(self.limit - self.used)
+        }
     }
 }
 
@@ -92,32 +96,35 @@ impl Quota {
 mod tests {
     use super::*;
 
-    fn filled(bound: usize, takers: usize) -> Vec<usize> {
+    fn fill_partitions(bound: usize, partitions: usize) -> Vec<usize> {
         let mut quota = Quota::new(Amount { messages: bound, bytes: usize::MAX });
-        let mut have = vec![Amount::default(); takers];
+        let mut usages = vec![Amount::default(); partitions];
         let mut more = true;
         while more {
             more = false;
-            for mine in &mut have {
-                if quota.may_take(*mine, false) {
-                    let before = *mine;
-                    *mine = before + Amount::of_one(10);
-                    quota.changed(before, *mine);
+            for partition_usage in &mut usages {
+                if quota.may_take(*partition_usage, false) {
+                    let before = *partition_usage;
+                    *partition_usage = before + Amount::of_one(10);
+                    quota.changed(before, *partition_usage);
                     more = true;
                 }
             }
         }
-        have.into_iter().map(|mine| mine.messages).collect()
+        usages.into_iter().map(|partition_usage| partition_usage.messages).collect()
     }
 
     #[test]
     fn partitions_always_leave_capacity_for_another() {
-        assert_eq!(filled(1024, 1), [512]);
-        assert_eq!(filled(1024, 3), [256; 3]);
-        for takers in 1..20 {
-            let have = filled(1024, takers);
-            assert!(have.iter().all(|mine| *mine >= 1024 / (takers + 1)), "{have:?}");
-            assert!(have.iter().sum::<usize>() < 1024, "{have:?}");
+        assert_eq!(fill_partitions(1024, 1), [512]);
+        assert_eq!(fill_partitions(1024, 3), [256; 3]);
+        for partitions in 1..20 {
+            let usages = fill_partitions(1024, partitions);
+            assert!(
+                usages.iter().all(|partition_usage| *partition_usage >= 1024 / (partitions + 1)),
+                "{usages:?}"
+            );
+            assert!(usages.iter().sum::<usize>() < 1024, "{usages:?}");
         }
     }
 

@@ -124,7 +124,7 @@ impl Counters {
         }
     }
 
-    pub(super) fn received(&self, count: u64) {
+    pub(super) fn record_received(&self, count: u64) {
         self.received.0.fetch_add(count, Ordering::Relaxed);
         self.received.1.add(count);
     }
@@ -141,22 +141,23 @@ impl Counters {
         // missing.
         let results = self.results.each_ref().map(|(kind, count, _)| (*kind, count.load(Ordering::Relaxed)));
         let received = self.received.0.load(Ordering::Relaxed);
-        let of = |result| results.iter().find(|(kind, _)| *kind == result).map_or(0, |(_, count)| *count);
+        let count_of =
+            |result| results.iter().find(|(kind, _)| *kind == result).map_or(0, |(_, count)| *count);
         Summary {
             received,
             in_flight: received.saturating_sub(results.iter().map(|(_, count)| count).sum()),
-            ran_ok: of(FinalResult::RanOk),
-            ran_failed: of(FinalResult::RanFailed),
-            ignored: of(FinalResult::Ignored),
-            duplicate: of(FinalResult::Duplicate),
-            conflict: of(FinalResult::Conflict),
-            parked: of(FinalResult::Parked),
-            dead_lettered_without_run: of(FinalResult::DeadLetteredWithoutRun),
-            rejected_before_claim: of(FinalResult::RejectedBeforeClaim),
-            in_progress: of(FinalResult::InProgress),
-            not_yet: of(FinalResult::NotYet),
-            passed: of(FinalResult::Passed),
-            unsettled: of(FinalResult::Unsettled),
+            ran_ok: count_of(FinalResult::RanOk),
+            ran_failed: count_of(FinalResult::RanFailed),
+            ignored: count_of(FinalResult::Ignored),
+            duplicate: count_of(FinalResult::Duplicate),
+            conflict: count_of(FinalResult::Conflict),
+            parked: count_of(FinalResult::Parked),
+            dead_lettered_without_run: count_of(FinalResult::DeadLetteredWithoutRun),
+            rejected_before_claim: count_of(FinalResult::RejectedBeforeClaim),
+            in_progress: count_of(FinalResult::InProgress),
+            not_yet: count_of(FinalResult::NotYet),
+            passed: count_of(FinalResult::Passed),
+            unsettled: count_of(FinalResult::Unsettled),
             observed,
         }
     }

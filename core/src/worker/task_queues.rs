@@ -38,9 +38,9 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
         new
     }
 
-    pub(super) fn take(&self, key: &K, max: usize, into: impl FnMut(T)) {
+    pub(super) fn take(&self, key: &K, max: usize, consume: impl FnMut(T)) {
         if let Some(Queue { items, .. }) = self.lock().get_mut(key) {
-            items.drain(..max.min(items.len())).for_each(into);
+            items.drain(..max.min(items.len())).for_each(consume);
         }
     }
 
@@ -50,7 +50,7 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
     }
 
     /// Removes the queue if it is empty, and returns whether it did. Its task must then end.
-    pub(super) fn end(&self, key: &K) -> bool {
+    pub(super) fn remove_if_empty(&self, key: &K) -> bool {
         let mut queues = self.lock();
         let is_empty = queues.get(key).is_none_or(|queue| queue.items.is_empty());
         if is_empty {

@@ -13,10 +13,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use self::batch::{Batch, Slot};
 use super::Shared;
 use super::in_flight::InFlight;
-use super::pipeline::{Done, Pipeline};
+use super::pipeline::{PendingOutcome, Pipeline};
 use super::task_queues::TaskQueues;
 use super::tasks::Spawner;
-use super::wait::{local_claim, settle_or_wait};
+use super::wait::{key_release_token, settle_or_wait};
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::Disposition;
@@ -27,9 +27,9 @@ const MAX_CLAIM_BATCH: usize = 256;
 const MAX_WRITE_BATCH: usize = 1024;
 /// How often deliveries that wait for a slot are checked for a closing assignment. A partition that is being revoked
 /// waits for its deliveries.
-const SWEEP_EVERY: Duration = Duration::from_millis(250);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a free slot waits for more free slots, on stores where each claim call is expensive.
-const SLOTS_WAIT: Duration = Duration::from_millis(4);
+const SLOT_LINGER: Duration = Duration::from_millis(4);
 /// After this time, a task yields before it runs the next handler.
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
@@ -42,14 +42,14 @@ pub(super) struct Unordered {
     /// only one lane's share of the slots.
     competes_with_lanes: bool,
     /// The outcomes that wait for the writer.
-    done: TaskQueues<(), Done>,
+    outcomes: TaskQueues<(), PendingOutcome>,
 }
 
 /// If the worker is dropped, the outcomes that the writer has not taken yet are stored in the background.
 impl Drop for Unordered {
     fn drop(&mut self) {
         let mut unstored = Vec::new();
-        self.done.take(&(), usize::MAX, |done| unstored.push(done.into()));
+        self.outcomes.take(&(), usize::MAX, |pending| unstored.push(pending.into()));
         flow::background::store(&self.shared.flow, Order::Any, unstored);
     }
 }
@@ -62,25 +62,26 @@ impl Unordered {
             tasks,
             competes_with_lanes,
             ready: TaskQueues::new(),
-            done: TaskQueues::new(),
+            outcomes: TaskQueues::new(),
         })
     }
 
     pub(super) fn receive(self: &Arc<Self>, mut items: Vec<InFlight>) {
         let identifier = &self.shared.flow.identifier;
-        let takes_time = |item: &mut InFlight| !identifier.is_cheap(&item.message.delivery);
-        items.extract_if(.., takes_time).for_each(|item| self.prepare(item, None));
+        let is_slow_to_identify = |item: &mut InFlight| !identifier.is_cheap(&item.message.delivery);
+        items.extract_if(.., is_slow_to_identify).for_each(|item| self.prepare(item, None));
         self.enqueue(items);
     }
 
     /// Spawns a task in which `item` waits if it has to, is identified, and is then queued for a slot.
-    fn prepare(self: &Arc<Self>, mut item: InFlight, mut waits: Option<Disposition>) {
-        let (this, mut duplicate) = (Arc::clone(self), local_claim(&self.shared, &item.message));
+    fn prepare(self: &Arc<Self>, mut item: InFlight, mut wait_reason: Option<Disposition>) {
+        let (this, mut key_released) = (Arc::clone(self), key_release_token(&self.shared, &item.message));
         self.tasks.spawn(async move {
             loop {
-                if let Some(waits) = waits {
+                if let Some(wait_reason) = wait_reason {
                     let Some(again) =
-                        settle_or_wait(&this.shared, item, waits, duplicate.take(), Order::Any).await
+                        settle_or_wait(&this.shared, item, wait_reason, key_released.take(), Order::Any)
+                            .await
                     else {
                         return;
                     };
@@ -88,7 +89,7 @@ impl Unordered {
                 }
                 match item.identify().await {
                     Ok(()) => return this.enqueue([item]),
-                    Err(unsettled) => waits = Some(Disposition::Unsettled(unsettled)),
+                    Err(unsettled) => wait_reason = Some(Disposition::Unsettled(unsettled)),
                 }
             }
         });
@@ -103,11 +104,12 @@ impl Unordered {
 
     /// Forms batches of ready deliveries as slots become free.
     async fn dispatch(self: Arc<Self>, queue: usize) {
-        let (mut ready, mut sweep_at) = (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_EVERY);
+        let (mut ready, mut sweep_at) =
+            (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_INTERVAL);
         loop {
-            self.fill(queue, &mut ready).await;
-            let Some((mut slots, permit)) = self.slot(queue, &mut ready, &mut sweep_at).await else {
-                if self.ready.end(&queue) { return } else { continue }
+            self.wait_for_full_batch(queue, &mut ready).await;
+            let Some((mut slots, permit)) = self.acquire_slot(queue, &mut ready, &mut sweep_at).await else {
+                if self.ready.remove_if_empty(&queue) { return } else { continue }
             };
             if let Some((max, _)) = self.shared.batch(self.shared.flow.mode.get()) {
                 let items = ready.drain(..max.min(ready.len())).collect();
@@ -126,7 +128,7 @@ impl Unordered {
             }
             let items = ready.drain(..slots.num_permits().min(ready.len())).collect();
             // Run the last batch in this task. Spawning would add latency for a message that arrives by itself.
-            if ready.is_empty() && self.ready.end(&queue) {
+            if ready.is_empty() && self.ready.remove_if_empty(&queue) {
                 return self.run_concurrently(items, slots, permit).await;
             }
             self.tasks.spawn(Arc::clone(&self).run_concurrently(items, slots, permit));
@@ -134,11 +136,11 @@ impl Unordered {
     }
 
     /// Waits until a batch handler's batch is full or its linger time has passed.
-    async fn fill(&self, queue: usize, ready: &mut VecDeque<InFlight>) {
+    async fn wait_for_full_batch(&self, queue: usize, ready: &mut VecDeque<InFlight>) {
         while self.shared.batch.is_some() {
             self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
-            let (have, Some(first)) = (ready.len(), ready.front_mut()) else { return };
-            if !first.wait_for_batch(have, &self.ready.arrived(&queue)).await {
+            let (batch_len, Some(first)) = (ready.len(), ready.front_mut()) else { return };
+            if !first.wait_for_batch(batch_len, &self.ready.arrived(&queue)).await {
                 return;
             }
         }
@@ -148,12 +150,12 @@ impl Unordered {
     /// for its claim.
     async fn wait_for_slots(&self, ready: usize) {
         let more = u32::try_from(ready.saturating_sub(1).min(self.shared.handlers / 2)).unwrap_or_default();
-        drop(timeout(&*self.shared.flow.clock, SLOTS_WAIT, self.shared.slots.acquire_many(more)).await);
+        drop(timeout(&*self.shared.flow.clock, SLOT_LINGER, self.shared.slots.acquire_many(more)).await);
     }
 
     /// Waits for a slot, and meanwhile drops deliveries whose assignment is closing. Returns `None` if no delivery is
     /// ready.
-    async fn slot(
+    async fn acquire_slot(
         &self,
         queue: usize,
         ready: &mut VecDeque<InFlight>,
@@ -167,14 +169,14 @@ impl Unordered {
             let now = flow.clock.monotonic();
             if *sweep_at <= now {
                 ready.retain(|item| !item.is_closing());
-                *sweep_at = now + SWEEP_EVERY;
+                *sweep_at = now + SWEEP_INTERVAL;
             }
             let closing = ready.front()?.closing();
             tokio::select! {
                 biased;
                 slot = &mut slot => return slot,
                 () = closing.requested() => *sweep_at = now,
-                () = async { flow.clock.sleep(SWEEP_EVERY).await } => {}
+                () = async { flow.clock.sleep(SWEEP_INTERVAL).await } => {}
             }
         }
     }
@@ -198,17 +200,17 @@ impl Unordered {
     ) {
         let Shared { flow, handler, .. } = &*self.shared;
         let claims = self.claim(&mut items, permit).await;
-        let mut left: Vec<_> = items.into_iter().zip(claims).collect();
+        let mut remaining: Vec<_> = items.into_iter().zip(claims).collect();
         loop {
             // Before any await, so that no finished result is lost if this task is dropped.
-            for (item, mut claimed) in std::mem::take(&mut left) {
-                match flow::batch::take_done(&mut claimed) {
-                    Some(completion) => _ = self.end(item, Handled::Done(completion)),
-                    None => left.push((item, claimed)),
+            for (item, mut claimed) in std::mem::take(&mut remaining) {
+                match flow::batch::take_completion(&mut claimed) {
+                    Some(completion) => _ = self.route_result(item, Handled::Succeeded(completion)),
+                    None => remaining.push((item, claimed)),
                 }
             }
             // Messages that need no handler are finished first, so that they don't wait for one.
-            for (mut item, claimed) in std::mem::take(&mut left) {
+            for (mut item, claimed) in std::mem::take(&mut remaining) {
                 if let Err(
                     Unclaimed::Behind
                     | Unclaimed::Wait(..)
@@ -217,21 +219,21 @@ impl Unordered {
                 ) = claimed
                 {
                     let handled = self.handle(&mut item, claimed, None).await;
-                    self.end(item, handled);
+                    self.route_result(item, handled);
                 } else {
-                    left.push((item, claimed));
+                    remaining.push((item, claimed));
                 }
             }
-            let open = left.iter_mut().filter(|(_, claimed)| flow::batch::is_open(claimed));
-            let members: Vec<_> = open.map(|(item, claimed)| item.member(claimed)).collect();
+            let open = remaining.iter_mut().filter(|(_, claimed)| flow::batch::can_join_batch(claimed));
+            let members: Vec<_> = open.map(|(item, claimed)| item.batch_member(claimed)).collect();
             if members.is_empty() {
                 break;
             }
             flow::batch::run(flow, &**handler, members, Order::Any).await;
         }
-        for (mut item, claimed) in left {
+        for (mut item, claimed) in remaining {
             let handled = self.handle(&mut item, claimed, None).await;
-            self.end(item, handled);
+            self.route_result(item, handled);
         }
     }
 
@@ -247,9 +249,9 @@ impl Unordered {
 
     /// Runs messages of `batch` until all have been started.
     async fn run(self: Arc<Self>, batch: Arc<Batch>) {
-        (0..batch.join()).for_each(|_| self.help(Arc::clone(&batch)));
+        (0..batch.register_task()).for_each(|_| self.spawn_helper(Arc::clone(&batch)));
         let clock = &self.shared.flow.clock;
-        let (mut since, mut woke_another) = (clock.monotonic(), false);
+        let (mut slice_start, mut woke_another) = (clock.monotonic(), false);
         while let Some((mut item, claimed, slot)) = batch.next() {
             woke_another |= slot.freed_others;
             if claimed.is_ok() && std::mem::take(&mut woke_another) {
@@ -260,22 +262,22 @@ impl Unordered {
             }
             match self.handle(&mut item, claimed, Some(slot)).await {
                 // This task has nothing else to do, so it can become the writer.
-                Handled::Done(completion) if batch.is_empty() => {
-                    if self.needs_writer(item, completion) {
-                        self.store().await;
+                Handled::Succeeded(completion) if batch.is_empty() => {
+                    if self.queue_for_writer(item, completion) {
+                        self.run_writer().await;
                     }
                     return;
                 }
-                handled => woke_another |= self.end(item, handled),
+                handled => woke_another |= self.route_result(item, handled),
             }
-            if clock.monotonic().saturating_sub(since) > TIME_SLICE && !batch.is_empty() {
+            if clock.monotonic().saturating_sub(slice_start) > TIME_SLICE && !batch.is_empty() {
                 tokio::task::yield_now().await;
-                since = clock.monotonic();
+                slice_start = clock.monotonic();
             }
         }
     }
 
-    fn help(self: &Arc<Self>, batch: Arc<Batch>) {
+    fn spawn_helper(self: &Arc<Self>, batch: Arc<Batch>) {
         self.tasks.spawn(Arc::clone(self).run(batch));
     }
 
@@ -286,36 +288,36 @@ impl Unordered {
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;
         }
-        item.claimed(&claimed);
+        item.record_claim(&claimed);
         let stop = item.stop();
         flow::handle(flow, &**handler, &item.message, claimed, stop, &mut slot).await
     }
 
     /// Passes on the result of `item`. Returns whether that may have woken another task.
-    fn end(self: &Arc<Self>, item: InFlight, handled: Handled) -> bool {
+    fn route_result(self: &Arc<Self>, item: InFlight, handled: Handled) -> bool {
         match handled {
-            Handled::Done(completion) => {
-                if !self.needs_writer(item, completion) {
+            Handled::Succeeded(completion) => {
+                if !self.queue_for_writer(item, completion) {
                     return false;
                 }
-                self.tasks.spawn(Arc::clone(self).store());
+                self.tasks.spawn(Arc::clone(self).run_writer());
             }
             Handled::Decided(Disposition::Settle(settled)) => item.settle(&settled),
-            Handled::Decided(waits) => self.prepare(item, Some(waits)),
+            Handled::Decided(wait_reason) => self.prepare(item, Some(wait_reason)),
         }
         true
     }
 
     /// Queues the completion for the writer. Returns whether a writer task must be started.
-    fn needs_writer(&self, item: InFlight, completion: Completion) -> bool {
-        !self.done.push([((), Done::new(completion, Some(item)))]).is_empty()
+    fn queue_for_writer(&self, item: InFlight, completion: Completion) -> bool {
+        !self.outcomes.push([((), PendingOutcome::new(completion, Some(item)))]).is_empty()
     }
 
     /// The writer task: stores outcomes and settles their deliveries until none is left.
-    async fn store(self: Arc<Self>) {
+    async fn run_writer(self: Arc<Self>) {
         let mut pipeline = Pipeline::new(&self.shared, Order::Any);
-        while pipeline.len() > 0 || !self.done.end(&()) {
-            self.done.take(&(), MAX_WRITE_BATCH - pipeline.len(), |done| pipeline.push(done));
+        while pipeline.len() > 0 || !self.outcomes.remove_if_empty(&()) {
+            self.outcomes.take(&(), MAX_WRITE_BATCH - pipeline.len(), |pending| pipeline.push(pending));
             pipeline.step().await;
             for (item, reason) in pipeline.take_failed().await {
                 self.prepare(item, Some(Disposition::Unsettled(reason)));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
-use super::budget::{Cause, Hold};
+use super::budget::{BlockCause, Hold};
 use super::in_flight::InFlight;
 use crate::claim::Stage;
 use crate::clock::jittered;
@@ -37,13 +37,13 @@ pub(super) struct WaitState {
     retries: Option<Hold>,
     store: Option<Hold>,
     dead_letter: Option<Hold>,
-    look_up: Option<Hold>,
+    id_lookup: Option<Hold>,
     waiting: Option<Hold>,
 }
 
 /// Returns a token that is cancelled when this process releases the message's key. Call it right after the claim;
 /// once the key is released, the duplicate seems to have run elsewhere.
-pub(super) fn local_claim(shared: &Shared, message: &Message) -> Option<CancellationToken> {
+pub(super) fn key_release_token(shared: &Shared, message: &Message) -> Option<CancellationToken> {
     shared.flow.client.store.released(message.key()?)
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn settle_or_wait(
     shared: &Shared,
     mut item: InFlight,
     disposition: Disposition,
-    local_claim: Option<CancellationToken>,
+    key_released: Option<CancellationToken>,
     order: Order,
 ) -> Option<InFlight> {
     let (flow, mut wait_state) = (&shared.flow, item.wait_state.take().unwrap_or_default());
@@ -63,24 +63,24 @@ pub(super) async fn settle_or_wait(
             item.settle(&settled);
             return None;
         }
-        Disposition::Unsettled(unsettled) => wait_state.unsettled(shared, &item.message, unsettled)?,
+        Disposition::Unsettled(unsettled) => wait_state.record_unsettled(shared, &item.message, unsettled)?,
         Disposition::Later { why, retry_after } => {
             (wait_state.store, wait_state.dead_letter, wait_state.waiting) =
-                (None, None, Some(shared.budget.hold(Cause::Waiting)));
+                (None, None, Some(shared.budget.hold(BlockCause::Waiting)));
             let (pause, is_long) = match why {
-                Later::InProgress if local_claim.is_some() => (retry_after.max(INITIAL_DELAY), false),
+                Later::InProgress if key_released.is_some() => (retry_after.max(INITIAL_DELAY), false),
                 Later::InProgress => (
-                    wait_state.pause(shared, MAX_DELAY).min(retry_after.max(INITIAL_DELAY)),
+                    wait_state.next_delay(shared, MAX_DELAY).min(retry_after.max(INITIAL_DELAY)),
                     wait_state.duplicate_wait >= flow.policy.max_wait(),
                 ),
                 // There is no stored backoff in this mode, but a busy loop must be avoided.
                 Later::FailedUncharged => {
-                    wait_state.uncounted_run(
+                    wait_state.record_uncounted_run(
                         shared,
                         &item.message,
                         "the handler failed, and the mode is not `Enforce`",
                     );
-                    (wait_state.pause(shared, MAX_DELAY).max(retry_after), false)
+                    (wait_state.next_delay(shared, MAX_DELAY).max(retry_after), false)
                 }
                 Later::NotYet | Later::Failed => {
                     (wait_state.rounds, wait_state.uncounted_runs) = (0, 0);
@@ -88,8 +88,8 @@ pub(super) async fn settle_or_wait(
                     (retry_after, retry_after > flow.policy.max_wait())
                 }
             };
-            if is_duplicate && let Some(reason) = wait_state.stuck_claim(shared, &item.message) {
-                flow.client.activity.setback(reason);
+            if is_duplicate && let Some(reason) = wait_state.stuck_claim_reason(shared, &item.message) {
+                flow.client.activity.record_setback(reason);
                 is_scheduled = false;
             }
             // A long wait is left to the broker if it can requeue. A lane keeps its head, to preserve the order.
@@ -105,7 +105,7 @@ pub(super) async fn settle_or_wait(
     tokio::select! {
         biased;
         () = closing.requested() => return None,
-        () = local_claim.unwrap_or_default().cancelled_owned(), if is_duplicate => {}
+        () = key_released.unwrap_or_default().cancelled_owned(), if is_duplicate => {}
         () = flow.clock.sleep(pause) => {}
     }
     if is_duplicate {
@@ -116,21 +116,21 @@ pub(super) async fn settle_or_wait(
 }
 
 /// Names a message in a health issue. A position in a queue does not identify one.
-fn name(message: &Message) -> String {
+fn describe_message(message: &Message) -> String {
     let position = message.delivery.position();
     message.key().map_or_else(|| position.to_string(), |key| format!("{key} at {position}"))
 }
 
 impl WaitState {
-    pub(super) fn identified(&mut self) {
-        if self.look_up.take().is_some() {
+    pub(super) fn record_identified(&mut self) {
+        if self.id_lookup.take().is_some() {
             self.rounds = 0;
         }
     }
 
     /// Records a granted claim. If the handler is to run, nothing blocks the delivery any more. A pending dead letter
     /// still awaits confirmation.
-    pub(super) fn claimed(&mut self, stage: &Stage) {
+    pub(super) fn record_claim(&mut self, stage: &Stage) {
         self.store = None;
         if *stage == Stage::Run {
             (self.dead_letter, self.waiting, self.has_run) = (None, None, true);
@@ -138,35 +138,35 @@ impl WaitState {
     }
 
     /// No attempt limit ends such retries, so they are reported.
-    fn uncounted_run(&mut self, shared: &Shared, message: &Message, cause: impl Display) {
+    fn record_uncounted_run(&mut self, shared: &Shared, message: &Message, cause: impl Display) {
         self.uncounted_runs = self.uncounted_runs.saturating_add(1);
         if self.uncounted_runs >= UNCOUNTED_LIMIT {
-            let (message, runs) = (name(message), self.uncounted_runs);
+            let (message, runs) = (describe_message(message), self.uncounted_runs);
             let reason =
                 format!("{message} has been tried {runs} times without an attempt being counted: {cause}");
-            self.retries = Some(shared.budget.hold(Cause::Retries).because(reason));
+            self.retries = Some(shared.budget.hold(BlockCause::Retries).with_reason(reason));
         }
     }
 
     /// Explains a claim that is probably not held by a running handler, so that waiting for it is no progress.
-    fn stuck_claim(&self, shared: &Shared, message: &Message) -> Option<String> {
+    fn stuck_claim_reason(&self, shared: &Shared, message: &Message) -> Option<String> {
         let policy = &shared.flow.policy;
         match &self.last_error {
             Some(error) => Some(format!(
                 "{} is still claimed or locked in the store, possibly by this worker's own unfinished write, after: {error}",
-                name(message)
+                describe_message(message)
             )),
             None => (self.duplicate_wait > policy.time_limit() + policy.rules().lease).then(|| {
                 format!(
                     "{} has been claimed or locked in the store for longer than the handler's time limit",
-                    name(message)
+                    describe_message(message)
                 )
             }),
         }
     }
 
     /// Returns the next delay. It grows exponentially, with jitter to spread out deliveries that wait together.
-    fn pause(&mut self, shared: &Shared, max: Duration) -> Duration {
+    fn next_delay(&mut self, shared: &Shared, max: Duration) -> Duration {
         let ceiling = INITIAL_DELAY.saturating_mul(1 << self.rounds.min(10)).min(max);
         self.rounds = self.rounds.saturating_add(1);
         jittered(&*shared.flow.clock, ceiling, 0.5..1.0)
@@ -185,14 +185,19 @@ impl WaitState {
     }
 
     /// Reports the error and returns the delay before the retry, or `None` if the delivery is not retried.
-    fn unsettled(&mut self, shared: &Shared, message: &Message, unsettled: Unsettled) -> Option<Duration> {
+    fn record_unsettled(
+        &mut self,
+        shared: &Shared,
+        message: &Message,
+        unsettled: Unsettled,
+    ) -> Option<Duration> {
         let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
         let hold = |cause| shared.budget.hold(cause);
         if self.has_run && !matches!(unsettled, Unsettled::DeadLetter(_) | Unsettled::Cancelled) {
-            self.uncounted_run(shared, message, &unsettled);
+            self.record_uncounted_run(shared, message, &unsettled);
         }
         if !matches!(unsettled, Unsettled::Cancelled) {
-            shared.flow.client.activity.setback(unsettled.to_string());
+            shared.flow.client.activity.record_setback(unsettled.to_string());
             // A claim that failed has left nothing behind that a later claim could wait for.
             if self.has_run || !matches!(unsettled, Unsettled::Store(_) | Unsettled::NoIdNow(_)) {
                 self.last_error = Some(unsettled.to_string());
@@ -209,37 +214,41 @@ impl WaitState {
             // store is unavailable by now, the next claim fails readiness.
             Unsettled::Store(error) if self.has_run => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
-                let reason =
-                    || format!("{} is retried without an attempt being counted: {error}", name(message));
-                self.retries.get_or_insert_with(|| hold(Cause::Retries).because(reason()));
-                self.store = Some(hold(Cause::Store));
-                return Some(self.pause(shared, OUTAGE_MAX_DELAY));
+                let reason = || {
+                    format!(
+                        "{} is retried without an attempt being counted: {error}",
+                        describe_message(message)
+                    )
+                };
+                self.retries.get_or_insert_with(|| hold(BlockCause::Retries).with_reason(reason()));
+                self.store = Some(hold(BlockCause::Store));
+                return Some(self.next_delay(shared, OUTAGE_MAX_DELAY));
             }
             Unsettled::Store(error) => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
-                self.store = Some(hold(Cause::Store).because(format!("the store failed: {error}")));
-                return Some(self.pause(shared, OUTAGE_MAX_DELAY));
+                self.store = Some(hold(BlockCause::Store).with_reason(format!("the store failed: {error}")));
+                return Some(self.next_delay(shared, OUTAGE_MAX_DELAY));
             }
             Unsettled::DeadLetter(error) => {
                 self.store = None;
-                self.dead_letter = Some(hold(Cause::DeadLetters).because(error.to_string()));
+                self.dead_letter = Some(hold(BlockCause::DeadLetters).with_reason(error.to_string()));
                 OUTAGE_MAX_DELAY
             }
             Unsettled::NoIdNow(not_now) => {
                 tracing::warn!(%position, %not_now, "the message ID lookup is unavailable; the message waits");
                 let reason = format!("the message ID lookup is unavailable: {not_now}");
-                self.look_up = Some(hold(Cause::LookUps).because(reason));
+                self.id_lookup = Some(hold(BlockCause::IdLookup).with_reason(reason));
                 OUTAGE_MAX_DELAY
             }
             other => {
                 tracing::warn!(key, %position, problem = %other, "the message was not settled, and will be processed again");
                 // Usually the store was unreachable, which the next claim will report.
                 self.store = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_))
-                    .then(|| hold(Cause::Store));
+                    .then(|| hold(BlockCause::Store));
                 if self.uncounted_runs < UNCOUNTED_LIMIT { MAX_DELAY } else { OUTAGE_MAX_DELAY }
             }
         };
-        self.waiting = Some(hold(Cause::Waiting));
-        Some(self.pause(shared, max))
+        self.waiting = Some(hold(BlockCause::Waiting));
+        Some(self.next_delay(shared, max))
     }
 }

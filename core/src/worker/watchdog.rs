@@ -6,22 +6,22 @@ use super::Shared;
 use crate::activity::STALL_AFTER;
 use crate::flow::RunPermit;
 
-const STALLED: &str = "stalled";
-const NO_PROGRESS: &str = "no progress";
-const STORE_WRITES: &str = "store writes";
-const NO_RELAY: &str = "no relay";
+const STALLED_ISSUE: &str = "stalled";
+const NO_PROGRESS_ISSUE: &str = "no progress";
+const STORE_WRITES_ISSUE: &str = "store writes";
+const NO_RELAY_ISSUE: &str = "no relay";
 
 /// Dropping it clears its issues.
 pub(super) struct Watchdog<'a> {
     shared: &'a Shared,
     /// The progress counters at the last check, if the worker had work and nothing was progressing.
-    marks: Option<(u64, u64)>,
+    progress_marks: Option<(u64, u64)>,
     last_progress: Duration,
 }
 
 impl<'a> Watchdog<'a> {
     pub(super) fn new(shared: &'a Shared) -> Self {
-        Self { shared, marks: None, last_progress: shared.flow.clock.monotonic() }
+        Self { shared, progress_marks: None, last_progress: shared.flow.clock.monotonic() }
     }
 
     /// Call this about once a second.
@@ -32,39 +32,41 @@ impl<'a> Watchdog<'a> {
         match budget.oldest().map(|(since, position)| (now.saturating_sub(since), position)) {
             Some((age, position)) if age > *stalled_after => {
                 health.fail_readiness(
-                    STALLED,
+                    STALLED_ISSUE,
                     format!("{position} has been in flight for {} s", age.as_secs()),
                 );
             }
-            _ => health.clear(STALLED),
+            _ => health.clear(STALLED_ISSUE),
         }
-        let no_progress = self.no_progress(now);
-        health.set_degraded(NO_PROGRESS, self.long_wait(now).or(no_progress));
-        match self.failing_writes() {
-            Some(reason) if self.is_blocked_by_outage() => health.fail_readiness(STORE_WRITES, reason),
-            reason => health.set_degraded(STORE_WRITES, reason),
+        let no_progress_reason = self.no_progress_reason(now);
+        health.set_degraded(NO_PROGRESS_ISSUE, self.long_wait_reason(now).or(no_progress_reason));
+        match self.failing_writes_reason() {
+            Some(reason) if self.is_blocked_by_outage() => health.fail_readiness(STORE_WRITES_ISSUE, reason),
+            reason => health.set_degraded(STORE_WRITES_ISSUE, reason),
         }
         match flow.outbox.as_ref().and_then(|outbox| outbox.missing_relay()) {
-            Some(reason) => _ = health.degrade_quietly(NO_RELAY, reason),
-            None => health.clear(NO_RELAY),
+            Some(reason) => _ = health.degrade_quietly(NO_RELAY_ISSUE, reason),
+            None => health.clear(NO_RELAY_ISSUE),
         }
     }
 
     /// A single blocked operation is reported even if other messages make progress.
-    fn long_wait(&self, now: Duration) -> Option<String> {
+    fn long_wait_reason(&self, now: Duration) -> Option<String> {
         let (since, wait) = self.shared.flow.client.activity.oldest_wait()?;
-        let wait_state = now.saturating_sub(since);
-        (wait_state >= STALL_AFTER)
-            .then(|| format!("no progress for {} s: {}", wait_state.as_secs(), wait.describe()))
+        let waited = now.saturating_sub(since);
+        (waited >= STALL_AFTER)
+            .then(|| format!("no progress for {} s: {}", waited.as_secs(), wait.describe()))
     }
 
-    fn no_progress(&mut self, now: Duration) -> Option<String> {
+    fn no_progress_reason(&mut self, now: Duration) -> Option<String> {
         let Shared { flow, counters, budget, health, .. } = self.shared;
         let summary = counters.summary(Default::default());
         let finished = summary.received - summary.in_flight - summary.unsettled;
-        let marks =
+        let progress_marks =
             flow.client.activity.idle_mark().filter(|_| summary.in_flight > 0).map(|mark| (mark, finished));
-        if std::mem::replace(&mut self.marks, marks) != marks || marks.is_none() {
+        if std::mem::replace(&mut self.progress_marks, progress_marks) != progress_marks
+            || progress_marks.is_none()
+        {
             self.last_progress = now;
         }
         let idle = now.saturating_sub(self.last_progress);
@@ -92,15 +94,15 @@ impl<'a> Watchdog<'a> {
         flow.mode.get().is_enforced()
             && store.writes().backlog_len() > 0
             && store.is_unavailable()
-            && budget.gauges().0 > 0
+            && budget.usage().0 > 0
     }
 
-    fn failing_writes(&self) -> Option<String> {
+    fn failing_writes_reason(&self) -> Option<String> {
         let Shared { flow, health, .. } = self.shared;
         let error = flow.client.store.writes().error()?;
         match flow.client.store.writes().backlog_len() {
             // An issue that fails readiness already names the cause.
-            0 if health.readiness_issues().iter().any(|name| name != STORE_WRITES) => None,
+            0 if health.readiness_issues().iter().any(|name| name != STORE_WRITES_ISSUE) => None,
             0 => Some(format!("a write to the store fails and is being retried: {error}")),
             outcomes => Some(format!(
                 "the outcomes of finished handlers are not stored yet ({outcomes}), and those handlers run again if this \
@@ -112,7 +114,7 @@ impl<'a> Watchdog<'a> {
 
 impl Drop for Watchdog<'_> {
     fn drop(&mut self) {
-        [STALLED, NO_PROGRESS, STORE_WRITES, NO_RELAY]
+        [STALLED_ISSUE, NO_PROGRESS_ISSUE, STORE_WRITES_ISSUE, NO_RELAY_ISSUE]
             .into_iter()
             .for_each(|name| self.shared.health.clear(name));
     }

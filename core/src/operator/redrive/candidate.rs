@@ -10,7 +10,7 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::{Identifier, Identity, MissingIdPolicy};
 use crate::operator::markers::{REDRIVEN_WITH_ID, marker};
-use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection, all};
+use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection, join_calls};
 use crate::queue_format::StoredDeadLetter;
 use crate::store::queue::{AcceptRequest, ListKind, Listed, MAX_BYTES, QueueName};
 use crate::store::system_tables::{Rows, encoding_error};
@@ -43,7 +43,7 @@ pub struct Preview {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum RedriveDecision {
     /// The message may run. If its key is marked as failed, this holds the generation in which it failed.
     Run(Option<Fence>),
     AlreadyCompleted,
@@ -55,11 +55,11 @@ enum KeySource {
     /// It is the key of the operation that failed.
     Own,
     /// The operator assigned it. The value is the marker that prevents assigning another.
-    Given(DedupKey),
+    Assigned(DedupKey),
     /// The worker found it in the message.
     Found(Option<Fingerprint>),
     /// There is no usable key, so the redrive is refused.
-    Nothing,
+    Unusable,
 }
 
 /// A dead letter together with the key under which it would be redriven.
@@ -107,10 +107,11 @@ async fn identify(
     identifier: Option<&Identifier>,
     dead_letter: &StoredDeadLetter,
 ) -> Result<Option<Identity>, StoreError> {
-    let needs_position =
-        |of: &Identifier| of.identify.is_per_topic() || of.identify.missing() == MissingIdPolicy::Position;
-    let Some(identifier) =
-        identifier.filter(|of| !needs_position(of) && dead_letter.delivery.payload().is_some())
+    let needs_position = |identifier: &Identifier| {
+        identifier.identify.is_per_topic() || identifier.identify.missing() == MissingIdPolicy::Position
+    };
+    let Some(identifier) = identifier
+        .filter(|identifier| !needs_position(identifier) && dead_letter.delivery.payload().is_some())
     else {
         return Ok(None);
     };
@@ -136,13 +137,13 @@ impl Candidate {
         let (key, key_source) = if let Some(id) = as_id {
             let marker = marker(REDRIVEN_WITH_ID, &stored)?;
             let was_redriven = operator.call(operator.store.get(&marker)).await?.is_some();
-            let key_source = if was_redriven { KeySource::Nothing } else { KeySource::Given(marker) };
+            let key_source = if was_redriven { KeySource::Unusable } else { KeySource::Assigned(marker) };
             (DedupKey::new(stored.metadata.scope.clone(), id), key_source)
         } else if stored.metadata.is_operation {
             (own, KeySource::Own)
         } else {
             let found = operator.call(identify(identifier, &stored)).await?;
-            found.map_or((own, KeySource::Nothing), |found| (found.key, KeySource::Found(found.fingerprint)))
+            found.map_or((own, KeySource::Unusable), |found| (found.key, KeySource::Found(found.fingerprint)))
         };
         let reason = row.reason.clone().unwrap_or_default();
         let cause = row.history.last_error.iter().fold(reason, |reason, error| format!("{reason}: {error}"));
@@ -153,31 +154,33 @@ impl Candidate {
         self.stored.delivery.size()
     }
 
-    pub(super) fn decide(&self, record: Option<&Record>) -> Verdict {
-        let differs = |stored: Option<Fingerprint>| {
+    pub(super) fn decide(&self, record: Option<&Record>) -> RedriveDecision {
+        let fingerprint_conflicts = |stored: Option<Fingerprint>| {
             stored.zip(self.fingerprint()).is_some_and(|(stored, own)| stored.conflicts_with(&own))
         };
         let record = match (&self.key_source, record) {
-            (KeySource::Nothing, _) => return Verdict::Refused,
-            (_, None) => return Verdict::Run(None),
+            (KeySource::Unusable, _) => return RedriveDecision::Refused,
+            (_, None) => return RedriveDecision::Run(None),
             // The assigned ID already belongs to another message.
-            (KeySource::Given(_), _) => return Verdict::Refused,
-            (_, Some(record)) if differs(record.fingerprint) => return Verdict::Refused,
+            (KeySource::Assigned(_), _) => return RedriveDecision::Refused,
+            (_, Some(record)) if fingerprint_conflicts(record.fingerprint) => {
+                return RedriveDecision::Refused;
+            }
             (_, Some(record)) => record,
         };
         match (&self.key_source, &record.phase) {
-            (_, Phase::Completed(_)) => Verdict::AlreadyCompleted,
+            (_, Phase::Completed(_)) => RedriveDecision::AlreadyCompleted,
             (KeySource::Own, Phase::Failed(_)) if self.stored.belongs_to(&self.key, record.generation) => {
-                Verdict::Run(Some(record.generation))
+                RedriveDecision::Run(Some(record.generation))
             }
             // The broker dead-lettered it during an attempt or between two. `accept` refuses the key if its claim is
             // live.
             (KeySource::Found(_), Phase::Released { .. } | Phase::InProgress { .. })
                 if !record.is_accepted() =>
             {
-                Verdict::Run(None)
+                RedriveDecision::Run(None)
             }
-            _ => Verdict::Refused,
+            _ => RedriveDecision::Refused,
         }
     }
 
@@ -187,7 +190,7 @@ impl Candidate {
 
     /// Returns the marker to set once the message is accepted.
     pub(super) fn marker(&self) -> Option<DedupKey> {
-        if let KeySource::Given(marker) = &self.key_source { Some(marker.clone()) } else { None }
+        if let KeySource::Assigned(marker) = &self.key_source { Some(marker.clone()) } else { None }
     }
 
     pub(super) fn request(
@@ -207,7 +210,7 @@ impl Operator {
         for key in keys {
             calls.push(self.call(self.store.get(key)));
         }
-        all(calls).await
+        join_calls(calls).await
     }
 
     /// Returns what [`redrive`](Self::redrive) would do, without writing anything.
@@ -215,16 +218,18 @@ impl Operator {
     /// # Errors
     /// When the store fails, or the options are invalid for this selection.
     pub async fn preview(&self, selection: &Selection, options: &RedriveOptions) -> Result<Preview> {
-        let (claimed, mut preview) = (options.check(selection)?, Preview::default());
+        let (claimed_kinds, mut preview) = (options.check(selection)?, Preview::default());
         for (queue, part) in &selection.parts {
-            let (mut candidates, mut left) =
+            let (mut candidates, mut remaining) =
                 (Candidates::new(self, queue, options, None), part.dead_letters.iter().peekable());
-            while left.peek().is_some() {
+            while remaining.peek().is_some() {
                 let (mut batch, mut bytes) = (Vec::new(), 0);
-                while let Some(&(number, kind)) = left.next_if(|_| batch.len() < 512 && bytes < MAX_BYTES) {
+                while let Some(&(number, kind)) =
+                    remaining.next_if(|_| batch.len() < 512 && bytes < MAX_BYTES)
+                {
                     let count = match kind {
                         DeadLetterKind::Foreign if options.as_id.is_none() => &mut preview.foreign,
-                        _ if claimed.contains(&kind) => match candidates.read(number).await? {
+                        _ if claimed_kinds.contains(&kind) => match candidates.read(number).await? {
                             Some(dead_letter) => {
                                 bytes += dead_letter.size();
                                 batch.push(dead_letter);
@@ -242,10 +247,10 @@ impl Operator {
                     self.records(batch.iter().map(|dead_letter| &dead_letter.key).collect()).await?;
                 for (dead_letter, record) in batch.iter().zip(records) {
                     *match dead_letter.decide(record.as_ref()) {
-                        Verdict::Run(Some(_)) => &mut preview.run,
-                        Verdict::Run(None) => &mut preview.run_as_new,
-                        Verdict::AlreadyCompleted => &mut preview.answered,
-                        Verdict::Refused => &mut preview.refused,
+                        RedriveDecision::Run(Some(_)) => &mut preview.run,
+                        RedriveDecision::Run(None) => &mut preview.run_as_new,
+                        RedriveDecision::AlreadyCompleted => &mut preview.answered,
+                        RedriveDecision::Refused => &mut preview.refused,
                     } += 1;
                 }
             }

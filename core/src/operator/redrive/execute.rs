@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::candidate::{Candidate, Candidates, Verdict};
-use super::progress::{Progress, WINDOW};
-use super::{Plan, key_of, short, sums};
+use super::candidate::{Candidate, Candidates, RedriveDecision};
+use super::progress::{MAX_IN_FLIGHT, Progress};
+use super::{Plan, delta_decode, plan_key, short_id};
 use crate::claim::{Phase, Record, Token};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
@@ -52,7 +52,7 @@ impl Operator {
                 return Ok(());
             };
             tracing::info!(
-                redrive = short(taken.id),
+                redrive = short_id(taken.id),
                 queue = queue.as_str(),
                 reason,
                 counts,
@@ -61,7 +61,7 @@ impl Operator {
             let history = History { last_error: counts, ..History::default() };
             let verdict = queue::Verdict::Bury { reason: reason.to_owned(), history };
             if self.call(self.queue()?.finish(&plans, vec![(taken.place, verdict)])).await? == [true] {
-                self.call(self.store.forget(&key_of(taken.id)?)).await?;
+                self.call(self.store.forget(&plan_key(taken.id)?)).await?;
                 self.store.trim(plans.clone(), HISTORY_LEN).await?;
             }
         }
@@ -86,17 +86,20 @@ impl Operator {
         identifier: &Identifier,
         holder: Token,
     ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
-        let noted = self.call(self.queue()?.note(taken.id, NoteRequest::Read)).await?.unwrap_or_default();
-        let read = serde_json::from_slice::<Plan>(&taken.body).ok().zip(Progress::read(&noted.note));
+        let note_state =
+            self.call(self.queue()?.note(taken.id, NoteRequest::Read)).await?.unwrap_or_default();
+        let read = serde_json::from_slice::<Plan>(&taken.body).ok().zip(Progress::read(&note_state.note));
         let Some((queue, (plan, progress))) = read.and_then(|read| Some((read.0.queue()?, read))) else {
             tracing::error!(
-                redrive = short(taken.id),
+                redrive = short_id(taken.id),
                 "a redrive can't be read; its dead letters are left in place"
             );
             return Ok(Some((STOPPED, None)));
         };
-        let (candidates, numbers) =
-            (Candidates::new(self, &queue, &plan.options, Some(identifier)), sums(&plan.numbers).collect());
+        let (candidates, numbers) = (
+            Candidates::new(self, &queue, &plan.options, Some(identifier)),
+            delta_decode(&plan.numbers).collect(),
+        );
         let mut run = Execution {
             operator: self,
             queue,
@@ -106,11 +109,11 @@ impl Operator {
             marker: None,
             progress,
             keys: BTreeMap::new(),
-            new: Vec::new(),
+            to_accept: Vec::new(),
             next_at: Duration::ZERO,
         };
         run.resume().await?;
-        let (mut is_stopped, mut written, mut held_at) = (noted.cancel, None, None);
+        let (mut is_stopped, mut saved_note, mut renewed_at) = (note_state.cancel, None, None);
         loop {
             let (now, next) = (self.store.clock.monotonic(), run.progress.next);
             run.count_outcomes().await?;
@@ -119,19 +122,21 @@ impl Operator {
             }
             // Check the lease just before saving, so that a worker that has lost the redrive does not overwrite newer
             // progress.
-            if held_at.is_none_or(|at| self.store.clock.monotonic() > at + LEASE / 4) {
-                held_at = Some(self.store.clock.monotonic());
+            if renewed_at.is_none_or(|at| self.store.clock.monotonic() > at + LEASE / 4) {
+                renewed_at = Some(self.store.clock.monotonic());
                 if !self.hold(plans, holder).await?.contains(&taken.place.shard) {
                     return Ok(None);
                 }
             }
             let note = run.progress.note().ok_or_else(encoding_error)?;
-            let noting = if written.replace(note.clone()).as_ref() == Some(&note) {
+            let note_request = if saved_note.replace(note.clone()).as_ref() == Some(&note) {
                 NoteRequest::Read
             } else {
                 NoteRequest::Write(note)
             };
-            let Some(noted) = self.call(self.queue()?.note(taken.id, noting)).await? else { return Ok(None) };
+            let Some(note_state) = self.call(self.queue()?.note(taken.id, note_request)).await? else {
+                return Ok(None);
+            };
             run.accept().await?;
             run.remove_ended().await?;
 
@@ -141,7 +146,7 @@ impl Operator {
                 0 if run.progress.is_halted => HALTED,
                 _ if is_stopped => STOPPED,
                 _ => {
-                    is_stopped = noted.cancel;
+                    is_stopped = note_state.cancel;
                     self.store.clock.sleep(if run.progress.next > next { PAUSE.0 } else { PAUSE.1 }).await;
                     continue;
                 }
@@ -166,7 +171,7 @@ struct Execution<'a> {
     /// The keys of the open dead letters that are accepted.
     keys: BTreeMap<u32, DedupKey>,
     /// The open dead letters that have yet to be accepted.
-    new: Vec<(u32, queue::AcceptRequest)>,
+    to_accept: Vec<(u32, queue::AcceptRequest)>,
     /// The time at which the rate limit allows the next run.
     next_at: Duration,
 }
@@ -190,8 +195,8 @@ impl Execution<'_> {
             self.progress.open.push(index);
             let record = self.operator.records(vec![&dead_letter.key]).await?.pop().flatten();
             match dead_letter.decide(record.as_ref()) {
-                Verdict::Run(failed_in) if index >= self.progress.accepted => {
-                    self.new.push((index, dead_letter.request(&self.queue, failed_in)?));
+                RedriveDecision::Run(failed_in) if index >= self.progress.accepted => {
+                    self.to_accept.push((index, dead_letter.request(&self.queue, failed_in)?));
                 }
                 _ if index >= self.progress.accepted
                     && record.as_ref().is_some_and(is_open_without_entry) =>
@@ -223,7 +228,7 @@ impl Execution<'_> {
                 }
                 _ => false,
             };
-            self.progress.outcome(has_failed, &self.plan.options);
+            self.progress.record_outcome(has_failed, &self.plan.options);
             self.progress.open.retain(|open| *open != index);
             self.progress.ended.push(index);
             self.keys.remove(&index);
@@ -237,19 +242,19 @@ impl Execution<'_> {
         self.next_at = self.next_at.max(now.saturating_sub(PAUSE.1));
         loop {
             let (capacity, rate) = self.progress.allowed(&self.plan.options);
-            let (apart, mut batch) = (Duration::from_secs(1) / rate.max(1), Vec::new());
+            let (run_interval, mut batch) = (Duration::from_secs(1) / rate.max(1), Vec::new());
             let (from, mut due) = (self.progress.next, self.next_at);
             while batch.len() < capacity
                 && due <= now
                 && bytes < MAX_BYTES
-                && ((self.progress.next - first) as usize) < WINDOW
+                && ((self.progress.next - first) as usize) < MAX_IN_FLIGHT
                 && (self.progress.next as usize) < self.numbers.len()
             {
                 let index = self.progress.next;
                 self.progress.next += 1;
                 match self.dead_letter(index).await? {
                     Some(dead_letter) => {
-                        (bytes, due) = (bytes + dead_letter.size(), due + apart);
+                        (bytes, due) = (bytes + dead_letter.size(), due + run_interval);
                         batch.push((index, dead_letter));
                     }
                     None => self.progress.gone += 1,
@@ -264,16 +269,16 @@ impl Execution<'_> {
                 .await?;
             for ((index, dead_letter), record) in batch.into_iter().zip(records) {
                 match dead_letter.decide(record.as_ref()) {
-                    Verdict::Run(failed_in) => {
-                        self.next_at += apart;
+                    RedriveDecision::Run(failed_in) => {
+                        self.next_at += run_interval;
                         self.progress.open.push(index);
-                        self.new.push((index, dead_letter.request(&self.queue, failed_in)?));
+                        self.to_accept.push((index, dead_letter.request(&self.queue, failed_in)?));
                     }
-                    Verdict::AlreadyCompleted => {
+                    RedriveDecision::AlreadyCompleted => {
                         self.progress.answered += 1;
                         self.progress.ended.push(index);
                     }
-                    Verdict::Refused => self.progress.refused += 1,
+                    RedriveDecision::Refused => self.progress.refused += 1,
                 }
             }
         }
@@ -281,7 +286,7 @@ impl Execution<'_> {
 
     async fn accept(&mut self) -> Result<(), StoreError> {
         let (open, requests): (Vec<_>, Vec<_>) =
-            self.new.drain(..).map(|(index, request)| ((index, request.key.clone()), request)).unzip();
+            self.to_accept.drain(..).map(|(index, request)| ((index, request.key.clone()), request)).unzip();
         if !requests.is_empty() {
             let responses = self.operator.call(self.operator.queue()?.accept(requests)).await?;
             if responses.len() != open.len() {
@@ -300,7 +305,7 @@ impl Execution<'_> {
                 .for_each(|local| local.arrivals(&self.queue).notify_one());
         }
         if let Some(marker) = self.marker.take().filter(|_| self.progress.refused == 0) {
-            self.operator.once(marker, async { Ok(()) }).await?;
+            self.operator.run_with_marker(marker, async { Ok(()) }).await?;
         }
         self.progress.accepted = self.progress.next;
         Ok(())

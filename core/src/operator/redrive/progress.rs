@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{RedriveCounts, RedriveOptions, deltas, sums};
+use super::{RedriveCounts, RedriveOptions, delta_decode, delta_encode};
 
 /// The most dead letters that are in flight, or examined in one round. More would not fit into the note.
-pub(super) const WINDOW: usize = 128;
+pub(super) const MAX_IN_FLIGHT: usize = 128;
 
 /// The ramp-up steps, as the number of runs and their rate per second. Each step waits for all its outcomes.
 const RAMP: [(u32, u32); 2] = [(3, 1), (20, 10)];
 /// After the ramp-up, the failure rate is evaluated for each group of this many outcomes.
-const STEP: u32 = 100;
+const STEP_SIZE: u32 = 100;
 
 /// The progress of a redrive. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,21 +36,22 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn read(note: &[u8]) -> Option<Self> {
         let read: Self = if note.is_empty() { Self::default() } else { postcard::from_bytes(note).ok()? };
-        let indexes = |deltas: &[u32]| sums(deltas).map(|sum| u32::try_from(sum).ok()).collect::<Option<_>>();
+        let indexes =
+            |deltas: &[u32]| delta_decode(deltas).map(|sum| u32::try_from(sum).ok()).collect::<Option<_>>();
         Some(Self { open: indexes(&read.open)?, ended: indexes(&read.ended)?, ..read })
     }
 
     pub(super) fn note(&self) -> Option<Bytes> {
         let mut ended = self.ended.clone();
         ended.sort_unstable();
-        let short = Self { open: deltas(&self.open), ended: deltas(&ended), ..*self };
-        postcard::to_allocvec(&short).ok().map(Bytes::from)
+        let encoded = Self { open: delta_encode(&self.open), ended: delta_encode(&ended), ..*self };
+        postcard::to_allocvec(&encoded).ok().map(Bytes::from)
     }
 
     pub(super) fn counts(&self, total: usize) -> RedriveCounts {
         let Self { done, answered, failed, refused, gone, .. } = *self;
-        let left = count(total).saturating_sub(self.next);
-        RedriveCounts { done, answered, failed, refused, gone, under_way: count(self.open.len()), left }
+        let left = to_u32(total).saturating_sub(self.next);
+        RedriveCounts { done, answered, failed, refused, gone, under_way: to_u32(self.open.len()), left }
     }
 
     /// Describes the step of the next outcome: its size, the number of outcomes that it still needs, and its rate if
@@ -63,31 +64,31 @@ impl Progress {
             }
             outcomes -= size;
         }
-        (STEP, STEP - outcomes % STEP, None)
+        (STEP_SIZE, STEP_SIZE - outcomes % STEP_SIZE, None)
     }
 
     /// Returns how many more runs may start before the next outcome, and the rate per second.
     pub(super) fn allowed(&self, options: &RedriveOptions) -> (usize, u32) {
         let (max, rate) = match self.step() {
             _ if self.is_halted => (0, 1),
-            (_, lacking, Some(rate)) => (lacking as usize, rate),
-            _ => (WINDOW, options.rate),
+            (_, outcomes_needed, Some(rate)) => (outcomes_needed as usize, rate),
+            _ => (MAX_IN_FLIGHT, options.rate),
         };
         (max.saturating_sub(self.open.len()), rate.min(options.rate))
     }
 
-    pub(super) fn outcome(&mut self, has_failed: bool, options: &RedriveOptions) {
-        let (size, lacking, _) = self.step();
+    pub(super) fn record_outcome(&mut self, has_failed: bool, options: &RedriveOptions) {
+        let (size, outcomes_needed, _) = self.step();
         *(if has_failed { &mut self.failed } else { &mut self.done }) += 1;
         self.failed_in_step += u32::from(has_failed);
         self.is_halted |= self.failed_in_step > (size * u32::from(options.max_failed)).div_ceil(100);
-        if lacking == 1 {
+        if outcomes_needed == 1 {
             self.failed_in_step = 0;
         }
     }
 }
 
-fn count(len: usize) -> u32 {
+fn to_u32(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
@@ -97,43 +98,49 @@ mod tests {
     use crate::operator::MAX_SELECTION;
     use crate::store::queue::MAX_NOTE;
 
-    fn after(outcomes: impl IntoIterator<Item = bool>) -> Progress {
+    fn progress_after(outcomes: impl IntoIterator<Item = bool>) -> Progress {
         let mut progress = Progress::default();
-        outcomes.into_iter().for_each(|has_failed| progress.outcome(has_failed, &RedriveOptions::default()));
+        outcomes
+            .into_iter()
+            .for_each(|has_failed| progress.record_outcome(has_failed, &RedriveOptions::default()));
         progress
     }
 
     #[test]
     fn ramp_step_waits_for_its_outcomes() {
         let allowed = |done, open| {
-            Progress { open: vec![0; open], ..after(vec![false; done]) }.allowed(&RedriveOptions::default())
+            Progress { open: vec![0; open], ..progress_after(vec![false; done]) }
+                .allowed(&RedriveOptions::default())
         };
         assert_eq!([allowed(0, 0), allowed(1, 1), allowed(2, 1)], [(3, 1), (1, 1), (0, 1)]);
         assert_eq!([allowed(3, 0), allowed(22, 1)], [(20, 10), (0, 10)]);
-        assert_eq!([allowed(23, 0), allowed(5000, 100)], [(WINDOW, 100), (WINDOW - 100, 100)]);
+        assert_eq!([allowed(23, 0), allowed(5000, 100)], [(MAX_IN_FLIGHT, 100), (MAX_IN_FLIGHT - 100, 100)]);
     }
 
     #[test]
     fn redrive_halts_when_too_many_in_a_step_fail() {
-        let halts = |done, failed| after([vec![false; done], vec![true; failed]].concat()).is_halted;
+        let halts = |done, failed| progress_after([vec![false; done], vec![true; failed]].concat()).is_halted;
         assert_eq!([halts(0, 1), halts(0, 2)], [false, true]);
         assert_eq!([halts(3, 4), halts(3, 5)], [false, true]);
         assert_eq!([halts(1023, 20), halts(1023, 21)], [false, true]);
         assert_eq!(
-            after([true, true]).allowed(&RedriveOptions::default()).0,
+            progress_after([true, true]).allowed(&RedriveOptions::default()).0,
             0,
             "a halted redrive starts no more runs"
         );
-        assert!(!after((0..10_000).map(|at| at % 10 == 0)).is_halted, "a failure rate of 10 % is tolerated");
+        assert!(
+            !progress_after((0..10_000).map(|at| at % 10 == 0)).is_halted,
+            "a failure rate of 10 % is tolerated"
+        );
     }
 
     #[test]
     fn largest_progress_fits_in_a_note() {
-        let max = count(MAX_SELECTION);
+        let max = to_u32(MAX_SELECTION);
         // The worst case: as many three-byte deltas as possible, followed by two-byte ones.
         let sparse: Vec<u32> =
-            (1..=count(WINDOW)).map(|at| at.min(60) * 16_384 + at.saturating_sub(60) * 128).collect();
-        let ended = sparse.iter().copied().chain(max - count(WINDOW)..max).collect();
+            (1..=to_u32(MAX_IN_FLIGHT)).map(|at| at.min(60) * 16_384 + at.saturating_sub(60) * 128).collect();
+        let ended = sparse.iter().copied().chain(max - to_u32(MAX_IN_FLIGHT)..max).collect();
         let (done, answered, failed, refused, gone) = (max, max, max, max, max);
         let progress = Progress {
             next: max,

@@ -2,7 +2,7 @@
 //!
 //! The rules, the headers and the audit entry are the same as for a planned redrive.
 
-use super::candidate::{Candidate, Verdict};
+use super::candidate::{Candidate, RedriveDecision};
 use crate::error::StoreError;
 use crate::message::id::MessageId;
 use crate::operator::{Actor, Operator, audit};
@@ -25,21 +25,21 @@ impl Operator {
         F: Future<Output = Result<Vec<AcceptAnswer>, StoreError>>,
     {
         let Some(candidate) = Candidate::new(self, row, stored, as_id, None).await? else { return Ok(false) };
-        let verdict = candidate.decide(self.call(self.store.get(&candidate.key)).await?.as_ref());
-        if verdict == Verdict::Refused {
+        let decision = candidate.decide(self.call(self.store.get(&candidate.key)).await?.as_ref());
+        if decision == RedriveDecision::Refused {
             return Ok(false);
         }
         self.append_audit(actor, "redrive", audit::count_dead_letters(1), Some(&candidate.key)).await?;
-        if let Verdict::Run(failed_in) = verdict {
+        if let RedriveDecision::Run(failed_in) = decision {
             let responses = accept(vec![candidate.request(queue, failed_in)?]).await?;
             if !matches!(responses.first(), Some(AcceptAnswer::Accepted(_))) {
                 return Ok(false);
             }
             if let Some(marker) = candidate.marker() {
-                self.once(marker, async { Ok(()) }).await?;
+                self.run_with_marker(marker, async { Ok(()) }).await?;
             }
         }
         self.store.remove_rows(queue, &[row.number]).await?;
-        Ok(verdict != Verdict::AlreadyCompleted)
+        Ok(decision != RedriveDecision::AlreadyCompleted)
     }
 }

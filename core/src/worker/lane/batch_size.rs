@@ -11,26 +11,26 @@ const TARGET_DURATION: Duration = Duration::from_secs(1);
 /// The number of messages that fit into [`TARGET_DURATION`], estimated from earlier batches.
 #[derive(Debug)]
 pub(super) struct BatchSize {
-    now: usize,
+    current: usize,
     max: usize,
 }
 
 impl BatchSize {
     /// Starts at `max`.
     pub(super) const fn new(max: usize) -> Self {
-        Self { now: max, max }
+        Self { current: max, max }
     }
 
-    pub(super) const fn now(&self) -> usize {
-        self.now
+    pub(super) const fn current(&self) -> usize {
+        self.current
     }
 
-    /// Records that `done` messages of the batch `took` this long, and returns whether the batch may continue.
-    pub(super) fn has_time(&mut self, took: Duration, done: usize) -> bool {
+    /// Records that `handled_count` messages of the batch `took` this long, and returns whether the batch may continue.
+    pub(super) fn record_progress(&mut self, took: Duration, handled_count: usize) -> bool {
         if took >= TARGET_DURATION {
-            self.now = done;
-        } else if done == self.now && took < TARGET_DURATION / 2 {
-            self.now = (2 * done).min(self.max);
+            self.current = handled_count;
+        } else if handled_count == self.current && took < TARGET_DURATION / 2 {
+            self.current = (2 * handled_count).min(self.max);
         }
         took < TARGET_DURATION
     }

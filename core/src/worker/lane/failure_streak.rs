@@ -9,7 +9,7 @@ use crate::message::delivery::Position;
 use crate::outcome::FailReason;
 use crate::policy::Policy;
 use crate::worker::Shared;
-use crate::worker::budget::{Cause, Hold};
+use crate::worker::budget::{BlockCause, Hold};
 
 #[derive(Default)]
 pub(super) struct FailureStreak {
@@ -21,7 +21,7 @@ pub(super) struct FailureStreak {
 
 impl FailureStreak {
     /// Records a failure of the message at `position`. A single failing message is not a health issue.
-    pub(super) fn failed(&mut self, shared: &Shared, position: &Position) {
+    pub(super) fn record_failure(&mut self, shared: &Shared, position: &Position) {
         if self.exhausted == 0 {
             return;
         }
@@ -30,18 +30,18 @@ impl FailureStreak {
              `Lanes::Key` lets other keys pass, and the policy's `fail_fast` shortens the waits",
             self.exhausted.saturating_add(1)
         );
-        self.issue = Some(shared.budget.hold(Cause::Failures).because(reason));
+        self.issue = Some(shared.budget.hold(BlockCause::Failures).with_reason(reason));
     }
 
     /// Applies the policy's `fail_fast` cap to `backoff`.
-    pub(super) fn shorten(&self, backoff: Duration, policy: &Policy) -> Duration {
+    pub(super) fn cap_backoff(&self, backoff: Duration, policy: &Policy) -> Duration {
         match policy.fail_fast() {
             Some((after, max)) if self.exhausted >= after => backoff.min(max),
             _ => backoff,
         }
     }
 
-    pub(super) fn settled(&mut self, settled: &Settled) {
+    pub(super) fn record_settled(&mut self, settled: &Settled) {
         match settled {
             Settled::DeadLettered { reason: DeadLetterReason::Failed(FailReason::Attempts), .. } => {
                 self.exhausted = self.exhausted.saturating_add(1);

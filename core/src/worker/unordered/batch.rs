@@ -17,9 +17,9 @@ use crate::worker::in_flight::InFlight;
 pub(super) struct Batch(Mutex<BatchState>);
 
 struct BatchState {
-    left: Zip<IntoIter<InFlight>, IntoIter<Claimed>>,
+    remaining: Zip<IntoIter<InFlight>, IntoIter<Claimed>>,
     /// The number of tasks that are spawned but have not called `join` yet.
-    coming: usize,
+    spawned_tasks: usize,
     slots: OwnedSemaphorePermit,
     /// The number of slots in use.
     running: usize,
@@ -30,13 +30,18 @@ impl BatchState {
     /// at a time, each would become a batch of its own.
     fn free_slots(&mut self) -> bool {
         let unused = self.slots.num_permits().saturating_sub(self.running);
-        self.left.len() == 0 && unused > 0 && self.slots.split(unused).is_some()
+        self.remaining.len() == 0 && unused > 0 && self.slots.split(unused).is_some()
     }
 }
 
 impl Batch {
     pub(super) fn new(items: Vec<InFlight>, claims: Vec<Claimed>, slots: OwnedSemaphorePermit) -> Self {
-        Self(Mutex::new(BatchState { left: items.into_iter().zip(claims), coming: 1, slots, running: 0 }))
+        Self(Mutex::new(BatchState {
+            remaining: items.into_iter().zip(claims),
+            spawned_tasks: 1,
+            slots,
+            running: 0,
+        }))
     }
 
     fn lock(&self) -> MutexGuard<'_, BatchState> {
@@ -47,23 +52,27 @@ impl Batch {
     ///
     /// Helpers are spawned two at a time, up to one per message plus one per thread. The surplus is needed because
     /// Tokio pins the most recently spawned task to its thread, even while that thread blocks.
-    pub(super) fn join(&self) -> usize {
+    pub(super) fn register_task(&self) -> usize {
         let threads = tokio::runtime::Handle::current().metrics().num_workers();
         let mut state = self.lock();
-        let helpers = if state.left.len() > 1 && state.coming < state.left.len() + threads { 2 } else { 0 };
-        state.coming = state.coming.saturating_sub(1) + helpers;
+        let helpers = if state.remaining.len() > 1 && state.spawned_tasks < state.remaining.len() + threads {
+            2
+        } else {
+            0
+        };
+        state.spawned_tasks = state.spawned_tasks.saturating_sub(1) + helpers;
         helpers
     }
 
     pub(super) fn next(&self) -> Option<(InFlight, Claimed, Slot<'_>)> {
         let mut state = self.lock();
-        let (item, claimed) = state.left.next()?;
+        let (item, claimed) = state.remaining.next()?;
         state.running += 1;
         Some((item, claimed, Slot { batch: self, freed_others: state.free_slots() }))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().left.len() == 0
+        self.lock().remaining.len() == 0
     }
 }
 
