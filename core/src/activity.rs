@@ -8,7 +8,8 @@ use slab::Slab;
 
 use crate::clock::Clock;
 
-/// The time without progress after which a component reports a stall. With the polling interval, that is within a minute.
+/// The time without progress after which a component reports a stall. It leaves room for the polling interval, so
+/// that the report comes within a minute.
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(55);
 
 /// An operation that can block for longer than [`STALL_AFTER`] without failing.
@@ -39,6 +40,7 @@ impl Wait {
     }
 }
 
+/// The progress and the blocked operations of one flow.
 #[derive(Debug)]
 pub(crate) struct Activity {
     clock: Arc<dyn Clock>,
@@ -47,7 +49,7 @@ pub(crate) struct Activity {
     ended: AtomicU64,
     /// The operations that are waiting, each with its start time.
     waits: Mutex<Slab<(Duration, Wait)>>,
-    /// When a delivery last had to be retried, and why.
+    /// The last setback: when a delivery had to be retried because of an error, and why.
     last_setback: Mutex<Option<(Duration, String)>>,
 }
 
@@ -74,7 +76,7 @@ impl Activity {
         Waiting(self, self.waits().insert((now, wait)))
     }
 
-    /// A number that changes with every progress; `None` while something is progressing right now.
+    /// Returns a number that changes whenever there is progress, or `None` while something is progressing.
     pub(crate) fn idle_mark(&self) -> Option<u64> {
         let ended = self.ended.load(Ordering::Relaxed);
         (self.started.load(Ordering::Relaxed) == ended).then_some(ended)

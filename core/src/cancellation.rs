@@ -31,7 +31,7 @@ impl Signal {
     }
 }
 
-/// A request to stop, which can come from the message's source or from its worker.
+/// A request to stop. It can come from the token of the message's source or caller, or from the signal of its worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stop<'a>(pub(crate) &'a CancellationToken, pub(crate) Option<&'a Signal>);
 

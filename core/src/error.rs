@@ -40,6 +40,7 @@ pub enum StoreErrorKind {
 pub struct StoreError {
     kind: StoreErrorKind,
     message: String,
+    /// The key or scope that the error concerns.
     subject: Option<String>,
     source: Option<Arc<dyn Error + Send + Sync>>,
     /// Set if the message, or an outer error, already says what to do.
@@ -181,7 +182,7 @@ impl InvalidSetting {
         Err(Self::new(field, format!("must be between {low:?} and {high:?}, not {value:?}")))
     }
 
-    /// For adapters: returns the same error for a setting that the user spelled `field`.
+    /// For adapters: returns the same error with `field` as the name of the setting.
     #[doc(hidden)]
     #[must_use]
     pub fn renamed(self, field: &'static str) -> Self {

@@ -9,9 +9,14 @@
 //! | 3. Decide what to store. | `completion`, `failure`, `dead_letters` |
 //! | 4. Store it, together with other finished outcomes. | `writer`, `background` |
 //!
-//! `handle` drives one message through steps 2 and 3. The other modules support these steps: `lease` and `renewal`
-//! hold claims, `isolation` runs crash suspects one at a time, `modes` implements `Observe` and `Off`, and
-//! `store_client` calls the store.
+//! The `handle` function drives one message through steps 2 and 3. These modules support the steps:
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `lease`, `renewal` | Hold claims and renew them. |
+//! | `isolation` | Runs a message that may have crashed the process while no other handler runs. |
+//! | `modes`, `observed` | Implement the `Observe` and `Off` modes. |
+//! | `store_client` | Calls the store, with timeouts. |
 //!
 //! In this module, "settle" means an ack or offset commit to the broker, and "write" means a call to the store.
 
@@ -70,10 +75,12 @@ pub(crate) struct Flow {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) policy: Policy,
     pub(crate) mode: ModeSwitch,
+    /// Whether rejected and parked messages are retried like other failures, instead of being dead-lettered.
     pub(crate) retry_rejected: bool,
     pub(crate) identifier: Identifier,
     /// The store's queue that holds this flow's dead letters, and its jobs or redriven messages.
     pub(crate) queue: QueueName,
+    /// Detects a scope that receives messages from several origins, whose IDs could collide.
     pub(crate) origins: Tracker,
     pub(crate) recover: Option<Recover>,
     pub(crate) client: StoreClient,
@@ -82,6 +89,7 @@ pub(crate) struct Flow {
     pub(crate) dead_letters: Publisher,
     pub(crate) outbox: Option<Arc<OutboxMonitor>>,
     pub(crate) spans: Spans,
+    /// Counts the runs of the handler.
     pub(crate) runs: Metric,
     pub(crate) handler_seconds: Metric,
 }
@@ -97,12 +105,15 @@ impl Flow {
 /// Whether the messages of a batch are processed in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// If a message can't be claimed or stored, neither are the messages after it.
+    /// If a message can't be claimed or its outcome can't be stored, the same applies to the messages after it.
     Strict,
+    /// Each message succeeds or fails independently.
     Any,
 }
 
 impl Order {
+    /// Returns the `group` of a store request. The store applies the requests of a group in order, and stops at the
+    /// first that it can't apply.
     fn group(self) -> Option<u32> {
         (self == Self::Strict).then_some(0)
     }

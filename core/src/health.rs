@@ -145,7 +145,8 @@ impl HealthCell {
         });
     }
 
-    /// Records the result of a call to a store's queue under the issue `name`. Only a fatal error is returned.
+    /// Reports a failed call to a store's queue as the issue `name`, or clears that issue after a success. Only a
+    /// fatal error is returned; any other becomes `None`.
     pub(crate) fn track_store_call<T>(
         &self,
         name: &str,
@@ -203,7 +204,7 @@ impl HealthGauges {
         Self { health: health.clone(), component: component.into(), exported: BTreeSet::new() }
     }
 
-    /// Call this periodically, so that a recorder can be installed at any time.
+    /// Call this periodically, so that the gauges also reach a metrics recorder that is installed later.
     pub(crate) fn update(&mut self) {
         let issues = self.health.own_issues().into_iter();
         self.export(issues.map(|(name, issue)| (name, issue.severity)).collect());

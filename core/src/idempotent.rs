@@ -131,8 +131,9 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
     ///
     /// `cancel` stops a running handler and releases its claim, which does not count as an attempt.
     ///
-    /// Once the handler has finished, this waits until the store accepts its outcome. If `cancel` is cancelled, it waits
-    /// only until the lease ends, and the outcome is then retried in the background for as long as the process lives.
+    /// Once the handler has finished, this waits until the store accepts its outcome. After `cancel` has fired, it
+    /// waits only until the lease ends. The outcome is then retried in the background for as long as the process
+    /// lives.
     ///
     /// # Cancel safety
     /// Dropping the future stops a running handler. Its key can be claimed again when the lease has ended, and the next

@@ -51,7 +51,7 @@ pub use job::{Job, MAX_JOB};
 pub use status::Status;
 pub use worker::{JobLetters, JobWorker, JobWorkerBuilder};
 
-/// The maximum size of one write.
+/// The maximum total size of the jobs in one write.
 const MAX_WRITE_BYTES: usize = 2 * MAX_JOB;
 
 /// The error of an operation on a job queue.
@@ -82,7 +82,8 @@ pub enum Enqueued {
     Known(Status),
     /// A job with this ID but different content already exists. Nothing was added.
     Conflict,
-    /// The ID is claimed by work that was not enqueued and can still fail. Nothing was added, so try again.
+    /// The ID is claimed by work that did not come from this queue, such as a broker's message, and that work can
+    /// still fail. Nothing was added, so try again.
     InProgress,
 }
 
@@ -198,8 +199,8 @@ impl Jobs {
         Ok(DedupKey::new(self.scope.clone(), MessageId::new(id)?))
     }
 
-    /// Records the job's origin. Duplicates are dropped here and never reach a worker, so only this code sees both
-    /// origins of a scope.
+    /// Records the job's origin, to detect a scope that receives IDs from several origins. A worker could not detect
+    /// that, because duplicates are dropped before they reach it.
     fn observe_origin(&self, job: &Job) {
         static JOB_QUEUE: LazyLock<Origin> = LazyLock::new(|| {
             Origin::new("job queue", None::<String>).separated_by("give each its own scope")
@@ -244,7 +245,8 @@ impl Shared {
         Ok(responses)
     }
 
-    /// Responds to requests while the queue is full. Returns `full` if any of them would store a new job.
+    /// Handles requests while the queue is full: known IDs get their usual response. Returns the error `full` if any
+    /// request would store a new job.
     async fn respond_while_full(
         &self,
         requests: &[AcceptRequest],

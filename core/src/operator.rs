@@ -21,11 +21,12 @@
 //! The IDs, reasons and headers that it returns are untrusted text. Escape them before display, and make [invisible
 //! characters](is_unseen) visible.
 
-// `overview`, `workers`, `keys` and `dead_letters` read the store. A `selection` of dead letters is passed to
-// `redrive` or
-// `archive`. `collect` imports dead letters from a broker, and `audit` records who did what. Their own state is in
-// the store's
-// system tables and in `markers`.
+// - `overview`, `workers`, `keys` and `dead_letters` read the store.
+// - `selection` picks dead letters, on which `redrive` and `archive` then act.
+// - `collect` imports dead letters from a broker.
+// - `audit` records who did what.
+//
+// These modules keep their own state in the store: in its system tables, and as the keys that `markers` describes.
 mod archive;
 mod audit;
 mod collect;
@@ -59,11 +60,11 @@ pub use selection::{Filter, MAX_SELECTION, Selection};
 pub use text::is_unseen;
 pub use workers::Report;
 
-// The released names of these items.
+// The names under which these types were first released.
 #[doc(hidden)]
 pub use self::{DeadLetterInfo as Letter, DeadLetterKind as LetterKind};
 
-/// The number of concurrent calls for single keys or dead letters.
+/// The maximum number of concurrent store calls in [`join_calls`].
 const CONCURRENCY: usize = 32;
 
 /// The error of an operator's action. The action may have been applied in part.

@@ -31,8 +31,8 @@ pub(crate) use monitor::OutboxMonitor;
 pub(crate) use sender::MAX_DELAY;
 pub use sender::{SendError, Sender};
 
-/// A limit on waiting messages. At the limit, no more handlers start. Running handlers still store their messages, so
-/// the limit can be exceeded by those.
+/// A limit ("bound") on waiting messages. At the limit, no more handlers start. Running handlers still store their
+/// messages, which can exceed the limit.
 #[doc(alias("Limit", "Capacity"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bound {

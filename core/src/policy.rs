@@ -51,7 +51,8 @@ pub enum OnUnknown {
     /// Run the handler again. This is the default.
     #[default]
     RunAgain,
-    /// Dead-letter the message with the reason `parked`. The detail is "interrupted: outcome unknown", or that of a [late](OnLate::DeadLetter) message.
+    /// Dead-letter the message with the reason `parked`. The detail is "interrupted: outcome unknown". For a
+    /// [late](OnLate::Recover) message, it is "late: older than the retention".
     Park,
 }
 
@@ -73,7 +74,7 @@ pub enum OnLate {
 pub struct Policy {
     rules: Rules,
     is_retention_set: IsSet,
-    /// Set if the user called `max_run` or `max_failures`, so that errors use those names too.
+    /// Set if the user called the old setters `max_run` or `max_failures`, so that errors use those names too.
     uses_old_names: IsSet,
     time_limit: Duration,
     backoff: Backoff,
@@ -87,7 +88,8 @@ pub struct Policy {
     on_late: OnLate,
 }
 
-/// Whether the user chose a value. Policies with the same values are equal, whoever chose them.
+/// Whether the user has set a value explicitly. All `IsSet`s compare equal, so that policies with the same values are
+/// equal.
 #[derive(Clone, Copy, Debug)]
 struct IsSet(bool);
 
@@ -141,7 +143,7 @@ impl Policy {
         self
     }
 
-    /// For adapters: makes `error` name a setting of this policy as the user spelled it.
+    /// For adapters: if the user called a setter by its old name, such as `max_run`, makes `error` use that name too.
     #[doc(hidden)]
     #[must_use]
     pub fn name_as_set(&self, error: InvalidSetting) -> InvalidSetting {
@@ -387,7 +389,7 @@ impl PolicyBuilder {
     }
 }
 
-/// A handler may request a longer delay than the backoff's maximum, up to this limit.
+/// Returns the delay that a handler may request even if the backoff's maximum is shorter.
 const fn max_delay_of_handlers() -> Duration {
     Duration::from_secs(300)
 }

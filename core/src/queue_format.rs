@@ -1,7 +1,8 @@
 //! How jobs and dead letters are encoded as entries in the store's queue.
 //!
-//! Both reuse the encoding of an outbox message ([`Content`]). A reserved `address` marks the kind of entry, and the `key` field
-//! holds its metadata. These formats are released: a newer version must read what an older one stored.
+//! Both reuse the encoding of an outbox message ([`Content`]). A reserved `address` marks the kind of entry, and the
+//! `key` field holds its metadata. These formats must stay compatible: a newer version must read what an older one
+//! stored.
 
 mod dead_letter;
 

@@ -1,4 +1,5 @@
-//! Released method names that now have a more standard name. They keep working, but are hidden from the documentation.
+//! Method names from earlier versions that now have a more standard replacement. They keep working, but are hidden
+//! from the documentation.
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "each forwards to the documented method")]
 
 use std::time::Duration;

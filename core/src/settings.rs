@@ -105,8 +105,8 @@ impl Settings {
         self
     }
 
-    /// Sets the dead-letter queue. Without one, a message that fails permanently stays unsettled, with its dead
-    /// letter pending.
+    /// Sets the dead-letter queue. Without one, a message that fails permanently stays unsettled, with its
+    /// dead letter pending.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
         self.dead_letters = Some(Arc::new(dead_letters));
         self
@@ -155,8 +155,8 @@ impl Settings {
         self
     }
 
-    /// Configures the worker of the job queue `queue`. If jobs enqueue further jobs, the worker must not stop because
-    /// that queue is full.
+    /// Configures the worker of the job queue `queue`. The outbox limit of that queue is lifted: if jobs enqueue
+    /// further jobs, a full queue would otherwise stop the worker that has to empty it.
     pub(crate) fn for_jobs(mut self, queue: &QueueName) -> Self {
         self.outbox = self.outbox.map(|outbox| outbox.without_limit_for(queue.as_str()));
         self.job_queue = Some(queue.clone());
@@ -165,8 +165,8 @@ impl Settings {
 
     /// Treats rejected and parked messages as ordinary failures, which are retried.
     ///
-    /// Use it when there is no dead-letter queue and the sender keeps retrying, as with webhooks. A message that had
-    /// failed permanently would never reach the handler again, even after the handler was fixed.
+    /// Use it when there is no dead-letter queue and the sender keeps retrying, as with webhooks. Without it, a
+    /// rejected message would never reach the handler again, even after the handler was fixed.
     pub const fn retry_rejected(mut self) -> Self {
         self.retry_rejected = true;
         self
@@ -205,6 +205,7 @@ impl Settings {
         self
     }
 
+    /// Validates the settings against `store`, and builds the flow.
     pub(crate) fn flow(self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
         self.identify.check()?;
         self.fingerprint.check()?;

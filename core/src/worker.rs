@@ -3,9 +3,12 @@
 //! An adapter provides a [`Source`] of deliveries. The worker settles each [`Ack`] only after the outcome of its
 //! delivery is durable.
 
-// `intake` turns each delivery into an `in_flight` item. A `lane` or `unordered` passes it to the flow. It is then
-// settled in
-// the `pipeline`, or has to `wait`. `operator_agent` executes redrives, which arrive through `queue_source`.
+// The path of a delivery:
+// 1. `intake` receives it, within the limits of `budget`, and wraps it as an `InFlight`.
+// 2. A `lane`, or the `unordered` dispatcher, passes it to the flow.
+// 3. `pipeline` stores its outcome and settles it. If it can't finish yet, `wait` delays it, and step 2 is repeated.
+//
+// Redriven dead letters, which `operator_agent` enqueues, reach step 1 through `queue_source`.
 mod backups;
 mod budget;
 mod builder;
@@ -70,8 +73,8 @@ pub use summary::Summary;
 pub struct Limits {
     /// The maximum number of deliveries in flight, from 1 to 1,000,000. The default is 1,024.
     pub deliveries: usize,
-    /// The maximum size of the deliveries in flight, which one delivery may exceed. It is at least 1, and 64 MiB by
-    /// default.
+    /// The maximum total size of the deliveries in flight, in bytes. The last delivery that is received may exceed
+    /// it. It is at least 1, and 64 MiB by default.
     pub bytes: usize,
     /// The maximum number of concurrent handlers, from 1 to 100,000. The default is 64. A batch counts as one
     /// handler.
@@ -141,10 +144,12 @@ impl fmt::Debug for Worker {
     }
 }
 
+/// The state that all tasks of a worker share.
 struct Shared {
     flow: Arc<Flow>,
     handler: Arc<dyn Run>,
     budget: Arc<Budget>,
+    /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
     slots: Arc<Semaphore>,
     /// The handler's batch size and linger time; `None` if it takes one message at a time.
     batch: Option<(usize, Duration)>,
@@ -166,6 +171,7 @@ impl Shared {
         self.batch.filter(|_| mode.is_enforced())
     }
 
+    /// Stops the worker with a fatal error.
     fn fail(&self, unsettled: Unsettled) {
         tracing::error!(problem = %unsettled, "the worker stops");
         self.health.fatal(unsettled.to_string());
@@ -243,8 +249,8 @@ impl Worker {
     /// released.
     ///
     /// # Errors
-    /// When the store has failed permanently, or a message has no ID and the policy is to stop. Deliveries in flight
-    /// stay unsettled.
+    /// When the store has failed permanently, or a message has no ID and
+    /// [`MissingIdPolicy::Fail`](crate::MissingIdPolicy::Fail) is set. Deliveries in flight stay unsettled.
     ///
     /// # Cancel safety
     /// Dropping the future stops all running handlers without releasing their claims, so cancel `shutdown` instead.
@@ -310,8 +316,8 @@ impl Worker {
         self.final_result(panicked)
     }
 
-    /// Waits for running handlers. After `shutdown`, it waits for at most the drain period, plus a short time to
-    /// release claims.
+    /// Waits for running handlers, and returns the first panic of a task. After `shutdown`, it waits for at most the
+    /// drain period, plus a short time to release claims.
     async fn drain(&self, tasks: &Tasks, shutdown: &CancellationToken) -> Option<JoinError> {
         let shared = &self.shared;
         let drain_period = async {
@@ -327,7 +333,7 @@ impl Worker {
         let finished = async {
             let panicked = tasks.join().await;
             if panicked.is_none() {
-                // The process may exit next. Outcomes in the background get the drain budget too.
+                // The process may exit next, so the outcomes in the background may use the drain period too.
                 shared.closing.raise();
                 shared.flow.client.store.writes().backlog_drained().await;
             }

@@ -7,7 +7,7 @@ use std::fmt;
 /// The maximum length of a stored failure message, in bytes. Longer messages are truncated.
 pub const MAX_REASON_LEN: usize = 512;
 
-/// A `source()` chain can be cyclic.
+/// The maximum number of causes that are followed, because a `source()` chain can be cyclic.
 const MAX_DEPTH: usize = 256;
 const SEPARATOR: &str = ": ";
 const ELLIPSIS: &str = " … ";
@@ -40,7 +40,8 @@ impl ErrorChain {
         Self::default().caused_by(error)
     }
 
-    /// For an error of which only `Display` is known. `anyhow` and `eyre` print their causes in the alternate form.
+    /// The text of an error that only implements `Display`. It uses the alternate form (`{:#}`), in which `anyhow`
+    /// and `eyre` print their causes.
     pub fn from_display(error: &(impl fmt::Display + ?Sized)) -> Self {
         Self { context: String::new(), root: format!("{error:#}") }
     }
@@ -63,6 +64,7 @@ impl ErrorChain {
         format!("{}{SEPARATOR}{root}", without_middle(&self.context, available - root.len()))
     }
 
+    /// Appends `cause`, unless the text already contains it.
     pub(crate) fn then(mut self, cause: String) -> Self {
         let text = cause.trim();
         if text.is_empty() || has_phrase(&self.root, text) || has_phrase(&self.context, text) {
@@ -83,7 +85,7 @@ impl fmt::Display for ErrorChain {
     }
 }
 
-/// Whether `text` contains `phrase` as whole words. The cause "404" is not yet printed by "order 14045".
+/// Whether `text` contains `phrase` as whole words. For example, "order 14045" does not contain "404".
 fn has_phrase(text: &str, phrase: &str) -> bool {
     text.match_indices(phrase).any(|(at, _)| {
         let before = text.get(..at).unwrap_or_default();

@@ -21,7 +21,8 @@ use crate::unwind::{Caught, drop_caught, panic_text};
 /// Why an attempt produced no completion.
 #[derive(Debug)]
 pub(crate) enum AttemptError {
-    /// The handler failed. `requested_delay` is the retry delay that it asked for, and `error` describes the failure.
+    /// The handler failed. `failing` says whether the message is retried, `requested_delay` is the retry delay that
+    /// the handler asked for, and `error` is the text of its error.
     Failed { failing: Failing, requested_delay: Option<Duration>, error: Option<String> },
     /// The handler ignored the message.
     Ignored,
@@ -33,8 +34,10 @@ pub(crate) enum AttemptError {
     Stopped(Unsettled),
 }
 
+/// The result of an attempt: the handler's output and the context in which it ran, or why there is no output.
 pub(super) type Attempt = Result<(Effect, Context), AttemptError>;
 
+/// Makes one attempt under `lease`. If the message has already run in a batch, this returns the result of that run.
 pub(super) async fn attempt(
     flow: &Flow,
     handler: &dyn Run,
@@ -90,6 +93,7 @@ async fn acquire_permit(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettl
     Ok(permit)
 }
 
+/// Runs the handler within its time limit, until it ends or must stop.
 pub(super) async fn run(
     flow: &Flow,
     handler: &dyn Run,
@@ -140,14 +144,14 @@ pub(super) async fn run(
     Err(unless_stopped(attempt_error, lease, stop))
 }
 
-/// Does not count a failure as an attempt if the handler had been told to stop.
+/// Replaces a retryable failure with `Stopped` if the handler had been told to stop, so that no attempt is counted.
 pub(super) fn unless_stopped(attempt_error: AttemptError, lease: &Lease, stop: Stop<'_>) -> AttemptError {
     let is_retry = matches!(attempt_error, AttemptError::Failed { failing: Failing::Retry { .. }, .. });
     stop_reason(lease, stop).filter(|_| is_retry).unwrap_or(attempt_error)
 }
 
 /// When dropped, discards the run's outbox messages and cancels the tasks that work for its handler. A successful run
-/// forgets the guard.
+/// disarms the guard with `mem::forget`.
 pub(super) struct AbortGuard<'a>(pub(super) &'a [Context]);
 
 impl Drop for AbortGuard<'_> {
@@ -156,7 +160,7 @@ impl Drop for AbortGuard<'_> {
     }
 }
 
-/// Completes with the reason when the handler must stop.
+/// Waits until the handler must stop, and returns the reason.
 pub(super) async fn wait_for_stop(lease: &Lease, stop: Stop<'_>) -> AttemptError {
     AttemptError::Stopped(tokio::select! {
         biased;
@@ -173,6 +177,8 @@ pub(super) fn stop_reason(lease: &Lease, stop: Stop<'_>) -> Option<AttemptError>
     stop.is_requested().then(|| AttemptError::Stopped(Unsettled::Cancelled))
 }
 
+/// Converts the handler's `failure` into an [`AttemptError`], and logs it. A store outage does not count as an
+/// attempt.
 pub(super) fn classify_failure(flow: &Flow, claim: &Claim, failure: Failure) -> AttemptError {
     if let Some(error) = failure.store_error() {
         flow.client.count_error(error);
@@ -208,6 +214,7 @@ pub(super) fn classify_failure(flow: &Flow, claim: &Claim, failure: Failure) -> 
     }
 }
 
+/// Returns a failure that is retried after `requested_delay`, or else after the policy's backoff.
 pub(super) fn retry_error(
     flow: &Flow,
     claim: &Claim,

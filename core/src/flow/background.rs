@@ -1,7 +1,8 @@
 //! Stores the outcomes of finished handlers whose delivery or caller is gone.
 //!
-//! A finished outcome belongs to the process. It is retried here until the store accepts or refuses it. Its key stays held
-//! in this process meanwhile, so a redelivery waits for the outcome instead of running the handler again.
+//! Once a handler has finished, the process is responsible for its outcome. The write is retried here until the store
+//! accepts or refuses it. The key stays locked in this process meanwhile, so a redelivery waits for the outcome
+//! instead of running the handler again.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ pub(crate) enum Finished {
     Failure(Lease, Transition),
 }
 
-/// An outcome that counts towards the backlog for as long as it lives.
+/// An outcome that counts towards the backlog of unstored outcomes until it is dropped.
 struct BacklogEntry {
     finished: Finished,
     backlog_share: InBacklog,

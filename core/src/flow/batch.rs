@@ -1,8 +1,8 @@
 //! Step 2b for several claims: one call of a batch handler, or one shared transaction.
 //!
-//! The batch runs first and leaves each message's result in its lease. Every message then takes the ordinary path,
-//! which stores that result as if the handler had just returned. A message that can't join a batch takes the ordinary
-//! path from the start.
+//! The batch runs first and leaves each message's result in its lease. Every message then goes through the
+//! single-message path (`handle`), which stores that result as if the handler had just returned. A message that can't
+//! join a batch takes that path from the start.
 //!
 //! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
 //! failure counts.
@@ -32,7 +32,7 @@ pub(super) enum BatchRole {
     #[default]
     /// It can join a batch.
     Open,
-    /// It can join a batch as the last member. This marks the halves of a failed batch.
+    /// It can join a batch, but no message after it can. This marks the end of each half of a failed batch.
     Last,
     /// It must run by itself.
     Single,
@@ -60,7 +60,8 @@ pub(crate) const fn can_join_batch(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::Open | BatchRole::Last, .. }))
 }
 
-/// Takes the completion that a batch produced for `claimed`, if it has yet to be stored.
+/// Takes the completion that a batch produced for `claimed`, if it has yet to be stored. `claimed` is left as
+/// `Behind`.
 pub(crate) fn take_completion(claimed: &mut Claimed) -> Option<Completion> {
     let Ok(Lease { batch_role: BatchRole::Ran(ran), .. }) = claimed else { return None };
     let (reply, context) = ran.as_ref().as_ref().ok()?.clone();
@@ -69,15 +70,16 @@ pub(crate) fn take_completion(claimed: &mut Claimed) -> Option<Completion> {
     Some(Completion::new(lease, reply.into(), Some(context)))
 }
 
-/// Runs the first of `members` together with as many others as possible, until it is no longer [open](can_join_batch).
+/// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
+/// has to run by itself.
 pub(crate) async fn run(
     flow: &Arc<Flow>,
     handler: &dyn Run,
     mut members: Vec<BatchMember<'_>>,
     order: Order,
 ) {
-    // A waiting message must not hold a permit. An isolated run would wait for that permit, and block all other
-    // handlers.
+    // A waiting message must not hold a permit, because an isolated run would wait for that permit and block all
+    // other handlers meanwhile. So the batch takes one permit, and the others are dropped.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
     if flow.policy.on_late() != OnLate::Run {
@@ -123,7 +125,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Marks late messages to run by themselves, so that the ordinary path applies `on_late` to them.
+/// Marks late messages to run by themselves, so that the single-message path applies `on_late` to them.
 fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
     for member in members.iter_mut().filter(|member| can_join_batch(member.claimed)) {
         if member
@@ -136,8 +138,8 @@ fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
     }
 }
 
-/// Does the checks of [`recover`] for the whole batch. A message that fails them runs by itself, and is checked again
-/// there.
+/// Does the checks of [`recover`] for the whole batch: whether a job was cancelled, and whether the starts are
+/// durable. A message that fails a check runs by itself, and is checked again then.
 async fn check_before_batch(flow: &Flow, members: &mut [BatchMember<'_>]) {
     let mut open: Vec<_> = members.iter_mut().filter(|member| can_join_batch(member.claimed)).collect();
     open.retain(|member| member.claimed.as_ref().is_ok_and(Lease::runs_concurrently));
@@ -182,17 +184,19 @@ fn form_batch<'m, 'a>(
     batch
 }
 
+/// The output of a batch that ran, with the context and the span of each message.
 struct Ran {
     effects: Effects,
     contexts: Vec<Context>,
     spans: Vec<Span>,
 }
 
+/// How the run of a batch ended.
 enum BatchEnd {
     Ran(Ran),
     /// The batch failed as a whole, with this cause.
     Failed(String),
-    /// The run panicked or timed out. Without a cause, one of its messages was cancelled.
+    /// The run panicked or timed out, with this cause. `None` means that one of its messages was cancelled.
     Interrupted(Option<String>),
 }
 
@@ -258,7 +262,8 @@ fn describe_failure(failure: Failure) -> String {
     cause.unwrap_or_else(|| format!("{:?}", failure.kind))
 }
 
-/// Leaves each result in its lease, and commits the transaction if there is one.
+/// Leaves each result in its lease, and commits the transaction if there is one. An error is the reason why the batch
+/// failed as a whole.
 async fn record_results(
     flow: &Arc<Flow>,
     batch: &mut [&mut BatchMember<'_>],
@@ -297,6 +302,7 @@ async fn record_results(
     }
 }
 
+/// Commits the batch's transaction together with the outcomes of its successful messages.
 async fn commit(
     flow: &Flow,
     batch: &mut [&mut BatchMember<'_>],
@@ -334,7 +340,7 @@ async fn commit(
     if let Some(refusal) = error.as_ref().filter(|_| is_refused) {
         return Err(refusal.to_string());
     }
-    // This includes the messages that failed, because they may have failed on what the others wrote.
+    // The outcome is unknown for the failed messages too, because the others' writes may have caused their failures.
     let unknown = || AttemptError::Stopped(Unsettled::OutcomeUnknown(error.clone()));
     batch.iter_mut().for_each(|member| member.set_role(BatchRole::Ran(Box::new(Err(unknown())))));
     Ok(())

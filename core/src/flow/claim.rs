@@ -24,10 +24,12 @@ pub(crate) enum Unclaimed {
     Completed(Outcome),
     Failed(Failed),
     Conflict,
-    /// The message duplicates an earlier one in its ordered batch. If that one completes, its outcome is put here.
+    /// The message duplicates an earlier one in its ordered batch. If that one completes, its outcome is put in this
+    /// cell.
     Duplicate(Arc<OnceLock<Outcome>>),
     /// The message has already run in a [batch](super::batch) whose transaction is committed.
     Committed(Settled),
+    /// The key is claimed elsewhere, or its next attempt is not due. The claim can be tried again after this time.
     Wait(Later, Duration),
     /// The claim was not tried: an earlier message in the order is blocked, or the key is held in this process.
     Behind,
@@ -72,8 +74,8 @@ impl<'a> Subject<'a> {
 /// Claims `subjects` and returns one result for each. In strict order, it stops after the first subject without a
 /// key.
 ///
-/// `permit` comes with the number of handlers that start immediately. Their claims announce the start, which saves a
-/// call.
+/// `permit` holds a run permit and the number of leading subjects whose handlers start immediately. Their claim
+/// requests also tell the store that the handler has started, which saves a separate call.
 pub(crate) async fn many(
     flow: &Flow,
     mode: Mode,
@@ -175,7 +177,8 @@ async fn is_single_duplicate(flow: &Flow, subjects: &[Subject<'_>]) -> bool {
     record.is_some_and(|record| matches!(record.phase, Phase::Completed(_) | Phase::Failed(_)))
 }
 
-/// Links each duplicate to the claim in the same batch that blocks it, so that it need not call the store again.
+/// Links each duplicate to the claim in the same batch that blocks it, so that the duplicate gets the outcome without
+/// another call to the store.
 fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
     for (index, subject) in subjects.iter().enumerate() {
         if let Some((earlier, [duplicate @ Err(Unclaimed::Wait(Later::InProgress, _)), ..])) =

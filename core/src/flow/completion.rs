@@ -70,8 +70,8 @@ impl Completion {
         self.tx.is_some()
     }
 
-    /// Stores the outbox messages by themselves outside `Enforce`, where nothing waits for the outcome. Messages in a
-    /// transaction are left to it.
+    /// Outside `Enforce`, stores the outbox messages in a write of their own, because the outcome may never be stored
+    /// in those modes. Messages that belong to a transaction are committed with it instead.
     pub(crate) async fn send_without_outcome(&mut self, flow: &Flow) -> Result<(), Unsettled> {
         let Some(outbox_entries) =
             self.outbox_entries.take_if(|_| self.tx.is_none() && !self.lease.is_enforced())
@@ -106,8 +106,8 @@ impl Completion {
         self.lease.queue_changes(&Transition::Complete { result: None }.into(), self.outbox_entries.as_ref())
     }
 
-    /// Returns whether a completion without a transaction has to be written. It does not if the mode bypasses the
-    /// store.
+    /// Returns whether a completion without a transaction has to be written to the store. That is not so for a run
+    /// without a claim, or while the mode bypasses the store.
     pub(crate) fn needs_write(&self, flow: &Flow) -> bool {
         modes::needs_write(flow, &self.lease)
     }
@@ -160,7 +160,7 @@ impl Completion {
         attach(flow, &mut *tx, self.queue_changes().into_iter().collect()).await?;
         let (lease, client) = (&self.lease, &flow.client);
         let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
-        // A transaction can be large, so its commit may take longer than other calls.
+        // A transaction can be large, so its commit gets a whole lease as its timeout.
         let limit = client.lease;
         if !lease.is_enforced() && lease.remaining().is_none() {
             return client.call(tx.commit_alone(), limit).await.map(CommitResult::from).map_err(unknown);
@@ -213,15 +213,15 @@ impl Completion {
     }
 }
 
-/// Adds queue changes to `tx`. An error is treated like an error of the commit.
+/// Adds queue changes to `tx`. An error is reported like a failed commit.
 pub(super) async fn attach(
     flow: &Flow,
     tx: &mut dyn Commit,
     mut all_changes: Vec<QueueChanges>,
 ) -> Result<(), Unsettled> {
     if all_changes.len() > 1 {
-        // Each call can cost a statement, so the outbox messages are merged. Only queue entries must be removed one
-        // by one.
+        // Each call can cost a statement, so all outbox messages are merged into one call. Only the removals of queue
+        // entries need a call each.
         let outbox_entries = all_changes
             .iter_mut()
             .flat_map(|queue_changes| std::mem::take(&mut queue_changes.entries).to_vec());
@@ -258,7 +258,7 @@ fn notify_outbox(flow: &Flow, entries: &[Entry]) {
     flow.outbox.iter().for_each(|outbox| outbox.record_stored(entries));
 }
 
-/// Counts a transaction conflict.
+/// Counts a transaction conflict in the metrics, and returns [`CommitResult::Conflict`].
 fn count_conflict(flow: &Flow) -> CommitResult {
     metrics::counter!(names::TX_CONFLICTS, "scope" => flow.client.scope_label.clone()).increment(1);
     CommitResult::Conflict
@@ -274,6 +274,7 @@ async fn check_committed(flow: &Flow, claim: &Claim, error: StoreError) -> Resul
     }
 }
 
+/// Spawns the run's `after_completion` tasks, and returns how its delivery is settled.
 fn finish_run(mode: Mode, result: Option<Bytes>, context: Option<Context>) -> Settled {
     context.iter().for_each(Context::spawn_completion_tasks);
     if mode.uses_store() { Settled::Ran { result } } else { Settled::Passed { result } }

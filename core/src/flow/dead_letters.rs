@@ -1,4 +1,4 @@
-//! Publishes dead letters. A dead letter is confirmed by its destination first, and only then recorded in the key's record.
+//! Publishes dead letters. The destination confirms a dead letter first, and only then is the key marked as failed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,8 @@ use crate::outcome::FailReason;
 use crate::queue_format::{StoredDeadLetter, history};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
-/// At this size the error cache is cleared. Most entries by then belong to dead letters that other processes have published.
+/// The size at which `last_errors` is cleared. By then, most of its entries belong to dead letters that other
+/// processes have published.
 const MAX_CACHED_ERRORS: usize = 4096;
 
 /// Converts a broker's original message to and from its stored form. See [`Settings::originals`](crate::Settings::originals).
@@ -56,7 +57,8 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// A consumer's queued messages are redrives. If they fail again they return to the store, and go nowhere else.
+    /// Returns the routes of a broker's consumer. Its queued messages are redriven dead letters. If they fail again,
+    /// they go only to the store.
     pub(crate) fn for_consumer(destination: Option<Arc<dyn DeadLetters>>, also_store: bool) -> Self {
         let external = match (destination, also_store) {
             (Some(destination), true) => Route::DestinationThenStore(destination),
@@ -67,7 +69,8 @@ impl Routes {
         Self { external, queued: Route::Store }
     }
 
-    /// A job worker's default destination is already the store, so it never writes to both.
+    /// Returns the routes of a job worker. Its default destination is already the store, so `also_store` applies only
+    /// if there is no destination.
     pub(crate) fn for_jobs(destination: Option<Arc<dyn DeadLetters>>, also_store: bool) -> Self {
         let fallback = if also_store { Route::Store } else { Route::Nowhere };
         let route = destination.map_or(fallback, Route::Destination);
@@ -96,6 +99,7 @@ impl Publisher {
         self.last_errors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Caches the handler's `error` for the dead letter of `claim`.
     pub(super) fn note_error(&self, claim: &Claim, error: Option<String>) {
         let mut errors = self.last_errors();
         if errors.len() >= MAX_CACHED_ERRORS {
@@ -106,7 +110,8 @@ impl Publisher {
     }
 }
 
-/// Publishes the pending dead letter of a failed operation, and records that. After any error it is still pending.
+/// Publishes the pending dead letter of a failed operation, and records the confirmation in the store. After any
+/// error, the dead letter is still pending. `ran` says whether the handler ran for this delivery.
 pub(super) async fn publish_failed_operation(
     flow: &Arc<Flow>,
     lease: &mut Lease,
@@ -136,15 +141,16 @@ pub(super) async fn publish_failed_operation(
             () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
         }
     }
-    // Otherwise a store outage would publish the dead letter again after every lease.
+    // The confirmation must reach the store even if this write fails. Otherwise, during a store outage, the
+    // dead letter would be published again each time the lease expires.
     lease.unstored_transition = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));
     write_one(flow, lease, Transition::DeadLettered).await?;
     flow.dead_letters.last_errors().remove(&operation);
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })
 }
 
-/// Publishes a dead letter for a message that could not be claimed, without writing a record. If the message has a key, that key
-/// belongs to another message or its record is unreadable, so the dead letter carries it only for diagnosis.
+/// Publishes a dead letter for a message that could not be claimed, without writing a record. If the message has a
+/// key, that key belongs to another message or its record is unreadable. The key is then included only for diagnosis.
 pub(super) async fn publish_unclaimed(
     flow: &Flow,
     message: &Message,

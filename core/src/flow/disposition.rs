@@ -16,8 +16,8 @@ use crate::outcome::{Failed, Outcome};
 #[derive(Debug)]
 #[must_use]
 pub enum Disposition {
-    /// Settle the delivery, because its outcome is durable. In [`Observe` and `Off`](crate::Mode), this only reflects
-    /// the handler's result.
+    /// Settle the delivery, because its outcome is durable. In [`Observe` and `Off`](crate::Mode), it only means that
+    /// the handler succeeded or ignored the message.
     Settle(Settled),
     /// Don't settle the delivery. Process it again later.
     Later {
@@ -81,13 +81,13 @@ impl fmt::Debug for Settled {
 pub enum Later {
     /// A duplicate of the message is being handled.
     InProgress,
-    /// The message failed earlier, and its next attempt is not due yet.
+    /// The message failed or was postponed earlier, and its next attempt is not due yet.
     NotYet,
     /// The handler has just failed, and the message waits for its next attempt.
     Failed,
-    /// The handler has just failed in [`Observe` or `Off`](crate::Mode), where no attempt is counted and no backoff
-    /// is stored. `retry_after` is the delay that the handler requested, or zero. Treat it like any failed message in
-    /// your loop, and avoid a busy loop.
+    /// The handler has just failed, and no attempt is counted. This happens in [`Observe` and `Off`](crate::Mode),
+    /// which store no backoff either. `retry_after` is the delay that the handler requested, or zero, so your loop
+    /// needs a backoff of its own.
     FailedUncharged,
 }
 
@@ -114,7 +114,7 @@ pub enum Unsettled {
     /// The worker is shutting down, or the partition was revoked.
     #[error("the processing was cancelled")]
     Cancelled,
-    /// The message has no ID, and the policy is to stop.
+    /// The message has no ID, and [`MissingIdPolicy::Fail`](crate::MissingIdPolicy::Fail) is set.
     #[error("{0}")]
     NoId(#[source] NoId),
     /// The [ID lookup](crate::IdSource::lookup) is unavailable. Nothing was claimed.
@@ -135,7 +135,8 @@ impl Unsettled {
 
     /// Whether a write that ended this way was neither accepted nor refused by the store, so that it can be sent again.
     ///
-    /// `Misuse` includes a revoked privilege and a changed password, which an administrator can fix.
+    /// A `Misuse` error counts as undecided, because its cause can be a revoked privilege or a changed password,
+    /// which an administrator can fix.
     pub(crate) const fn is_undecided(&self) -> bool {
         match self {
             Self::LeaseLost | Self::OutcomeUnknown(None) => true,

@@ -11,13 +11,14 @@ use crate::claim::{Standing, Transition};
 use crate::error::StoreErrorKind;
 use crate::message::delivery::Delivery;
 
+/// Records the unsuccessful attempt in the store, and returns what to do with the delivery.
 pub(super) async fn store(
     flow: &Arc<Flow>,
     mut lease: Lease,
     delivery: &Delivery,
     attempt_error: AttemptError,
 ) -> Disposition {
-    // Publishing a dead letter is an effect too.
+    // Publishing a dead letter is an effect too, so the lease counts as started even if the handler did not run.
     lease.start();
     let disposition = match lease.is_enforced() {
         false => modes::dispose_failure(flow, &lease, attempt_error),
@@ -27,7 +28,7 @@ pub(super) async fn store(
             Err(unsettled) => Disposition::Unsettled(unsettled),
         },
     };
-    // An expired claim would count as an interruption of the message.
+    // Release the claim. If it expired instead, that would count as an interruption of the message.
     lease.release().await;
     disposition
 }

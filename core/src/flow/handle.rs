@@ -15,7 +15,7 @@ use crate::handler::Run;
 use crate::message::identify::NotNow;
 use crate::mode::Mode;
 
-/// Up to this many consecutive conflicts are treated as ordinary contention.
+/// Up to this many consecutive transaction conflicts are treated as ordinary contention.
 const MAX_ORDINARY_CONFLICTS: u32 = 24;
 
 /// Determines the key of `message` before its claim. Only `Enforce` waits the full timeout for an ID lookup.
@@ -42,6 +42,7 @@ pub(crate) async fn identify(
 pub(crate) enum Handled {
     /// The handler succeeded. Pass the completion to a writer, and settle the delivery once it is stored.
     Succeeded(Completion),
+    /// Nothing is left to store, and the delivery has this disposition.
     Decided(Disposition),
 }
 
@@ -52,8 +53,8 @@ pub(crate) trait Caller: Send {
         std::future::pending()
     }
 
-    /// Called after the handler has ended, before its transaction or `failure` is stored. Returns whether the write
-    /// may proceed.
+    /// Called after the handler has ended, before its transaction is committed or its failure is stored. Returns
+    /// whether that write may proceed.
     fn before_write(&mut self, _failure: Option<&mut AttemptError>) -> impl Future<Output = bool> + Send {
         std::future::ready(true)
     }
@@ -89,7 +90,7 @@ pub(crate) async fn handle(
         };
         let mut completion = match ran {
             Ok((effect, context)) => Completion::new(lease, effect, Some(context)),
-            // Release the claim first, because there may be little time left.
+            // Skip `before_write`, because there may be little time left to release the claim.
             Err(stopped @ AttemptError::Stopped(_)) => break stopped,
             Err(mut failure) => {
                 lease.retain_rejection(flow, &failure);
@@ -133,7 +134,8 @@ pub(crate) async fn handle(
 
 /// Backs off from the second conflict on, so that transactions that compete for one key do not all retry together.
 ///
-/// Ordinary contention ends within a few short waits. Conflicts that go on have another cause, and the waits grow to 10 s.
+/// The waits grow to 200 ms, which is enough for ordinary contention. After [`MAX_ORDINARY_CONFLICTS`] conflicts, the
+/// cause must be something else, and they grow to 10 s.
 pub(crate) async fn after_conflict(flow: &Flow, conflicts: u32) {
     if let Some(exponent) = conflicts.checked_sub(2) {
         let ceiling = Duration::from_millis(match conflicts.checked_sub(MAX_ORDINARY_CONFLICTS) {

@@ -1,4 +1,5 @@
-//! Runs a message that was interrupted twice in isolation, so that another crash can be attributed to it.
+//! Isolates a message whose handler was interrupted twice: it runs while no other handler does, so that another crash
+//! can be attributed to it.
 //!
 //! Every handler in the process needs a [`RunPermit`], also in `Observe`. A claim counts as started only once it has
 //! a permit, and an isolated run keeps its permit until its outcome is stored. Otherwise waiting messages would be

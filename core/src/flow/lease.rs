@@ -32,10 +32,12 @@ use crate::store::queued_entry::QueuedEntry;
 /// The timeout of a release, and the pause before it is retried.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How far the work under a lease has come. It only moves down this list, except between the last two.
+/// How far the work under a lease has come. It advances in the order of the variants, and can only go back from
+/// `EffectPossible` to `Started`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
-    /// The store must be told before the handler starts, so that a crash is attributed to this message.
+    /// The store has yet to be told that the handler starts. It needs to know, so that a crash is attributed to this
+    /// message.
     Unannounced,
     /// The handler may start without another call to the store.
     Ready,
@@ -45,7 +47,8 @@ enum Progress {
     EffectPossible,
 }
 
-/// A transition to write, and whether it ends the operation. The queue entry of a delivery is removed with the final write.
+/// A transition to write, and whether it ends the operation. If the message came from the store's queue, the final
+/// write also removes its entry.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
     pub(super) transition: Transition,
@@ -76,6 +79,7 @@ pub(crate) struct Lease {
     /// The renewal table and this lease's index in it. `None` for a run without a claim.
     renewal: Option<(Arc<Leases>, usize)>,
     progress: Progress,
+    /// The permission to run the handler, if this lease has it.
     pub(super) permit: Option<RunPermit>,
     pub(super) batch_role: BatchRole,
     /// Where duplicates in the same batch find the outcome once it is durable.
@@ -152,11 +156,12 @@ impl Lease {
         self.claim().alone && self.is_enforced()
     }
 
-    /// Returns whether the handler is due to run, and may do so next to other handlers.
+    /// Returns whether the handler is due to run under `Enforce`, and need not run in isolation.
     pub(super) fn runs_concurrently(&self) -> bool {
         self.is_enforced() && self.claim().stage == Stage::Run && !self.claim().alone
     }
 
+    /// Returns whether the store has yet to be told that the handler starts.
     pub(super) fn must_announce(&self) -> bool {
         self.progress == Progress::Unannounced
     }
@@ -198,7 +203,8 @@ impl Lease {
         }
     }
 
-    /// If the handler has rejected or parked the message, makes sure that this is stored whatever happens to the lease.
+    /// If the handler has rejected or parked the message, remembers that in the lease, so that it is stored even if
+    /// the lease is dropped.
     pub(super) fn retain_rejection(&mut self, flow: &Arc<Flow>, attempt_error: &AttemptError) {
         if let AttemptError::Failed { failing: Failing::ForGood(reason), error, .. } = attempt_error
             && self.is_enforced()
@@ -223,7 +229,7 @@ impl Lease {
         SettleRequest { claim, verb: write.transition, group }
     }
 
-    /// Returns the queue changes that are atomic with `write`: the outbox messages in `outbox_entries`, and the removal of the entry that
+    /// Returns the queue changes that are atomic with `write`: adding `outbox_entries`, and removing the entry that
     /// the message came from.
     pub(super) fn queue_changes(
         &self,
@@ -252,7 +258,7 @@ impl Lease {
 
     /// Releases several claims in one call. It waits for the first try only; retries happen in the background.
     pub(crate) async fn release_all(mut all: Vec<Self>) {
-        // Otherwise dropping them would release them a second time.
+        // Mark the leases as started. Otherwise dropping them would release their claims a second time.
         all.iter_mut().for_each(Self::start);
         all.retain(Self::may_be_released);
         let Some((leases, _)) = all.first().and_then(|first| first.renewal.as_ref()) else { return };
@@ -278,6 +284,8 @@ impl Lease {
         }
     }
 
+    /// Returns `false` if there is no claim, if a transition is still to be stored, or if the claim must expire so
+    /// that the next attempt learns of an interruption.
     fn may_be_released(&self) -> bool {
         let must_expire =
             |leases: &Leases| leases.tracks_interruptions && self.is_effect_possible() && self.is_enforced();
@@ -324,7 +332,8 @@ pub(crate) fn placeholder_claim(flow: &Flow, key: DedupKey, fence: Fence) -> Cla
     }
 }
 
-/// Retries until the claims have expired anyway. The weak reference lets a store close when nothing else uses it.
+/// Retries failed releases until the claims have expired anyway. The weak reference lets a store close when nothing
+/// else uses it.
 async fn retry_releases(
     leases: Weak<Leases>,
     clock: Arc<dyn Clock>,

@@ -17,6 +17,7 @@ pub(crate) struct Message {
     identified: Option<Identified>,
     /// `None` for a delivery from a broker or a caller.
     queued: Option<Arc<QueuedEntry>>,
+    /// Whether `Observe` mode has already counted this delivery.
     observed: AtomicBool,
 }
 

@@ -1,7 +1,7 @@
 //! Implements `Observe` and `Off` by overriding the store's responses.
 //!
 //! These modes take the same path as `Enforce`, but every message may run, every completion counts as stored, and no
-//! failure counts as an attempt. `Observe` counts what the store really responded.
+//! failure counts as an attempt. `Observe` also counts the store's actual responses.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, MessageId};
 use crate::mode::Mode;
 
-/// The longest that a handler waits for a response that it does not depend on.
+/// The timeout of calls whose response a handler can do without, such as a claim in `Observe` mode.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `Observe` bypasses a store that has failed.
 const BYPASS_PERIOD: Duration = Duration::from_secs(5);
@@ -33,7 +33,8 @@ pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
     }
 }
 
-/// Applies `mode` to the result of a claim.
+/// Applies `mode` to the result of a claim. Outside `Enforce`, a message that was refused gets a lease without a
+/// claim.
 pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Claimed) -> Claimed {
     let no_id = subject.message().and_then(Message::no_id);
     if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id)) {
@@ -97,7 +98,8 @@ pub(super) fn needs_write(flow: &Flow, lease: &Lease) -> bool {
     needs_write
 }
 
-/// Applies the mode of `lease` to the response to a completion.
+/// Applies the mode of `lease` to the store's response to a completion. Outside `Enforce`, a failed write counts as
+/// applied.
 pub(super) fn apply_to_write(
     flow: &Flow,
     lease: &Lease,
@@ -153,8 +155,9 @@ fn bypass_store(flow: &Flow, error: &StoreError) {
     }
 }
 
-/// Returns a lease for a message without an ID. The substitute ID is derived from the offset, so it is the same on
-/// every attempt, or is random if there is no offset. Its prefix can't occur in a real ID.
+/// Returns a lease without a claim for a message that has no ID. A substitute ID is derived from the position, so
+/// that it is the same on every attempt. It is random if the position has no offset. Its prefix can't occur in a real
+/// ID.
 pub(crate) fn lease_without_key(flow: &Flow, position: Option<Position>) -> Lease {
     let id_bytes = match position.as_ref().filter(|position| position.offset().is_some()) {
         Some(position) => Sha256::digest(position.to_string()).to_vec(),

@@ -76,7 +76,7 @@ impl Observation {
 #[derive(Debug)]
 pub(crate) struct Observer {
     counts: [(Observation, AtomicU64, Metric); Observation::ALL.len()],
-    /// Nanoseconds of the monotonic clock.
+    /// The time on the monotonic clock, in nanoseconds, until which the store is bypassed.
     bypassed_until: AtomicU64,
 }
 

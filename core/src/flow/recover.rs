@@ -21,9 +21,9 @@ use crate::outcome::FailReason;
 use crate::policy::{OnLate, OnUnknown};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
-/// A job gives up its permit after this time. Jobs can run for hours, and an isolated job, or one that waits for
-/// isolation, would block every queue in the process for that long. A job that crashes its process usually does so
-/// immediately.
+/// How long a queued message, such as a job, may hold its run permit. Jobs can run for hours. Without this limit, an
+/// isolated job, or one that is waiting for isolation, would block every handler in the process for that long. A job
+/// that crashes its process usually does so immediately.
 const MAX_JOB_PERMIT_TIME: Duration = Duration::from_secs(1);
 
 /// Returns whether the run of `lease` needs the checks in [`attempt`].
@@ -36,6 +36,8 @@ pub(super) fn was_interrupted(lease: &Lease) -> bool {
     lease.claim().interrupted || lease.is_effect_possible()
 }
 
+/// Runs the handler with the checks of this module. A queued message gives up its permit after
+/// [`MAX_JOB_PERMIT_TIME`].
 pub(super) async fn attempt(
     flow: &Flow,
     handler: &dyn Run,
@@ -80,7 +82,7 @@ async fn run_with_recovery(
         Recovered::NotDone => false,
     };
     if is_cancelled(flow, lease).await.map_err(AttemptError::Stopped)? {
-        // "Cancelled" would promise that nothing has happened.
+        // The reason "cancelled" promises that the job had no effect, so it is not used if that is unknown.
         return Err(permanent_failure(if is_unknown {
             FailReason::interrupted()
         } else {
@@ -91,7 +93,7 @@ async fn run_with_recovery(
     lease.set_effect_possible(false);
     match run(flow, handler, lease, delivery, stop).await {
         // The handler panicked or timed out. That is stored as an ordinary failure, so the next attempt would not
-        // know to ask.
+        // call `recover`. Call it now instead.
         Err(failure @ AttemptError::Failed { .. }) if lease.is_effect_possible() && flow.recovers() => {
             match call_recover(flow, lease, delivery, stop).await? {
                 Recovered::Done((reply, context)) => Ok((reply.into(), context)),
@@ -103,7 +105,7 @@ async fn run_with_recovery(
     }
 }
 
-/// Returns the dead letter's reason, which is also why `recover` was called.
+/// Returns the reason for the dead letter of a message whose effect is unknown: it was either interrupted or late.
 fn unknown_outcome_reason(lease: &Lease) -> FailReason {
     if was_interrupted(lease) { FailReason::interrupted() } else { FailReason::late() }
 }

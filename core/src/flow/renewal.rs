@@ -1,7 +1,7 @@
 //! Lease renewal: one task per flow renews all claims that are due, in one call.
 //!
-//! A lease is counted from *before* its claim or renewal was sent, so the holder never trusts it for longer than the
-//! store does.
+//! A lease period is measured from the moment *before* its claim or renewal was sent, so the holder never trusts it
+//! for longer than the store does.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -67,7 +67,8 @@ impl Leases {
         self.remaining_since(period_start)
     }
 
-    /// Returns the time left. The last tenth of a lease is a safety margin.
+    /// Returns the time that is left of the period that began at `period_start`. The last tenth of a lease is a
+    /// safety margin, and is not included.
     fn remaining_since(&self, period_start: Duration) -> Option<Duration> {
         let StoreClient { clock, lease, .. } = &self.client;
         (period_start + *lease - *lease / 10)
@@ -75,7 +76,8 @@ impl Leases {
             .filter(|remaining| !remaining.is_zero())
     }
 
-    /// Returns the polling interval. A renewal is due after a third of the lease.
+    /// Returns how often the task checks for claims that are due. A claim is due for renewal after a third of its
+    /// lease.
     fn poll_interval(&self) -> Duration {
         self.client.lease / 12
     }
@@ -129,8 +131,8 @@ impl Leases {
         self.expire_overdue();
     }
 
-    /// Marks overdue leases as lost. If no other process can claim the keys, handlers keep running and are renewed
-    /// when the store is available again.
+    /// Marks overdue leases as lost, unless no other process can claim their keys. In that case the handlers keep
+    /// running, and the leases are renewed when the store is available again.
     fn expire_overdue(&self) {
         if self.client.store.is_exclusive() {
             return;

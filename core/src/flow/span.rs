@@ -1,7 +1,7 @@
 //! Creates the tracing spans of a message, and passes them to the user's `on_span` hook.
 //!
-//! A hook continues the producer's trace instead of a dependency on OpenTelemetry. The parent must be set before a
-//! span is entered, and core would have to track every OpenTelemetry version to do that itself.
+//! The hook lets the user continue the producer's trace, by setting the parent of a span before it is entered. To do
+//! that itself, this crate would have to depend on OpenTelemetry and follow each of its versions.
 
 use std::fmt;
 use std::sync::Arc;

@@ -21,6 +21,7 @@ pub(crate) struct StoreClient {
     pub(crate) store: Arc<StoreHandle>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) activity: Arc<Activity>,
+    /// The length of a lease, from which the timeouts are derived.
     pub(crate) lease: Duration,
     /// The `scope` label of the metrics. A claim's own scope is not used, because there can be one for each HTTP
     /// caller.
@@ -28,7 +29,8 @@ pub(crate) struct StoreClient {
 }
 
 impl StoreClient {
-    /// Returns a third of the lease. After a longer call, too little of the lease would be left.
+    /// Returns the usual timeout of a call, which is a third of the lease. After a longer call, too little of the
+    /// lease would be left.
     pub(super) fn call_timeout(&self) -> Duration {
         self.lease / 3
     }
@@ -75,6 +77,7 @@ impl StoreClient {
         self.call(self.store.get(key), self.call_timeout()).await
     }
 
+    /// Awaits `call` for at most `limit`, and counts its error.
     pub(super) async fn call<T>(
         &self,
         call: impl Future<Output = Result<T, StoreError>>,
@@ -85,12 +88,14 @@ impl StoreClient {
         response.unwrap_or_else(|| Err(timeout_error(limit))).inspect_err(|error| self.count_error(error))
     }
 
-    /// A call with a shorter timeout reports a stall by failing.
+    /// Registers a call for stall detection. That is unnecessary if its timeout is shorter than [`STALL_AFTER`],
+    /// because the call then fails first.
     fn track_wait(&self, limit: Duration) -> Option<Waiting<'_>> {
         (limit >= STALL_AFTER).then(|| self.activity.waiting(Wait::Store))
     }
 
-    /// Returns exactly `count` responses, with an error in place of each missing one.
+    /// Returns exactly `count` responses, with an error in place of each missing one. `responses` is `None` after a
+    /// timeout.
     fn pad_responses<T>(
         &self,
         responses: Option<Responses<T>>,
@@ -111,6 +116,7 @@ impl StoreClient {
             .increment(1);
     }
 
+    /// Counts `refusal` in the metrics, and returns it as an error.
     pub(super) fn count_refusal(&self, refusal: Refusal) -> Unsettled {
         metrics::counter!(names::REFUSED, "scope" => self.scope_label.clone(), "refusal" => refusal.to_string()).increment(1);
         Unsettled::Refused(refusal)

@@ -18,7 +18,8 @@ pub(super) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: Uncla
             _ => dispose_without_key(flow, message).await,
         };
     };
-    // The store does not compare fingerprints of different versions, so an older record would match any content.
+    // The store does not compare fingerprints that have different format versions, so an older record would match any
+    // content. Compare them here instead.
     if let (Unclaimed::Completed(_) | Unclaimed::Failed(_), Some(content)) = (&unclaimed, content) {
         match Box::pin(flow.client.get(key)).await.map(|record| record?.fingerprint) {
             Ok(Some(stored)) if stored.conflicts_with(content) => unclaimed = Unclaimed::Conflict,

@@ -30,10 +30,11 @@ pub(crate) trait WriterEntry: Send {
     fn wait_limit(&self) -> WaitLimit<'_>;
 }
 
-/// How long the caller waits for a failing store. After that, a finished outcome moves to the
+/// How long the caller waits for a failing store. After that, the outcome of a finished handler is stored in the
 /// [background](super::background).
 #[derive(Clone, Copy)]
 pub(crate) enum WaitLimit<'a> {
+    /// Until the store has accepted or refused the write, however long that takes.
     Stored,
     /// Until a stop is requested and the lease has expired too.
     Stopped(Stop<'a>),
@@ -50,7 +51,8 @@ impl WaitLimit<'_> {
         !matches!(self, Self::Stored)
     }
 
-    /// A caller with a deadline learns of a missing privilege immediately. Others wait until it is fixed.
+    /// Returns whether a write that failed with `error` is retried. A `Misuse` error, such as a missing privilege, is
+    /// returned immediately under `LeaseEnds`. Otherwise it is retried until its cause is fixed.
     fn retries(self, error: &StoreError) -> bool {
         error.is_retryable()
             || (error.kind() == StoreErrorKind::Misuse && !matches!(self, Self::LeaseEnds(_)))
@@ -66,6 +68,7 @@ impl WaitLimit<'_> {
         }
     }
 
+    /// Waits until the limit has passed.
     async fn passed(self, flow: &Flow, lease: &Lease) {
         while !self.has_passed(flow, lease) {
             let remaining = match self {
@@ -88,15 +91,18 @@ impl WaitLimit<'_> {
 /// A call in flight. It yields the responses, and whether it timed out.
 type Call<'a> = BoxFuture<'a, (Responses<SettleAnswer>, bool)>;
 
+/// A queue of outcomes that are written in batches. Its owner drives it by calling [`step`](Self::step).
 pub(crate) struct Writer<'a, E> {
     flow: &'a Flow,
     order: Order,
     /// In arrival order. The entries at the front may be in flight.
     entries: VecDeque<E>,
     call: Option<Call<'a>>,
-    /// The most entries in one call. It is halved after a timeout, which the size of the batch may have caused.
+    /// The maximum number of entries in one call. It is halved after a timeout, which the size of the batch may have
+    /// caused.
     max_batch: usize,
     backoff: Duration,
+    /// Reports the store's error to the health checks while a write is being retried.
     retry_guard: Option<Retrying<'a>>,
 }
 
@@ -130,8 +136,8 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
         self.entries.iter_mut().rfind(|entry| entry.lease().claim().key == *key)
     }
 
-    /// Makes one call, and passes each entry that it decided to `on_decided`. Returns the error that blocks the remaining
-    /// entries.
+    /// Makes one call to the store, and passes each entry that now has a final result to `on_decided`. Returns the
+    /// error that blocks the remaining entries.
     ///
     /// In strict order, an entry that fails also fails all entries after it.
     ///
@@ -155,7 +161,7 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
         let (sent_count, entry_count) = (responses.len(), entries.len());
         *max_batch =
             if timed_out { sent_count.div_ceil(2) } else { max_batch.saturating_add(1 + *max_batch / 8) };
-        // Switching the mode is the operator's way out when the store stays unavailable.
+        // If the store stays unavailable, an operator can switch out of `Enforce` to end the wait.
         let stops_waiting = responses.iter().any(Result::is_err) && !flow.mode.get().is_enforced();
 
         let (mut responses, mut blocked_by) = (responses.into_iter(), None);
@@ -200,6 +206,7 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
                 None => entries.push_back(entry),
             }
         }
+        // Try the entries that were not in this call next.
         if timed_out && !is_strict {
             entries.rotate_left(sent_count.min(entries.len()));
         }
@@ -238,7 +245,8 @@ fn send<'a, 'e, E: WriterEntry + 'e>(
     })
 }
 
-/// Returns the error for a write that may or may not have been applied. Only a completion implies an effect.
+/// Returns the error for a write that may or may not have been applied. `OutcomeUnknown` says that the handler has
+/// had its effect, so it is used only for a completion.
 fn unknown_result(entry: &impl WriterEntry, error: Option<StoreError>) -> Unsettled {
     match entry.write().transition {
         Transition::Complete { .. } => Unsettled::OutcomeUnknown(error),

@@ -11,16 +11,16 @@ use crate::claim::Claim;
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 
-/// The results of a batch handler: one for each message, in order. The list may end early with a failure. The
-/// remaining messages are then retried without an attempt being counted.
+/// The results ("answers") of a batch handler: one for each message, in order. The list may end early with a failure.
+/// The remaining messages are then retried without an attempt being counted.
 #[doc(alias = "BatchResults")]
 pub type Answers = Vec<Result<Reply, Failure>>;
 
 /// Handles [a batch of messages](crate::PolicyBuilder::batch). Any async function that takes a `Vec<Context>` is a
 /// batch handler.
 ///
-/// A batch is never empty and contains no duplicates. Each message keeps its own claim, attempts, outcome and dead
-/// letter. Every `Ok` result is stored, even after a failure, so stop at the first failure to preserve a lane's
+/// A batch is never empty and contains no duplicates. Each message keeps its own claim, attempts, outcome and
+/// dead letter. Every `Ok` result is stored, even after a failure, so stop at the first failure to preserve a lane's
 /// order.
 ///
 /// # Cancel safety
@@ -127,6 +127,7 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
     }
 }
 
+/// Checks that there is one result for each of the batch's `messages`, or that the results end early with a failure.
 fn check_result_count(results: Answers, messages: usize) -> Result<Answers, Failure> {
     let ends_early = results.len() < messages && matches!(results.last(), Some(Err(_)));
     if results.len() == messages || ends_early {

@@ -65,7 +65,7 @@ impl Context {
         Self(Arc::new(Inner { delivery, held, cancelled, completion_tasks, outbox, mode, sender }))
     }
 
-    /// Marks the run as ended, and returns its sender if it sent anything.
+    /// Prevents further sends, and returns the run's sender if it has sent anything.
     pub(crate) fn close(&self) -> Option<Sender> {
         self.0.outbox.as_ref()?;
         self.0.sender.get_or_init(|| None).clone()

@@ -54,10 +54,13 @@ impl fmt::Debug for Effect {
 /// An open transaction that is ready to be committed.
 #[async_trait]
 pub(crate) trait Commit: Send {
+    /// Adds queue changes to the transaction.
     async fn attach(&mut self, queue_changes: QueueChanges) -> Result<(), StoreError>;
 
+    /// Commits together with the completion of `claim`.
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
 
+    /// Commits together with all `requests`. Returns `false` on a conflict.
     async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError>;
 
     /// Commits without an outcome. Returns `false` on a conflict, after which the work must run again.

@@ -29,8 +29,8 @@ pub trait Run: Send + Sync + 'static {
     #[doc(hidden)]
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure>;
 
-    /// Like `run`, for a handler whose time limit starts with its transaction. `run` keeps the signature of version
-    /// 0.1.0.
+    /// Like `run`, for a handler whose time limit starts with its transaction. This is a separate method because
+    /// `run` must keep the signature that it had in version 0.1.0.
     #[doc(hidden)]
     fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, _: &'a AttemptTimer<'a>) -> Running<'a> {
         self.run(context, claim)
@@ -48,7 +48,8 @@ pub trait Run: Send + Sync + 'static {
         Err(Failure::retry("the handler takes no batches"))
     }
 
-    /// Returns whether the transactions run on a server and can carry more than one transition.
+    /// Returns whether the handler's transactions run on a database server, and can commit transitions of several
+    /// claims.
     #[doc(hidden)]
     fn commits_on_server(&self) -> bool {
         false
@@ -58,6 +59,7 @@ pub trait Run: Send + Sync + 'static {
 /// A batch of at least two messages.
 #[derive(Debug)]
 pub struct Batch<'a> {
+    /// The claim of the first message.
     pub(crate) first: &'a Claim,
     pub(crate) contexts: &'a [Context],
     pub(crate) spans: &'a [Span],
@@ -97,13 +99,15 @@ pub struct InTx<S, H> {
 }
 
 impl<S: TransactionalStore, H> InTx<S, H> {
-    /// Begins the batch's transaction. Bisecting would not help if this fails, so every message gets the error.
+    /// Begins the batch's transaction. If that fails, every message gets the error, because bisecting the batch would
+    /// not help.
     pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<S::Tx, Effects> {
         let begun = batch.time_limit.begin(&*self.store, batch.first).await;
         begun
             .map_err(|error| Effects::new(batch.contexts.iter().map(|_| Err(error.clone().into())).collect()))
     }
 
+    /// Returns `results` together with the transaction that is still to be committed.
     pub(super) fn effects(&self, results: Answers, tx: S::Tx) -> Effects {
         Effects {
             tx: Some(Box::new(OpenTransaction { store: Arc::clone(&self.store), tx })),

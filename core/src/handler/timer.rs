@@ -9,7 +9,8 @@ use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, timeout_error};
 use crate::store::transactional::TransactionalStore;
 
-/// Measures a run from when it gets its transaction, because waiting for a connection is not the message's fault.
+/// The timer of one run. It restarts when the handler gets its transaction, because waiting for a connection is not
+/// the message's fault.
 #[derive(Debug)]
 pub struct AttemptTimer<'a> {
     clock: &'a dyn Clock,
@@ -30,6 +31,7 @@ impl<'a> AttemptTimer<'a> {
         self
     }
 
+    /// Returns a timer that never expires.
     pub(super) const fn none() -> Self {
         Self::new(&SystemClock, Duration::MAX, Duration::ZERO)
     }
@@ -43,6 +45,7 @@ impl<'a> AttemptTimer<'a> {
         }
     }
 
+    /// Begins a transaction for `claim`, and restarts the timer afterwards.
     pub(super) async fn begin<S: TransactionalStore>(
         &self,
         store: &S,

@@ -28,7 +28,7 @@ use crate::message::identify::Identity;
 use crate::outcome::{FailReason, StoredResult};
 use crate::store::DedupStore;
 
-/// The result of [`Idempotent::run`].
+/// The result ("answer") of [`Idempotent::run`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Answer<T> {
@@ -40,12 +40,12 @@ pub enum Answer<T> {
     ReplayedWithoutResult,
     /// The work is running elsewhere. Try again later.
     InProgress {
-        /// The longest time until the other lease expires.
+        /// The time until the other claim expires, unless it is renewed.
         retry_after: Duration,
     },
     /// The work may not run again yet.
     NotYet {
-        /// The time until it may.
+        /// The time until it may run again.
         retry_after: Duration,
     },
     /// The key was used earlier with a different fingerprint.
@@ -116,8 +116,8 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         self.run_once(key, fingerprint, |_| work(), to_effect, from_json).await
     }
 
-    /// For adapters: like [`run`](Idempotent::run), for work that needs its claim and returns an [`Effect`]. A stored
-    /// result of "none" is replayed as empty bytes.
+    /// For adapters: like [`run`](Idempotent::run), for work that needs its claim and returns an [`Effect`]. An
+    /// outcome without a result is replayed as empty bytes.
     ///
     /// In [`Observe` and `Off`](crate::Mode), work without a claim gets a placeholder with attempt 1 and fencing
     /// token 0.
@@ -186,8 +186,8 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         flow::after_conflict(&self.flow, conflicts).await;
     }
 
-    /// Waits until it is worth trying a `key` that was in progress again, for at most `timeout`. If this process
-    /// holds the key, it waits until the key is released. Otherwise it waits for up to 250 ms.
+    /// Waits until it is worth retrying a `key` that was in progress, for at most `timeout`. If this process holds
+    /// the key, it waits until the key is released. Otherwise it waits for up to 250 ms.
     pub async fn wait_for(&self, key: &DedupKey, timeout: Duration) {
         let clock = &self.flow.clock;
         // The jitter spreads out callers that started waiting together.
@@ -209,11 +209,12 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     }
 }
 
+/// The longest wait of `wait_for` for a key that another process holds.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl<S: DedupStore, H> Idempotent<S, H> {
-    /// The common implementation. `to_effect` splits the work's output into the caller's value and the effect to
-    /// store.
+    /// The implementation of `run` and its variants. `to_effect` splits the work's output into the caller's value and
+    /// the effect to store. `replay` converts a stored result into the caller's value.
     pub(super) async fn run_once<W, T, E, F, Fut>(
         &self,
         key: &DedupKey,

@@ -38,7 +38,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         };
         let to_effect = |(value, sender): (T, Sender)| match serde_json::to_vec(&value) {
             Ok(bytes) => (value, Ok(Effect::from(Reply::bytes(bytes)).sending(sender))),
-            // Nothing is replayed in this mode and the caller gets its value, so the messages are still sent.
+            // Outside `Enforce`, nothing is replayed and the caller gets its value, so the messages are still sent.
             Err(_) if !self.flow.mode.get().is_enforced() => (value, Ok(Effect::from(()).sending(sender))),
             Err(error) => (value, Err(error.classify())),
         };

@@ -54,16 +54,16 @@ impl JobsBuilder {
         self
     }
 
-    /// Sets how much may wait in the queue. The default is a million jobs and 1 GiB. A warning is logged at half of
-    /// the limit. At the limit, new jobs are refused, although calls in flight can exceed it.
+    /// Sets the limit ("bound") on what may wait in the queue. The default is a million jobs and 1 GiB. A warning is
+    /// logged at half of the limit. At the limit, new jobs are refused, although calls in flight can exceed it.
     #[doc(alias("limit", "capacity"))]
     pub const fn bound(mut self, bound: Bound) -> Self {
         self.bound = bound;
         self
     }
 
-    /// Accepts up to twice the limit, regardless of what other queues hold. Use it for work that would be lost if it
-    /// were refused.
+    /// With `true`, the queue accepts up to twice its limit, regardless of what other queues hold. Use it for work
+    /// that would be lost if it were refused.
     pub const fn reserve(mut self, has_reserve: bool) -> Self {
         self.has_reserve = has_reserve;
         self
@@ -76,7 +76,8 @@ impl JobsBuilder {
         self
     }
 
-    /// For the HTTP layer, which has a scope for each caller, and shares it among all routes by design.
+    /// Turns off the detection of several origins in one scope. This is for the HTTP layer, which has a scope for
+    /// each caller and deliberately shares it among all routes.
     #[doc(hidden)]
     pub const fn without_origin_tracking(mut self) -> Self {
         self.tracks_origins = false;

@@ -15,7 +15,8 @@ use crate::store::queue::{History, ListKind, Listed};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DeadJob {
-    /// The job's key, or `None` if the entry can't be read. A message without a usable ID has its dead letter's ID here.
+    /// The job's key, or `None` if the entry can't be read. For a message without a usable ID, the key contains the
+    /// dead letter's own ID.
     pub key: Option<DedupKey>,
     /// The payload and headers, if the entry can be read.
     pub delivery: Option<Delivery>,

@@ -28,7 +28,7 @@ pub struct Job {
     payload: Option<Bytes>,
     headers: Vec<(String, Bytes)>,
     start: Start,
-    /// Overrides the default fingerprint, which is that of the payload.
+    /// Overrides the default fingerprint, which is that of the payload. `Some(None)` disables the comparison.
     fingerprint: Option<Option<Fingerprint>>,
     /// The origin of the delivery that the job was created from. It is not stored.
     pub(super) origin: Option<Origin>,

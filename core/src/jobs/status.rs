@@ -132,8 +132,8 @@ impl Jobs {
             .map(|record| Status::from_phase(record.phase)))
     }
 
-    /// Applies `request` and returns the status. The note is removed with the outcome, so the record is read for a job
-    /// that has ended.
+    /// Applies `request` to the job's note, which holds its progress and any cancellation request, and returns the
+    /// status. A job that has ended has no note, so its record is read instead.
     async fn status_from_note(
         &self,
         key: &DedupKey,

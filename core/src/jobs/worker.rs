@@ -19,7 +19,7 @@ use crate::worker::{
 /// fingerprints have no effect. Jobs always run under [`Enforce`](Mode::Enforce).
 pub type JobWorkerBuilder = WorkerBuilder<Jobs>;
 
-/// Where a job worker sends its dead letters.
+/// Where a job worker sends its dead letters ("letters" for short).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub enum JobLetters {

@@ -101,6 +101,8 @@ impl Operator {
         if selection.is_empty() { Ok(()) } else { self.record(actor, action, what, key).await }
     }
 
+    /// Moves the selected dead letters, and returns how many it moved. `destination` returns the new queue and body
+    /// of each.
     async fn move_all(
         &self,
         selection: &Selection,

@@ -1,5 +1,5 @@
-//! Imports dead letters from a broker's dead-letter queue into the store, where they can be listed and redriven like
-//! any other.
+//! Imports ("collects") dead letters from a broker's dead-letter queue into the store, where they can be listed and
+//! redriven like any other. Also removes the duplicates that an import can create.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

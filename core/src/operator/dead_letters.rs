@@ -17,7 +17,7 @@ use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter};
 use crate::store::queue::{ListKind, Listed, QueueName};
 use crate::store::system_tables::{archive_queue, is_internal};
 
-/// The number of groups that are shown for one scope and reason, and the number that are tracked in total.
+/// The number of [`Group`]s that are shown for one scope and reason, and the number that are tracked in total.
 const MAX_GROUPS_PER_REASON: usize = 10;
 const MAX_GROUPS: usize = 10_000;
 
@@ -139,6 +139,7 @@ impl DeadLetterInfo {
         (dead_letter, stored)
     }
 
+    /// Returns the error with `#` in place of each word that contains a digit.
     fn error_pattern(&self) -> String {
         let mask = |part: &str| {
             let word = part.trim_end_matches(|c: char| !c.is_alphanumeric());
@@ -167,6 +168,7 @@ impl Group {
 /// A dead letter that matched a filter, and the location of its row.
 pub(super) struct Match<'a> {
     pub(super) dead_letter: DeadLetterInfo,
+    /// The queue that holds the row. For an archived dead letter, this is the archive.
     pub(super) table: &'a QueueName,
     pub(super) number: u64,
     /// Whether the same dead letter was already visited. A crash can store one twice.
@@ -208,8 +210,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Returns the first dead letters that match `filter`, with their messages: at most `limit` of them, and about 64
-    /// MiB.
+    /// Returns the first dead letters that match `filter`, with their messages. It returns at most `limit` of them,
+    /// and about 64 MiB.
     ///
     /// # Errors
     /// When the store fails.
@@ -259,6 +261,7 @@ impl Operator {
     }
 }
 
+/// Groups, keyed by scope, reason and group ID. The catch-all group of a reason has no ID.
 #[derive(Default)]
 struct Groups(BTreeMap<(String, String, Option<String>), Group>);
 

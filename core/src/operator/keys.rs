@@ -48,7 +48,8 @@ pub struct Key {
     pub detail: Option<String>,
     /// The size of the stored result.
     pub result_bytes: Option<u64>,
-    /// The attempts, failures and crashes in the current generation.
+    /// The attempts, failures and crashes in the current generation. A new generation begins when a key is used
+    /// afresh or is forced to run again.
     #[serde(flatten)]
     pub counters: Counters,
     /// The generation, as text, because it can exceed the range of JSON numbers.
@@ -250,7 +251,8 @@ impl Operator {
         Ok(decided)
     }
 
-    /// Applies the decision under a claim, so that it can't interfere with a running handler.
+    /// Claims `key`, marks it as failed if `fail` gives a reason, and releases it. The claim ensures that this can't
+    /// interfere with a running handler.
     async fn claim_and_release(
         &self,
         key: &DedupKey,

@@ -18,13 +18,13 @@ use crate::store::system_tables::encoding_error;
 pub(super) const COLLECTED: &str = "einmal:collected";
 pub(super) const REDRIVEN_WITH_ID: &str = "einmal:redriven";
 
-/// Longer than a broker is likely to retain a dead letter.
+/// How long a marker is retained, which is longer than a broker is likely to retain a dead letter.
 const RETENTION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// How long a claim that a killed process left behind blocks the marker.
 const LEASE: Duration = Duration::from_secs(10);
 
-/// Returns the marker's key. It includes the scope, because a dead letter without an operation has the same ID in
-/// every consumer group that failed on the message.
+/// Returns the key of a marker in the internal scope `kind`. The key depends on the dead letter's scope too, because
+/// a message without a usable ID gets the same dead-letter ID in every consumer group that fails on it.
 pub(super) fn marker(kind: &str, dead_letter: &StoredDeadLetter) -> Result<DedupKey, StoreError> {
     let name = format!("{}\0{}", dead_letter.metadata.scope.as_str(), dead_letter.id().unwrap_or_default());
     let id = MessageId::new(format!("{:032x}", xxh3_128(name.as_bytes())));

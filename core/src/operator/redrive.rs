@@ -1,9 +1,13 @@
-//! Redrives dead letters through the claim. An operator stores a plan, and a worker of the dead letters' scope
-//! executes it.
+//! Redrives dead letters. Each runs again under a claim of its key, so it is still deduplicated. An operator stores a
+//! plan, and a worker of the dead letters' scope executes it.
 //!
-//! `candidate` decides what happens to each dead letter, `progress` tracks the counts and the rate limit, and
-//! `execute` is the worker's side. A plan is stored as an accepted entry, with the progress in its note. When it
-//! ends, it becomes a row in the same queue.
+//! - `candidate` decides what happens to each dead letter.
+//! - `progress` tracks the counts and the rate limit.
+//! - `execute` is the worker's side.
+//! - `single` redrives one dead letter without a plan.
+//!
+//! A plan is stored like a job: as an accepted queue entry, whose note holds the progress. When the redrive ends, the
+//! plan moves to the dead-letter list of the same queue, which serves as the history.
 
 mod candidate;
 mod execute;
@@ -69,7 +73,7 @@ struct Plan {
     at: Timestamp,
     actor: Actor,
     options: RedriveOptions,
-    /// The numbers of the dead letters, delta-encoded.
+    /// The row numbers of the dead letters, delta-encoded.
     numbers: Vec<u64>,
 }
 
@@ -258,7 +262,8 @@ impl Operator {
                 };
                 let mut redrive =
                     read_redrive(&row, state, |total| Some(Progress::read(&note_state.note)?.counts(total)));
-                // Only the cleanup is left for the next worker.
+                // A stopped redrive with no worker and nothing in flight has ended. Only its cleanup is left for the
+                // next worker.
                 if let Some(idle) = redrive
                     .as_mut()
                     .filter(|redrive| note_state.cancel && !counts.is_held && redrive.counts.under_way == 0)
@@ -283,8 +288,8 @@ impl Operator {
         Ok(all)
     }
 
-    /// Stops `redrive` from redriving more dead letters. Messages in flight still run. Returns `false` if it had
-    /// already ended.
+    /// Stops `redrive`, so that it enqueues no more dead letters. Messages in flight still run. Returns `false` if it
+    /// had already ended.
     ///
     /// # Errors
     /// When the store fails.
@@ -294,6 +299,7 @@ impl Operator {
     }
 }
 
+/// Decodes the plan in `row`. `counts` receives the plan's total number of dead letters.
 fn read_redrive(
     row: &Listed,
     state: RedriveState,

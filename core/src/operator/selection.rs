@@ -93,11 +93,12 @@ pub struct Selection {
     pub(super) is_archived: bool,
     /// The key of the first dead letter.
     key: Option<DedupKey>,
+    /// A description of the filter, for the audit log.
     filter: String,
     len: usize,
 }
 
-/// The numbers of one queue's selected dead letters and of their duplicates, each in ascending order.
+/// The row numbers of one queue's selected dead letters and of their duplicates, each in ascending order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Part {
     pub(super) dead_letters: Vec<(u64, DeadLetterKind)>,
@@ -127,8 +128,8 @@ impl Selection {
         self.len == 0
     }
 
-    /// Returns a hash that is equal for equal selections. A web page uses it to check that it acts on the dead
-    /// letters that it displayed.
+    /// Returns a hash that is equal for equal selections. A web page uses it to check that it acts on the same
+    /// selection that it displayed.
     #[must_use]
     pub fn digest(&self) -> String {
         let mut hash = Sha256::new();

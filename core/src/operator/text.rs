@@ -1,7 +1,7 @@
 //! Detects characters in untrusted text that must be escaped before an operator sees them.
 
-/// Returns whether `c` is a control character, changes the text direction, is invisible, or looks like a space. Two
-/// IDs that differ only in such characters would look identical.
+/// Returns whether `c` is invisible ("unseen") on a screen: it is a control character, changes the text direction,
+/// has no width, or looks like a space. Two IDs that differ only in such characters would look identical.
 #[doc(alias = "is_invisible")]
 #[must_use]
 pub fn is_unseen(c: char) -> bool {

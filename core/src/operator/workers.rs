@@ -16,7 +16,7 @@ use crate::store::system_tables::{Table, find};
 
 /// How often a worker polls the store for operator requests.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long workers respond to one request. A watcher renews its request after half of this time.
+/// How long workers keep reporting after one request. A watching operator renews its request after half of this time.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 /// A worker whose last report is older than this is considered gone.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ pub struct Report {
     pub scope: Scope,
     /// Its [mode](crate::Mode).
     pub mode: String,
-    /// Its health issues, including those that only degrade it.
+    /// Its health issues ("troubles"), including those that only degrade it.
     #[doc(alias = "issues")]
     pub troubles: Vec<String>,
     /// Whether it is ready in spite of these issues.

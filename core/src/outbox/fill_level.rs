@@ -8,8 +8,9 @@ use super::Bound;
 use crate::names;
 use crate::store::queue::QueueName;
 
+/// The fill ratio at which the warning is logged.
 const WARN_AT: f64 = 0.5;
-/// Below this ratio the warning is armed again.
+/// Once the ratio has fallen below this value, the warning can be logged again.
 const RECOVERED_AT: f64 = 0.4;
 
 #[derive(Debug)]

@@ -33,6 +33,7 @@ pub(crate) struct Content {
     pub(crate) payload: Option<Bytes>,
 }
 
+/// The format version of an encoded [`Content`].
 const VERSION: u8 = 1;
 
 impl Message {

@@ -20,7 +20,8 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 const CACHE_TTL_WHEN_FULL: Duration = Duration::from_millis(100);
 /// How long a message may wait for a relay before a warning is logged.
 const NO_RELAY_AFTER: Duration = Duration::from_secs(10);
-/// The same for other queues in the store, which may only be waiting for their next worker.
+/// How long a queue that this outbox does not declare may go unread before a warning is logged. It is longer, because
+/// such a queue may only be waiting for its next worker.
 const ORPHANED_AFTER: Duration = Duration::from_secs(60);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,13 +35,15 @@ pub(crate) struct OutboxMonitor {
     is_job_queue: bool,
     /// Set when the queue's worker has been told to stop.
     is_stopping: AtomicBool,
-    /// Other queues that no worker or relay holds, and since when. The time is `None` once the warning is logged.
+    /// The undeclared queues that no worker or relay holds, each with the time when that was first seen. The time is
+    /// `None` once the warning is logged.
     orphans: Mutex<BTreeMap<QueueName, Option<Duration>>>,
+    /// Starts the refresh task only once.
     watched: Once,
     clock: Arc<dyn Clock>,
     last_refresh: Mutex<Option<Refresh>>,
-    /// Taken only when the counts are stale. If every caller took this fair lock, its queue would never drain under
-    /// load.
+    /// Serializes refreshes, and is taken only when the counts are stale. The lock is fair, so if every caller took
+    /// it, there would always be waiters under load.
     refresh_lock: tokio::sync::Mutex<()>,
 }
 
@@ -51,12 +54,13 @@ type Refresh = (Duration, Result<(), StoreError>);
 struct DeclaredDestination {
     queue: QueueName,
     level: Level,
+    /// Wakes the destination's relay.
     relay: Arc<Notify>,
     /// Set once the missing relay has been reported.
     is_unattended: AtomicBool,
 }
 
-/// The fill level that the store last reported, plus what this process has stored since.
+/// The fill level that the store last reported, plus what this process has stored after that report.
 #[derive(Debug)]
 struct Level {
     bound: Bound,
@@ -133,6 +137,7 @@ impl OutboxMonitor {
         self
     }
 
+    /// Suppresses the warning about a missing worker, because the worker is shutting down.
     pub(crate) fn expect_no_worker(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }

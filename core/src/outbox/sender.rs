@@ -67,8 +67,10 @@ struct Draft {
     entries: Vec<Entry>,
     /// The IDs of all entries except the first. Most runs send one message, and then this allocates nothing.
     ids: BTreeSet<EntryId>,
+    /// The number of unnamed messages so far.
     unnamed: u32,
     bytes: usize,
+    /// The delivery whose trace context is propagated.
     traced_delivery: Option<Delivery>,
     is_closed: bool,
 }

@@ -30,7 +30,8 @@ pub(crate) struct Metadata {
     pub(crate) scope: Scope,
     /// The ID that the message carries.
     pub(crate) message_id: Option<MessageId>,
-    /// Whether that ID is the message's own operation. It is not after a conflict, for example.
+    /// Whether `message_id` identifies this message's own operation. After a conflict, for example, it belongs to
+    /// another message.
     pub(crate) is_operation: bool,
     pub(crate) first_at: Option<Timestamp>,
     pub(crate) last_at: Option<Timestamp>,
@@ -41,6 +42,7 @@ pub(crate) struct Metadata {
 struct Envelope {
     metadata: Metadata,
     source: String,
+    /// The partition and offset, if the source is a log such as a Kafka topic.
     in_log: Option<(i32, i64)>,
     record_key: Option<Bytes>,
     sent_at: Option<Timestamp>,
@@ -70,8 +72,8 @@ impl StoredDeadLetter {
         Self { metadata, delivery: dead_letter.delivery.clone() }
     }
 
-    /// Returns an ID that all copies of this dead letter share. Queue messages without an operation get the same
-    /// [`DeadLetter::id`] if their bytes are equal, so those are distinguished by the time at which they failed.
+    /// Returns an ID that all copies of this dead letter share. A dead letter with neither an operation nor an offset
+    /// has a [`DeadLetter::id`] that depends only on its bytes, so the time at which it failed is included too.
     pub(crate) fn id(&self) -> Option<String> {
         let Metadata { id, message_id, is_operation, last_at, .. } = &self.metadata;
         let id = id.clone()?;

@@ -1,4 +1,4 @@
-//! Copies of messages that their broker may drop before they are processed.
+//! Backups of messages that their broker may drop before they are processed.
 //!
 //! A backup is a dead letter in the store whose message is still with the broker. It is removed when the message is
 //! settled. If the broker drops the message first, the dead letter stays, and an operator can redrive it.
@@ -22,7 +22,8 @@ use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 pub struct BackupId(EntryId);
 
 impl BackupId {
-    /// A hash of the source, key, headers and payload of `delivery`. Remove headers that change with each delivery first.
+    /// Hashes the source, key, headers and payload of `delivery`. Before calling this, remove the headers that change
+    /// with each delivery.
     #[must_use]
     pub fn new(delivery: &Delivery) -> Self {
         let mut hash = Xxh3::new();
@@ -49,16 +50,18 @@ enum Remove {
     All,
 }
 
-/// Stores messages that a broker may drop as dead letters, until they are settled. For adapters.
+/// For adapters: stores a message that its broker may drop as a dead letter, and removes that backup once the message
+/// is settled.
 #[derive(Debug)]
 pub struct Backups {
     flow: Arc<Flow>,
     store: TimedStore,
+    /// The backups that have copies to remove at the next cleanup.
     pending: Mutex<HashMap<BackupId, Remove>>,
 }
 
 impl Backups {
-    /// Backups in the store and scope of `worker`.
+    /// Creates a handle to the backups in the store and scope of `worker`.
     #[must_use]
     pub fn new(worker: &Worker) -> Self {
         let flow = Arc::clone(&worker.shared.flow);
@@ -92,7 +95,8 @@ impl Backups {
             entry.ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the message can't be encoded"))?;
         entry.id = id.0;
         self.pending().remove(&id);
-        // With this reason, a redrive identifies the message as a delivery would, so that it runs at most once.
+        // With the reason `FOREIGN`, a redrive finds the message's ID as a normal delivery would, so the message runs
+        // at most once.
         self.store.call(queue.bury(entry, FOREIGN.to_owned(), history(0, Some(detail)))).await?;
         self.pending().insert(id, Remove::OlderCopies);
         Ok(())

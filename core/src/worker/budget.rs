@@ -26,8 +26,11 @@ struct Usage {
     /// The deliveries in flight, each with its arrival time.
     deliveries: Slab<(Duration, Delivery)>,
     bytes: usize,
+    /// The number of [`Hold`]s for each cause.
     holds: BTreeMap<BlockCause, usize>,
+    /// Whether the intake is waiting for capacity.
     intake_waits: bool,
+    /// Whether a [`Freeing`] guard defers waking the intake.
     freeing: bool,
 }
 
@@ -44,7 +47,9 @@ pub(super) enum BlockCause {
     Waiting,
     /// The store is unavailable. The intake stops until it is back.
     Store,
+    /// Its dead letter is not confirmed.
     DeadLetters,
+    /// The lookup of its message ID is unavailable.
     IdLookup,
     /// Consecutive messages in its lane are failing.
     Failures,
@@ -71,11 +76,12 @@ impl BlockCause {
     }
 }
 
-/// Counts a blocked delivery while it lives. A health issue clears when the last hold with its cause is dropped.
+/// A guard that counts a delivery as blocked. A health issue clears when the last hold with its cause is dropped.
 #[derive(Debug)]
 pub(super) struct Hold(Arc<Budget>, BlockCause);
 
 impl Hold {
+    /// Reports the health issue of this hold's cause, with `reason` as its text.
     pub(super) fn with_reason(self, reason: String) -> Self {
         match self.1.issue_name() {
             Some(name) if self.1.fails_readiness() => self.0.health.fail_readiness(name, reason),
@@ -98,6 +104,7 @@ impl Drop for Hold {
     }
 }
 
+/// The guard of [`Budget::freeing`].
 pub(super) struct Freeing<'a>(&'a Budget);
 
 impl Drop for Freeing<'_> {
@@ -146,7 +153,7 @@ impl Budget {
         }
     }
 
-    /// Registers `deliveries`, and returns an index for each.
+    /// Registers `deliveries`, which arrived at the time `at`, and returns an index for each.
     pub(super) fn register<'a>(
         &self,
         at: Duration,

@@ -19,7 +19,8 @@ use super::{Worker, WorkerConfig};
 
 /// The broker-specific part of a [`WorkerBuilder`], usually the consumer's configuration.
 pub trait Adapter: Sized {
-    /// The setting that selects the dead-letter destination. Its `Default` is used unless the user sets another.
+    /// The type of the setting that selects the dead-letter destination. Its `Default` is used unless the user sets
+    /// another.
     type Letters: Default;
     /// The worker that is built.
     type Worker;
@@ -36,8 +37,8 @@ pub trait Adapter: Sized {
         false
     }
 
-    /// Returns whether messages come from outside the store, so that a redelivery can reach a process with a
-    /// different store.
+    /// Returns whether messages come from a broker rather than from the store. A broker can redeliver a message to a
+    /// process that has a different store.
     fn has_broker(&self) -> bool {
         true
     }
@@ -126,8 +127,8 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
-    /// Sets the dead-letter destination. With `None`, a message that fails permanently stays unsettled, with its dead
-    /// letter pending.
+    /// Sets the dead-letter destination. With `None`, a message that fails permanently stays unsettled, with its
+    /// dead letter pending.
     pub fn dead_letters(mut self, destination: Option<A::Letters>) -> Self {
         self.chosen.letters = destination;
         self

@@ -9,7 +9,7 @@ use super::source::{Ack, Assignment, Incoming, Source};
 use crate::flow::Message;
 use crate::flow::disposition::{Later, Settled};
 
-/// An [`Incoming`] whose ack is boxed.
+/// An [`Incoming`] whose ack is boxed, and whose delivery is wrapped as a [`Message`].
 pub(crate) struct ErasedIncoming {
     pub(super) message: Message,
     pub(super) assignment: Assignment,
@@ -39,7 +39,7 @@ impl<A: Ack> AnyAck for A {
 pub(super) trait AnySource: Send {
     fn next(&mut self) -> BoxFuture<'_, Option<ErasedIncoming>>;
 
-    /// Like `next`, but returns `None` instead of waiting.
+    /// Like `next`, but returns `None` instead of waiting. `Some(None)` means that the source has ended.
     fn try_next(&mut self) -> Option<Option<ErasedIncoming>>;
 }
 

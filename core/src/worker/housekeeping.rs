@@ -15,7 +15,7 @@ pub(super) async fn run_housekeeping(shared: &Shared) {
     let mut gauges = HealthGauges::new(&shared.health, shared.flow.client.scope_label.clone());
     let mut watchdog = Watchdog::new(shared);
     loop {
-        // These must run even if no message arrives.
+        // The store's maintenance and the outbox monitor must run even if no message arrives.
         shared.flow.client.store.start_maintenance();
         shared.flow.outbox.iter().for_each(OutboxMonitor::watch);
         shared.flow.clock.sleep(INTERVAL).await;

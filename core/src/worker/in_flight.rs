@@ -64,8 +64,8 @@ impl InFlight {
         BatchMember { claimed, delivery: &self.message.delivery, stop: self.stop() }
     }
 
-    /// Lingers for more messages, if this is the first of `batch_len` messages in a batch that is not full. Returns
-    /// whether it waited.
+    /// Lingers for more messages while the batch is not full. This delivery is the first of its `batch_len` messages.
+    /// Returns whether it waited.
     pub(super) async fn wait_for_batch(&mut self, batch_len: usize, arrived: &Notify) -> bool {
         let (flow, closing) = (&self.shared.flow, self.closing());
         let Some((max, wait)) = self.shared.batch(flow.mode.get()) else { return false };

@@ -18,8 +18,8 @@ const MAX_BATCH: usize = 64;
 
 /// Runs until the source ends. No delivery is lost if the future is dropped.
 ///
-/// Redriven messages have priority, because their redrive limits their rate. They are unordered, because in a lane
-/// they would block the broker's messages.
+/// Redriven messages have priority, which is safe because a redrive is rate-limited. They are unordered, because in a
+/// lane they would block the broker's messages.
 pub(super) async fn run_intake(
     shared: &Arc<Shared>,
     source: &mut dyn AnySource,

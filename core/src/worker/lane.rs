@@ -1,9 +1,9 @@
 //! A lane processes its deliveries in order, one handler at a time. An outcome can be in flight to the store while
 //! the next handler runs.
 //!
-//! A lane claims a batch from its head, and stops at the first message that must wait. Holding no claims behind a
-//! waiting message prevents a deadlock between two lanes that contain duplicates of each other's messages. Behind
-//! slow messages, it holds only a few claims.
+//! A lane claims a batch of messages from its head, and stops at the first message that must wait. It holds no claims
+//! behind that message, because two lanes that contain duplicates of each other's messages could otherwise deadlock.
+//! If handlers are slow, the batches shrink, so that few claims are held ahead of their runs.
 
 mod batch_size;
 mod failure_streak;
@@ -66,7 +66,9 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
     }
 }
 
-/// The state of one lane. Methods that return a `Disposition` say why the head must wait. They return early if a
+/// The state of one lane. Its head is the first delivery in `window`.
+///
+/// A method that returns `Some(Disposition)` says why the head must wait. These methods return `None` early if a
 /// write in the pipeline has failed.
 struct Lane<'a> {
     shared: &'a Shared,
@@ -112,8 +114,8 @@ impl Lane<'_> {
         };
         let (mode, key) =
             (flow.mode.get(), self.window.front().filter(|head| !head.is_closing())?.message.key());
-        // Finish the work of another mode first. An observed duplicate waits for the outcome, so that it is counted
-        // as a duplicate.
+        // If the mode has changed, first store the outcomes of the previous mode. In `Observe`, a duplicate also
+        // waits for its original's outcome, so that it is counted as a duplicate.
         if mode != self.mode
             || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.contains_key(key)))
         {
@@ -169,7 +171,7 @@ impl Lane<'_> {
         }
     }
 
-    /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` is true if outcomes were
+    /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` says whether outcomes were
     /// in flight during the claim.
     async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
@@ -219,6 +221,7 @@ impl Lane<'_> {
         None
     }
 
+    /// Handles the head with its claim, and then either settles it or passes its outcome to the pipeline.
     async fn run_head(&mut self) -> Option<Disposition> {
         let Self { shared, window, claims, pipeline, streak, mode, .. } = self;
         let (mut claimed, head) = (claims.next()?, window.front_mut()?);
@@ -254,8 +257,8 @@ impl Lane<'_> {
         None
     }
 
-    /// Waits for the head, which blocks its lane. Deliveries whose outcomes were not stored are put back first, so
-    /// that they are processed again in order.
+    /// Waits until the head can be retried, which blocks the lane. Deliveries whose outcomes were not stored are put
+    /// back first, so that they are processed again in order.
     async fn wait(&mut self, mut wait_reason: Option<Disposition>) {
         self.pipeline.drain_to(0).await;
         for (item, reason) in self.pipeline.take_failed().await.into_iter().rev() {

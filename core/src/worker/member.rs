@@ -1,4 +1,5 @@
-//! Runs a worker together with an adapter's consumer, and shuts the two down in the right order.
+//! Runs a worker together with an adapter's consumer ([`Member`]), and shuts the two down in the right order. Also
+//! lets an adapter check that the store is usable.
 
 use std::sync::Arc;
 
@@ -31,10 +32,12 @@ pub trait Member: Send {
 }
 
 impl Worker {
-    /// Checks that the store lets this worker process messages, for an adapter whose broker limits deliveries. It always
-    /// succeeds outside [`Mode::Enforce`], where a store outage stops nothing.
+    /// Checks that the store lets this worker process messages. Use it in an adapter whose broker limits how often a
+    /// message is delivered. It always succeeds outside [`Enforce`](crate::Mode::Enforce), where a store outage stops
+    /// nothing.
     ///
-    /// It reports the start of a claim that does not exist. That takes the path of a write, and stores nothing.
+    /// The check sends the `Started` transition for a claim that does not exist. That exercises the store's write
+    /// path, but stores nothing.
     ///
     /// # Errors
     /// When the store is unavailable. An error that is [fatal](StoreError::is_fatal) also stops the worker.

@@ -30,7 +30,9 @@ const REDRIVE_ISSUE: &str = "redrive";
 /// The work that the last poll found in the store.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct PendingWork {
+    /// A redrive is waiting or running.
     has_redrive: bool,
+    /// The worker's queue has waiting entries.
     has_entries: bool,
 }
 
@@ -43,6 +45,7 @@ impl PendingWork {
 pub(super) struct OperatorAgent<'a> {
     shared: &'a Shared,
     operator: Operator,
+    /// Identifies this worker as the holder of shard leases.
     holder: Token,
     pending: watch::Sender<PendingWork>,
     fill_level: FillLevel,
@@ -83,6 +86,7 @@ impl<'a> OperatorAgent<'a> {
         timeout(&*self.shared.flow.clock, RELEASE_TIMEOUT, release_leases).await;
     }
 
+    /// Polls the store in a loop: updates `pending`, exports the queue's gauges, and reports the worker's status.
     async fn poll(&self) {
         let flow = &self.shared.flow;
         let mut report = Report::new(flow.identifier.scope.clone());

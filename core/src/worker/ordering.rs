@@ -18,6 +18,7 @@ pub enum Lanes {
     None,
 }
 
+/// Identifies a lane by its topic or queue, its partition, and, for [`Lanes::Key`], its record key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LaneId(Arc<str>, Option<i32>, Option<Bytes>);
 

@@ -14,6 +14,7 @@ use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
 use crate::store::queue::QueueChanges;
 
+/// The outcome of a successful run that waits to be stored, with the deliveries to settle afterwards.
 pub(super) struct PendingOutcome {
     completion: Completion,
     /// `None` for an observed message, which is settled already.
@@ -60,6 +61,7 @@ pub(super) struct Pipeline<'a> {
     order: Order,
     /// The outcomes that were refused or whose result is unknown, in order.
     failed: Vec<(PendingOutcome, Unsettled)>,
+    /// Applies backpressure and reports a health issue while the store is failing.
     blocked_by: Option<Hold>,
 }
 
@@ -69,7 +71,7 @@ impl<'a> Pipeline<'a> {
     }
 
     pub(super) fn push(&mut self, pending: PendingOutcome) {
-        // It must not pass the outcomes ahead of it, which are about to move to the background.
+        // The outcome must not overtake the failed ones ahead of it, which are about to move to the background.
         if self.order == Order::Strict && self.failed.last().is_some_and(|(_, reason)| reason.is_undecided())
         {
             return self.failed.push((pending, Unsettled::OutcomeUnknown(None)));
@@ -152,8 +154,9 @@ impl<'a> Pipeline<'a> {
 
     /// Takes out the deliveries whose outcomes were not stored.
     ///
-    /// An outcome that the store has neither accepted nor refused moves to the background. The claims of the others are
-    /// released. The store refuses that if it has the outcome after all, and the next claim then finds the outcome.
+    /// An outcome that the store has neither accepted nor refused moves to the background. The claims of the others
+    /// are released. If the store has the outcome after all, it refuses the release, and the next claim finds the
+    /// outcome.
     pub(super) async fn take_failed(&mut self) -> Vec<(InFlight, Unsettled)> {
         let (mut undecided, mut leases, mut items) = (Vec::new(), Vec::new(), Vec::new());
         for (PendingOutcome { completion, item, duplicates }, reason) in self.failed.drain(..) {

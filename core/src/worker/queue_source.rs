@@ -1,7 +1,8 @@
 //! The store's queue as a source of deliveries. It feeds job workers, and brings redriven dead letters back to any other worker.
 //!
-//! Shards only distribute the work; it is the claim that makes an entry run once. So a shard can be released immediately, even
-//! while some of its entries are still running here.
+//! A queue is divided into shards, and each worker leases some of them. Shards only distribute the work; it is the
+//! claim that makes an entry run once. So a shard can be released immediately, even while some of its entries are
+//! still running here.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,7 +39,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INITIAL: Duration = Duration::from_millis(4);
 const POLL_MAX: Duration = Duration::from_millis(250);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// An entry that could not be removed is taken again only after this time, and is a health issue for five times as long.
+/// How long an entry that could not be removed waits before it is taken again. Its health issue lasts five times as
+/// long.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Creates the channel from a [`QueueSource`] to its worker.
@@ -50,7 +52,7 @@ pub(crate) fn channel() -> (mpsc::Sender<ErasedIncoming>, mpsc::Receiver<ErasedI
 struct InFlightEntries {
     store: TimedStore,
     queue: QueueName,
-    /// The entries that the worker has, which must not be taken again.
+    /// The numbers of the entries that are in flight in the worker, and must not be taken again.
     numbers: Mutex<BTreeSet<u64>>,
     /// When an entry last could not be removed or deferred, and why.
     finish_error: Mutex<Option<(Duration, StoreError)>>,
@@ -68,6 +70,7 @@ pub(crate) struct QueueSource<'a> {
     fill_level: &'a FillLevel,
     /// Restores the parts of a delivery that an entry can't hold.
     prepare: fn(Delivery) -> Delivery,
+    /// Identifies this source as the holder of shard leases.
     holder: Token,
     shards: Mutex<Vec<Shard>>,
     in_flight: Arc<InFlightEntries>,
@@ -183,6 +186,7 @@ impl<'a> QueueSource<'a> {
         self.health.set_degraded(&self.issue_name("finish"), reason);
     }
 
+    /// Takes entries from the leased shards and sends them to `worker`, in a loop.
     async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
         let InFlightEntries { store, queue, numbers, .. } = &*self.in_flight;
         let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_INITIAL);
@@ -241,7 +245,7 @@ impl<'a> QueueSource<'a> {
         Some(ErasedIncoming { message, assignment: Assignment::default(), ack: Box::new(ack) })
     }
 
-    /// Records the result of a call in the health. Only a fatal error is returned.
+    /// Updates the health issue of `call` from its result. Only a fatal error is returned.
     fn track_call<T>(&self, call: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
         self.health.track_store_call(&self.issue_name(call), result)
     }
@@ -259,7 +263,8 @@ struct QueueAck {
 }
 
 impl QueueAck {
-    /// Returns whether the store responded. If another worker holds the shard by now, the entry is left to that worker.
+    /// Applies `verdict` to the entry, and returns whether the store responded. If another worker holds the shard by
+    /// now, the entry is left to that worker.
     async fn finish(&self, verdict: Verdict) -> bool {
         let InFlightEntries { store, queue, finish_error, .. } = &*self.in_flight;
         let finish = async { store.queue_store()?.finish(queue, vec![(self.location, verdict)]).await };
@@ -295,7 +300,8 @@ impl Ack for QueueAck {
             Settled::Ran { .. }
             | Settled::Ignored
             | Settled::DeadLettered { reason: DeadLetterReason::Failed(_), .. } => {}
-            // The entry may be the dead letter itself after a resend, so it must not be dropped.
+            // After a resend, the entry may be the only copy of its dead letter, so it is dead-lettered again instead
+            // of being removed.
             Settled::FailedBefore(failed) if failed.reason != FailReason::cancelled() => {
                 self.dead_letter(failed.reason.code())
             }

@@ -1,4 +1,5 @@
-//! For adapters: shares one buffer limit fairly among partitions or queues. Each may take as much as remains free.
+//! For adapters: shares one buffer limit fairly among partitions or queues. A partition may grow until it uses as
+//! much as is still free.
 //!
 //! One partition can thus take half of the limit, two can take a third each, and so on. A new partition always finds
 //! capacity, and a stalled one can't take it all. This is the "dynamic thresholds" scheme of Choudhury and Hahne for
@@ -63,7 +64,7 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Creates a quota with nothing used.
+    /// Creates an empty quota with the limit `bound`.
     #[must_use]
     pub const fn new(bound: Amount) -> Self {
         Self { limit: bound, used: Amount { messages: 0, bytes: 0 } }
@@ -80,8 +81,8 @@ impl Quota {
         self.used = self.used - before + now;
     }
 
-    /// Returns whether a partition that uses `partition_usage` may take another message of any size. If it is the only
-    /// partition, it may use the whole limit.
+    /// Returns whether a partition that uses `partition_usage` may take another message of any size. If it is the
+    /// only partition, it may use the whole limit.
     #[must_use]
     pub fn may_take(&self, partition_usage: Amount, is_only_one: bool) -> bool {
         if is_only_one {

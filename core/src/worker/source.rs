@@ -17,7 +17,8 @@ pub trait Ack: Send + 'static {
     /// a redelivery, which gets the stored outcome.
     fn settle(self);
 
-    /// Like [`settle`](Self::settle), with the result. Implement it for a broker whose producers wait for a reply.
+    /// Like [`settle`](Self::settle), and also passes the delivery's result. Implement it for a broker whose
+    /// producers wait for a reply.
     fn settle_as(self, settled: &Settled)
     where
         Self: Sized,

@@ -38,6 +38,7 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
         new
     }
 
+    /// Removes up to `max` items from the front of a queue, and passes each to `consume`.
     pub(super) fn take(&self, key: &K, max: usize, consume: impl FnMut(T)) {
         if let Some(Queue { items, .. }) = self.lock().get_mut(key) {
             items.drain(..max.min(items.len())).for_each(consume);

@@ -1,4 +1,4 @@
-//! The set of a worker's tasks. Each task can spawn more, and all of them end when the worker's run does.
+//! The set of a worker's tasks. Each task can spawn more, and all of them are aborted when `Worker::run` ends.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
-//! Processes unordered deliveries concurrently. One call claims a message for every free slot, and one call stores
-//! all finished outcomes.
+//! Processes unordered deliveries concurrently. One call to the store claims a message for every free handler slot,
+//! and another stores all finished outcomes.
 
 mod batch;
 
@@ -22,13 +22,14 @@ use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::Disposition;
 use crate::flow::{self, Completion, Handled, Order, RunPermit};
 
-/// The maximum number of keys in one call.
+/// The maximum numbers of claims and of outcomes in one call to the store.
 const MAX_CLAIM_BATCH: usize = 256;
 const MAX_WRITE_BATCH: usize = 1024;
-/// How often deliveries that wait for a slot are checked for a closing assignment. A partition that is being revoked
-/// waits for its deliveries.
+/// How often deliveries that wait for a slot are checked, and dropped if their assignment is closing. The revocation
+/// of a partition waits until its deliveries are gone.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a free slot waits for more free slots, on stores where each claim call is expensive.
+/// How long the dispatcher, once it has a slot, waits for more. This applies to stores on which each claim call is
+/// expensive.
 const SLOT_LINGER: Duration = Duration::from_millis(4);
 /// After this time, a task yields before it runs the next handler.
 const TIME_SLICE: Duration = Duration::from_micros(500);
@@ -36,7 +37,8 @@ const TIME_SLICE: Duration = Duration::from_micros(500);
 pub(super) struct Unordered {
     shared: Arc<Shared>,
     tasks: Spawner,
-    /// The deliveries that wait for a slot. Each is identified already, or cheap to identify.
+    /// The deliveries that wait for a slot. Each is identified already, or cheap to identify. All are in queue 0,
+    /// unless `competes_with_lanes` is set.
     ready: TaskQueues<usize, InFlight>,
     /// Set if lanes wait for the same slots. Each message then gets its own queue, because a shared queue would get
     /// only one lane's share of the slots.
@@ -102,7 +104,7 @@ impl Unordered {
         }
     }
 
-    /// Forms batches of ready deliveries as slots become free.
+    /// The dispatcher task of one queue: forms batches of ready deliveries as slots become free.
     async fn dispatch(self: Arc<Self>, queue: usize) {
         let (mut ready, mut sweep_at) =
             (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_INTERVAL);

@@ -1,5 +1,5 @@
-//! Handles deliveries that can't be finished yet. They wait with backoff, holding neither a slot nor a claim, and
-//! report why in the health.
+//! Handles deliveries that can't be finished yet. They wait with backoff, holding neither a slot nor a claim, and the
+//! cause is reported as a health issue.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -23,11 +23,15 @@ const OUTAGE_MAX_DELAY: Duration = Duration::from_secs(10);
 /// After this many runs in a row that did not count as attempts, a delivery is reported in the health.
 const UNCOUNTED_LIMIT: u32 = 3;
 
-/// The waiting history of one delivery. Its holds stay in place while it is retried.
+/// The waiting history of one delivery. Each [`Hold`] marks one cause that blocks it, and stays in place while the
+/// delivery is retried.
 #[derive(Debug, Default)]
 pub(super) struct WaitState {
+    /// The number of consecutive waits, which is the exponent of the backoff.
     rounds: u32,
+    /// The total time spent waiting for a running duplicate.
     duplicate_wait: Duration,
+    /// Whether `duplicate_wait` has reached the policy's `max_wait`, and that was logged.
     timed_out: bool,
     /// Whether its handler was allowed to start since it last waited.
     has_run: bool,
@@ -41,8 +45,9 @@ pub(super) struct WaitState {
     waiting: Option<Hold>,
 }
 
-/// Returns a token that is cancelled when this process releases the message's key. Call it right after the claim;
-/// once the key is released, the duplicate seems to have run elsewhere.
+/// Returns a token that is cancelled when this process releases the message's key, or `None` if this process does not
+/// hold the key. Call it right after the claim was refused. Later, the key may be released already, and the duplicate
+/// would seem to run in another process.
 pub(super) fn key_release_token(shared: &Shared, message: &Message) -> Option<CancellationToken> {
     shared.flow.client.store.released(message.key()?)
 }
@@ -115,7 +120,8 @@ pub(super) async fn settle_or_wait(
     Some(item)
 }
 
-/// Names a message in a health issue. A position in a queue does not identify one.
+/// Describes a message for a health issue. The key is included, because a position in a queue does not identify a
+/// message.
 fn describe_message(message: &Message) -> String {
     let position = message.delivery.position();
     message.key().map_or_else(|| position.to_string(), |key| format!("{key} at {position}"))
@@ -128,8 +134,8 @@ impl WaitState {
         }
     }
 
-    /// Records a granted claim. If the handler is to run, nothing blocks the delivery any more. A pending dead letter
-    /// still awaits confirmation.
+    /// Records a granted claim. If the claim is for a run of the handler, nothing blocks the delivery any more. If it
+    /// is for a pending dead letter, the delivery stays blocked until that is confirmed.
     pub(super) fn record_claim(&mut self, stage: &Stage) {
         self.store = None;
         if *stage == Stage::Run {
@@ -137,7 +143,8 @@ impl WaitState {
         }
     }
 
-    /// No attempt limit ends such retries, so they are reported.
+    /// Records a run that did not count as an attempt. No attempt limit ends such retries, so repeated ones become a
+    /// health issue.
     fn record_uncounted_run(&mut self, shared: &Shared, message: &Message, cause: impl Display) {
         self.uncounted_runs = self.uncounted_runs.saturating_add(1);
         if self.uncounted_runs >= UNCOUNTED_LIMIT {
@@ -148,7 +155,8 @@ impl WaitState {
         }
     }
 
-    /// Explains a claim that is probably not held by a running handler, so that waiting for it is no progress.
+    /// Returns an explanation if the claim that this delivery waits for is probably not held by a running handler.
+    /// Waiting for such a claim does not count as progress.
     fn stuck_claim_reason(&self, shared: &Shared, message: &Message) -> Option<String> {
         let policy = &shared.flow.policy;
         match &self.last_error {

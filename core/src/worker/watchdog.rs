@@ -1,4 +1,5 @@
-//! Detects a worker that has work and makes no progress, and reports the best known reason in its health.
+//! Detects a worker that has work but makes no progress, and reports the best known reason in its health. Also
+//! reports stalled deliveries, failing writes and missing relays.
 
 use std::time::Duration;
 
@@ -11,10 +12,11 @@ const NO_PROGRESS_ISSUE: &str = "no progress";
 const STORE_WRITES_ISSUE: &str = "store writes";
 const NO_RELAY_ISSUE: &str = "no relay";
 
-/// Dropping it clears its issues.
+/// Runs the checks. Dropping it clears the health issues that it has reported.
 pub(super) struct Watchdog<'a> {
     shared: &'a Shared,
-    /// The progress counters at the last check, if the worker had work and nothing was progressing.
+    /// The flow's progress mark and the number of finished deliveries at the last check. `None` if the worker was
+    /// idle, or something was progressing.
     progress_marks: Option<(u64, u64)>,
     last_progress: Duration,
 }
@@ -50,7 +52,7 @@ impl<'a> Watchdog<'a> {
         }
     }
 
-    /// A single blocked operation is reported even if other messages make progress.
+    /// Describes the oldest blocked operation if it has stalled. It is reported even if other messages make progress.
     fn long_wait_reason(&self, now: Duration) -> Option<String> {
         let (since, wait) = self.shared.flow.client.activity.oldest_wait()?;
         let waited = now.saturating_sub(since);
@@ -87,7 +89,8 @@ impl<'a> Watchdog<'a> {
         Some(format!("no progress for {seconds} s with {count} in flight, starting at {position}: {cause}"))
     }
 
-    /// Redeliveries wait for outcomes in the background without calling the store, so they don't report its outage.
+    /// Returns whether deliveries are waiting for background outcomes while the store is unavailable. Such
+    /// redeliveries don't call the store, so they don't report the outage themselves.
     fn is_blocked_by_outage(&self) -> bool {
         let Shared { flow, budget, .. } = self.shared;
         let store = &flow.client.store;

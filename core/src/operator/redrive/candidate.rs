@@ -42,6 +42,7 @@ pub struct Preview {
     pub gone: u64,
 }
 
+/// What a redrive does with one dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RedriveDecision {
     /// The message may run. If its key is marked as failed, this holds the generation in which it failed.
@@ -54,7 +55,7 @@ pub(super) enum RedriveDecision {
 enum KeySource {
     /// It is the key of the operation that failed.
     Own,
-    /// The operator assigned it. The value is the marker that prevents assigning another.
+    /// The operator assigned it. The value is the key of the marker that prevents a second redrive under another ID.
     Assigned(DedupKey),
     /// The worker found it in the message.
     Found(Option<Fingerprint>),
@@ -67,6 +68,7 @@ pub(super) struct Candidate {
     pub(super) key: DedupKey,
     key_source: KeySource,
     stored: StoredDeadLetter,
+    /// The reason and error of the earlier failure.
     cause: String,
 }
 
@@ -173,8 +175,8 @@ impl Candidate {
             (KeySource::Own, Phase::Failed(_)) if self.stored.belongs_to(&self.key, record.generation) => {
                 RedriveDecision::Run(Some(record.generation))
             }
-            // The broker dead-lettered it during an attempt or between two. `accept` refuses the key if its claim is
-            // live.
+            // The broker dead-lettered the message during an attempt, or between two attempts. If its claim is still
+            // live, the store refuses to accept the key.
             (KeySource::Found(_), Phase::Released { .. } | Phase::InProgress { .. })
                 if !record.is_accepted() =>
             {

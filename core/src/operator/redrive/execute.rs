@@ -1,8 +1,9 @@
 //! Executes a redrive in a worker. Each round examines dead letters, saves the progress, enqueues the messages, and
 //! removes finished dead letters.
 //!
-//! The condition in `accept` ensures that no message runs twice. The progress is saved first, so that each dead
-//! letter is counted once wherever a process dies. A dead letter is removed only when its run has an outcome.
+//! No message runs twice, because the store accepts it only if its key is unchanged since it was examined. The
+//! progress is saved before that, so each dead letter is counted once, at whatever point a process dies. A
+//! dead letter is removed only when its run has an outcome.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,10 +27,12 @@ pub(super) const DONE: &str = "done";
 pub(super) const HALTED: &str = "halted";
 const STOPPED: &str = "stopped";
 
-/// After this time, another worker takes over the redrive of a worker that has died.
+/// The lease on a queue's redrives. If their worker dies, another worker takes over after this time.
 const LEASE: Duration = Duration::from_secs(6);
-/// The pause after a round that examined dead letters, and after a round that only waited for outcomes.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
+/// The pause after a round that examined dead letters.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+/// The pause after a round that only waited for outcomes.
+const IDLE_PAUSE: Duration = Duration::from_millis(200);
 /// The number of finished redrives that are retained for each queue.
 const HISTORY_LEN: u64 = 10;
 
@@ -72,6 +75,7 @@ impl Operator {
         self.call(self.queue()?.release(holder, &redrive_queue(queue), None)).await
     }
 
+    /// Acquires or renews the lease on the queue of `plans`, and returns the shards that `holder` has.
     async fn hold(&self, plans: &QueueName, holder: Token) -> Result<Vec<Shard>, StoreError> {
         let held = self.call(self.queue()?.hold(holder, vec![(plans.clone(), LEASE)])).await?;
         Ok(held.iter().flat_map(|holding| &holding.leases).map(|lease| lease.shard).collect())
@@ -147,7 +151,10 @@ impl Operator {
                 _ if is_stopped => STOPPED,
                 _ => {
                     is_stopped = note_state.cancel;
-                    self.store.clock.sleep(if run.progress.next > next { PAUSE.0 } else { PAUSE.1 }).await;
+                    self.store
+                        .clock
+                        .sleep(if run.progress.next > next { BUSY_PAUSE } else { IDLE_PAUSE })
+                        .await;
                     continue;
                 }
             };
@@ -159,18 +166,21 @@ impl Operator {
     }
 }
 
+/// The state of a running redrive. Dead letters are identified by their index in `numbers`. One is "open" from the
+/// decision to redrive it until its run has an outcome.
 struct Execution<'a> {
     operator: &'a Operator,
     queue: QueueName,
     plan: Plan,
+    /// The row numbers of the plan's dead letters.
     numbers: Vec<u64>,
     candidates: Candidates<'a>,
     /// The marker of the single dead letter that is assigned an ID.
     marker: Option<DedupKey>,
     progress: Progress,
-    /// The keys of the open dead letters that are accepted.
+    /// The keys of the open dead letters that the store has accepted.
     keys: BTreeMap<u32, DedupKey>,
-    /// The open dead letters that have yet to be accepted.
+    /// The open dead letters that the store has yet to accept.
     to_accept: Vec<(u32, queue::AcceptRequest)>,
     /// The time at which the rate limit allows the next run.
     next_at: Duration,
@@ -209,6 +219,7 @@ impl Execution<'_> {
         Ok(())
     }
 
+    /// Reads the records of the open dead letters, and counts those that have an outcome.
     async fn count_outcomes(&mut self) -> Result<(), StoreError> {
         let (operator, open) = (self.operator, self.keys.clone());
         let records = operator.records(open.values().collect()).await?;
@@ -239,7 +250,7 @@ impl Execution<'_> {
     /// Examines as many dead letters as may run now.
     async fn examine_next(&mut self, now: Duration) -> Result<(), StoreError> {
         let (first, mut bytes) = (self.progress.next, 0);
-        self.next_at = self.next_at.max(now.saturating_sub(PAUSE.1));
+        self.next_at = self.next_at.max(now.saturating_sub(IDLE_PAUSE));
         loop {
             let (capacity, rate) = self.progress.allowed(&self.plan.options);
             let (run_interval, mut batch) = (Duration::from_secs(1) / rate.max(1), Vec::new());
@@ -284,6 +295,7 @@ impl Execution<'_> {
         }
     }
 
+    /// Enqueues the messages in `to_accept`.
     async fn accept(&mut self) -> Result<(), StoreError> {
         let (open, requests): (Vec<_>, Vec<_>) =
             self.to_accept.drain(..).map(|(index, request)| ((index, request.key.clone()), request)).unzip();

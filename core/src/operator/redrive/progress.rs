@@ -5,25 +5,27 @@ use serde::{Deserialize, Serialize};
 
 use super::{RedriveCounts, RedriveOptions, delta_decode, delta_encode};
 
-/// The most dead letters that are in flight, or examined in one round. More would not fit into the note.
+/// The maximum number of dead letters that are in flight, or examined in one round. The progress of more would not
+/// fit into the plan's note.
 pub(super) const MAX_IN_FLIGHT: usize = 128;
 
 /// The ramp-up steps, as the number of runs and their rate per second. Each step waits for all its outcomes.
 const RAMP: [(u32, u32); 2] = [(3, 1), (20, 10)];
-/// After the ramp-up, the failure rate is evaluated for each group of this many outcomes.
+/// After the ramp-up, the failure rate is evaluated in steps of this many outcomes.
 const STEP_SIZE: u32 = 100;
 
 /// The progress of a redrive. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
-    /// The first dead letter that has not been examined.
+    /// The index of the first dead letter that has not been examined.
     pub(super) next: u32,
-    /// Open dead letters below this index are known to be accepted.
+    /// The store is known to have accepted all open dead letters below this index.
     pub(super) accepted: u32,
-    /// The dead letters that are redriven or about to be, in ascending order.
+    /// The open dead letters, in ascending order. They are enqueued or about to be, and have no outcome yet.
     pub(super) open: Vec<u32>,
     /// The dead letters that are counted, but may not have been removed yet.
     pub(super) ended: Vec<u32>,
+    // These five counts become the fields of the same names in `RedriveCounts`.
     pub(super) done: u32,
     pub(super) answered: u32,
     pub(super) failed: u32,
@@ -41,6 +43,7 @@ impl Progress {
         Some(Self { open: indexes(&read.open)?, ended: indexes(&read.ended)?, ..read })
     }
 
+    /// Encodes the progress for the plan's note.
     pub(super) fn note(&self) -> Option<Bytes> {
         let mut ended = self.ended.clone();
         ended.sort_unstable();

@@ -25,7 +25,8 @@ impl BatchSize {
         self.current
     }
 
-    /// Records that `handled_count` messages of the batch `took` this long, and returns whether the batch may continue.
+    /// Records that the batch has handled `handled_count` messages in the time `took`, and adapts the size. Returns
+    /// whether the batch may continue.
     pub(super) fn record_progress(&mut self, took: Duration, handled_count: usize) -> bool {
         if took >= TARGET_DURATION {
             self.current = handled_count;

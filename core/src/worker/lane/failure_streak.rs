@@ -1,5 +1,5 @@
-//! Detects consecutive failing messages in a lane. Each blocks the lane for all of its backoffs, so a thousand of
-//! them can block it for hours although none is in flight for long.
+//! Detects consecutive failing messages in a lane. Each blocks the lane for all of its backoffs. A thousand of them
+//! can block it for hours, although no single message is in flight for long enough to count as stalled.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::worker::budget::{BlockCause, Hold};
 
 #[derive(Default)]
 pub(super) struct FailureStreak {
-    /// The messages that have exhausted their attempts since a handler last succeeded.
+    /// The number of messages that have exhausted their attempts since a handler last succeeded.
     exhausted: u32,
     /// Holds the health issue while it is reported.
     issue: Option<Hold>,

@@ -18,7 +18,7 @@ pub(super) struct Batch(Mutex<BatchState>);
 
 struct BatchState {
     remaining: Zip<IntoIter<InFlight>, IntoIter<Claimed>>,
-    /// The number of tasks that are spawned but have not called `join` yet.
+    /// The number of tasks that are spawned but have not called `register_task` yet.
     spawned_tasks: usize,
     slots: OwnedSemaphorePermit,
     /// The number of slots in use.
@@ -26,8 +26,8 @@ struct BatchState {
 }
 
 impl BatchState {
-    /// Frees unused slots once all messages have started, and returns whether there were any. If slots were freed one
-    /// at a time, each would become a batch of its own.
+    /// Frees unused slots once all messages have started, and returns whether there were any. If slots were freed
+    /// earlier, one at a time, the dispatcher would make a claim call for each.
     fn free_slots(&mut self) -> bool {
         let unused = self.slots.num_permits().saturating_sub(self.running);
         self.remaining.len() == 0 && unused > 0 && self.slots.split(unused).is_some()
