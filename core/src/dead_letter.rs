@@ -55,7 +55,7 @@ impl DeadLetterReason {
     pub fn detail(&self) -> Option<&str> {
         match self {
             Self::Failed(reason) => reason.detail(),
-            Self::BadId(words) => Some(words),
+            Self::BadId(explanation) => Some(explanation),
             Self::Conflict | Self::Undecodable | Self::Unreadable | Self::Tombstone => None,
         }
     }
@@ -279,12 +279,12 @@ mod tests {
     const EARLY: Timestamp = Timestamp::from_micros(1);
     const LATE: Timestamp = Timestamp::from_micros(u64::MAX);
 
-    fn of_message(position: Position, payload: Option<&'static str>, at: Timestamp) -> String {
+    fn id_from_message(position: Position, payload: Option<&'static str>, at: Timestamp) -> String {
         let delivery = Delivery::new(position, payload.map(Bytes::from));
         DeadLetter::from_message(delivery, DeadLetterReason::Conflict, at).id
     }
 
-    fn of_operation(id: &str, generation: u64, offset: i64, at: Timestamp) -> String {
+    fn id_from_operation(id: &str, generation: u64, offset: i64, at: Timestamp) -> String {
         let delivery = Delivery::new(Position::in_log("topic", 0, offset), None);
         let key = DedupKey::new(Scope::new("orders").unwrap(), MessageId::new(id).unwrap());
         DeadLetter::from_operation(delivery, key, Fence::new(generation), FailReason::Attempts, at).id
@@ -293,8 +293,8 @@ mod tests {
     #[test]
     fn dead_letter_id_of_log_message_depends_only_on_position() {
         let position = || Position::in_log("topic", 3, 7);
-        let dead_letter = of_message(position(), Some("a"), EARLY);
-        assert_eq!(of_message(position(), Some("a"), LATE), dead_letter);
+        let dead_letter_id = id_from_message(position(), Some("a"), EARLY);
+        assert_eq!(id_from_message(position(), Some("a"), LATE), dead_letter_id);
         let elsewhere = [
             Position::in_log("topic", 3, 8),
             Position::in_log("topic", 4, 7),
@@ -302,29 +302,36 @@ mod tests {
             Position::in_queue("topic"),
         ];
         for other in elsewhere {
-            assert_ne!(of_message(other.clone(), Some("a"), EARLY), dead_letter, "{other}");
+            assert_ne!(id_from_message(other.clone(), Some("a"), EARLY), dead_letter_id, "{other}");
         }
     }
 
     #[test]
     fn dead_letter_id_of_queue_message_depends_on_payload() {
-        let dead_letter = |payload, at| of_message(Position::in_queue("queue"), payload, at);
+        let dead_letter_id = |payload, at| id_from_message(Position::in_queue("queue"), payload, at);
         let all = [Some("a"), Some("b"), Some(""), None];
         for (number, payload) in all.into_iter().enumerate() {
-            assert_eq!(dead_letter(payload, EARLY), dead_letter(payload, LATE));
+            assert_eq!(dead_letter_id(payload, EARLY), dead_letter_id(payload, LATE));
             for other in all.into_iter().skip(number + 1) {
-                assert_ne!(dead_letter(payload, EARLY), dead_letter(other, EARLY), "{payload:?}, {other:?}");
+                assert_ne!(
+                    dead_letter_id(payload, EARLY),
+                    dead_letter_id(other, EARLY),
+                    "{payload:?}, {other:?}"
+                );
             }
         }
-        assert_ne!(of_message(Position::in_queue("other"), Some("a"), EARLY), dead_letter(Some("a"), EARLY));
+        assert_ne!(
+            id_from_message(Position::in_queue("other"), Some("a"), EARLY),
+            dead_letter_id(Some("a"), EARLY)
+        );
     }
 
     #[test]
     fn dead_letter_id_of_operation_depends_on_key_and_generation() {
-        let dead_letter = of_operation("a", 1, 0, EARLY);
-        assert_eq!(of_operation("a", 1, 0, LATE), dead_letter);
-        assert_eq!(of_operation("a", 1, 5, LATE), dead_letter, "duplicates share one dead letter");
-        assert_ne!(of_operation("a", 2, 0, EARLY), dead_letter);
-        assert_ne!(of_operation("b", 1, 0, EARLY), dead_letter);
+        let dead_letter_id = id_from_operation("a", 1, 0, EARLY);
+        assert_eq!(id_from_operation("a", 1, 0, LATE), dead_letter_id);
+        assert_eq!(id_from_operation("a", 1, 5, LATE), dead_letter_id, "duplicates share one dead letter");
+        assert_ne!(id_from_operation("a", 2, 0, EARLY), dead_letter_id);
+        assert_ne!(id_from_operation("b", 1, 0, EARLY), dead_letter_id);
     }
 }

@@ -192,16 +192,16 @@ type LeaseUpdate = Option<(Duration, ShardAssignment)>;
 impl RelayContext {
     /// Starts the store's background maintenance if its server expires the records. For such a store, maintenance
     /// checks the server, which a relay depends on too. It runs until the returned handle is dropped.
-    fn watch_server(&self) -> Option<Arc<StoreHandle>> {
+    fn start_server_checks(&self) -> Option<Arc<StoreHandle>> {
         (!self.store.capabilities().counts_keys).then(|| {
-            let user = StoreHandle::new(
+            let handle = StoreHandle::new(
                 Arc::clone(&self.store),
                 &Policy::default(),
                 Arc::clone(&self.clock),
                 ModeSwitch::default(),
             );
-            user.start_maintenance();
-            user
+            handle.start_maintenance();
+            handle
         })
     }
 
@@ -257,7 +257,7 @@ impl Relay {
     /// messages that were in flight.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Vec<Summary>, RelayError> {
         let (holder, mut dispatchers, mut lease_senders) = (Token::random(), JoinSet::new(), Vec::new());
-        let _upkeep = self.context.watch_server();
+        let _maintenance = self.context.start_server_checks();
         for target in &self.targets {
             let (sender, receiver) = watch::channel(None);
             dispatchers.spawn(dispatcher::run(
@@ -269,18 +269,18 @@ impl Relay {
             ));
             lease_senders.push(sender);
         }
-        let all = async {
-            while let Some(ended) = dispatchers.join_next().await {
-                ended.map_err(RelayError::Panicked)?.map_err(RelayError::Store)?;
+        let all_dispatchers = async {
+            while let Some(result) = dispatchers.join_next().await {
+                result.map_err(RelayError::Panicked)?.map_err(RelayError::Store)?;
             }
             Ok(())
         };
-        let ended = tokio::select! {
+        let result = tokio::select! {
             biased;
-            ended = all => ended,
+            result = all_dispatchers => result,
             error = self.renew_leases(holder, &lease_senders) => Err(RelayError::Store(error)),
         };
-        if let Err(error) = ended {
+        if let Err(error) = result {
             self.context.health.fatal(error.to_string());
             return Err(error);
         }
@@ -303,24 +303,29 @@ impl Relay {
             self.targets.iter().map(|target| (target.queue.clone(), target.policy.lease())).collect();
         let interval = queues.iter().map(|(_, lease)| *lease / 8).fold(LEASE_RENEWAL_INTERVAL, Duration::min);
         let label = queues.iter().map(|(queue, _)| queue.as_str()).collect::<Vec<_>>().join(", ");
-        let (issue, mut gauges) = (format!("relay {label}"), HealthGauges::new(&context.health, "relay"));
+        let (issue_name, mut gauges) =
+            (format!("relay {label}"), HealthGauges::new(&context.health, "relay"));
         // Clear the issues on exit, because the health cell may be shared with a worker that outlives this relay.
         let _clear = scopeguard::guard((), |()| {
-            context.health.clear(&issue);
-            self.targets.iter().for_each(|target| target.counters.clear(&context.health));
+            context.health.clear(&issue_name);
+            self.targets.iter().for_each(|target| target.counters.clear_stalled_issue(&context.health));
         });
         loop {
             let sent_at = context.clock.monotonic();
             let result = context
                 .call(STORE_CALL_TIMEOUT, async { context.queue()?.hold(holder, queues.clone()).await })
                 .await;
-            let holdings = match context.track_health(&issue, result) {
-                Ok(holdings) => holdings.unwrap_or_default(),
+            let assignments = match context.track_health(&issue_name, result) {
+                Ok(assignments) => assignments.unwrap_or_default(),
                 Err(fatal) => return fatal,
             };
-            for ((target, dispatcher), holding) in self.targets.iter().zip(dispatchers).zip(holdings) {
-                target.counters.record_stats(&holding.counts, target.policy.stalled_after, &context.health);
-                dispatcher.send_replace(Some((sent_at, holding)));
+            for ((target, dispatcher), assignment) in self.targets.iter().zip(dispatchers).zip(assignments) {
+                target.counters.record_stats(
+                    &assignment.counts,
+                    target.policy.stalled_after,
+                    &context.health,
+                );
+                dispatcher.send_replace(Some((sent_at, assignment)));
             }
             gauges.update();
             // The jitter prevents relays that started together from polling the store at the same moment.

@@ -29,13 +29,13 @@ struct ClockState {
     monotonic: Duration,
     /// Pending sleeps, ordered by deadline and then by creation.
     sleepers: BTreeMap<(Duration, u64), oneshot::Sender<()>>,
-    next: u64,
+    next_sleep_id: u64,
 }
 
 impl Default for ManualClock {
     fn default() -> Self {
         let (wall, monotonic) = (START, Duration::from_secs(1));
-        let state = ClockState { wall, monotonic, sleepers: BTreeMap::new(), next: 0 };
+        let state = ClockState { wall, monotonic, sleepers: BTreeMap::new(), next_sleep_id: 0 };
         Self { state: Arc::new(Mutex::new(state)), sleepers: watch::Sender::new(0) }
     }
 }
@@ -131,8 +131,8 @@ impl Clock for ManualClock {
         }
         let (wake, woken) = oneshot::channel();
         let mut state = self.lock();
-        let key = (state.monotonic.saturating_add(duration), state.next);
-        state.next += 1;
+        let key = (state.monotonic.saturating_add(duration), state.next_sleep_id);
+        state.next_sleep_id += 1;
         state.sleepers.insert(key, wake);
         self.sleepers.send_replace(state.sleepers.len());
         drop(state);

@@ -52,18 +52,20 @@ impl<S: DedupStore> FaultyStore<S> {
         self.faults.clone()
     }
 
-    async fn single<T: Send>(
+    async fn call_with_faults<T: Send>(
         &self,
         method: Method,
         call: impl Future<Output = Result<T, StoreError>> + Send,
     ) -> Result<T, StoreError> {
-        let Some(fault) = self.faults.next(method, method == Method::SettleMany) else { return call.await };
+        let Some(fault) = self.faults.next_fault(method, method == Method::SettleMany) else {
+            return call.await;
+        };
         match fault {
-            Fault::ErrorBefore => Err(injected(method, fault)),
+            Fault::ErrorBefore => Err(injected_error(method, fault)),
             Fault::ErrorDuring | Fault::ErrorAfter => {
                 // The call is applied, but its response is lost.
                 let _ = call.await;
-                Err(injected(method, fault))
+                Err(injected_error(method, fault))
             }
             Fault::HangBefore => {
                 self.faults.hang().await;
@@ -77,10 +79,10 @@ impl<S: DedupStore> FaultyStore<S> {
         }
     }
 
-    async fn batch<Q, A, F>(
+    async fn batch_with_faults<Q, A, F>(
         &self,
         method: Method,
-        settles: bool,
+        is_write: bool,
         mut items: Vec<Q>,
         call: impl FnOnce(Vec<Q>) -> F + Send,
     ) -> Vec<Result<A, StoreError>>
@@ -89,9 +91,9 @@ impl<S: DedupStore> FaultyStore<S> {
         A: Send,
         F: Future<Output = Vec<Result<A, StoreError>>> + Send,
     {
-        let Some(fault) = self.faults.next(method, settles) else { return call(items).await };
+        let Some(fault) = self.faults.next_fault(method, is_write) else { return call(items).await };
         let count = items.len();
-        let errors = || (0..count).map(|_| Err(injected(method, fault))).collect();
+        let errors = || (0..count).map(|_| Err(injected_error(method, fault))).collect();
         match fault {
             Fault::ErrorBefore => errors(),
             Fault::ErrorDuring => {
@@ -116,7 +118,7 @@ impl<S: DedupStore> FaultyStore<S> {
     }
 }
 
-fn injected(method: Method, fault: Fault) -> StoreError {
+fn injected_error(method: Method, fault: Fault) -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, format!("injected into {method:?}: {fault:?}"))
 }
 
@@ -136,12 +138,16 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
-        self.batch(Method::ClaimMany, false, requests, |requests| self.inner.claim_many(requests)).await
+        self.batch_with_faults(Method::ClaimMany, false, requests, |requests| self.inner.claim_many(requests))
+            .await
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        let settles = requests.iter().any(|request| !matches!(request.verb, Transition::Started));
-        self.batch(Method::SettleMany, settles, requests, |requests| self.inner.settle_many(requests)).await
+        let is_write = requests.iter().any(|request| !matches!(request.verb, Transition::Started));
+        self.batch_with_faults(Method::SettleMany, is_write, requests, |requests| {
+            self.inner.settle_many(requests)
+        })
+        .await
     }
 
     async fn sync_starts(&self, claims: &[einmal::claim::Claim]) -> Result<(), StoreError> {
@@ -149,35 +155,35 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
-        self.single(Method::Get, self.inner.get(key)).await
+        self.call_with_faults(Method::Get, self.inner.get(key)).await
     }
 
     async fn list_records(&self, query: RecordQuery) -> Result<RecordPage, StoreError> {
-        self.single(Method::Get, self.inner.list_records(query)).await
+        self.call_with_faults(Method::Get, self.inner.list_records(query)).await
     }
 
     async fn store_time(&self) -> Result<Timestamp, StoreError> {
-        self.single(Method::Get, self.inner.store_time()).await
+        self.call_with_faults(Method::Get, self.inner.store_time()).await
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
-        self.single(Method::Forget, self.inner.forget(key)).await
+        self.call_with_faults(Method::Forget, self.inner.forget(key)).await
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
-        self.single(Method::Force, self.inner.force(key, retention)).await
+        self.call_with_faults(Method::Force, self.inner.force(key, retention)).await
     }
 
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
-        self.single(Method::ExpiredClaims, self.inner.expired_claims(limit)).await
+        self.call_with_faults(Method::ExpiredClaims, self.inner.expired_claims(limit)).await
     }
 
     async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
-        self.single(Method::PurgeExpired, self.inner.purge_expired(limit)).await
+        self.call_with_faults(Method::PurgeExpired, self.inner.purge_expired(limit)).await
     }
 
     async fn stats(&self) -> Result<Stats, StoreError> {
-        self.single(Method::Stats, self.inner.stats()).await
+        self.call_with_faults(Method::Stats, self.inner.stats()).await
     }
 }
 

@@ -41,7 +41,7 @@ struct Tracker {
 
 #[derive(Debug, Default)]
 struct SourceState {
-    fates: Vec<Settlement>,
+    settlements: Vec<Settlement>,
     settled: Vec<usize>,
     taken: usize,
     waiting: bool,
@@ -85,7 +85,7 @@ impl SourceController {
     pub fn push(&mut self, delivery: Delivery) -> Handle {
         let number = self.pushed;
         self.pushed += 1;
-        self.tracker.change(|state| state.fates.push(Settlement::Pending));
+        self.tracker.change(|state| state.settlements.push(Settlement::Pending));
         let assignment = self.assignment.clone();
         let ack = ManualAck { number, tracker: Arc::clone(&self.tracker), assignment: assignment.clone() };
         if let Some(push) = &self.push {
@@ -143,8 +143,9 @@ impl SourceController {
 
     /// Waits until no delivery is pending, and returns the final state of each.
     pub async fn wait_all(&self) -> Vec<Settlement> {
-        let done =
-            |state: &SourceState| (!state.fates.contains(&Settlement::Pending)).then(|| state.fates.clone());
+        let done = |state: &SourceState| {
+            (!state.settlements.contains(&Settlement::Pending)).then(|| state.settlements.clone())
+        };
         self.tracker.wait_for(done).await
     }
 }
@@ -166,14 +167,14 @@ impl Handle {
     /// Returns the delivery's current state.
     #[must_use]
     pub fn fate(&self) -> Settlement {
-        self.tracker.lock().fates.get(self.number).copied().unwrap_or(Settlement::Pending)
+        self.tracker.lock().settlements.get(self.number).copied().unwrap_or(Settlement::Pending)
     }
 
     /// Waits until the delivery is no longer pending, and returns its final state.
     pub async fn wait(&self) -> Settlement {
         let check = |state: &SourceState| {
-            let fate = state.fates.get(self.number).copied()?;
-            (fate != Settlement::Pending).then_some(fate)
+            let settlement = state.settlements.get(self.number).copied()?;
+            (settlement != Settlement::Pending).then_some(settlement)
         };
         self.tracker.wait_for(check).await
     }
@@ -230,12 +231,13 @@ pub struct ManualAck {
 }
 
 impl ManualAck {
-    fn record(&self, fate: Settlement) {
+    fn record(&self, settlement: Settlement) {
         self.tracker.change(|state| {
-            if let Some(slot) = state.fates.get_mut(self.number).filter(|slot| **slot == Settlement::Pending)
+            if let Some(slot) =
+                state.settlements.get_mut(self.number).filter(|slot| **slot == Settlement::Pending)
             {
-                *slot = fate;
-                if fate == Settlement::Settled {
+                *slot = settlement;
+                if settlement == Settlement::Settled {
                     state.settled.push(self.number);
                 }
             }
@@ -268,50 +270,53 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fates_and_settle_order_are_reported() {
-        let (mut hand, mut source) = manual_source();
-        let handles = [hand.push(delivery()), hand.push(delivery()), hand.push(delivery())];
-        assert_eq!(hand.taken(), 0);
+    async fn settlements_and_their_order_are_reported() {
+        let (mut controller, mut source) = manual_source();
+        let handles = [controller.push(delivery()), controller.push(delivery()), controller.push(delivery())];
+        assert_eq!(controller.taken(), 0);
         let first = source.next().await.unwrap();
         let second = source.next().await.unwrap();
         let third = source.next().await.unwrap();
         third.ack.settle();
         first.ack.settle();
         drop(second);
-        assert_eq!(hand.settled(), [2, 0]);
+        assert_eq!(controller.settled(), [2, 0]);
         assert_eq!(handles[1].wait().await, Settlement::Dropped);
-        assert_eq!(hand.wait_all().await, [Settlement::Settled, Settlement::Dropped, Settlement::Settled]);
-        assert_eq!(hand.wait_idle().now_or_never(), None, "the source is not being polled");
+        assert_eq!(
+            controller.wait_all().await,
+            [Settlement::Settled, Settlement::Dropped, Settlement::Settled]
+        );
+        assert_eq!(controller.wait_idle().now_or_never(), None, "the source is not being polled");
         let mut next = source.next();
         assert!(next.as_mut().now_or_never().is_none());
-        assert_eq!(hand.wait_idle().now_or_never(), Some(()));
-        hand.end();
+        assert_eq!(controller.wait_idle().now_or_never(), Some(()));
+        controller.end();
         assert!(next.await.is_none());
     }
 
     #[tokio::test]
     async fn settling_after_assignment_loss_is_reported_as_too_late() {
-        let (mut hand, mut source) = manual_source();
+        let (mut controller, mut source) = manual_source();
         let (old, new);
-        old = hand.push(delivery());
-        hand.close();
+        old = controller.push(delivery());
+        controller.close();
         let incoming = source.next().await.unwrap();
         assert!(incoming.assignment.closing.is_cancelled() && !incoming.assignment.lost.is_cancelled());
-        hand.lose();
-        hand.reassign();
-        new = hand.push(delivery());
+        controller.lose();
+        controller.reassign();
+        new = controller.push(delivery());
         incoming.ack.settle();
         source.next().await.unwrap().ack.settle();
         assert_eq!((old.wait().await, new.wait().await), (Settlement::SettledTooLate, Settlement::Settled));
-        assert_eq!(hand.settled(), [1]);
+        assert_eq!(controller.settled(), [1]);
     }
 
     #[tokio::test]
     async fn deliveries_are_dropped_when_the_source_is_dropped() {
-        let (mut hand, source) = manual_source();
-        let handle = hand.push(delivery());
+        let (mut controller, source) = manual_source();
+        let handle = controller.push(delivery());
         drop(source);
         assert_eq!(handle.wait().await, Settlement::Dropped);
-        assert_eq!(hand.push(delivery()).wait().await, Settlement::Dropped);
+        assert_eq!(controller.push(delivery()).wait().await, Settlement::Dropped);
     }
 }

@@ -17,11 +17,11 @@ use einmal_testkit::sources::{Broker, Message, WorkerOf, cases};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// An in-memory broker. `fault` is the case name, which the negative tests use to select a bug.
+/// An in-memory broker. `bug` is the case name, which the negative tests use to select a bug.
 #[derive(Clone, Debug)]
 struct Queue {
     state: watch::Sender<QueueState>,
-    fault: Arc<str>,
+    bug: Arc<str>,
 }
 
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl Source for Consumer {
         let (number, delivery) =
             next(&*queue.state.subscribe().wait_for(|state| next(state).is_some()).await.ok()?)?;
         *from = number + 1;
-        if &*queue.fault == "acknowledges on receipt" {
+        if &*queue.bug == "acknowledges on receipt" {
             Tag(queue.clone(), number).settle();
         }
         Some(Incoming { delivery, assignment: Assignment::default(), ack: Tag(queue.clone(), number) })
@@ -57,7 +57,7 @@ struct Tag(Queue, usize);
 
 impl Ack for Tag {
     fn settle(self) {
-        if &*self.0.fault != "never acknowledges" {
+        if &*self.0.bug != "never acknowledges" {
             self.0.state.send_modify(|state| drop(state.unsettled.remove(&self.1)));
         }
     }
@@ -66,7 +66,7 @@ impl Ack for Tag {
 #[async_trait]
 impl DeadLetters for Queue {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
-        if &*self.fault != "loses dead letters" {
+        if &*self.bug != "loses dead letters" {
             self.state.send_modify(|state| {
                 state.dead_letters.push(dead_letter.delivery.payload().unwrap().to_vec())
             });
@@ -98,7 +98,7 @@ impl Broker for Queue {
     const LAG: Duration = Duration::ZERO;
 
     async fn create(case: &str) -> Option<Self> {
-        Some(Self { state: watch::Sender::default(), fault: case.into() })
+        Some(Self { state: watch::Sender::default(), bug: case.into() })
     }
 
     async fn publish(&self, messages: &[Message]) {

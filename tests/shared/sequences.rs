@@ -25,9 +25,9 @@ pub(crate) const START: u64 = 4_000_000_000_000_000;
 enum Step {
     Claim { content: Option<u8>, rules: u8, started: bool },
     ClaimAgain(Index),
-    Settle { which: Index, recent: bool, verb: Transition },
+    Settle { index: Index, recent: bool, transition: Transition },
     SettleAgain(Index),
-    SettleWithWrongToken { which: Index, verb: Transition },
+    SettleWithWrongToken { index: Index, transition: Transition },
     Forget,
     Force,
     Purge,
@@ -40,8 +40,8 @@ fn seconds(n: u64) -> Duration {
 
 /// Returns one of three rule sets, as three versions of a program might use. In the last one, the retention is
 /// shorter than the lease.
-pub(crate) fn rules(which: u8) -> Rules {
-    let (lease, retention, max_failures, max_crashes, max_delay) = match which {
+pub(crate) fn rules(index: u8) -> Rules {
+    let (lease, retention, max_failures, max_crashes, max_delay) = match index {
         0 => (30, 100, 3, 2, 20),
         1 => (10, 200, 2, 1, 5),
         _ => (30, 10, 3, 2, 20),
@@ -78,20 +78,20 @@ fn transitions() -> impl Strategy<Value = Transition> {
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let content = prop_oneof![6 => Just(Some(0u8)), 1 => Just(None), 1 => Just(Some(1u8))];
-    let which_rules = prop_oneof![5 => Just(0u8), 2 => Just(1u8), 1 => Just(2u8)];
-    let claim = (content, which_rules, any::<bool>()).prop_map(|(content, rules, started)| Step::Claim {
+    let rules_index = prop_oneof![5 => Just(0u8), 2 => Just(1u8), 1 => Just(2u8)];
+    let claim = (content, rules_index, any::<bool>()).prop_map(|(content, rules, started)| Step::Claim {
         content,
         rules,
         started,
     });
     let settle = (any::<Index>(), prop::bool::weighted(0.7), transitions())
-        .prop_map(|(which, recent, verb)| Step::Settle { which, recent, verb });
+        .prop_map(|(index, recent, transition)| Step::Settle { index, recent, transition });
     let step = prop_oneof![
         10 => claim,
         2 => any::<Index>().prop_map(Step::ClaimAgain),
         12 => settle,
         3 => any::<Index>().prop_map(Step::SettleAgain),
-        1 => (any::<Index>(), transitions()).prop_map(|(which, verb)| Step::SettleWithWrongToken { which, verb }),
+        1 => (any::<Index>(), transitions()).prop_map(|(index, transition)| Step::SettleWithWrongToken { index, transition }),
         1 => Just(Step::Forget),
         1 => Just(Step::Force),
         1 => Just(Step::Purge),
@@ -104,7 +104,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 struct Comparison<'a, S> {
     server: &'a S,
     key: DedupKey,
-    slot: Option<Record>,
+    stored_record: Option<Record>,
     now: Timestamp,
     claims: Vec<Claim>,
     requests: Vec<ClaimRequest>,
@@ -136,14 +136,16 @@ impl<S: Server> Comparison<'_, S> {
     fn apply(&mut self, change: state::Change) {
         match change {
             state::Change::Remove => {
-                self.slot = self.slot.take().and_then(|record| self.server.removed(record, self.now))
+                self.stored_record =
+                    self.stored_record.take().and_then(|record| self.server.removed(record, self.now))
             }
-            change => change.apply_to(&mut self.slot),
+            change => change.apply_to(&mut self.stored_record),
         }
     }
 
     async fn claim(&mut self, request: ClaimRequest) -> Result<(), TestCaseError> {
-        let (change, expected) = state::claim(self.slot.as_ref(), &request, self.now, self.next_fence());
+        let (change, expected) =
+            state::claim(self.stored_record.as_ref(), &request, self.now, self.next_fence());
         let response = self.server.store().claim(request).await.unwrap();
         prop_assert_eq!(&response, &expected);
         if let ClaimAnswer::Acquired(claim) = response {
@@ -153,67 +155,68 @@ impl<S: Server> Comparison<'_, S> {
         Ok(())
     }
 
-    async fn settle(&mut self, claim: Claim, verb: Transition) -> Result<(), TestCaseError> {
-        let (change, expected) = state::settle(self.slot.as_ref(), &claim, &verb, self.now, MAX_RESULT);
+    async fn settle(&mut self, claim: Claim, transition: Transition) -> Result<(), TestCaseError> {
+        let (change, expected) =
+            state::settle(self.stored_record.as_ref(), &claim, &transition, self.now, MAX_RESULT);
         let store = self.server.store();
-        match verb {
+        match transition {
             // Send about half of the completions through the alternate path.
             Transition::Complete { result } if self.requests.len().is_multiple_of(2) => {
                 prop_assert_eq!(self.server.complete_by_alternate_path(&claim, result).await, expected);
             }
-            verb => prop_assert_eq!(store.settle(&claim, verb).await.unwrap(), expected),
+            transition => prop_assert_eq!(store.settle(&claim, transition).await.unwrap(), expected),
         }
         self.apply(change);
         Ok(())
     }
 
-    async fn take(&mut self, step: Step) -> Result<(), TestCaseError> {
+    async fn run_step(&mut self, step: Step) -> Result<(), TestCaseError> {
         let store = self.server.store();
         let counts_keys = store.capabilities().counts_keys;
         match step {
-            Step::Claim { content, rules: which, started } => {
+            Step::Claim { content, rules: index, started } => {
                 let request = ClaimRequest {
                     key: self.key.clone(),
                     token: Token::random(),
                     fingerprint: content.map(|content| Fingerprint::raw(Some(&[content]))),
-                    rules: rules(which),
+                    rules: rules(index),
                     started,
                     group: None,
                 };
                 self.requests.push(request.clone());
                 self.claim(request).await?;
             }
-            Step::ClaimAgain(which) if !self.requests.is_empty() => {
-                self.claim(which.get(&self.requests).clone()).await?;
+            Step::ClaimAgain(index) if !self.requests.is_empty() => {
+                self.claim(index.get(&self.requests).clone()).await?;
             }
-            Step::Settle { which, recent, verb } if !self.claims.is_empty() => {
+            Step::Settle { index, recent, transition } if !self.claims.is_empty() => {
                 let from = if recent { self.claims.len().saturating_sub(2) } else { 0 };
-                let claim = which.get(&self.claims[from..]).clone();
-                self.settles.push((claim.clone(), verb.clone()));
-                self.settle(claim, verb).await?;
+                let claim = index.get(&self.claims[from..]).clone();
+                self.settles.push((claim.clone(), transition.clone()));
+                self.settle(claim, transition).await?;
             }
-            Step::SettleAgain(which) if !self.settles.is_empty() => {
-                let (claim, verb) = which.get(&self.settles).clone();
-                self.settle(claim, verb).await?;
+            Step::SettleAgain(index) if !self.settles.is_empty() => {
+                let (claim, transition) = index.get(&self.settles).clone();
+                self.settle(claim, transition).await?;
             }
-            Step::SettleWithWrongToken { which, verb } if !self.claims.is_empty() => {
-                let claim = Claim { token: Token::from_bytes([0; 16]), ..which.get(&self.claims).clone() };
-                self.settle(claim, verb).await?;
+            Step::SettleWithWrongToken { index, transition } if !self.claims.is_empty() => {
+                let claim = Claim { token: Token::from_bytes([0; 16]), ..index.get(&self.claims).clone() };
+                self.settle(claim, transition).await?;
             }
             Step::Forget => {
-                let (change, expected) = state::forget(self.slot.as_ref(), self.now);
+                let (change, expected) = state::forget(self.stored_record.as_ref(), self.now);
                 prop_assert_eq!(store.forget(&self.key).await.unwrap(), expected);
                 self.apply(change);
             }
             Step::Force => {
                 let (change, expected) =
-                    state::force(self.slot.as_ref(), self.now, self.next_fence(), seconds(50));
+                    state::force(self.stored_record.as_ref(), self.now, self.next_fence(), seconds(50));
                 prop_assert_eq!(store.force(&self.key, seconds(50)).await.unwrap(), expected);
                 self.apply(change);
             }
             Step::Purge => {
-                let expired =
-                    counts_keys && self.slot.as_ref().is_some_and(|record| record.is_expired(self.now));
+                let expired = counts_keys
+                    && self.stored_record.as_ref().is_some_and(|record| record.is_expired(self.now));
                 let expected = Purged { removed: u64::from(expired), more: false };
                 prop_assert_eq!(store.purge_expired(10).await.unwrap(), expected);
                 if expired {
@@ -226,11 +229,11 @@ impl<S: Server> Comparison<'_, S> {
             }
             _ => return Ok(()),
         }
-        let expected = self.slot.as_ref().filter(|record| !record.is_expired(self.now));
+        let expected = self.stored_record.as_ref().filter(|record| !record.is_expired(self.now));
         let record = self.server.store().get(&self.key).await.unwrap();
         prop_assert_eq!(record.as_ref(), expected);
         if counts_keys {
-            prop_assert_eq!(store.stats().await.unwrap().keys, u64::from(self.slot.is_some()));
+            prop_assert_eq!(store.stats().await.unwrap().keys, u64::from(self.stored_record.is_some()));
         }
         Ok(())
     }
@@ -241,17 +244,17 @@ async fn run(server: &impl Server, steps: Vec<Step>) -> Result<(), TestCaseError
     let mut run = Comparison {
         server,
         key: DedupKey::new(Scope::new("s").unwrap(), id),
-        slot: None,
+        stored_record: None,
         now: Timestamp::from_micros(START),
         claims: Vec::new(),
         requests: Vec::new(),
         settles: Vec::new(),
     };
     server.set_clock(run.now).await;
-    let mut response = Ok(());
+    let mut result = Ok(());
     for step in steps {
-        response = run.take(step).await;
-        if response.is_err() {
+        result = run.run_step(step).await;
+        if result.is_err() {
             break;
         }
     }
@@ -259,7 +262,7 @@ async fn run(server: &impl Server, steps: Vec<Step>) -> Result<(), TestCaseError
     server.set_clock(run.now.after(seconds(10_000))).await;
     server.store().purge_expired(10).await.unwrap();
     run.apply(state::Change::Remove);
-    response
+    result
 }
 
 /// Runs the property test against `server`.

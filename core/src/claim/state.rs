@@ -128,18 +128,18 @@ fn acquire(
     now: Timestamp,
     stage: Stage,
 ) -> (Change, ClaimAnswer) {
-    let runs = stage == Stage::Run;
-    let alone = runs && record.counters.interruptions >= INTERRUPTIONS_BEFORE_ISOLATION;
+    let runs_handler = stage == Stage::Run;
+    let alone = runs_handler && record.counters.interruptions >= INTERRUPTIONS_BEFORE_ISOLATION;
     let phase = Phase::InProgress {
         token: request.token,
         lease_until: now.after(request.rules.lease),
         stage,
         // An isolated handler must first wait for the other handlers, so it has not started yet.
-        started: runs && request.started && !alone,
+        started: runs_handler && request.started && !alone,
         alone,
     };
-    hold(&mut record, request, now, phase);
-    let response = acquired(&record, request);
+    set_claimed_phase(&mut record, request, now, phase);
+    let response = acquired_response(&record, request);
     (Change::Put(record), response)
 }
 
@@ -149,18 +149,18 @@ fn retried_claim(mut record: Record, request: &ClaimRequest, now: Timestamp) -> 
     if let Phase::InProgress { stage, started, alone, .. } = record.phase.clone() {
         let lease_until = now.after(request.rules.lease);
         let phase = Phase::InProgress { token: request.token, lease_until, stage, started, alone };
-        hold(&mut record, request, now, phase);
+        set_claimed_phase(&mut record, request, now, phase);
     }
-    let response = acquired(&record, request);
+    let response = acquired_response(&record, request);
     (Change::Put(record), response)
 }
 
-fn hold(record: &mut Record, request: &ClaimRequest, now: Timestamp, phase: Phase) {
+fn set_claimed_phase(record: &mut Record, request: &ClaimRequest, now: Timestamp, phase: Phase) {
     record.phase = phase;
     record.expires_at = now.after(request.rules.retention.max(request.rules.lease));
 }
 
-fn acquired(record: &Record, request: &ClaimRequest) -> ClaimAnswer {
+fn acquired_response(record: &Record, request: &ClaimRequest) -> ClaimAnswer {
     let (stage, alone) = match &record.phase {
         Phase::InProgress { stage, alone, .. } => (stage.clone(), *alone),
         _ => (Stage::Run, false),
@@ -185,7 +185,7 @@ fn acquired(record: &Record, request: &ClaimRequest) -> ClaimAnswer {
 pub fn settle(
     record: Option<&Record>,
     claim: &Claim,
-    verb: &Transition,
+    transition: &Transition,
     now: Timestamp,
     max_result: usize,
 ) -> (Change, SettleAnswer) {
@@ -198,7 +198,7 @@ pub fn settle(
         return refuse(Refusal::Superseded);
     }
     if let Some(ended) = old.ended.filter(|ended| ended.token == claim.token && ended.fence == claim.fence)
-        && let Some(standing) = already_applied(old, ended.by, verb, now, max_result)
+        && let Some(standing) = already_applied(old, ended.by, transition, now, max_result)
     {
         return (Change::Keep, SettleAnswer::Applied(standing));
     }
@@ -207,7 +207,7 @@ pub fn settle(
             if *token == claim.token && old.fence == claim.fence =>
         {
             let held = ActiveClaim { token: *token, stage, started: *started, alone: *alone };
-            match transition(old, &held, claim, verb, now, max_result) {
+            match apply_transition(old, &held, claim, transition, now, max_result) {
                 Some((record, standing)) => (Change::Put(record), SettleAnswer::Applied(standing)),
                 None => refuse(Refusal::AlreadyEnded),
             }
@@ -217,16 +217,16 @@ pub fn settle(
     }
 }
 
-/// Returns the key's state if `verb` is a retry of the request that ended the claim.
+/// Returns the key's state if `transition` is a retry of the request that ended the claim.
 fn already_applied(
     record: &Record,
     by: EndedBy,
-    verb: &Transition,
+    transition: &Transition,
     now: Timestamp,
     max_result: usize,
 ) -> Option<Standing> {
     let still_held = record.ended.is_some_and(|ended| ended.fence == record.fence);
-    match (&record.phase, by, verb) {
+    match (&record.phase, by, transition) {
         (Phase::Completed(outcome), EndedBy::Complete, Transition::Complete { result })
             if outcome.result == StoredResult::within(result.clone(), max_result) =>
         {
@@ -265,17 +265,17 @@ struct ActiveClaim<'a> {
 /// Applies the owner's transition. Returns `None` if the claim's stage does not allow it.
 ///
 /// An expired lease does not matter here. The key has not been taken over, so no other handler has run.
-fn transition(
+fn apply_transition(
     old: &Record,
     held: &ActiveClaim<'_>,
     claim: &Claim,
-    verb: &Transition,
+    transition: &Transition,
     now: Timestamp,
     max_result: usize,
 ) -> Option<(Record, Standing)> {
     let mut record = old.clone();
     let rules = &claim.rules;
-    let holding = |stage: Stage, started: bool| Phase::InProgress {
+    let in_progress_phase = |stage: Stage, started: bool| Phase::InProgress {
         token: held.token,
         lease_until: now.after(rules.lease),
         alone: held.alone && stage == Stage::Run,
@@ -283,9 +283,9 @@ fn transition(
         started,
     };
     let claimable_at = |delay: Duration| now.after(delay.min(rules.max_delay));
-    let (phase, standing, ended_by) = match (verb, held.stage) {
-        (Transition::Started, Stage::Run) => (holding(Stage::Run, true), Standing::Held, None),
-        (Transition::Renew, stage) => (holding(stage.clone(), held.started), Standing::Held, None),
+    let (phase, standing, ended_by) = match (transition, held.stage) {
+        (Transition::Started, Stage::Run) => (in_progress_phase(Stage::Run, true), Standing::Held, None),
+        (Transition::Renew, stage) => (in_progress_phase(stage.clone(), held.started), Standing::Held, None),
         (Transition::Complete { result }, Stage::Run) => {
             let result = StoredResult::within(result.clone(), max_result);
             let attempt = record.counters.attempts().saturating_add(1);
@@ -296,7 +296,7 @@ fn transition(
             record.counters.failures = record.counters.failures.saturating_add(1);
             if record.counters.failures >= rules.max_failures {
                 let stage = Stage::DeadLetter(FailReason::Attempts);
-                (holding(stage, false), Standing::Owed(FailReason::Attempts), Some(EndedBy::Retry))
+                (in_progress_phase(stage, false), Standing::Owed(FailReason::Attempts), Some(EndedBy::Retry))
             } else {
                 let until = claimable_at(*delay);
                 let standing = Standing::Released { until, retry_after: until.since(now) };
@@ -306,7 +306,7 @@ fn transition(
         (Transition::Fail(Failing::ForGood(reason)), Stage::Run) => {
             let reason = reason.clone().cut();
             let stage = Stage::DeadLetter(reason.clone());
-            (holding(stage, false), Standing::Owed(reason), Some(EndedBy::ForGood))
+            (in_progress_phase(stage, false), Standing::Owed(reason), Some(EndedBy::ForGood))
         }
         (Transition::DeadLettered, Stage::DeadLetter(reason)) => {
             // The attempt that rejected or parked the message is not included in the counters.

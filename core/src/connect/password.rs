@@ -59,8 +59,8 @@ impl Password {
             let future = function();
             async {
                 let result = future.await;
-                let known = known_error::<Fut>(&result).map(ErrorChain::new);
-                let chain = |error| known.unwrap_or_else(|| ErrorChain::from_display(&error));
+                let chain_with_causes = downcast_error::<Fut>(&result).map(ErrorChain::new);
+                let chain = |error| chain_with_causes.unwrap_or_else(|| ErrorChain::from_display(&error));
                 result.map_err(|error| NoPassword(chain(error).to_string()))
             }
             .boxed()
@@ -75,7 +75,7 @@ impl Password {
     pub async fn get(&self) -> Result<String, NoPassword> {
         match &self.0 {
             PasswordSource::Text(text) => Ok(text.clone()),
-            PasswordSource::File(path) => read(path),
+            PasswordSource::File(path) => read_password_file(path),
             PasswordSource::Function(function) => {
                 Ok((function.0)().await?.trim_end_matches(['\r', '\n']).to_owned())
             }
@@ -91,7 +91,7 @@ impl Password {
         let problem = match &self.0 {
             PasswordSource::Text(text) => text.is_empty().then(|| "must not be empty".to_owned()),
             PasswordSource::File(path) => {
-                read(path).err().map(|NoPassword(reason)| format!("is unavailable: {reason}"))
+                read_password_file(path).err().map(|NoPassword(reason)| format!("is unavailable: {reason}"))
             }
             PasswordSource::Function(_) => None,
         };
@@ -101,7 +101,7 @@ impl Password {
 
 /// Downcasts the error to a known type. `from_fn` only requires `Display`, so this is the only way to reach
 /// `source()`.
-fn known_error<Fut: Future + 'static>(result: &Fut::Output) -> Option<&(dyn Error + 'static)> {
+fn downcast_error<Fut: Future + 'static>(result: &Fut::Output) -> Option<&(dyn Error + 'static)> {
     let result: &dyn Any = result;
     if let Some(Err(boxed)) = result.downcast_ref::<Result<String, Box<dyn Error + Send + Sync>>>() {
         return Some(&**boxed);
@@ -112,7 +112,7 @@ fn known_error<Fut: Future + 'static>(result: &Fut::Output) -> Option<&(dyn Erro
     Some(result.downcast_ref::<std::io::Result<String>>()?.as_ref().err()?)
 }
 
-fn read(path: &Path) -> Result<String, NoPassword> {
+fn read_password_file(path: &Path) -> Result<String, NoPassword> {
     let problem = |reason: String| NoPassword(format!("the file {} {reason}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|error| problem(format!("can't be read: {error}")))?;
     Some(trimmed(&text).to_owned()).filter(|text| !text.is_empty()).ok_or_else(|| problem("is empty".into()))

@@ -42,21 +42,21 @@ impl Tls {
     /// Behaves like [`trust_also`](Self::trust_also) for RabbitMQ, and like [`trust_only`](Self::trust_only) for
     /// other adapters. Prefer those two methods.
     pub fn trust(self, authorities: impl Into<String>) -> Self {
-        Self { authorities: Some(pem(&authorities.into())), with_system: None, ..self }
+        Self { authorities: Some(normalize_pem(&authorities.into())), with_system: None, ..self }
     }
 
     /// Sets the client certificate (or chain) and its unencrypted private key, both in PEM format.
     pub fn identity(self, certificate: impl Into<String>, key: impl Into<String>) -> Self {
-        Self { identity: Some((pem(&certificate.into()), pem(&key.into()))), ..self }
+        Self { identity: Some((normalize_pem(&certificate.into()), normalize_pem(&key.into()))), ..self }
     }
 
-    /// Returns the roots to trust. `also` is whether [`trust`](Self::trust) includes the system's roots for the
+    /// Returns the roots to trust. `system_by_default` is whether [`trust`](Self::trust) includes the system's roots for the
     /// calling adapter.
     #[doc(hidden)]
     #[must_use]
-    pub fn roots(&self, also: bool) -> Roots<'_> {
+    pub fn roots(&self, system_by_default: bool) -> Roots<'_> {
         let own = self.authorities.as_deref();
-        Roots { own, system: own.is_none() || self.with_system.unwrap_or(also) }
+        Roots { own, system: own.is_none() || self.with_system.unwrap_or(system_by_default) }
     }
 
     /// Returns the client certificate and its private key.
@@ -66,16 +66,16 @@ impl Tls {
         self.identity.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()))
     }
 
-    /// Validates the settings. Adapters call this when they are built. If the connection is not encrypted, `plain`
+    /// Validates the settings. Adapters call this when they are built. If the connection is not encrypted, `unencrypted_reason`
     /// gives the reason.
     ///
     /// # Errors
     /// Fails if certificates are set for an unencrypted connection, or if a certificate or key is not in PEM format.
     #[doc(hidden)]
-    pub fn check(&self, plain: Option<&str>) -> Result<(), InvalidSetting> {
+    pub fn check(&self, unencrypted_reason: Option<&str>) -> Result<(), InvalidSetting> {
         let (certificate, key) = self.certificate_and_key().unzip();
         let mut certificates = self.authorities.as_deref().into_iter().chain(certificate).peekable();
-        let problem = match plain {
+        let problem = match unencrypted_reason {
             Some(reason) if certificates.peek().is_some() => &format!("has no effect: {reason}"),
             _ if certificates.any(|text| !text.contains("CERTIFICATE-----")) => {
                 "has a certificate that is not in PEM format: pass the text that begins with `-----BEGIN CERTIFICATE`, \
@@ -91,7 +91,7 @@ impl Tls {
 }
 
 /// Normalizes PEM text. In an environment variable, its line breaks are often written as a literal `\n`.
-fn pem(text: &str) -> String {
+fn normalize_pem(text: &str) -> String {
     let text = unquoted(text).replace("\\r\\n", "\n").replace("\\n", "\n");
     text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
 }
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn only_trust_depends_on_the_adapter_default() {
-        let system = |tls: Tls| [true, false].map(|also| tls.roots(also).system);
+        let system = |tls: Tls| [true, false].map(|system_by_default| tls.roots(system_by_default).system);
         assert_eq!(system(Tls::default()), [true, true]);
         assert_eq!(system(Tls::default().trust_also(PEM)), [true, true]);
         assert_eq!(system(Tls::default().trust_only(PEM)), [false, false]);
@@ -123,7 +123,8 @@ mod tests {
         for text in [format!("{PEM:?}"), format!("\u{feff}{PEM}"), PEM.replace('\n', "\r\n  ")] {
             assert_eq!(Tls::default().trust_only(text).roots(false).own, Some(PEM));
         }
-        let error_text = |tls: Tls, plain| tls.check(plain).unwrap_err().to_string();
+        let error_text =
+            |tls: Tls, unencrypted_reason| tls.check(unencrypted_reason).unwrap_err().to_string();
         assert!(error_text(Tls::default().trust_only("/etc/ca.pem"), None).contains("not a file name"));
         assert!(
             error_text(Tls::default().identity(PEM, "-----BEGIN ENCRYPTED PRIVATE KEY-----"), None)

@@ -17,7 +17,7 @@ use crate::message::identify::IdError;
 use crate::message::payload;
 
 /// The header name prefix and the value encoding of each protocol binding.
-const PREFIXES: [(&str, ValueEncoding); 4] = [
+const HEADER_PREFIXES: [(&str, ValueEncoding); 4] = [
     // Kafka.
     ("ce_", ValueEncoding::Plain),
     // HTTP.
@@ -46,7 +46,7 @@ enum ContentMode<'a> {
 struct Binary<'a> {
     id: Option<Cow<'a, str>>,
     source: Option<Cow<'a, str>>,
-    kind: Option<Cow<'a, str>>,
+    event_type: Option<Cow<'a, str>>,
     specversion: Option<Cow<'a, str>>,
 }
 
@@ -64,11 +64,11 @@ pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, IdEr
         id: Option<String>,
         source: Option<String>,
     }
-    let (source, id) = match mode(delivery)? {
+    let (source, id) = match content_mode(delivery)? {
         None => return Ok(None),
         Some(ContentMode::Binary(event)) => (event.source, event.id),
         Some(ContentMode::Structured(payload)) => {
-            let attributes: IdAttributes = payload::read_as_released(payload).map_err(|_| {
+            let attributes: IdAttributes = payload::read_rejecting_bom(payload).map_err(|_| {
                 IdError::Malformed(
                     "the event is not a JSON object with exactly one `id` and one `source`, both strings",
                 )
@@ -85,19 +85,19 @@ pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, IdEr
 
 /// Returns whether the content type declares the payload to be a structured-mode event.
 pub(crate) fn is_structured(delivery: &Delivery) -> bool {
-    matches!(mode(delivery), Ok(Some(ContentMode::Structured(_))))
+    matches!(content_mode(delivery), Ok(Some(ContentMode::Structured(_))))
 }
 
 /// Returns whether the payload is an event (it has a `specversion`) although no header declares it as one.
 pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
     let is_event = |payload: &Bytes| {
-        payload::read_as_released(payload)
+        payload::read_rejecting_bom(payload)
             .is_ok_and(|event: serde_json::Value| event.get("specversion").is_some())
     };
-    matches!(mode(delivery), Ok(None)) && delivery.payload().is_some_and(is_event)
+    matches!(content_mode(delivery), Ok(None)) && delivery.payload().is_some_and(is_event)
 }
 
-fn mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
+fn content_mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
     let mut formats =
         delivery.header("content-type").flatten().map(|value| Format::from_media_type(media_type(value)));
     let format = formats.next().flatten();
@@ -115,7 +115,7 @@ fn mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
         (Some(Format::Other), _) => {
             Err(IdError::Malformed("the event is in an unsupported format; use JSON or binary mode"))
         }
-        (None, _) => binary(delivery),
+        (None, _) => read_binary_attributes(delivery),
     }
 }
 
@@ -145,18 +145,18 @@ pub(crate) fn media_type(content_type: &[u8]) -> &[u8] {
     content_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii()
 }
 
-fn binary(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
+fn read_binary_attributes(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
     let (mut event, mut has_attribute) = (Binary::default(), false);
     for (name, value) in delivery.headers() {
         let Some((attribute, encoding)) = attribute(name) else { continue };
         let slot = match attribute.to_ascii_lowercase().as_str() {
             "id" => &mut event.id,
             "source" => &mut event.source,
-            "type" => &mut event.kind,
+            "type" => &mut event.event_type,
             "specversion" => &mut event.specversion,
             _ => continue,
         };
-        let value = read(value.as_ref(), encoding)?;
+        let value = decode_attribute_value(value.as_ref(), encoding)?;
         match slot {
             Some(before) if *before != value => return Err(IdError::Ambiguous),
             slot => *slot = Some(value),
@@ -167,13 +167,13 @@ fn binary(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
 }
 
 fn attribute(header: &str) -> Option<(&str, ValueEncoding)> {
-    PREFIXES.iter().find_map(|(prefix, encoding)| {
+    HEADER_PREFIXES.iter().find_map(|(prefix, encoding)| {
         let (start, rest) = header.split_at_checked(prefix.len())?;
         start.eq_ignore_ascii_case(prefix).then_some((rest, *encoding))
     })
 }
 
-fn read(value: Option<&Bytes>, encoding: ValueEncoding) -> Result<Cow<'_, str>, IdError> {
+fn decode_attribute_value(value: Option<&Bytes>, encoding: ValueEncoding) -> Result<Cow<'_, str>, IdError> {
     let value = value.ok_or(IdError::Malformed("an attribute of the event has no value"))?;
     let text = std::str::from_utf8(value)
         .map_err(|_| IdError::Malformed("an attribute of the event is not UTF-8"))?;

@@ -69,7 +69,7 @@ impl Fingerprint {
     /// conflict.
     #[must_use]
     pub fn canonical_json(payload: Option<&[u8]>, leave_out: &[String]) -> Self {
-        Self::from_json(|json| Self::canonicalized(payload, leave_out, json))
+        Self::from_json(|canonicalizer| Self::canonicalized(payload, leave_out, canonicalizer))
     }
 
     /// Returns the fingerprint that `compute` derives from canonical JSON, using exact numbers where rounding
@@ -81,10 +81,10 @@ impl Fingerprint {
     #[doc(hidden)]
     #[must_use]
     pub fn from_json(compute: impl Fn(&Canonicalizer) -> Self) -> Self {
-        let json = Canonicalizer::default();
-        let rounded = compute(&json);
+        let canonicalizer = Canonicalizer::default();
+        let rounded = compute(&canonicalizer);
         // The wide number may be in a member that is ignored.
-        if !json.has_seen_wide() || compute(&Canonicalizer::new(ExactNumbers::Wide)) == rounded {
+        if !canonicalizer.has_seen_wide() || compute(&Canonicalizer::new(ExactNumbers::Wide)) == rounded {
             return rounded;
         }
         let (mut digest, exact) = (rounded.digest, compute(&Canonicalizer::new(ExactNumbers::All)));
@@ -101,8 +101,8 @@ impl Fingerprint {
         }
     }
 
-    fn canonicalized(payload: Option<&[u8]>, leave_out: &[String], json: &Canonicalizer) -> Self {
-        let canonical = payload.and_then(|bytes| canonicalize(bytes, leave_out, json));
+    fn canonicalized(payload: Option<&[u8]>, leave_out: &[String], canonicalizer: &Canonicalizer) -> Self {
+        let canonical = payload.and_then(|bytes| canonicalize(bytes, leave_out, canonicalizer));
         let digest = match canonical {
             Some(bytes) => Sha256::new().chain_update([2]).chain_update(bytes).finalize().into(),
             None => hash_optional_bytes(payload),
@@ -184,8 +184,8 @@ fn hash_optional_bytes(payload: Option<&[u8]>) -> [u8; 32] {
     hash.chain_update(payload.unwrap_or_default()).finalize().into()
 }
 
-fn canonicalize(payload: &[u8], leave_out: &[String], json: &Canonicalizer) -> Option<Vec<u8>> {
-    let mut value: Value = json.read(payload)?;
+fn canonicalize(payload: &[u8], leave_out: &[String], canonicalizer: &Canonicalizer) -> Option<Vec<u8>> {
+    let mut value: Value = canonicalizer.read(payload)?;
     for pointer in leave_out {
         remove(&mut value, pointer);
     }
@@ -303,7 +303,7 @@ impl FingerprintPolicy {
         match self {
             Self::RawPayload => Some(Fingerprint::raw(payload)),
             Self::CanonicalJson { .. } | Self::CloudEvent => {
-                Some(Fingerprint::from_json(|json| self.json_fingerprint(delivery, json)))
+                Some(Fingerprint::from_json(|canonicalizer| self.json_fingerprint(delivery, canonicalizer)))
             }
             Self::Unchecked => None,
             Self::Message => Fingerprint::for_envelope(delivery).or_else(|| Some(Fingerprint::raw(payload))),
@@ -321,18 +321,20 @@ impl FingerprintPolicy {
         let sent_at = record.sent_at()?;
         let for_record = |content| Fingerprint::for_record(content, record, sent_at);
         Some(match content.is_some_and(|content| content.rounded_version() != content.version) {
-            true => Fingerprint::from_json(|json| for_record(Some(self.json_fingerprint(record, json)))),
+            true => Fingerprint::from_json(|canonicalizer| {
+                for_record(Some(self.json_fingerprint(record, canonicalizer)))
+            }),
             false => for_record(content),
         })
     }
 
     /// Computes the fingerprint for `CanonicalJson` and `CloudEvent`, the two policies that parse JSON.
-    fn json_fingerprint(&self, delivery: &Delivery, json: &Canonicalizer) -> Fingerprint {
+    fn json_fingerprint(&self, delivery: &Delivery, canonicalizer: &Canonicalizer) -> Fingerprint {
         let payload = delivery.payload().map(AsRef::as_ref);
         if let Self::CanonicalJson { leave_out } = self {
-            return Fingerprint::canonicalized(payload, leave_out, json);
+            return Fingerprint::canonicalized(payload, leave_out, canonicalizer);
         }
-        match cloud_event::fingerprint(delivery, json) {
+        match cloud_event::fingerprint(delivery, canonicalizer) {
             Some(digest) => Fingerprint { version: Fingerprint::CLOUD_EVENT, digest },
             None => Fingerprint::raw(payload),
         }

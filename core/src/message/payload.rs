@@ -23,12 +23,12 @@ pub fn has_mark(payload: &[u8]) -> bool {
 /// # Errors
 /// Fails if the payload is not JSON of type `T`. The error message can include the payload's content.
 pub fn read<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> {
-    read_as_released(without_mark(payload))
+    read_rejecting_bom(without_mark(payload))
 }
 
 /// Parses JSON and fails on a byte order mark. Use this only for IDs and fingerprints that must match those of
 /// earlier versions.
-pub(crate) fn read_as_released<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> {
+pub(crate) fn read_rejecting_bom<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> {
     serde_json::from_slice(payload)
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn read_as_released<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> ser
 pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, String> {
     let payload =
         without_mark(payload.ok_or("the message has no payload (it is a tombstone); see `Tombstones`")?);
-    read_as_released(payload).map_err(|error| match detect_encoding(payload) {
+    read_rejecting_bom(payload).map_err(|error| match detect_encoding(payload) {
         Some(encoding) => format!("it {encoding}"),
         None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
         None => {

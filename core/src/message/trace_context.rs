@@ -18,15 +18,15 @@ pub(crate) fn parent(delivery: &Delivery) -> Option<&str> {
     if values.any(|other| other != first) {
         return None;
     }
-    let (known, more) = first.split_at_checked(TRACEPARENT_LEN)?;
-    let known = std::str::from_utf8(known).ok()?;
-    let mut parts = known.split('-');
+    let (known_fields, extra_fields) = first.split_at_checked(TRACEPARENT_LEN)?;
+    let known_fields = std::str::from_utf8(known_fields).ok()?;
+    let mut parts = known_fields.split('-');
     let mut part =
         |len: usize| parts.next().filter(|part| part.len() == len && part.bytes().all(is_lower_hex));
     let (version, trace, parent, _flags) = (part(2)?, part(32)?, part(16)?, part(2)?);
     let is_zero = |id: &str| id.bytes().all(|digit| digit == b'0');
-    let has_valid_end = more.is_empty() || version != "00" && more.starts_with(b"-");
-    Some(known).filter(|_| has_valid_end && version != "ff" && !is_zero(trace) && !is_zero(parent))
+    let has_valid_end = extra_fields.is_empty() || version != "00" && extra_fields.starts_with(b"-");
+    Some(known_fields).filter(|_| has_valid_end && version != "ff" && !is_zero(trace) && !is_zero(parent))
 }
 
 /// Returns all `tracestate` headers joined into one value. They are ignored without a valid `traceparent`.
@@ -67,14 +67,14 @@ mod tests {
 
     const VALID: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-    fn with(headers: &[(&str, &[u8])]) -> Delivery {
+    fn delivery_with(headers: &[(&str, &[u8])]) -> Delivery {
         let headers =
             headers.iter().map(|(name, value)| ((*name).into(), Some(Bytes::copy_from_slice(value))));
         Delivery::new(Position::in_queue("q"), None).with_headers(headers.collect::<Vec<Header>>())
     }
 
     fn parent_of(value: &str) -> Option<String> {
-        with(&[("TraceParent", value.as_bytes())]).traceparent().map(str::to_owned)
+        delivery_with(&[("TraceParent", value.as_bytes())]).traceparent().map(str::to_owned)
     }
 
     #[test]
@@ -112,8 +112,9 @@ mod tests {
     #[test]
     fn conflicting_traceparent_headers_are_ignored() {
         let other = VALID.replace("4bf", "5bf");
-        let twice =
-            |second: &str| with(&[("traceparent", VALID.as_bytes()), ("traceparent", second.as_bytes())]);
+        let twice = |second: &str| {
+            delivery_with(&[("traceparent", VALID.as_bytes()), ("traceparent", second.as_bytes())])
+        };
         assert_eq!(twice(VALID).traceparent(), Some(VALID));
         assert_eq!(twice(&other).traceparent(), None);
     }
@@ -121,17 +122,18 @@ mod tests {
     #[test]
     fn tracestate_is_propagated_only_with_a_traceparent() {
         let parent = ("traceparent", VALID.as_bytes());
-        let two = with(&[("tracestate", b"a=1"), parent, ("tracestate", b""), ("tracestate", b" b=2 ")]);
+        let two =
+            delivery_with(&[("tracestate", b"a=1"), parent, ("tracestate", b""), ("tracestate", b" b=2 ")]);
         assert_eq!(two.tracestate().as_deref(), Some("a=1,b=2"));
         let carried = [("traceparent", VALID), ("tracestate", "a=1,b=2")];
         let carried = carried.map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(two.trace_context(), HashMap::from(carried));
-        assert_eq!(with(&[("tracestate", b"a=1")]).tracestate(), None);
-        assert_eq!(with(&[("tracestate", b"a=1")]).trace_context(), HashMap::new());
+        assert_eq!(delivery_with(&[("tracestate", b"a=1")]).tracestate(), None);
+        assert_eq!(delivery_with(&[("tracestate", b"a=1")]).trace_context(), HashMap::new());
         for bad in [&b"a=\n"[..], b"a=\xff", &[b'a'; 513]] {
-            assert_eq!(with(&[parent, ("tracestate", bad)]).tracestate(), None);
+            assert_eq!(delivery_with(&[parent, ("tracestate", bad)]).tracestate(), None);
         }
-        assert!(with(&[parent, ("tracestate", &[b'a'; 512])]).tracestate().is_some());
+        assert!(delivery_with(&[parent, ("tracestate", &[b'a'; 512])]).tracestate().is_some());
     }
 
     proptest! {
@@ -139,7 +141,7 @@ mod tests {
         fn arbitrary_bytes_yield_no_trace_context(
             value in proptest::collection::vec(any::<u8>(), 0..70), state in proptest::collection::vec(any::<u8>(), 0..9),
         ) {
-            let delivery = with(&[("traceparent", &value), ("tracestate", &state)]);
+            let delivery = delivery_with(&[("traceparent", &value), ("tracestate", &state)]);
             prop_assert_eq!(delivery.traceparent(), None);
             prop_assert_eq!(delivery.tracestate(), None);
         }

@@ -47,30 +47,30 @@ pub(super) async fn deliver(
 
 /// Decides whether an undelivered message is retried after a delay or dead-lettered. It is not called if the whole
 /// destination is down.
-pub(super) fn verdict(
+pub(super) fn decide_verdict(
     target: &Target,
-    item: &WindowEntry,
+    entry: &WindowEntry,
     undelivered: Undelivered,
     clock: &dyn Clock,
 ) -> Verdict {
     let now = clock.monotonic();
-    let (Undelivered { blame, message, retry_after }, policy) = (undelivered, &target.policy);
-    let mut history = History { last_error: Some(message), ..item.taken.history.clone() };
-    let count = if matches!(blame, ErrorClass::Failed | ErrorClass::Rejected) {
+    let (Undelivered { error_class, message, retry_after }, policy) = (undelivered, &target.policy);
+    let mut history = History { last_error: Some(message), ..entry.taken.history.clone() };
+    let count = if matches!(error_class, ErrorClass::Failed | ErrorClass::Rejected) {
         &mut history.failures
     } else {
         &mut history.postponed
     };
     *count = count.saturating_add(1);
-    if blame == ErrorClass::Rejected {
-        return dead_letter(target, &item.taken, "rejected", history);
+    if error_class == ErrorClass::Rejected {
+        return dead_letter(target, &entry.taken, "rejected", history);
     }
     if history.failures >= policy.max_attempts {
-        return dead_letter(target, &item.taken, "attempts", history);
+        return dead_letter(target, &entry.taken, "attempts", history);
     }
     // Wait at least half of the backoff, because immediate retries would only waste attempts.
     let backoff = |count| jittered(clock, policy.backoff.ceiling(count), 0.5..1.0);
-    let delay = match (blame, retry_after) {
+    let delay = match (error_class, retry_after) {
         (ErrorClass::Failed, _) => backoff(history.failures).max(retry_after.unwrap_or_default()),
         // Follow a busy destination's `retry_after` instead of the exponential backoff, which can grow to hours.
         (_, Some(asked)) => asked.max(backoff(1)),
@@ -78,9 +78,9 @@ pub(super) fn verdict(
     };
     // Cap the delay, so that the message is due again when it reaches `max_age` and can be dead-lettered.
     let delay =
-        delay.min(policy.max_age.saturating_sub(item.age(now))).min(Duration::from_secs(u32::MAX.into()));
+        delay.min(policy.max_age.saturating_sub(entry.age(now))).min(Duration::from_secs(u32::MAX.into()));
     let delay = Duration::from_millis(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
-    let (destination, id, message) = (target.queue.as_str(), item.taken.id, history.last_error.as_deref());
+    let (destination, id, message) = (target.queue.as_str(), entry.taken.id, history.last_error.as_deref());
     if target.counters.may_warn(now) {
         tracing::warn!(destination, %id, why = message, failures = history.failures, ?delay, "delivery failed; the message will be retried and blocks its ordering key until then");
     }
@@ -90,6 +90,6 @@ pub(super) fn verdict(
 pub(super) fn dead_letter(target: &Target, taken: &Taken, reason: &'static str, history: History) -> Verdict {
     let (destination, last_error) = (target.queue.as_str(), history.last_error.as_deref());
     tracing::error!(destination, id = %taken.id, reason, last_error, "the message becomes a dead letter in the store");
-    target.counters.dead_lettered(reason);
+    target.counters.record_dead_letter(reason);
     Verdict::Bury { reason: reason.to_owned(), history }
 }

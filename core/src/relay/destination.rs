@@ -107,7 +107,7 @@ impl DeliveryPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Undelivered {
-    pub(super) blame: ErrorClass,
+    pub(super) error_class: ErrorClass,
     pub(super) message: String,
     pub(super) retry_after: Option<Duration>,
 }
@@ -127,9 +127,9 @@ pub enum ErrorClass {
 }
 
 impl Undelivered {
-    fn new(blame: ErrorClass, message: impl fmt::Display) -> Self {
+    fn new(error_class: ErrorClass, message: impl fmt::Display) -> Self {
         let message = crate::ErrorChain::from_display(&message).shortened().replace(char::is_control, " ");
-        Self { blame, message, retry_after: None }
+        Self { error_class, message, retry_after: None }
     }
 
     /// The whole destination is unavailable. The relay pauses it, and no attempt is counted.
@@ -164,7 +164,7 @@ impl Undelivered {
     /// Returns the error class.
     #[must_use]
     pub const fn blame(&self) -> ErrorClass {
-        self.blame
+        self.error_class
     }
 }
 

@@ -31,8 +31,8 @@ const MIN_CALL_INTERVAL: Duration = Duration::from_millis(5);
 const ERROR_BACKOFF: Duration = Duration::from_millis(250);
 
 struct DeliveryResult {
-    item: WindowEntry,
-    began: Duration,
+    entry: WindowEntry,
+    started_at: Duration,
     result: Result<(), Undelivered>,
 }
 
@@ -68,8 +68,8 @@ pub(super) async fn run(
     mut lease_updates: watch::Receiver<LeaseUpdate>,
     shutdown: CancellationToken,
 ) -> Result<(), StoreError> {
-    let (clock, issue) = (&*context.clock, format!("queue {}", target.queue));
-    let _clear = scopeguard::guard((), |()| context.health.clear(&issue));
+    let (clock, issue_name) = (&*context.clock, format!("queue {}", target.queue));
+    let _clear = scopeguard::guard((), |()| context.health.clear(&issue_name));
     let arrivals = context.store.local_state().map(|local| local.arrivals(&target.queue)).unwrap_or_default();
     let mut dispatcher = Dispatcher {
         context: &context,
@@ -91,16 +91,16 @@ pub(super) async fn run(
     while !shutdown.is_cancelled() {
         let now = clock.monotonic();
         dispatcher.start_deliveries(now);
-        let wake_at = dispatcher.start_call(now).into_iter().chain(dispatcher.probe_at()).min();
+        let wake_at = dispatcher.start_call(now).into_iter().chain(dispatcher.next_probe_at()).min();
         let is_poll_due = dispatcher.poll_at.is_some_and(|at| at <= now);
         tokio::select! {
             biased;
-            Some(result) = OptionFuture::from(dispatcher.call.as_mut()) => dispatcher.on_call_result(result, &issue)?,
+            Some(result) = OptionFuture::from(dispatcher.call.as_mut()) => dispatcher.on_call_result(result, &issue_name)?,
             Ok(()) = lease_updates.changed() => dispatcher.on_lease_update(lease_updates.borrow_and_update().as_ref(), clock.monotonic()),
             Some(first) = dispatcher.in_flight.next() => {
-                dispatcher.delivered(first);
+                dispatcher.on_delivery_result(first);
                 while let Some(Some(next)) = dispatcher.in_flight.next().now_or_never() {
-                    dispatcher.delivered(next);
+                    dispatcher.on_delivery_result(next);
                 }
             }
             () = arrivals.notified(), if !is_poll_due => dispatcher.poll_at = Some(now),
@@ -109,14 +109,14 @@ pub(super) async fn run(
         }
         tokio::task::coop::consume_budget().await;
     }
-    dispatcher.end(&issue).await
+    dispatcher.shut_down(&issue_name).await
 }
 
 impl<'a> Dispatcher<'a> {
-    fn on_lease_update(&mut self, lease_updates: Option<&(Duration, ShardAssignment)>, now: Duration) {
-        let Some((requested_at, holding)) = lease_updates else { return };
-        let (destination, waiting) = (self.target.queue.as_str(), holding.counts.waiting);
-        let is_standby = holding.leases.is_empty();
+    fn on_lease_update(&mut self, update: Option<&(Duration, ShardAssignment)>, now: Duration) {
+        let Some((requested_at, assignment)) = update else { return };
+        let (destination, waiting) = (self.target.queue.as_str(), assignment.counts.waiting);
+        let is_standby = assignment.leases.is_empty();
         if is_standby && !self.is_standby {
             let lease = self.target.policy.lease();
             tracing::info!(
@@ -127,111 +127,114 @@ impl<'a> Dispatcher<'a> {
             );
         }
         self.is_standby = is_standby;
-        self.leases = (*requested_at, holding.leases.clone());
-        if holding.due || holding.leases.iter().any(|lease| lease.surplus) {
+        self.leases = (*requested_at, assignment.leases.clone());
+        if assignment.due || assignment.leases.iter().any(|lease| lease.surplus) {
             self.poll_at = Some(now);
         }
         if !self.window.has_ready() && self.in_flight.is_empty() {
-            self.pause.idle(now);
+            self.pause.end_if_overdue(now);
         }
-        if !holding.due || !self.in_flight.is_empty() || self.pause.until().is_some() {
-            self.watchdog.progressed(now);
+        if !assignment.due || !self.in_flight.is_empty() || self.pause.until().is_some() {
+            self.watchdog.record_progress(now);
         }
-        let has_lease = self.usable(now).next().is_some();
+        let has_lease = self.usable_shards(now).next().is_some();
         self.watchdog.check(now, has_lease);
     }
 
     /// Returns the shards whose lease outlasts a delivery that starts now. A fencing token prevents a late removal
     /// from the queue, but not a late delivery.
-    fn usable(&self, now: Duration) -> impl Iterator<Item = Shard> {
+    fn usable_shards(&self, now: Duration) -> impl Iterator<Item = Shard> {
         let (requested_at, leases) = &self.leases;
-        let ends = now + self.target.policy.time_limit;
+        let delivery_deadline = now + self.target.policy.time_limit;
         leases
             .iter()
-            .filter(move |lease| !lease.surplus && ends < *requested_at + lease.left)
+            .filter(move |lease| !lease.surplus && delivery_deadline < *requested_at + lease.left)
             .map(|lease| lease.shard)
     }
 
-    fn probe_at(&self) -> Option<Duration> {
+    fn next_probe_at(&self) -> Option<Duration> {
         self.pause.until().filter(|_| self.window.has_ready() && self.in_flight.is_empty())
     }
 
     fn start_deliveries(&mut self, now: Duration) {
         let (context, target) = (self.context, self.target);
-        let is_old = |item: &WindowEntry| item.age(now) >= target.policy.max_age;
+        let is_too_old = |entry: &WindowEntry| entry.age(now) >= target.policy.max_age;
         let mut max_in_flight = target.policy.at_once;
         if let Some(until) = self.pause.until() {
-            self.window.extract(is_old).into_iter().for_each(|item| self.expire(&item));
+            self.window.extract_ready_heads(is_too_old).into_iter().for_each(|entry| self.expire(&entry));
             self.window.choose_probe();
             max_in_flight = usize::from(until <= now);
         }
         while self.in_flight.len() < max_in_flight
-            && let Some(item) = self.window.next()
+            && let Some(entry) = self.window.next_ready_head()
         {
-            if !self.usable(now).any(|shard| shard == item.taken.place.shard) {
-                self.window.end(item.taken.place, None);
-            } else if is_old(&item) {
-                self.expire(&item);
+            if !self.usable_shards(now).any(|shard| shard == entry.taken.place.shard) {
+                self.window.finish_head(entry.taken.place, None);
+            } else if is_too_old(&entry) {
+                self.expire(&entry);
             } else {
                 self.in_flight.push(Box::pin(async move {
-                    let result = attempt::deliver(context, target, &item.taken).await;
-                    DeliveryResult { item, began: now, result }
+                    let result = attempt::deliver(context, target, &entry.taken).await;
+                    DeliveryResult { entry, started_at: now, result }
                 }));
             }
         }
     }
 
     fn expire(&mut self, WindowEntry { taken, .. }: &WindowEntry) {
-        let down = self.last_outage_error.clone().filter(|_| self.pause.until().is_some());
+        let outage_error = self.last_outage_error.clone().filter(|_| self.pause.until().is_some());
         let history = History {
-            last_error: down.or_else(|| taken.history.last_error.clone()),
+            last_error: outage_error.or_else(|| taken.history.last_error.clone()),
             ..taken.history.clone()
         };
-        self.watchdog.finished(taken.id);
-        self.window.end(taken.place, Some(attempt::dead_letter(self.target, taken, "too_old", history)));
+        self.watchdog.record_finished(taken.id);
+        self.window
+            .finish_head(taken.place, Some(attempt::dead_letter(self.target, taken, "too_old", history)));
     }
 
-    fn delivered(&mut self, DeliveryResult { item, began, result }: DeliveryResult) {
-        let (now, place) = (self.context.clock.monotonic(), item.taken.place);
-        self.watchdog.progressed(now);
+    fn on_delivery_result(&mut self, DeliveryResult { entry, started_at, result }: DeliveryResult) {
+        let (now, place) = (self.context.clock.monotonic(), entry.taken.place);
+        self.watchdog.record_progress(now);
         let Err(undelivered) = result else {
-            self.watchdog.finished(item.taken.id);
-            self.target.counters.sent(item.age(now));
+            self.watchdog.record_finished(entry.taken.id);
+            self.target.counters.record_confirmed(entry.age(now));
             self.last_confirmed = Some(now);
-            self.pause.up(began);
-            return self.window.end(place, Some(Verdict::Done));
+            self.pause.record_response(started_at);
+            return self.window.finish_head(place, Some(Verdict::Done));
         };
-        self.target.counters.failed(undelivered.blame);
-        if undelivered.blame != ErrorClass::Down {
-            self.pause.up(began);
+        self.target.counters.record_failure(undelivered.error_class);
+        if undelivered.error_class != ErrorClass::Down {
+            self.pause.record_response(started_at);
         } else {
             let is_full_outage =
-                undelivered.retry_after.is_some() || !self.others_succeeded(&item, began, now);
+                undelivered.retry_after.is_some() || !self.others_succeeded(&entry, started_at, now);
             if is_full_outage || self.pause.until().is_some() {
-                self.pause.down(&undelivered, began, now);
+                self.pause.record_unavailable(&undelivered, started_at, now);
                 self.last_outage_error = Some(undelivered.message.clone());
             }
             if is_full_outage {
                 return self.window.requeue(place, now);
             }
         }
-        let verdict = attempt::verdict(self.target, &item, undelivered, &*self.context.clock);
+        let verdict = attempt::decide_verdict(self.target, &entry, undelivered, &*self.context.clock);
         match &verdict {
-            Verdict::Wait { delay, history } => self.watchdog.deferred(item.taken.id, history, now + *delay),
-            _ => self.watchdog.finished(item.taken.id),
+            Verdict::Wait { delay, history } => {
+                self.watchdog.record_deferral(entry.taken.id, history, now + *delay)
+            }
+            _ => self.watchdog.record_finished(entry.taken.id),
         }
-        self.window.end(place, Some(verdict));
+        self.window.finish_head(place, Some(verdict));
     }
 
     /// Returns whether other messages were confirmed in the second half of this attempt, or since this message's
     /// previous attempt. If so, only part of the destination is down, such as one partition, or the message itself
     /// causes the error.
-    fn others_succeeded(&self, item: &WindowEntry, began: Duration, now: Duration) -> bool {
-        let since = match (item.down_at, item.taken.history.postponed) {
+    fn others_succeeded(&self, entry: &WindowEntry, started_at: Duration, now: Duration) -> bool {
+        let since = match (entry.down_at, entry.taken.history.postponed) {
             (Some(at), _) => at,
-            (None, 0) => began + (now - began) / 2,
+            (None, 0) => started_at + (now - started_at) / 2,
             (None, times) => {
-                began.saturating_sub(self.target.policy.backoff.ceiling(times) + LEASE_RENEWAL_INTERVAL)
+                started_at.saturating_sub(self.target.policy.backoff.ceiling(times) + LEASE_RENEWAL_INTERVAL)
             }
         };
         self.last_confirmed.is_some_and(|at| at > since)
@@ -244,14 +247,16 @@ impl<'a> Dispatcher<'a> {
         if now < at {
             return Some(at);
         }
-        let shards: Vec<_> = self.usable(now).collect();
+        let shards: Vec<_> = self.usable_shards(now).collect();
         // Drop the entries of shards that are no longer usable. During a pause, nothing else would remove them.
-        for item in self.window.extract(|item| !shards.contains(&item.taken.place.shard)) {
-            self.window.end(item.taken.place, None);
+        for entry in self.window.extract_ready_heads(|entry| !shards.contains(&entry.taken.place.shard)) {
+            self.window.finish_head(entry.taken.place, None);
         }
         let StoreBatch { verdicts, skip, limit, bytes } = self.window.next_batch();
-        let is_free = |lease: &mut ShardLease| lease.surplus && !self.window.has_entries_in(lease.shard);
-        let surplus: Vec<_> = self.leases.1.extract_if(.., is_free).map(|lease| lease.shard.number).collect();
+        let is_releasable =
+            |lease: &mut ShardLease| lease.surplus && !self.window.has_entries_in(lease.shard);
+        let surplus: Vec<_> =
+            self.leases.1.extract_if(.., is_releasable).map(|lease| lease.shard.number).collect();
         let (context, queue, holder) = (self.context, &self.target.queue, self.holder);
         let take = (limit > 0 && bytes > 0 && !shards.is_empty()).then(|| Take {
             queue: queue.clone(),
@@ -262,36 +267,36 @@ impl<'a> Dispatcher<'a> {
         });
         self.poll_at = None;
         self.call = Some(Box::pin(async move {
-            if let Err(error) = finish(context, queue, verdicts.clone(), STORE_CALL_TIMEOUT).await {
+            if let Err(error) = store_verdicts(context, queue, verdicts.clone(), STORE_CALL_TIMEOUT).await {
                 return Err((error, verdicts));
             }
-            let rest = async {
+            let release_and_take = async {
                 if !surplus.is_empty() {
                     context.queue()?.release(holder, queue, Some(surplus)).await?;
                 }
                 let Some(take) = take else { return Ok(None) };
                 context.queue()?.take(take).await.map(Some)
             };
-            context.call(STORE_CALL_TIMEOUT, rest).await.map_err(|error| (error, Vec::new()))
+            context.call(STORE_CALL_TIMEOUT, release_and_take).await.map_err(|error| (error, Vec::new()))
         }));
         None
     }
 
-    fn on_call_result(&mut self, result: CallResult, issue: &str) -> Result<(), StoreError> {
+    fn on_call_result(&mut self, result: CallResult, issue_name: &str) -> Result<(), StoreError> {
         let now = self.context.clock.monotonic();
         let result = result.map_err(|(error, verdicts)| {
             self.window.restore_verdicts(verdicts);
             error
         });
         (self.call, self.no_call_before) = (None, now + MIN_CALL_INTERVAL);
-        let poll_at = match self.context.track_health(issue, result)? {
+        let poll_at = match self.context.track_health(issue_name, result)? {
             None => {
                 self.no_call_before = now + ERROR_BACKOFF;
                 Some(now)
             }
             Some(None) => None,
             Some(Some(TakenBatch { entries, more })) => {
-                self.watchdog.progressed(now);
+                self.watchdog.record_progress(now);
                 self.poll_interval = if more || !entries.is_empty() {
                     MIN_CALL_INTERVAL
                 } else {
@@ -306,30 +311,30 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Waits for the store call and the deliveries in flight, then makes one attempt to store their results.
-    async fn end(mut self, issue: &str) -> Result<(), StoreError> {
+    async fn shut_down(mut self, issue_name: &str) -> Result<(), StoreError> {
         let call = self.call.take().map(|call| timeout(&*self.context.clock, SHUTDOWN_CALL_TIMEOUT, call));
         let (result, delivered) =
             tokio::join!(OptionFuture::from(call), self.in_flight.by_ref().collect::<Vec<_>>());
-        delivered.into_iter().for_each(|delivered| self.delivered(delivered));
+        delivered.into_iter().for_each(|delivered| self.on_delivery_result(delivered));
         match result {
             // The call timed out, so its verdicts may not be stored. Later verdicts must not overtake them.
             Some(None) => return Ok(()),
             Some(Some(Err((_, verdicts)))) => self.window.restore_verdicts(verdicts),
             _ => {}
         }
-        let finished = finish(
+        let stored = store_verdicts(
             self.context,
             &self.target.queue,
             self.window.next_batch().verdicts,
             SHUTDOWN_CALL_TIMEOUT,
         )
         .await;
-        self.context.track_health(issue, finished).map(drop)
+        self.context.track_health(issue_name, stored).map(drop)
     }
 }
 
 /// Stores `verdicts`, and warns about those that were refused because another relay has taken over.
-async fn finish(
+async fn store_verdicts(
     context: &RelayContext,
     queue: &QueueName,
     verdicts: Vec<(EntryLocation, Verdict)>,

@@ -31,37 +31,37 @@ impl<'a> Pause<'a> {
         self.paused.map(|(until, _)| until)
     }
 
-    /// Records that a delivery that started at `began` found the destination down.
-    pub(super) fn down(&mut self, message: &Undelivered, began: Duration, now: Duration) {
+    /// Records that a delivery that started at `started_at` found the destination down.
+    pub(super) fn record_unavailable(&mut self, error: &Undelivered, started_at: Duration, now: Duration) {
         let destination = self.queue.as_str();
         let (until, probes) = match self.paused {
             // The delivery was already in flight when the pause began, so it does not count as a probe.
-            Some((until, probes)) if began < until => (until, probes),
+            Some((until, probes)) if started_at < until => (until, probes),
             before => {
                 let probes = before.map_or(0, |(_, probes)| probes.saturating_add(1));
                 if before.is_none() {
-                    tracing::warn!(destination, why = %message, "the destination is down; deliveries are paused and no attempts are counted");
+                    tracing::warn!(destination, why = %error, "the destination is down; deliveries are paused and no attempts are counted");
                 }
                 self.health.degrade_quietly(
                     self.issue_name(),
-                    format!("the destination {destination:?} is down: {message}"),
+                    format!("the destination {destination:?} is down: {error}"),
                 );
                 (now + jittered(self.clock, PROBE_BACKOFF.ceiling(probes + 1), 0.5..1.0), probes)
             }
         };
-        self.paused = Some((until.max(now + message.retry_after.unwrap_or_default().min(MAX_PAUSE)), probes));
+        self.paused = Some((until.max(now + error.retry_after.unwrap_or_default().min(MAX_PAUSE)), probes));
     }
 
-    /// Records that the destination responded to a delivery that started at `began`.
-    pub(super) fn up(&mut self, began: Duration) {
-        if self.paused.take_if(|(until, _)| began >= *until).is_some() {
+    /// Records that the destination responded to a delivery that started at `started_at`.
+    pub(super) fn record_response(&mut self, started_at: Duration) {
+        if self.paused.take_if(|(until, _)| started_at >= *until).is_some() {
             tracing::info!(destination = self.queue.as_str(), "the destination is available again");
             self.health.clear(&self.issue_name());
         }
     }
 
     /// Ends a long overdue pause when no message is left to probe the destination with.
-    pub(super) fn idle(&mut self, now: Duration) {
+    pub(super) fn end_if_overdue(&mut self, now: Duration) {
         if self.paused.take_if(|(until, _)| now >= *until + PROBE_BACKOFF.max).is_some() {
             self.health.clear(&self.issue_name());
         }

@@ -30,7 +30,7 @@ pub(super) struct Counters {
     summary: Mutex<Summary>,
     warned_at: Mutex<Option<Duration>>,
     sent: Metric,
-    seconds: Metric,
+    latency: Metric,
 }
 
 impl Counters {
@@ -45,7 +45,7 @@ impl Counters {
             }),
             warned_at: Mutex::default(),
             sent: metric(names::RELAY_SENT),
-            seconds: metric(names::RELAY_SECONDS),
+            latency: metric(names::RELAY_SECONDS),
             queue: queue.clone(),
         }
     }
@@ -58,20 +58,20 @@ impl Counters {
         self.lock().clone()
     }
 
-    pub(super) fn sent(&self, age: Duration) {
+    pub(super) fn record_confirmed(&self, age: Duration) {
         self.lock().sent += 1;
         self.sent.add(1);
-        self.seconds.record(age);
+        self.latency.record(age);
     }
 
-    pub(super) fn failed(&self, blame: ErrorClass) {
+    pub(super) fn record_failure(&self, error_class: ErrorClass) {
         self.lock().failed += 1;
-        let blame = format!("{blame:?}").to_lowercase();
-        metrics::counter!(names::RELAY_FAILED, "destination" => self.queue.label(), "blame" => blame)
+        let error_class = format!("{error_class:?}").to_lowercase();
+        metrics::counter!(names::RELAY_FAILED, "destination" => self.queue.label(), "blame" => error_class)
             .increment(1);
     }
 
-    pub(super) fn dead_lettered(&self, reason: &'static str) {
+    pub(super) fn record_dead_letter(&self, reason: &'static str) {
         self.lock().buried += 1;
         metrics::counter!(names::RELAY_BURIED, "destination" => self.queue.label(), "reason" => reason)
             .increment(1);
@@ -89,7 +89,7 @@ impl Counters {
         format!("stalled {}", self.queue)
     }
 
-    pub(super) fn clear(&self, health: &HealthCell) {
+    pub(super) fn clear_stalled_issue(&self, health: &HealthCell) {
         health.clear(&self.stalled_issue());
     }
 

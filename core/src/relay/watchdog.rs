@@ -9,8 +9,8 @@ use crate::health::HealthCell;
 use crate::store::queue::{EntryId, History, QueueName};
 
 /// A message is reported after this many deliveries that did not count as attempts.
-const UNCOUNTED_LIMIT: u32 = 3;
-const MAX_TRACKED: usize = 1024;
+const MAX_UNCOUNTED_DELIVERIES: u32 = 3;
+const MAX_TRACKED_MESSAGES: usize = 1024;
 
 /// Detects stalls for one destination. Dropping it clears its health issues.
 pub(super) struct Watchdog<'a> {
@@ -18,31 +18,33 @@ pub(super) struct Watchdog<'a> {
     health: &'a HealthCell,
     last_progress: Duration,
     /// Each reported message with its last error, and the time after which another relay must have taken it.
-    retried: BTreeMap<EntryId, (String, Duration)>,
+    postponed_messages: BTreeMap<EntryId, (String, Duration)>,
 }
 
 impl<'a> Watchdog<'a> {
     pub(super) const fn new(queue: &'a QueueName, health: &'a HealthCell, now: Duration) -> Self {
-        Self { queue, health, last_progress: now, retried: BTreeMap::new() }
+        Self { queue, health, last_progress: now, postponed_messages: BTreeMap::new() }
     }
 
     /// Records that the relay has read the queue, is delivering, is waiting as scheduled, or has nothing to do.
-    pub(super) const fn progressed(&mut self, now: Duration) {
+    pub(super) const fn record_progress(&mut self, now: Duration) {
         self.last_progress = now;
     }
 
     /// Records that the message will be retried at `retry_at`.
-    pub(super) fn deferred(&mut self, id: EntryId, history: &History, retry_at: Duration) {
-        if history.postponed >= UNCOUNTED_LIMIT
-            && (self.retried.len() < MAX_TRACKED || self.retried.contains_key(&id))
+    pub(super) fn record_deferral(&mut self, id: EntryId, history: &History, retry_at: Duration) {
+        if history.postponed >= MAX_UNCOUNTED_DELIVERIES
+            && (self.postponed_messages.len() < MAX_TRACKED_MESSAGES
+                || self.postponed_messages.contains_key(&id))
         {
-            self.retried.insert(id, (history.last_error.clone().unwrap_or_default(), retry_at + STALL_AFTER));
+            self.postponed_messages
+                .insert(id, (history.last_error.clone().unwrap_or_default(), retry_at + STALL_AFTER));
         }
     }
 
     /// Records that the message was confirmed or dead-lettered.
-    pub(super) fn finished(&mut self, id: EntryId) {
-        self.retried.remove(&id);
+    pub(super) fn record_finished(&mut self, id: EntryId) {
+        self.postponed_messages.remove(&id);
     }
 
     /// Updates the health issues, and should be called about once a second. `has_lease` is whether a shard's lease is
@@ -56,9 +58,9 @@ impl<'a> Watchdog<'a> {
             };
             format!("no progress for {} s, although messages for {queue:?} are due: {cause}", idle.as_secs())
         });
-        self.retried.retain(|_, (_, until)| now < *until);
-        let retries = self.retried.first_key_value().map(|(id, (error, _))| {
-            let count = self.retried.len();
+        self.postponed_messages.retain(|_, (_, until)| now < *until);
+        let retries = self.postponed_messages.first_key_value().map(|(id, (error, _))| {
+            let count = self.postponed_messages.len();
             format!("{queue:?} keeps postponing messages ({count}), such as {id}, and they block their ordering keys: {error}")
         });
         self.report(stall, retries);

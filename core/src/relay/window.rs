@@ -29,12 +29,12 @@ impl WindowEntry {
 }
 
 struct Chain {
-    items: VecDeque<WindowEntry>,
+    entries: VecDeque<WindowEntry>,
     is_stopped: bool,
 }
 
 pub(super) struct Window {
-    size: usize,
+    capacity: usize,
     chains: BTreeMap<u64, Chain>,
     /// The chains whose heads are ready for delivery.
     ready: VecDeque<u64>,
@@ -52,9 +52,9 @@ pub(super) struct StoreBatch {
 
 impl Window {
     pub(super) fn new(concurrency: usize) -> Self {
-        let size = (2 * concurrency).max(1024);
+        let capacity = (2 * concurrency).max(1024);
         Self {
-            size,
+            capacity,
             chains: BTreeMap::new(),
             ready: VecDeque::new(),
             verdicts: Vec::new(),
@@ -63,11 +63,11 @@ impl Window {
     }
 
     pub(super) fn add(&mut self, taken: Taken, now: Duration) {
-        let (order, item) = (taken.place.order, WindowEntry { taken, taken_at: now, down_at: None });
+        let (order, entry) = (taken.place.order, WindowEntry { taken, taken_at: now, down_at: None });
         match self.chains.entry(order) {
-            Entry::Occupied(chain) => chain.into_mut().items.push_back(item),
-            Entry::Vacant(free) => {
-                free.insert(Chain { items: VecDeque::from([item]), is_stopped: false });
+            Entry::Occupied(chain) => chain.into_mut().entries.push_back(entry),
+            Entry::Vacant(vacant) => {
+                vacant.insert(Chain { entries: VecDeque::from([entry]), is_stopped: false });
                 self.ready.push_back(order);
             }
         }
@@ -77,16 +77,16 @@ impl Window {
         !self.ready.is_empty()
     }
 
-    /// Returns the next ready head. The caller must hand it back with [`end`](Self::end) or
+    /// Returns the next ready head. The caller must hand it back with [`finish_head`](Self::finish_head) or
     /// [`requeue`](Self::requeue).
-    pub(super) fn next(&mut self) -> Option<WindowEntry> {
-        self.chains.get(&self.ready.pop_front()?)?.items.front().cloned()
+    pub(super) fn next_ready_head(&mut self) -> Option<WindowEntry> {
+        self.chains.get(&self.ready.pop_front()?)?.entries.front().cloned()
     }
 
     /// Moves the best probe to the front. That is the newest head that has never found the destination down, or else
     /// the head that did so longest ago. This prevents a message that always fails from being the only probe.
     pub(super) fn choose_probe(&mut self) {
-        let down_at = |order: &u64| self.chains.get(order)?.items.front()?.down_at;
+        let down_at = |order: &u64| self.chains.get(order)?.entries.front()?.down_at;
         let best = self
             .ready
             .iter()
@@ -97,12 +97,12 @@ impl Window {
         self.ready.rotate_left(best.unwrap_or_default());
     }
 
-    /// Returns all ready heads that match `wanted`. They must be handed back like those from [`next`](Self::next).
-    pub(super) fn extract(&mut self, wanted: impl Fn(&WindowEntry) -> bool) -> Vec<WindowEntry> {
+    /// Returns all ready heads that match `wanted`. They must be handed back like those from [`next_ready_head`](Self::next_ready_head).
+    pub(super) fn extract_ready_heads(&mut self, wanted: impl Fn(&WindowEntry) -> bool) -> Vec<WindowEntry> {
         let mut found = Vec::new();
         self.ready.retain(|order| {
             let head =
-                self.chains.get(order).and_then(|chain| chain.items.front()).filter(|head| wanted(head));
+                self.chains.get(order).and_then(|chain| chain.entries.front()).filter(|head| wanted(head));
             found.extend(head.cloned());
             head.is_none()
         });
@@ -111,22 +111,22 @@ impl Window {
 
     /// Makes a head ready again after its delivery found the destination down.
     pub(super) fn requeue(&mut self, head: EntryLocation, now: Duration) {
-        if let Some(item) = self.chains.get_mut(&head.order).and_then(|chain| chain.items.front_mut()) {
-            item.down_at = Some(now);
+        if let Some(entry) = self.chains.get_mut(&head.order).and_then(|chain| chain.entries.front_mut()) {
+            entry.down_at = Some(now);
         }
         self.ready.push_back(head.order);
     }
 
     /// Records the verdict for a head. Only `Done` lets the chain continue, because any other verdict must be durable
     /// first. Without a verdict, the head is read from the store again.
-    pub(super) fn end(&mut self, head: EntryLocation, verdict: Option<Verdict>) {
+    pub(super) fn finish_head(&mut self, head: EntryLocation, verdict: Option<Verdict>) {
         let Entry::Occupied(mut chain) = self.chains.entry(head.order) else { return };
         if verdict != Some(Verdict::Done) {
             (chain.get_mut().is_stopped, self.any_stopped) = (true, true);
-        } else if chain.get().items.len() == 1 {
+        } else if chain.get().entries.len() == 1 {
             chain.remove();
         } else {
-            chain.get_mut().items.pop_front();
+            chain.get_mut().entries.pop_front();
             self.ready.push_back(head.order);
         }
         self.verdicts.extend(verdict.map(|verdict| (head, verdict)));
@@ -138,15 +138,15 @@ impl Window {
     }
 
     pub(super) fn has_entries_in(&self, shard: Shard) -> bool {
-        self.items().any(|item| item.taken.place.shard == shard)
+        self.entries().any(|entry| entry.taken.place.shard == shard)
     }
 
-    fn items(&self) -> impl Iterator<Item = &WindowEntry> {
-        self.chains.values().flat_map(|chain| &chain.items)
+    fn entries(&self) -> impl Iterator<Item = &WindowEntry> {
+        self.chains.values().flat_map(|chain| &chain.entries)
     }
 
     fn bytes(&self) -> usize {
-        self.items().map(|item| item.taken.body.len()).sum()
+        self.entries().map(|entry| entry.taken.body.len()).sum()
     }
 
     /// Prepares the next store call. No other call may be in flight, and the verdicts must be stored before new
@@ -157,18 +157,21 @@ impl Window {
         }
         // A key with a backlog is delivered one entry at a time and would fill the window. Defer the key, so that the
         // store returns its entries in short runs.
-        if self.items().count() > self.size / 2 {
-            for Chain { items, .. } in self.chains.values_mut().filter(|chain| chain.items.len() > MAX_RUN) {
-                items.truncate(1);
+        if self.entries().count() > self.capacity / 2 {
+            for Chain { entries, .. } in
+                self.chains.values_mut().filter(|chain| chain.entries.len() > MAX_RUN)
+            {
+                entries.truncate(1);
                 let defer = |WindowEntry { taken, .. }: &WindowEntry| {
                     (taken.place, Verdict::Wait { delay: Duration::ZERO, history: taken.history.clone() })
                 };
-                self.verdicts.extend(items.front().map(defer));
+                self.verdicts.extend(entries.front().map(defer));
             }
         }
-        let mut skip: Vec<_> = self.items().map(|item| item.taken.place.number).collect();
+        let mut skip: Vec<_> = self.entries().map(|entry| entry.taken.place.number).collect();
         skip.sort_unstable();
-        let (limit, bytes) = (self.size.saturating_sub(skip.len()), MAX_BYTES.saturating_sub(self.bytes()));
+        let (limit, bytes) =
+            (self.capacity.saturating_sub(skip.len()), MAX_BYTES.saturating_sub(self.bytes()));
         StoreBatch { verdicts: std::mem::take(&mut self.verdicts), skip, limit, bytes }
     }
 

@@ -93,7 +93,7 @@ async fn run_with_poison_message<H: einmal::Handler>(
     lanes: Lanes,
     ids: IdSource,
     publish_panics: usize,
-    ack: bool,
+    ack_panics: bool,
 ) -> Summary {
     let policy = Policy::builder().max_attempts(1).time_limit(Duration::from_millis(20)).build().unwrap();
     let settings = Settings::new(Scope::new("panics").unwrap())
@@ -106,7 +106,7 @@ async fn run_with_poison_message<H: einmal::Handler>(
     for (offset, payload) in [b"before", POISON, b"behind"].into_iter().enumerate() {
         let position = Position::in_log("t", 0, i64::try_from(offset).unwrap());
         let delivery = Delivery::new(position, Some(Bytes::from_static(payload)));
-        let ack = MayPanic(ack && payload == POISON);
+        let ack = MayPanic(ack_panics && payload == POISON);
         send.send(Incoming { delivery, assignment: Assignment::default(), ack }).await.unwrap();
     }
     drop(send);
@@ -117,11 +117,11 @@ async fn run_ordered_and_unordered<H: einmal::Handler + Copy>(
     handler: H,
     ids: IdSource,
     publish_panics: usize,
-    ack: bool,
+    ack_panics: bool,
 ) -> [Summary; 2] {
     [
-        run_with_poison_message(handler, Lanes::Partition, ids.clone(), publish_panics, ack).await,
-        run_with_poison_message(handler, Lanes::None, ids, publish_panics, ack).await,
+        run_with_poison_message(handler, Lanes::Partition, ids.clone(), publish_panics, ack_panics).await,
+        run_with_poison_message(handler, Lanes::None, ids, publish_panics, ack_panics).await,
     ]
 }
 

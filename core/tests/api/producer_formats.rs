@@ -41,7 +41,7 @@ fn settings() -> Settings {
     Settings::new(Scope::new("s").unwrap()).dead_letters(DiscardDeadLetters)
 }
 
-async fn nothing(_: Context) -> Result<(), Failure> {
+async fn succeeds(_: Context) -> Result<(), Failure> {
     Ok(())
 }
 
@@ -94,11 +94,11 @@ fn guid_formats_are_one_id_only_when_normalized() {
 
 #[test]
 fn second_pass_runs_only_if_the_first_finds_no_id() {
-    let marked = format!("\u{feff}{EVENT}");
+    let with_bom = format!("\u{feff}{EVENT}");
     let table: [(&str, Headers<'_>, &str); 15] = [
         (EVENT, &[], "ce:4:shop:7"),
         (EVENT, &[("content-type", b"text/plain")], "ce:4:shop:7"),
-        (&marked, &[("content-type", b"application/cloudevents+json")], "ce:4:shop:7"),
+        (&with_bom, &[("content-type", b"application/cloudevents+json")], "ce:4:shop:7"),
         ("\u{feff}{\"messageId\":\"m\"}", &[ENVELOPE], "m"),
         ("", &[("NServiceBus.MessageId", b"n")], "n"),
         ("", &[("message-id", b"\xa1\x03abc")], "abc"),
@@ -119,8 +119,8 @@ fn second_pass_runs_only_if_the_first_finds_no_id() {
     let or_position = Identify::default().or(MissingIdPolicy::Position);
     assert_eq!(id(&or_position, &message(EVENT, &[("NServiceBus.MessageId", b"n")])), "t[2]@9");
     let chain = Identify::new([IdSource::json_pointer("/id"), IdSource::header("nr")]);
-    assert_eq!(id(&chain, &message(&marked, &[])), "7");
-    assert_eq!(id(&chain, &message(&marked, &[("nr", b"old")])), "old");
+    assert_eq!(id(&chain, &message(&with_bom, &[])), "7");
+    assert_eq!(id(&chain, &message(&with_bom, &[("nr", b"old")])), "old");
 }
 
 #[tokio::test]
@@ -180,7 +180,7 @@ async fn tombstones_follow_the_tombstone_policy() {
         (Tombstones::PassOver, ["passed"; 3]),
         (Tombstones::DeadLetter, ["tombstone"; 3]),
     ] {
-        let idempotent = Idempotent::new(Arc::default(), nothing, settings().tombstones(policy)).unwrap();
+        let idempotent = Idempotent::new(Arc::default(), succeeds, settings().tombstones(policy)).unwrap();
         for (delivery, expected) in [&named, &bare, &bare].into_iter().zip(expected) {
             let result = process(&idempotent, delivery).await;
             assert!(
@@ -205,7 +205,7 @@ async fn tombstones_follow_the_tombstone_policy() {
 
 #[tokio::test]
 async fn republished_mass_transit_envelope_is_a_duplicate() {
-    let sent = |id: &str, time: u32, cents: u32| {
+    let envelope = |id: &str, time: u32, cents: u32| {
         let metadata = format!(r#""messageId":"{id}","sentTime":"{time}","host":{{"processId":{time}}}"#);
         message(
             format!(r#"{{{metadata},"messageType":["urn:Paid"],"message":{{"cents":{cents}}}}}"#),
@@ -213,10 +213,10 @@ async fn republished_mass_transit_envelope_is_a_duplicate() {
         )
     };
     let store = Arc::<MemoryStore>::default();
-    let released =
-        Idempotent::new(store.clone(), nothing, settings().fingerprint(FingerprintPolicy::RawPayload));
-    assert_eq!(process(&released.unwrap(), &sent("old", 1, 5)).await, "ran");
-    let idempotent = Idempotent::new(store, nothing, settings()).unwrap();
+    let earlier_version =
+        Idempotent::new(store.clone(), succeeds, settings().fingerprint(FingerprintPolicy::RawPayload));
+    assert_eq!(process(&earlier_version.unwrap(), &envelope("old", 1, 5)).await, "ran");
+    let idempotent = Idempotent::new(store, succeeds, settings()).unwrap();
     for (id, time, cents, expected) in [
         ("new", 1, 5, "ran"),
         ("new", 2, 5, "duplicate"),
@@ -224,7 +224,7 @@ async fn republished_mass_transit_envelope_is_a_duplicate() {
         ("old", 1, 5, "duplicate"),
         ("old", 1, 6, "conflict"),
     ] {
-        assert_eq!(process(&idempotent, &sent(id, time, cents)).await, expected, "{id} {time} {cents}");
+        assert_eq!(process(&idempotent, &envelope(id, time, cents)).await, expected, "{id} {time} {cents}");
     }
 }
 
@@ -235,7 +235,7 @@ async fn recompressed_payload_is_a_duplicate_with_a_custom_fingerprint() {
         flate2::read::GzDecoder::new(&delivery.payload()?[..]).read_to_end(&mut content).unwrap();
         Some(content)
     });
-    let idempotent = Idempotent::new(Arc::default(), nothing, settings().fingerprint(unpacked)).unwrap();
+    let idempotent = Idempotent::new(Arc::default(), succeeds, settings().fingerprint(unpacked)).unwrap();
     for (payload, expected) in [
         (gzip("a", 1), "ran"),
         (gzip("a", 2), "duplicate"),

@@ -45,13 +45,13 @@ enum Step {
     Settle {
         index: Index,
         recent: bool,
-        verb: Transition,
+        transition: Transition,
     },
     SettleAgain(Index),
     /// Uses a real claim's fencing token with a claim token that was never issued.
     SettleWithUnknownToken {
         index: Index,
-        verb: Transition,
+        transition: Transition,
     },
     Forget,
     Force,
@@ -59,7 +59,7 @@ enum Step {
     Wait(u64),
 }
 
-fn verbs() -> impl Strategy<Value = Transition> {
+fn transitions() -> impl Strategy<Value = Transition> {
     let delay = prop_oneof![Just(0u64), 1..30u64].prop_map(seconds);
     let result = prop_oneof![Just(None), Just(Some("ok")), Just(Some("other")), Just(Some("too long"))];
     let reason = prop_oneof![
@@ -80,20 +80,20 @@ fn verbs() -> impl Strategy<Value = Transition> {
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let content = prop_oneof![6 => Just(Some(0u8)), 1 => Just(None), 1 => Just(Some(1u8))];
-    let which_rules = prop_oneof![5 => Just(0u8), 2 => Just(1u8), 1 => Just(2u8)];
-    let claim = (content, which_rules, any::<bool>()).prop_map(|(content, rules, started)| Step::Claim {
+    let rules_index = prop_oneof![5 => Just(0u8), 2 => Just(1u8), 1 => Just(2u8)];
+    let claim = (content, rules_index, any::<bool>()).prop_map(|(content, rules, started)| Step::Claim {
         content,
         rules,
         started,
     });
-    let settle = (any::<Index>(), prop::bool::weighted(0.7), verbs())
-        .prop_map(|(index, recent, verb)| Step::Settle { index, recent, verb });
+    let settle = (any::<Index>(), prop::bool::weighted(0.7), transitions())
+        .prop_map(|(index, recent, transition)| Step::Settle { index, recent, transition });
     let step = prop_oneof![
         10 => claim,
         2 => any::<Index>().prop_map(Step::ClaimAgain),
         12 => settle,
         3 => any::<Index>().prop_map(Step::SettleAgain),
-        1 => (any::<Index>(), verbs()).prop_map(|(index, verb)| Step::SettleWithUnknownToken { index, verb }),
+        1 => (any::<Index>(), transitions()).prop_map(|(index, transition)| Step::SettleWithUnknownToken { index, transition }),
         1 => Just(Step::Forget),
         1 => Just(Step::Force),
         1 => Just(Step::Purge),
@@ -104,7 +104,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// The key under test, its model, and all requests and claims so far.
 struct Run {
-    slot: Option<Record>,
+    stored_record: Option<Record>,
     model: Model,
     now: Timestamp,
     claims: Vec<Claim>,
@@ -116,7 +116,7 @@ struct Run {
 impl Run {
     fn new() -> Self {
         Self {
-            slot: None,
+            stored_record: None,
             model: Model::default(),
             now: Timestamp::from_micros(4_000_000_000_000_000),
             claims: Vec::new(),
@@ -126,7 +126,7 @@ impl Run {
         }
     }
 
-    fn take(&mut self, step: Step) -> Result<(), TestCaseError> {
+    fn run_step(&mut self, step: Step) -> Result<(), TestCaseError> {
         match step {
             Step::Claim { content, rules: index, started } => {
                 self.tokens += 1;
@@ -145,35 +145,35 @@ impl Run {
                 let (request, content) = index.get(&self.requests).clone();
                 self.claim(&request, content)?;
             }
-            Step::Settle { index, recent, verb } if !self.claims.is_empty() => {
+            Step::Settle { index, recent, transition } if !self.claims.is_empty() => {
                 let from = if recent { self.claims.len().saturating_sub(2) } else { 0 };
                 let claim = index.get(&self.claims[from..]).clone();
-                self.settles.push((claim.clone(), verb.clone()));
-                self.settle(&claim, &verb)?;
+                self.settles.push((claim.clone(), transition.clone()));
+                self.settle(&claim, &transition)?;
             }
             Step::SettleAgain(index) if !self.settles.is_empty() => {
-                let (claim, verb) = index.get(&self.settles).clone();
-                self.settle(&claim, &verb)?;
+                let (claim, transition) = index.get(&self.settles).clone();
+                self.settle(&claim, &transition)?;
             }
-            Step::SettleWithUnknownToken { index, verb } if !self.claims.is_empty() => {
+            Step::SettleWithUnknownToken { index, transition } if !self.claims.is_empty() => {
                 let mut claim = index.get(&self.claims).clone();
                 claim.token = Token::from_bytes([0; 16]);
-                self.settle(&claim, &verb)?;
+                self.settle(&claim, &transition)?;
             }
             Step::Forget => {
-                let (change, response) = state::forget(self.slot.as_ref(), self.now);
+                let (change, response) = state::forget(self.stored_record.as_ref(), self.now);
                 prop_assert_eq!(response, self.model.forget(self.now));
-                change.apply_to(&mut self.slot);
+                change.apply_to(&mut self.stored_record);
             }
             Step::Force => {
                 let retention = seconds(50);
                 let (change, response) =
-                    state::force(self.slot.as_ref(), self.now, self.next_fence(), retention);
+                    state::force(self.stored_record.as_ref(), self.now, self.next_fence(), retention);
                 prop_assert_eq!(response, self.model.force(self.now, retention));
-                change.apply_to(&mut self.slot);
+                change.apply_to(&mut self.stored_record);
             }
-            Step::Purge if self.slot.as_ref().is_some_and(|record| record.is_expired(self.now)) => {
-                self.slot = None;
+            Step::Purge if self.stored_record.as_ref().is_some_and(|record| record.is_expired(self.now)) => {
+                self.stored_record = None;
             }
             Step::Wait(time) => self.now = self.now.after(seconds(time)),
             _ => {}
@@ -188,9 +188,9 @@ impl Run {
 
     fn claim(&mut self, request: &ClaimRequest, content: Option<u8>) -> Result<(), TestCaseError> {
         let (now, next_fence) = (self.now, self.next_fence());
-        let live_before = self.model.live(now);
+        let live_before = self.model.live_owner(now);
         let highest_before = self.model.highest_fence;
-        let (change, response) = state::claim(self.slot.as_ref(), request, now, next_fence);
+        let (change, response) = state::claim(self.stored_record.as_ref(), request, now, next_fence);
         let expected = self.model.claim(request, content, now);
         prop_assert_eq!(to_expected(&response), expected);
 
@@ -218,29 +218,33 @@ impl Run {
         if !matches!(response, ClaimAnswer::Acquired(_)) {
             prop_assert_eq!(&change, &state::Change::Keep, "a claim that is not acquired writes nothing");
         }
-        change.apply_to(&mut self.slot);
+        change.apply_to(&mut self.stored_record);
         Ok(())
     }
 
-    fn settle(&mut self, claim: &Claim, verb: &Transition) -> Result<(), TestCaseError> {
-        let (change, response) = state::settle(self.slot.as_ref(), claim, verb, self.now, MAX_RESULT);
-        match (self.model.settle(claim, verb, self.now), response) {
+    fn settle(&mut self, claim: &Claim, transition: &Transition) -> Result<(), TestCaseError> {
+        let (change, response) =
+            state::settle(self.stored_record.as_ref(), claim, transition, self.now, MAX_RESULT);
+        match (self.model.settle(claim, transition, self.now), response) {
             (Ok(expected), SettleAnswer::Applied(standing)) => prop_assert_eq!(standing, expected),
             (Err(expected), SettleAnswer::Refused(refusal)) => {
                 prop_assert_eq!(refusal, expected);
                 prop_assert_eq!(&change, &state::Change::Keep, "a refused owner changes nothing");
             }
             (expected, response) => {
-                return Err(TestCaseError::fail(format!("{response:?} to {verb:?}, expected {expected:?}")));
+                return Err(TestCaseError::fail(format!(
+                    "{response:?} to {transition:?}, expected {expected:?}"
+                )));
             }
         }
-        change.apply_to(&mut self.slot);
-        if matches!(verb, Transition::Started | Transition::Renew) {
+        change.apply_to(&mut self.stored_record);
+        if matches!(transition, Transition::Started | Transition::Renew) {
             return Ok(());
         }
         // An immediate retry must get the same response and change nothing.
-        let (change, again) = state::settle(self.slot.as_ref(), claim, verb, self.now, MAX_RESULT);
-        let expected = self.model.settle(claim, verb, self.now);
+        let (change, again) =
+            state::settle(self.stored_record.as_ref(), claim, transition, self.now, MAX_RESULT);
+        let expected = self.model.settle(claim, transition, self.now);
         prop_assert_eq!(matches!(again, SettleAnswer::Applied(_)), expected.is_ok());
         prop_assert_eq!(change, state::Change::Keep, "a retried request must change nothing");
         Ok(())
@@ -248,12 +252,12 @@ impl Run {
 
     /// Checks the invariants that must hold for every record at all times.
     fn check_record(&self) -> Result<(), TestCaseError> {
-        let Some(record) = &self.slot else { return Ok(()) };
+        let Some(record) = &self.stored_record else { return Ok(()) };
         prop_assert!(record.expires_at < Timestamp::MAX, "every record must expire");
         prop_assert!(!(record.is_live(self.now) && record.is_expired(self.now)), "a live claim expired");
         prop_assert!(record.generation <= record.fence);
         prop_assert!(record.fence.get() <= self.model.highest_fence);
-        prop_assert_eq!(record.is_live(self.now), self.model.live(self.now).is_some());
+        prop_assert_eq!(record.is_live(self.now), self.model.live_owner(self.now).is_some());
         if let Some(operation) = self.model.operation.as_ref().filter(|_| !record.is_expired(self.now)) {
             prop_assert_eq!(record.counters, operation.counters());
             prop_assert_eq!(record.expires_at, operation.expires_at);
@@ -292,7 +296,7 @@ proptest! {
     fn state_machine_matches_the_model_for_any_call_sequence(steps in steps()) {
         let mut run = Run::new();
         for step in steps {
-            run.take(step)?;
+            run.run_step(step)?;
         }
     }
 
@@ -302,14 +306,14 @@ proptest! {
     fn low_fencing_token_from_the_store_is_raised(given in 0..20u64, stored in 1..20u64) {
         let mut run = Run::new();
         run.model.highest_fence = stored - 1;
-        run.take(Step::Claim { content: None, rules: 0, started: false })?;
+        run.run_step(Step::Claim { content: None, rules: 0, started: false })?;
         let mut request = run.requests[0].0.clone();
         request.token = Token::from_bytes([99; 16]);
         let later = run.now.after(seconds(31));
-        let (_, response) = state::claim(run.slot.as_ref(), &request, later, Fence::new(given));
+        let (_, response) = state::claim(run.stored_record.as_ref(), &request, later, Fence::new(given));
         let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
         prop_assert_eq!(claim.fence.get(), given.max(stored + 1));
-        let (_, forced) = state::force(run.slot.as_ref(), later, Fence::new(given), seconds(1));
+        let (_, forced) = state::force(run.stored_record.as_ref(), later, Fence::new(given), seconds(1));
         prop_assert_eq!(forced, ForceAnswer::Forced(Fence::new(given.max(stored + 1))));
     }
 }
@@ -318,7 +322,7 @@ proptest! {
 /// as a crash, but only if the handler had started, which an isolated claim must record separately.
 #[test]
 fn two_interruptions_lead_to_isolation_and_then_to_a_crash_loop() {
-    let mut slot = None;
+    let mut stored_record = None;
     let mut now = Timestamp::from_micros(1);
     let mut claim = |record_start: bool| {
         let request = ClaimRequest {
@@ -329,12 +333,13 @@ fn two_interruptions_lead_to_isolation_and_then_to_a_crash_loop() {
             started: true,
             group: None,
         };
-        let (change, response) = state::claim(slot.as_ref(), &request, now, Fence::new(1));
-        change.apply_to(&mut slot);
+        let (change, response) = state::claim(stored_record.as_ref(), &request, now, Fence::new(1));
+        change.apply_to(&mut stored_record);
         let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
         if record_start {
-            let (change, _) = state::settle(slot.as_ref(), &claim, &Transition::Started, now, usize::MAX);
-            change.apply_to(&mut slot);
+            let (change, _) =
+                state::settle(stored_record.as_ref(), &claim, &Transition::Started, now, usize::MAX);
+            change.apply_to(&mut stored_record);
         }
         now = now.after(request.rules.lease);
         claim

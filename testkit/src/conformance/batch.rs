@@ -13,37 +13,37 @@ pub async fn batch_responses_are_in_request_order<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     assert_eq!(test.store.claim_many(vec![]).await.len(), 0);
     assert_eq!(test.store.settle_many(vec![]).await.len(), 0);
-    test.done("completed", "r").await;
-    test.dead_lettered("failed").await;
+    test.run_to_completion("completed", "r").await;
+    test.run_to_dead_letter("failed").await;
     test.start("live").await;
     let waiting = test.start("waiting").await;
-    test.apply(&waiting, retry(test.delay())).await;
-    test.send(test.with_content("content", "mine")).await;
+    test.apply(&waiting, retryable_failure(test.delay())).await;
+    test.send_claim(test.request_with_content("content", "mine")).await;
     let ids = ["new", "completed", "live", "failed", "waiting", "newer"];
     let mut requests: Vec<ClaimRequest> = ids.iter().map(|id| test.request(id)).collect();
-    requests.push(test.with_content("content", "other"));
+    requests.push(test.request_with_content("content", "other"));
     let responses: Vec<ClaimAnswer> =
         test.store.claim_many(requests).await.into_iter().map(Result::unwrap).collect();
     let [new, done, live, dead_lettered, waiting, newer, content] = responses.try_into().unwrap();
-    let (new, newer) = (acquired(new), acquired(newer));
+    let (new, newer) = (expect_acquired(new), expect_acquired(newer));
     assert_eq!((new.key.id().as_str(), newer.key.id().as_str()), ("new", "newer"));
-    completed(done);
-    in_progress(live);
-    failed(dead_lettered);
-    not_yet(waiting);
+    expect_completed(done);
+    expect_in_progress(live);
+    expect_failed(dead_lettered);
+    expect_not_yet(waiting);
     assert_eq!(content, ClaimAnswer::Conflict);
 
     let settles = vec![
-        settle_request(&newer, complete("r"), None),
+        settle_request(&newer, completion("r"), None),
         settle_request(&new, Transition::DeadLettered, None),
-        settle_request(&new, retry(test.delay()), None),
+        settle_request(&new, retryable_failure(test.delay()), None),
     ];
     let responses: Vec<SettleAnswer> =
         test.store.settle_many(settles).await.into_iter().map(Result::unwrap).collect();
     let [first, second, third] = responses.try_into().unwrap();
-    assert_eq!(applied(first), Standing::Completed);
-    assert_eq!(refused(second), Refusal::AlreadyEnded);
-    released(applied(third));
+    assert_eq!(expect_applied(first), Standing::Completed);
+    assert_eq!(expect_refused(second), Refusal::AlreadyEnded);
+    expect_released(expect_applied(third));
 }
 
 /// Requests for the same key in one batch are handled like separate calls, in order.
@@ -54,13 +54,19 @@ pub async fn repeated_key_in_a_batch_is_handled_sequentially<H: Harness>(harness
     let responses: Vec<ClaimAnswer> =
         test.store.claim_many(batch).await.into_iter().map(Result::unwrap).collect();
     let [first, second, third, fourth] = responses.try_into().unwrap();
-    let claim = acquired(first);
-    in_progress(second);
-    assert_eq!(acquired(third), claim, "a retried request must return the same claim");
-    in_progress(fourth);
+    let claim = expect_acquired(first);
+    expect_in_progress(second);
+    assert_eq!(expect_acquired(third), claim, "a retried request must return the same claim");
+    expect_in_progress(fourth);
 
-    let verbs = [Transition::Renew, complete("r"), complete("r"), retry(test.delay()), Transition::Renew];
-    let batch = verbs.into_iter().map(|verb| settle_request(&claim, verb, None)).collect();
+    let transitions = [
+        Transition::Renew,
+        completion("r"),
+        completion("r"),
+        retryable_failure(test.delay()),
+        Transition::Renew,
+    ];
+    let batch = transitions.into_iter().map(|transition| settle_request(&claim, transition, None)).collect();
     let responses: Vec<SettleAnswer> =
         test.store.settle_many(batch).await.into_iter().map(Result::unwrap).collect();
     let ended = SettleAnswer::Refused(Refusal::AlreadyEnded);
@@ -80,9 +86,9 @@ pub async fn blocked_claim_stops_its_group<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.start("live").await;
     let waiting = test.start("waiting").await;
-    test.apply(&waiting, retry(test.delay())).await;
-    let pending = test.pending_dead_letter("pending").await;
-    test.apply(&pending, release()).await;
+    test.apply(&waiting, retryable_failure(test.delay())).await;
+    let pending = test.run_to_pending_dead_letter("pending").await;
+    test.apply(&pending, immediate_release()).await;
     for stop in ["live", "waiting", "pending"] {
         let id = |name: &str| format!("{stop} {name}");
         let batch = vec![
@@ -98,7 +104,7 @@ pub async fn blocked_claim_stops_its_group<H: Harness>(harness: &H) {
             test.store.claim_many(batch).await.into_iter().map(Result::unwrap).collect();
         let [a1, _, b1, a2, free, a3, b2] = responses.try_into().unwrap();
         for response in [a1, b1, free, b2] {
-            acquired(response);
+            expect_acquired(response);
         }
         assert_eq!((a2, a3), (ClaimAnswer::Behind, ClaimAnswer::Behind), "{stop}");
         assert_eq!(test.phase(&id("a2")).await, "absent", "{stop}");
@@ -108,19 +114,19 @@ pub async fn blocked_claim_stops_its_group<H: Harness>(harness: &H) {
 /// A stored outcome or a conflict does not stop its group, so a lane continues past both.
 pub async fn outcomes_do_not_stop_a_group<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    test.done("completed", "r").await;
-    test.dead_lettered("failed").await;
-    let claim = acquired(test.send(test.with_content("content", "mine")).await);
-    test.apply(&claim, complete("r")).await;
+    test.run_to_completion("completed", "r").await;
+    test.run_to_dead_letter("failed").await;
+    let claim = expect_acquired(test.send_claim(test.request_with_content("content", "mine")).await);
+    test.apply(&claim, completion("r")).await;
     let batch = vec![
         grouped(test.request("completed"), 1),
         grouped(test.request("failed"), 1),
-        grouped(test.with_content("content", "other"), 1),
+        grouped(test.request_with_content("content", "other"), 1),
         grouped(test.request("new"), 1),
     ];
     let mut responses: Vec<ClaimAnswer> =
         test.store.claim_many(batch).await.into_iter().map(Result::unwrap).collect();
-    acquired(responses.pop().unwrap());
+    expect_acquired(responses.pop().unwrap());
     assert_eq!(responses.pop(), Some(ClaimAnswer::Conflict));
 }
 
@@ -138,25 +144,25 @@ pub async fn refused_write_stops_its_group<H: Harness>(harness: &H) {
         test.start("f").await,
     ];
     let batch = vec![
-        settle_request(&one, complete("r"), Some(1)),
-        settle_request(&stale, complete("r"), Some(1)),
-        settle_request(&two, complete("r"), Some(1)),
-        settle_request(&other, complete("r"), Some(2)),
-        settle_request(&free, complete("r"), None),
-        settle_request(&three, retry(test.delay()), Some(1)),
+        settle_request(&one, completion("r"), Some(1)),
+        settle_request(&stale, completion("r"), Some(1)),
+        settle_request(&two, completion("r"), Some(1)),
+        settle_request(&other, completion("r"), Some(2)),
+        settle_request(&free, completion("r"), None),
+        settle_request(&three, retryable_failure(test.delay()), Some(1)),
     ];
     let responses: Vec<SettleAnswer> =
         test.store.settle_many(batch).await.into_iter().map(Result::unwrap).collect();
     let [first, second, third, fourth, fifth, sixth] = responses.try_into().unwrap();
-    assert_eq!(refused(second), Refusal::TakenOver);
-    assert_eq!((refused(third), refused(sixth)), (Refusal::Behind, Refusal::Behind));
+    assert_eq!(expect_refused(second), Refusal::TakenOver);
+    assert_eq!((expect_refused(third), expect_refused(sixth)), (Refusal::Behind, Refusal::Behind));
     for response in [first, fourth, fifth] {
-        assert_eq!(applied(response), Standing::Completed);
+        assert_eq!(expect_applied(response), Standing::Completed);
     }
-    in_progress(test.claim("2").await);
+    expect_in_progress(test.claim("2").await);
     assert_eq!(test.record("3").await.unwrap().counters.failures, 0);
     assert_eq!(
-        test.apply(&two, complete("r")).await,
+        test.apply(&two, completion("r")).await,
         Standing::Completed,
         "the skipped claim must still be held"
     );
@@ -166,8 +172,8 @@ pub async fn refused_write_stops_its_group<H: Harness>(harness: &H) {
 /// own group, not the rest of the batch.
 pub async fn undecodable_record_fails_only_its_own_key<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    test.done("bad", "r").await;
-    test.done("good", "r").await;
+    test.run_to_completion("bad", "r").await;
+    test.run_to_completion("good", "r").await;
     if !harness.damage(&test.store, &key("scope", "bad")).await {
         return;
     }
@@ -180,9 +186,9 @@ pub async fn undecodable_record_fails_only_its_own_key<H: Harness>(harness: &H) 
             grouped(test.request(&id("behind")), 1),
         ];
         let [good, bad, new, behind] = test.store.claim_many(batch).await.try_into().unwrap();
-        completed(good.unwrap());
+        expect_completed(good.unwrap());
         assert_eq!(bad.unwrap_err().kind(), StoreErrorKind::Undecodable);
-        acquired(new.unwrap());
+        expect_acquired(new.unwrap());
         assert_eq!(behind.unwrap(), ClaimAnswer::Behind);
         let read = test.store.get(&key("scope", "bad")).await;
         assert_eq!(read.unwrap_err().kind(), StoreErrorKind::Undecodable);

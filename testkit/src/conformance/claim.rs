@@ -12,7 +12,7 @@ pub use crate::released_names::claim::*;
 pub async fn absent_key_is_acquired<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let request = test.request("m");
-    let claim = acquired(test.send(request.clone()).await);
+    let claim = expect_acquired(test.send_claim(request.clone()).await);
     assert_eq!((&claim.key, claim.token, claim.rules), (&request.key, request.token, request.rules));
     assert_eq!((claim.stage.clone(), claim.counters), (Stage::Run, Counters::default()));
     assert!(!claim.interrupted && !claim.alone);
@@ -24,10 +24,10 @@ pub async fn absent_key_is_acquired<H: Harness>(harness: &H) {
 pub async fn live_claim_returns_in_progress<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.acquire("m").await;
-    let first = in_progress(test.claim("m").await);
+    let first = expect_in_progress(test.claim("m").await);
     assert!(!first.is_zero() && first <= test.rules.lease, "{first:?}");
     test.advance(test.rules.lease / 2).await;
-    let later = in_progress(test.claim("m").await);
+    let later = expect_in_progress(test.claim("m").await);
     assert!(!later.is_zero() && later <= test.rules.lease / 2, "{later:?}");
     assert_eq!(test.phase("m").await, "in_progress");
 }
@@ -38,7 +38,7 @@ pub async fn retry_after_is_capped_at_the_requested_lease<H: Harness>(harness: &
     test.acquire("m").await;
     let mut request = test.request("m");
     request.rules.lease = test.rules.lease / 10;
-    let retry_after = in_progress(test.send(request.clone()).await);
+    let retry_after = expect_in_progress(test.send_claim(request.clone()).await);
     assert!(!retry_after.is_zero() && retry_after <= request.rules.lease, "{retry_after:?}");
 }
 
@@ -46,29 +46,29 @@ pub async fn retry_after_is_capped_at_the_requested_lease<H: Harness>(harness: &
 /// attempt is counted, and the lease is renewed.
 pub async fn retried_claim_returns_the_same_claim<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let request = test.starting("m");
-    let first = acquired(test.send(request.clone()).await);
+    let request = test.started_request("m");
+    let first = expect_acquired(test.send_claim(request.clone()).await);
     test.advance(test.rules.lease * 3 / 4).await;
-    assert_eq!(acquired(test.send(request.clone()).await), first);
+    assert_eq!(expect_acquired(test.send_claim(request.clone()).await), first);
     test.advance(test.rules.lease / 2).await;
-    in_progress(test.claim("m").await);
+    expect_in_progress(test.claim("m").await);
     test.expire_leases().await;
     assert_eq!(
-        acquired(test.send(request).await),
+        expect_acquired(test.send_claim(request).await),
         first,
         "the lease has expired, but the key was not taken over"
     );
     assert_eq!(test.record("m").await.unwrap().counters, Counters::default());
-    assert_eq!(test.apply(&first, complete("r")).await, Standing::Completed);
+    assert_eq!(test.apply(&first, completion("r")).await, Standing::Completed);
 }
 
 /// If a claim request is retried after the claim has completed, it returns the outcome.
 pub async fn retried_claim_returns_the_outcome_after_completion<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let request = test.starting("m");
-    let claim = acquired(test.send(request.clone()).await);
-    test.apply(&claim, complete("r")).await;
-    completed(test.send(request).await);
+    let request = test.started_request("m");
+    let claim = expect_acquired(test.send_claim(request.clone()).await);
+    test.apply(&claim, completion("r")).await;
+    expect_completed(test.send_claim(request).await);
 }
 
 /// A claim that is not renewed can be taken over as soon as its lease expires, and no earlier. The retention does not
@@ -77,7 +77,7 @@ pub async fn expired_lease_is_taken_over<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let first = test.acquire("m").await;
     test.advance(test.rules.lease / 2).await;
-    in_progress(test.claim("m").await);
+    expect_in_progress(test.claim("m").await);
     test.advance(test.rules.lease / 2).await;
     let second = test.acquire("m").await;
     assert!(second.fence > first.fence, "{} then {}", first.fence, second.fence);
@@ -89,12 +89,12 @@ pub async fn expired_lease_is_taken_over<H: Harness>(harness: &H) {
 pub async fn second_claim_by_same_worker_gets_a_new_fence<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let first = test.acquire("m").await;
-    in_progress(test.claim("m").await);
+    expect_in_progress(test.claim("m").await);
     test.expire_leases().await;
     let second = test.acquire("m").await;
     assert!(second.fence > first.fence && second.token != first.token);
-    assert_eq!(test.refuse(&first, complete("old")).await, Refusal::TakenOver);
-    assert_eq!(test.apply(&second, complete("new")).await, Standing::Completed);
+    assert_eq!(test.expect_refusal(&first, completion("old")).await, Refusal::TakenOver);
+    assert_eq!(test.apply(&second, completion("new")).await, Standing::Completed);
 }
 
 /// After a takeover, the previous owner cannot complete, fail, renew, start or release the key. Each refusal leaves
@@ -105,21 +105,25 @@ pub async fn stale_owner_changes_nothing<H: Harness>(harness: &H) {
     test.expire_leases().await;
     let owner = test.start("m").await;
     let before = test.record("m").await;
-    let verbs = [
-        complete("stale"),
-        retry(test.delay()),
-        reject("stale"),
+    let transitions = [
+        completion("stale"),
+        retryable_failure(test.delay()),
+        rejection("stale"),
         Transition::Renew,
         Transition::Started,
-        release(),
+        immediate_release(),
     ];
-    for verb in verbs.into_iter().chain([Transition::DeadLettered]) {
-        assert_eq!(test.refuse(&stale, verb.clone()).await, Refusal::TakenOver, "{verb:?}");
-        assert_eq!(test.record("m").await, before, "{verb:?}");
+    for transition in transitions.into_iter().chain([Transition::DeadLettered]) {
+        assert_eq!(
+            test.expect_refusal(&stale, transition.clone()).await,
+            Refusal::TakenOver,
+            "{transition:?}"
+        );
+        assert_eq!(test.record("m").await, before, "{transition:?}");
     }
-    test.apply(&owner, complete("owner")).await;
-    assert_eq!(test.refuse(&stale, complete("stale")).await, Refusal::TakenOver);
-    assert_eq!(completed(test.claim("m").await).result.bytes().unwrap(), "owner");
+    test.apply(&owner, completion("owner")).await;
+    assert_eq!(test.expect_refusal(&stale, completion("stale")).await, Refusal::TakenOver);
+    assert_eq!(expect_completed(test.claim("m").await).result.bytes().unwrap(), "owner");
 }
 
 /// A write must present both the claim's token *and* its fencing token.
@@ -128,13 +132,13 @@ pub async fn token_and_fence_are_both_compared<H: Harness>(harness: &H) {
     let claim = test.acquire("m").await;
     let mut other_token = claim.clone();
     other_token.token = test.request("m").token;
-    test.refuse(&other_token, complete("x")).await;
+    test.expect_refusal(&other_token, completion("x")).await;
     for fence in [claim.fence.get() - 1, claim.fence.get() + 1] {
         let mut other_fence = claim.clone();
         other_fence.fence = einmal::claim::Fence::new(fence);
-        test.refuse(&other_fence, complete("x")).await;
+        test.expect_refusal(&other_fence, completion("x")).await;
     }
-    assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
+    assert_eq!(test.apply(&claim, completion("r")).await, Standing::Completed);
 }
 
 /// The owner of an expired lease can still write until the key is taken over, because no other handler has run.
@@ -142,8 +146,8 @@ pub async fn late_write_is_applied_if_not_taken_over<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
     test.expire_leases().await;
-    assert_eq!(test.apply(&claim, complete("late")).await, Standing::Completed);
-    assert_eq!(completed(test.claim("m").await).attempt, 1);
+    assert_eq!(test.apply(&claim, completion("late")).await, Standing::Completed);
+    assert_eq!(expect_completed(test.claim("m").await).attempt, 1);
 }
 
 /// A write for a key that was never claimed is refused.
@@ -151,7 +155,7 @@ pub async fn write_to_unknown_key_is_superseded<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut claim = test.acquire("m").await;
     claim.key = key("scope", "other");
-    assert_eq!(test.refuse(&claim, complete("x")).await, Refusal::Superseded);
+    assert_eq!(test.expect_refusal(&claim, completion("x")).await, Refusal::Superseded);
     assert_eq!(test.phase("other").await, "absent");
 }
 
@@ -160,24 +164,28 @@ pub async fn conflict_in_every_state<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let states = ["live", "lapsed", "released", "completed", "pending", "publishing", "failed"];
     for state in states {
-        let claim = acquired(test.send(test.with_content(state, "mine")).await);
+        let claim = expect_acquired(test.send_claim(test.request_with_content(state, "mine")).await);
         match state {
-            "released" => drop(test.apply(&claim, release()).await),
-            "completed" => drop(test.apply(&claim, complete("r")).await),
-            "pending" | "publishing" | "failed" => drop(test.apply(&claim, reject("no")).await),
+            "released" => drop(test.apply(&claim, immediate_release()).await),
+            "completed" => drop(test.apply(&claim, completion("r")).await),
+            "pending" | "publishing" | "failed" => drop(test.apply(&claim, rejection("no")).await),
             _ => {}
         }
         match state {
             "lapsed" => test.expire_leases().await,
-            "pending" => drop(test.apply(&claim, release()).await),
+            "pending" => drop(test.apply(&claim, immediate_release()).await),
             "failed" => drop(test.apply(&claim, Transition::DeadLettered).await),
             _ => {}
         }
         let before = test.record(state).await;
-        let response = test.send(test.with_content(state, "other")).await;
+        let response = test.send_claim(test.request_with_content(state, "other")).await;
         assert_eq!(response, ClaimAnswer::Conflict, "{state}");
         assert_eq!(test.record(state).await, before, "{state}");
-        assert_ne!(test.send(test.with_content(state, "mine")).await, ClaimAnswer::Conflict, "{state}");
+        assert_ne!(
+            test.send_claim(test.request_with_content(state, "mine")).await,
+            ClaimAnswer::Conflict,
+            "{state}"
+        );
     }
 }
 
@@ -185,25 +193,25 @@ pub async fn conflict_in_every_state<H: Harness>(harness: &H) {
 pub async fn first_fingerprint_is_stored<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.acquire("m").await;
-    test.apply(&claim, release()).await;
-    let claim = acquired(test.send(test.with_content("m", "mine")).await);
+    test.apply(&claim, immediate_release()).await;
+    let claim = expect_acquired(test.send_claim(test.request_with_content("m", "mine")).await);
     assert_eq!(test.record("m").await.unwrap().fingerprint, Some(fingerprint_of("mine")));
-    test.apply(&claim, release()).await;
+    test.apply(&claim, immediate_release()).await;
     let claim = test.acquire("m").await;
-    test.apply(&claim, release()).await;
-    assert_eq!(test.send(test.with_content("m", "other")).await, ClaimAnswer::Conflict);
+    test.apply(&claim, immediate_release()).await;
+    assert_eq!(test.send_claim(test.request_with_content("m", "other")).await, ClaimAnswer::Conflict);
 }
 
 /// The fingerprint survives releases and takeovers, so a later attempt cannot run with different content.
 pub async fn fingerprint_survives_release_and_take_over<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let claim = acquired(test.send(test.with_content("m", "mine")).await);
-    test.apply(&claim, retry(test.delay())).await;
-    assert_eq!(test.send(test.with_content("m", "other")).await, ClaimAnswer::Conflict);
+    let claim = expect_acquired(test.send_claim(test.request_with_content("m", "mine")).await);
+    test.apply(&claim, retryable_failure(test.delay())).await;
+    assert_eq!(test.send_claim(test.request_with_content("m", "other")).await, ClaimAnswer::Conflict);
     test.advance(test.delay()).await;
-    acquired(test.send(test.with_content("m", "mine")).await);
+    expect_acquired(test.send_claim(test.request_with_content("m", "mine")).await);
     test.expire_leases().await;
-    assert_eq!(test.send(test.with_content("m", "other")).await, ClaimAnswer::Conflict);
+    assert_eq!(test.send_claim(test.request_with_content("m", "other")).await, ClaimAnswer::Conflict);
 }
 
 /// Fingerprints of different versions are not compared, so old records still deduplicate after the fingerprint rule
@@ -214,9 +222,9 @@ pub async fn fingerprints_of_two_versions_are_not_compared<H: Harness>(harness: 
         fingerprint: Some(Fingerprint::custom(version, &[version])),
         ..test.request("m")
     };
-    let claim = acquired(test.send(versioned(200)).await);
-    test.apply(&claim, complete("r")).await;
-    completed(test.send(versioned(201)).await);
+    let claim = expect_acquired(test.send_claim(versioned(200)).await);
+    test.apply(&claim, completion("r")).await;
+    expect_completed(test.send_claim(versioned(201)).await);
 }
 
 /// A jump of the host's wall clock, in either direction, neither expires a lease nor extends a wait.
@@ -227,7 +235,7 @@ pub async fn wall_clock_jump_does_not_expire_a_lease<H: Harness>(harness: &H) {
         if !harness.step_wall(seconds).await {
             return;
         }
-        let retry_after = in_progress(test.claim("m").await);
+        let retry_after = expect_in_progress(test.claim("m").await);
         assert!(!retry_after.is_zero() && retry_after <= test.rules.lease, "{seconds}: {retry_after:?}");
     }
     test.expire_leases().await;

@@ -22,7 +22,7 @@ pub async fn claim_is_atomic<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let rounds = (0..TASKS).map(|_| (0..IDS).map(|n| vec![test.request(&n.to_string())]).collect());
     let rounds: Vec<Vec<_>> = rounds.collect();
-    count_acquired(test.store, rounds, IDS).await;
+    assert_each_acquired_once(test.store, rounds, IDS).await;
 }
 
 /// When many tasks claim batches of the same IDs in different orders, each ID is acquired once and no batches
@@ -35,12 +35,12 @@ pub async fn batch_claim_is_atomic<H: Harness>(harness: &H) {
     };
     let rounds = (0..TASKS).map(|task| (0..ROUNDS).map(|round| batch(round, task)).collect());
     let rounds: Vec<Vec<_>> = rounds.collect();
-    count_acquired(test.store, rounds, ROUNDS * IDS).await;
+    assert_each_acquired_once(test.store, rounds, ROUNDS * IDS).await;
 }
 
 /// Runs the tasks concurrently and asserts that each of `ids` keys is acquired exactly once. The tasks start each
 /// batch together.
-async fn count_acquired<S: DedupStore>(
+async fn assert_each_acquired_once<S: DedupStore>(
     store: S,
     tasks: Vec<Vec<Vec<einmal::claim::ClaimRequest>>>,
     ids: usize,
@@ -74,8 +74,8 @@ async fn count_acquired<S: DedupStore>(
         }
     }
     assert_eq!(times.len(), ids);
-    let more: Vec<_> = times.into_iter().filter(|(_, times)| *times != 1).collect();
-    assert_eq!(more, [], "acquired more than once");
+    let acquired_repeatedly: Vec<_> = times.into_iter().filter(|(_, times)| *times != 1).collect();
+    assert_eq!(acquired_repeatedly, [], "acquired more than once");
     store
 }
 
@@ -83,12 +83,12 @@ async fn count_acquired<S: DedupStore>(
 pub async fn take_over_is_atomic<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let ids: Vec<String> = (0..IDS).map(|n| n.to_string()).collect();
-    let claims = test.store.claim_many(ids.iter().map(|id| test.starting(id)).collect()).await;
-    claims.into_iter().for_each(|claim| drop(acquired(claim.unwrap())));
+    let claims = test.store.claim_many(ids.iter().map(|id| test.started_request(id)).collect()).await;
+    claims.into_iter().for_each(|claim| drop(expect_acquired(claim.unwrap())));
     test.expire_leases().await;
     let rounds = (0..TASKS).map(|_| ids.iter().map(|id| vec![test.request(id)]).collect());
     let rounds: Vec<Vec<_>> = rounds.collect();
-    let store = count_acquired(test.store, rounds, IDS).await;
+    let store = assert_each_acquired_once(test.store, rounds, IDS).await;
     for id in ids {
         let record = store.get(&key("scope", &id)).await.unwrap().unwrap();
         assert_eq!(record.counters.interruptions, 1);
@@ -99,15 +99,15 @@ pub async fn take_over_is_atomic<H: Harness>(harness: &H) {
 pub async fn concurrent_identical_writes_are_applied_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claims = [test.start("completed").await, test.start("failed").await];
-    let verbs = [complete("r"), retry(test.delay())];
+    let transitions = [completion("r"), retryable_failure(test.delay())];
     let store = Arc::new(test.store);
-    for (claim, verb) in claims.iter().zip(verbs) {
+    for (claim, transition) in claims.iter().zip(transitions) {
         let tasks = (0..TASKS).map(|_| {
-            let (store, claim, verb) = (Arc::clone(&store), claim.clone(), verb.clone());
-            tokio::spawn(async move { store.settle(&claim, verb).await.unwrap() })
+            let (store, claim, transition) = (Arc::clone(&store), claim.clone(), transition.clone());
+            tokio::spawn(async move { store.settle(&claim, transition).await.unwrap() })
         });
         for response in join_all(tasks).await {
-            let standing = applied(response.unwrap());
+            let standing = expect_applied(response.unwrap());
             assert!(matches!(standing, Standing::Completed | Standing::Released { .. }), "{standing:?}");
         }
     }
@@ -120,11 +120,12 @@ pub async fn concurrent_conflicting_writes_have_one_winner<H: Harness>(harness: 
     let test = Fixture::open(harness).await;
     for n in 0..IDS {
         let claim = test.start(&n.to_string()).await;
-        let (done, free) = tokio::join!(test.settle(&claim, complete("r")), test.settle(&claim, release()));
-        let applied = |response: &SettleAnswer| matches!(response, SettleAnswer::Applied(_));
-        assert!(applied(&done) != applied(&free), "{done:?} and {free:?}");
+        let (done, free) =
+            tokio::join!(test.settle(&claim, completion("r")), test.settle(&claim, immediate_release()));
+        let is_applied = |response: &SettleAnswer| matches!(response, SettleAnswer::Applied(_));
+        assert!(is_applied(&done) != is_applied(&free), "{done:?} and {free:?}");
         let phase = test.phase(&n.to_string()).await;
-        assert_eq!(phase, if applied(&done) { "completed" } else { "released" });
+        assert_eq!(phase, if is_applied(&done) { "completed" } else { "released" });
     }
 }
 
@@ -139,15 +140,15 @@ pub async fn two_processes_share_one_claim<H: Harness>(harness: &H) {
     );
     let Some(other) = another else { return };
     let claim = test.start("m").await;
-    in_progress(other.claim(test.request("m")).await.unwrap());
-    test.apply(&claim, complete("r")).await;
-    completed(other.claim(test.request("m")).await.unwrap());
+    expect_in_progress(other.claim(test.request("m")).await.unwrap());
+    test.apply(&claim, completion("r")).await;
+    expect_completed(other.claim(test.request("m")).await.unwrap());
     let ids = 0..IDS;
     let batches = || ids.clone().map(|n| test.request(&format!("both {n}"))).collect::<Vec<_>>();
     let (ours, theirs) = tokio::join!(test.store.claim_many(batches()), other.claim_many(batches()));
     for (ours, theirs) in ours.into_iter().zip(theirs) {
-        let got = |response| matches!(response, ClaimAnswer::Acquired(_));
-        assert!(got(ours.unwrap()) != got(theirs.unwrap()));
+        let is_acquired = |response| matches!(response, ClaimAnswer::Acquired(_));
+        assert!(is_acquired(ours.unwrap()) != is_acquired(theirs.unwrap()));
     }
 }
 
@@ -168,7 +169,7 @@ pub async fn dropped_call_leaves_no_stuck_key<H: Harness>(harness: &H) {
         test.expire_leases().await;
         let claim = test.start(&id).await;
 
-        let mut call = Box::pin(test.store.settle(&claim, complete("r")));
+        let mut call = Box::pin(test.store.settle(&claim, completion("r")));
         for _ in 0..polls {
             if poll_immediate(&mut call).await.is_some() {
                 break;
@@ -177,8 +178,8 @@ pub async fn dropped_call_leaves_no_stuck_key<H: Harness>(harness: &H) {
         }
         drop(call);
         // The retry succeeds whether or not the cancelled call was applied.
-        assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
-        completed(test.claim(&id).await);
+        assert_eq!(test.apply(&claim, completion("r")).await, Standing::Completed);
+        expect_completed(test.claim(&id).await);
         assert!(matches!(test.settle(&claim, Transition::Renew).await, SettleAnswer::Refused(_)));
     }
 }

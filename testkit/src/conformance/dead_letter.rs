@@ -12,29 +12,29 @@ pub use crate::released_names::dead_letter::*;
 /// either gets `InProgress` or acquires the key in order to publish the dead letter.
 pub async fn key_is_not_failed_until_dead_letter_is_published<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let claim = test.pending_dead_letter("m").await;
-    in_progress(test.claim("m").await);
-    test.apply(&claim, release()).await;
+    let claim = test.run_to_pending_dead_letter("m").await;
+    expect_in_progress(test.claim("m").await);
+    test.apply(&claim, immediate_release()).await;
     assert_eq!(test.phase("m").await, "owed");
     let next = test.start("m").await;
     assert_eq!(next.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
-    in_progress(test.claim("m").await);
+    expect_in_progress(test.claim("m").await);
     assert_eq!(test.apply(&next, Transition::DeadLettered).await, Standing::DeadLettered);
-    failed(test.claim("m").await);
+    expect_failed(test.claim("m").await);
 }
 
 /// Every duplicate of a dead-lettered operation gets the reason and the number of attempts.
 pub async fn dead_lettered_key_returns_failed<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    test.dead_lettered("rejected").await;
-    let outcome = failed(test.claim("rejected").await);
+    test.run_to_dead_letter("rejected").await;
+    let outcome = expect_failed(test.claim("rejected").await);
     assert_eq!((outcome.reason, outcome.attempts), (FailReason::Rejected("no".into()), 1));
 
     let last = super::fail::fail_times(&test, "attempts", test.rules.max_failures - 1).await;
-    test.apply(&last, retry(test.delay())).await;
+    test.apply(&last, retryable_failure(test.delay())).await;
     test.apply(&last, Transition::DeadLettered).await;
     for _ in 0..3 {
-        let outcome = failed(test.claim("attempts").await);
+        let outcome = expect_failed(test.claim("attempts").await);
         assert_eq!((outcome.reason, outcome.attempts), (FailReason::Attempts, test.rules.max_failures));
     }
 }
@@ -43,7 +43,7 @@ pub async fn dead_lettered_key_returns_failed<H: Harness>(harness: &H) {
 /// attempt is counted, and the handler does not run again.
 pub async fn pending_dead_letter_passes_to_the_next_claim<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let first = test.pending_dead_letter("m").await;
+    let first = test.run_to_pending_dead_letter("m").await;
     for _ in 0..4 {
         test.expire_leases().await;
         let next = test.start("m").await;
@@ -56,8 +56,8 @@ pub async fn pending_dead_letter_passes_to_the_next_claim<H: Harness>(harness: &
 /// If a publisher releases its claim, the dead letter remains pending and can be claimed immediately.
 pub async fn released_dead_letter_stays_pending<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let claim = test.pending_dead_letter("m").await;
-    let standing = test.apply(&claim, release()).await;
+    let claim = test.run_to_pending_dead_letter("m").await;
+    let standing = test.apply(&claim, immediate_release()).await;
     assert_eq!(standing, Standing::OwedUnclaimed(FailReason::Rejected("no".into())));
     assert_eq!(test.acquire("m").await.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
 }
@@ -65,11 +65,11 @@ pub async fn released_dead_letter_stays_pending<H: Harness>(harness: &H) {
 /// A claim that publishes a dead letter can be renewed like a claim that runs a handler.
 pub async fn dead_letter_claim_is_renewed<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let claim = test.pending_dead_letter("m").await;
+    let claim = test.run_to_pending_dead_letter("m").await;
     for _ in 0..4 {
         test.advance(test.rules.lease / 2).await;
         assert_eq!(test.apply(&claim, Transition::Renew).await, Standing::Held);
-        in_progress(test.claim("m").await);
+        expect_in_progress(test.claim("m").await);
     }
     assert_eq!(test.apply(&claim, Transition::DeadLettered).await, Standing::DeadLettered);
 }
@@ -78,30 +78,39 @@ pub async fn dead_letter_claim_is_renewed<H: Harness>(harness: &H) {
 /// dead letter.
 pub async fn transition_of_the_wrong_stage_is_refused<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let claim = test.pending_dead_letter("m").await;
-    test.apply(&claim, release()).await;
+    let claim = test.run_to_pending_dead_letter("m").await;
+    test.apply(&claim, immediate_release()).await;
     let publisher = test.acquire("m").await;
-    for verb in [Transition::Started, complete("x"), retry(test.delay()), reject("x")] {
-        assert_eq!(test.refuse(&publisher, verb.clone()).await, Refusal::AlreadyEnded, "{verb:?}");
+    for transition in [Transition::Started, completion("x"), retryable_failure(test.delay()), rejection("x")]
+    {
+        assert_eq!(
+            test.expect_refusal(&publisher, transition.clone()).await,
+            Refusal::AlreadyEnded,
+            "{transition:?}"
+        );
     }
     assert_eq!(test.record("m").await.unwrap().counters, Counters::default());
     let runner = test.start("other").await;
-    assert_eq!(test.refuse(&runner, Transition::DeadLettered).await, Refusal::AlreadyEnded);
-    assert_eq!(test.apply(&runner, complete("r")).await, Standing::Completed);
+    assert_eq!(test.expect_refusal(&runner, Transition::DeadLettered).await, Refusal::AlreadyEnded);
+    assert_eq!(test.apply(&runner, completion("r")).await, Standing::Completed);
 }
 
 /// After a pending dead letter is taken over, all writes of the previous owner are refused, including a retry of its
 /// failure.
 pub async fn stale_publisher_changes_nothing<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let stale = test.pending_dead_letter("m").await;
+    let stale = test.run_to_pending_dead_letter("m").await;
     test.expire_leases().await;
     let publisher = test.acquire("m").await;
     let before = test.record("m").await;
-    for verb in [reject("no"), Transition::Renew, release(), Transition::DeadLettered] {
-        assert_eq!(test.refuse(&stale, verb.clone()).await, Refusal::TakenOver, "{verb:?}");
+    for transition in [rejection("no"), Transition::Renew, immediate_release(), Transition::DeadLettered] {
+        assert_eq!(
+            test.expect_refusal(&stale, transition.clone()).await,
+            Refusal::TakenOver,
+            "{transition:?}"
+        );
     }
     assert_eq!(test.record("m").await, before);
     assert_eq!(test.apply(&publisher, Transition::DeadLettered).await, Standing::DeadLettered);
-    assert_eq!(test.refuse(&stale, Transition::DeadLettered).await, Refusal::TakenOver);
+    assert_eq!(test.expect_refusal(&stale, Transition::DeadLettered).await, Refusal::TakenOver);
 }

@@ -17,33 +17,33 @@ pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
     if !test.store.capabilities().durable {
         return;
     }
-    test.done("completed", "r").await;
-    test.dead_lettered("failed").await;
-    let pending = test.pending_dead_letter("pending").await;
-    test.apply(&pending, release()).await;
+    test.run_to_completion("completed", "r").await;
+    test.run_to_dead_letter("failed").await;
+    let pending = test.run_to_pending_dead_letter("pending").await;
+    test.apply(&pending, immediate_release()).await;
     let last = super::fail::fail_times(&test, "attempts", test.rules.max_failures - 1).await;
-    test.apply(&last, retry(test.delay())).await;
-    test.apply(&last, release()).await;
+    test.apply(&last, retryable_failure(test.delay())).await;
+    test.apply(&last, immediate_release()).await;
     let twice = super::fail::fail_times(&test, "waiting", 1).await;
-    let wait = released(test.apply(&twice, retry(test.rules.max_delay)).await);
-    let content = acquired(test.send(test.with_content("content", "mine")).await);
-    test.apply(&content, release()).await;
-    let forgotten = test.done("forgotten", "r").await;
+    let wait = expect_released(test.apply(&twice, retryable_failure(test.rules.max_delay)).await);
+    let content = expect_acquired(test.send_claim(test.request_with_content("content", "mine")).await);
+    test.apply(&content, immediate_release()).await;
+    let forgotten = test.run_to_completion("forgotten", "r").await;
     assert_eq!(test.store.forget(&forgotten.key).await.unwrap(), ForgetAnswer::Forgotten);
-    let done = test.done("forced", "r").await;
+    let done = test.run_to_completion("forced", "r").await;
     let forced = test.store.force(&done.key, test.rules.retention).await.unwrap();
     let ForceAnswer::Forced(generation) = forced else { panic!("{forced:?}") };
 
     let Some(test) = test.crash().await else { return };
-    assert_eq!(completed(test.claim("completed").await).result.bytes().unwrap(), "r");
-    assert_eq!(failed(test.claim("failed").await).reason, FailReason::Rejected("no".into()));
+    assert_eq!(expect_completed(test.claim("completed").await).result.bytes().unwrap(), "r");
+    assert_eq!(expect_failed(test.claim("failed").await).reason, FailReason::Rejected("no".into()));
     assert_eq!(test.start("pending").await.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
     assert_eq!(test.start("attempts").await.stage, Stage::DeadLetter(FailReason::Attempts));
-    assert!(not_yet(test.claim("waiting").await) <= wait);
+    assert!(expect_not_yet(test.claim("waiting").await) <= wait);
     test.advance(wait).await;
     let waited = test.start("waiting").await;
     assert_eq!(waited.counters, Counters { failures: 2, interruptions: 0, crashes: 0 });
-    assert_eq!(test.send(test.with_content("content", "other")).await, ClaimAnswer::Conflict);
+    assert_eq!(test.send_claim(test.request_with_content("content", "other")).await, ClaimAnswer::Conflict);
     assert_eq!(test.start("forgotten").await.counters, Counters::default());
     assert_eq!(test.start("forced").await.generation, generation);
 }
@@ -61,7 +61,7 @@ pub async fn killed_claim_is_an_interruption<H: Harness>(harness: &H) {
         let Some(again) = test.crash().await else { return };
         test = again;
         if shared {
-            in_progress(test.claim("started").await);
+            expect_in_progress(test.claim("started").await);
             test.expire_leases().await;
         }
         for id in ["started", "started later"] {
@@ -99,17 +99,17 @@ pub async fn owner_from_before_a_restart_is_stale<H: Harness>(harness: &H) {
     test.expire_leases().await;
     let new = test.start("m").await;
     assert!(new.fence > old.fence);
-    test.refuse(&old, complete("old")).await;
-    assert_eq!(test.apply(&new, complete("new")).await, Standing::Completed);
+    test.expect_refusal(&old, completion("old")).await;
+    assert_eq!(test.apply(&new, completion("new")).await, Standing::Completed);
 }
 
 /// Outcomes survive a graceful restart, and still expire on time.
 pub async fn outcomes_survive_a_restart_and_still_expire<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    test.done("m", "r").await;
+    test.run_to_completion("m", "r").await;
     test.advance(test.rules.retention / 2).await;
     let Some(test) = test.reopen().await else { return };
-    assert_eq!(completed(test.claim("m").await).result.bytes().unwrap(), "r");
+    assert_eq!(expect_completed(test.claim("m").await).result.bytes().unwrap(), "r");
     test.advance(test.rules.retention / 2).await;
     assert_eq!(test.phase("m").await, "absent");
     assert_eq!(test.store.purge_expired(10).await.unwrap().removed, u64::from(test.counts_keys()));
@@ -128,7 +128,7 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
     let store = Arc::new(store);
     let mut call = tokio::spawn({
         let (store, claim) = (Arc::clone(&store), claim.clone());
-        async move { store.settle(&claim, complete("r")).await.unwrap() }
+        async move { store.settle(&claim, completion("r")).await.unwrap() }
     });
     tokio::select! {
         () = harness.wait_held(&store) => {}
@@ -144,16 +144,16 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
             started: true,
             group: None,
         };
-        let retry_after = in_progress(store.claim(request.clone()).await.unwrap());
+        let retry_after = expect_in_progress(store.claim(request.clone()).await.unwrap());
         assert!(!retry_after.is_zero() && retry_after <= rules.lease, "{retry_after:?}");
         request.group = Some(1);
-        in_progress(store.claim(request).await.unwrap());
+        expect_in_progress(store.claim(request).await.unwrap());
         let record = store.get(&claim.key).await.unwrap();
         assert_ne!(record.map(|record| record.phase_name()), Some("completed"));
         harness.advance(rules.lease).await;
     }
     harness.release_sync(&store).await;
-    assert_eq!(applied(call.await.unwrap()), Standing::Completed);
+    assert_eq!(expect_applied(call.await.unwrap()), Standing::Completed);
     let record = store.get(&claim.key).await.unwrap().unwrap();
     assert_eq!(record.phase_name(), "completed");
 }
@@ -166,7 +166,7 @@ pub async fn group_is_durable_as_a_prefix<H: Harness>(harness: &H) {
         let id = |n: usize| format!("{polls} {n}");
         let mut batch = Vec::new();
         for n in 0..8 {
-            batch.push(settle_request(&test.start(&id(n)).await, complete("r"), Some(1)));
+            batch.push(settle_request(&test.start(&id(n)).await, completion("r"), Some(1)));
         }
         let mut call = test.store.settle_many(batch);
         for _ in 0..polls {

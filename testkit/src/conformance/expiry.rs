@@ -13,12 +13,12 @@ pub use crate::released_names::expiry::*;
 /// A record reads as absent from the moment that it expires, even before it is purged.
 pub async fn expired_record_is_absent_before_purge<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let old = test.done("m", "r").await;
+    let old = test.run_to_completion("m", "r").await;
     test.advance(test.rules.retention * 9 / 10).await;
-    completed(test.claim("m").await);
+    expect_completed(test.claim("m").await);
     test.advance(test.rules.retention / 10).await;
     assert_eq!(test.record("m").await, None);
-    assert_eq!(test.refuse(&old, complete("r")).await, Refusal::Superseded);
+    assert_eq!(test.expect_refusal(&old, completion("r")).await, Refusal::Superseded);
     assert_eq!(test.store.forget(&old.key).await.unwrap(), ForgetAnswer::Absent);
     assert_eq!(test.store.force(&old.key, test.rules.retention).await.unwrap(), ForceAnswer::Absent);
     let claim = test.acquire("m").await;
@@ -29,28 +29,28 @@ pub async fn expired_record_is_absent_before_purge<H: Harness>(harness: &H) {
 /// After its retention, a key is a new operation. Its counters and fingerprint are gone too.
 pub async fn expired_history_is_forgotten<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let claim = acquired(test.send(test.with_content("m", "mine")).await);
-    test.apply(&claim, retry(test.delay())).await;
+    let claim = expect_acquired(test.send_claim(test.request_with_content("m", "mine")).await);
+    test.apply(&claim, retryable_failure(test.delay())).await;
     test.expire_records().await;
-    let claim = acquired(test.send(test.with_content("m", "other")).await);
+    let claim = expect_acquired(test.send_claim(test.request_with_content("m", "other")).await);
     assert_eq!(claim.counters, Counters::default());
 }
 
 /// A record with a live claim does not expire, even if its retention is shorter than its lease.
 pub async fn live_claim_never_expires<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let mut request = test.starting("m");
+    let mut request = test.started_request("m");
     request.rules.retention = test.rules.lease / 10;
-    let claim = acquired(test.send(request).await);
+    let claim = expect_acquired(test.send_claim(request).await);
     for _ in 0..4 {
         test.advance(test.rules.lease / 2).await;
-        in_progress(test.claim("m").await);
+        expect_in_progress(test.claim("m").await);
         test.store.purge_expired(100).await.unwrap();
-        in_progress(test.claim("m").await);
+        expect_in_progress(test.claim("m").await);
         assert!(test.record("m").await.is_some());
         assert_eq!(test.apply(&claim, Transition::Renew).await, Standing::Held);
     }
-    assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
+    assert_eq!(test.apply(&claim, completion("r")).await, Standing::Completed);
 }
 
 /// An unfinished record (released, with an expired lease, or with a pending dead letter) expires one retention after
@@ -59,10 +59,10 @@ pub async fn unfinished_records_expire_after_their_last_update<H: Harness>(harne
     let test = Fixture::open(harness).await;
     let step = test.rules.retention * 6 / 10;
     let free = test.start("released").await;
-    test.apply(&free, release()).await;
+    test.apply(&free, immediate_release()).await;
     test.start("lapsed").await;
-    let pending = test.pending_dead_letter("pending").await;
-    test.apply(&pending, release()).await;
+    let pending = test.run_to_pending_dead_letter("pending").await;
+    test.apply(&pending, immediate_release()).await;
     for touched in 0..3 {
         test.advance(step).await;
         for id in ["released", "lapsed", "pending"] {
@@ -70,7 +70,7 @@ pub async fn unfinished_records_expire_after_their_last_update<H: Harness>(harne
             let claim = test.acquire(id).await;
             assert_eq!(matches!(claim.stage, Stage::DeadLetter(_)), id == "pending");
             if id != "lapsed" {
-                test.apply(&claim, release()).await;
+                test.apply(&claim, immediate_release()).await;
             }
         }
     }
@@ -87,12 +87,12 @@ pub async fn records_expire_in_every_state<H: Harness>(harness: &H) {
     test.start("started").await;
     let free = test.start("released").await;
     test.apply(&free, Transition::Release { delay: test.delay() }).await;
-    test.done("completed", "r").await;
-    test.pending_dead_letter("publishing").await;
-    let pending = test.pending_dead_letter("pending").await;
-    test.apply(&pending, release()).await;
-    test.dead_lettered("failed").await;
-    let done = test.done("forced", "r").await;
+    test.run_to_completion("completed", "r").await;
+    test.run_to_pending_dead_letter("publishing").await;
+    let pending = test.run_to_pending_dead_letter("pending").await;
+    test.apply(&pending, immediate_release()).await;
+    test.run_to_dead_letter("failed").await;
+    let done = test.run_to_completion("forced", "r").await;
     test.store.force(&done.key, test.rules.retention).await.unwrap();
     test.assert_key_count(8).await;
     test.expire_records().await;
@@ -110,10 +110,10 @@ pub async fn purge_is_bounded<H: Harness>(harness: &H) {
         return;
     }
     for n in 0..10 {
-        test.done(&format!("old {n}"), "r").await;
+        test.run_to_completion(&format!("old {n}"), "r").await;
     }
     test.expire_records().await;
-    test.done("young", "r").await;
+    test.run_to_completion("young", "r").await;
     test.start("live").await;
     let mut removed = Vec::new();
     loop {
@@ -128,25 +128,26 @@ pub async fn purge_is_bounded<H: Harness>(harness: &H) {
     assert_eq!(removed.iter().sum::<u64>(), 10);
     assert_eq!(test.store.purge_expired(4).await.unwrap(), einmal::Purged::default());
     assert_eq!(test.stats().await.keys, 2);
-    completed(test.claim("young").await);
-    in_progress(test.claim("live").await);
+    expect_completed(test.claim("young").await);
+    expect_in_progress(test.claim("live").await);
 }
 
 /// The retention starts at the last write, not at the claim. A late completion, failure or release is still retained
 /// for the full period.
 pub async fn retention_starts_at_the_last_write<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let ends = [("completed", complete("r")), ("released", release()), ("pending", reject("no"))];
+    let ends =
+        [("completed", completion("r")), ("released", immediate_release()), ("pending", rejection("no"))];
     let mut claims = Vec::new();
     for (id, _) in &ends {
         claims.push(test.start(id).await);
     }
     // The leases have expired, but the keys were not taken over.
     test.advance(test.rules.retention * 8 / 10).await;
-    for (claim, (_, verb)) in claims.iter().zip(ends) {
-        test.apply(claim, verb).await;
+    for (claim, (_, transition)) in claims.iter().zip(ends) {
+        test.apply(claim, transition).await;
     }
-    test.apply(&claims[2], release()).await;
+    test.apply(&claims[2], immediate_release()).await;
     test.advance(test.rules.retention * 8 / 10).await;
     for (claim, phase) in claims.iter().zip(["completed", "released", "owed"]) {
         assert_eq!(test.phase(claim.key.id().as_str()).await, phase);
@@ -161,12 +162,12 @@ pub async fn retention_starts_at_the_last_write<H: Harness>(harness: &H) {
 pub async fn purge_skips_a_record_that_was_updated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
-    test.apply(&claim, release()).await;
+    test.apply(&claim, immediate_release()).await;
     test.advance(test.rules.retention / 2).await;
-    test.done("m", "r").await;
+    test.run_to_completion("m", "r").await;
     test.advance(test.rules.retention * 6 / 10).await;
     test.store.purge_expired(100).await.unwrap();
-    completed(test.claim("m").await);
+    expect_completed(test.claim("m").await);
 }
 
 /// `expired_claims` lists claims whose lease has expired, up to a limit. It omits claims that are live, have ended or
@@ -177,8 +178,8 @@ pub async fn expired_claims_lists_only_expired_leases<H: Harness>(harness: &H) {
         test.start(id).await;
     }
     let released = test.start("released").await;
-    test.apply(&released, release()).await;
-    test.done("done", "r").await;
+    test.apply(&released, immediate_release()).await;
+    test.run_to_completion("done", "r").await;
     assert_eq!(test.store.expired_claims(10).await.unwrap(), []);
     test.expire_leases().await;
     test.start("taken over").await;
@@ -203,10 +204,10 @@ pub async fn stats_count_keys_and_claims<H: Harness>(harness: &H) {
     counts(0, 0).await;
     let one = test.start("one").await;
     let two = test.start("two").await;
-    test.done("three", "r").await;
+    test.run_to_completion("three", "r").await;
     counts(3, 2).await;
-    test.apply(&one, release()).await;
-    test.apply(&two, complete("r")).await;
+    test.apply(&one, immediate_release()).await;
+    test.apply(&two, completion("r")).await;
     counts(3, 0).await;
     test.store.forget(&two.key).await.unwrap();
     counts(2, 0).await;

@@ -12,7 +12,7 @@ pub use crate::released_names::fail::*;
 pub(super) async fn fail_times<H: Harness>(test: &Fixture<'_, H>, id: &str, times: u32) -> Claim {
     for _ in 0..times {
         let claim = test.start(id).await;
-        test.advance(released(test.apply(&claim, retry(test.delay())).await)).await;
+        test.advance(expect_released(test.apply(&claim, retryable_failure(test.delay())).await)).await;
     }
     test.start(id).await
 }
@@ -21,26 +21,26 @@ pub(super) async fn fail_times<H: Harness>(test: &Fixture<'_, H>, id: &str, time
 pub async fn redelivery_after_failure_runs_again<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let first = test.start("m").await;
-    test.advance(released(test.apply(&first, retry(test.delay())).await)).await;
+    test.advance(expect_released(test.apply(&first, retryable_failure(test.delay())).await)).await;
     let second = test.start("m").await;
     assert_eq!((second.stage.clone(), second.attempt()), (Stage::Run, 2));
     assert_eq!(second.counters, Counters { failures: 1, interruptions: 0, crashes: 0 });
     assert!(!second.interrupted, "a failure must not count as an interruption");
     assert_eq!(second.generation, first.generation);
-    test.apply(&second, complete("r")).await;
-    assert_eq!(completed(test.claim("m").await).attempt, 2);
+    test.apply(&second, completion("r")).await;
+    assert_eq!(expect_completed(test.claim("m").await).attempt, 2);
 }
 
 /// A claim during the backoff returns `NotYet`, with a `retry_after` that is within the backoff.
 pub async fn claim_during_backoff_returns_not_yet<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
-    let wait = released(test.apply(&claim, retry(test.delay())).await);
+    let wait = expect_released(test.apply(&claim, retryable_failure(test.delay())).await);
     assert!(!wait.is_zero() && wait <= test.delay());
-    let retry_after = not_yet(test.claim("m").await);
+    let retry_after = expect_not_yet(test.claim("m").await);
     assert!(!retry_after.is_zero() && retry_after <= test.delay(), "{retry_after:?}");
     test.advance(test.delay() / 2).await;
-    assert!(not_yet(test.claim("m").await) <= test.delay() / 2);
+    assert!(expect_not_yet(test.claim("m").await) <= test.delay() / 2);
     test.advance(test.delay() / 2).await;
     test.acquire("m").await;
 }
@@ -49,10 +49,12 @@ pub async fn claim_during_backoff_returns_not_yet<H: Harness>(harness: &H) {
 pub async fn back_off_is_clamped<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let max = test.rules.max_delay;
-    for (id, verb) in [("fail", retry(max * 1000)), ("release", Transition::Release { delay: max * 1000 })] {
+    for (id, transition) in
+        [("fail", retryable_failure(max * 1000)), ("release", Transition::Release { delay: max * 1000 })]
+    {
         let claim = test.start(id).await;
-        assert!(released(test.apply(&claim, verb).await) <= max, "{id}");
-        assert!(not_yet(test.claim(id).await) <= max, "{id}");
+        assert!(expect_released(test.apply(&claim, transition).await) <= max, "{id}");
+        assert!(expect_not_yet(test.claim(id).await) <= max, "{id}");
     }
     test.advance(max).await;
     test.acquire("fail").await;
@@ -63,10 +65,10 @@ pub async fn back_off_is_clamped<H: Harness>(harness: &H) {
 pub async fn not_yet_is_capped_at_the_requested_max_delay<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
-    test.apply(&claim, retry(test.rules.max_delay)).await;
+    test.apply(&claim, retryable_failure(test.rules.max_delay)).await;
     let mut request = test.request("m");
     request.rules.max_delay = test.rules.max_delay / 10;
-    assert!(not_yet(test.send(request.clone()).await) <= request.rules.max_delay);
+    assert!(expect_not_yet(test.send_claim(request.clone()).await) <= request.rules.max_delay);
 }
 
 /// At the failure limit, the operation fails permanently. The same claim holds its pending dead letter, and the
@@ -75,8 +77,11 @@ pub async fn failure_limit_makes_dead_letter_pending<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let last = fail_times(&test, "m", test.rules.max_failures - 1).await;
     assert_eq!((last.stage.clone(), last.attempt()), (Stage::Run, test.rules.max_failures));
-    assert_eq!(dead_letter_reason(test.apply(&last, retry(test.delay())).await), FailReason::Attempts);
-    in_progress(test.claim("m").await);
+    assert_eq!(
+        expect_pending_dead_letter(test.apply(&last, retryable_failure(test.delay())).await),
+        FailReason::Attempts
+    );
+    expect_in_progress(test.claim("m").await);
     assert_eq!(test.phase("m").await, "owed");
     test.expire_leases().await;
     let claim = test.start("m").await;
@@ -88,10 +93,13 @@ pub async fn failure_limit_makes_dead_letter_pending<H: Harness>(harness: &H) {
 pub async fn lowered_failure_limit_applies_to_earlier_failures<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = fail_times(&test, "m", test.rules.max_failures - 1).await;
-    test.apply(&claim, release()).await;
-    let mut request = test.starting("m");
+    test.apply(&claim, immediate_release()).await;
+    let mut request = test.started_request("m");
     request.rules.max_failures = 1;
-    assert_eq!(acquired(test.send(request).await).stage, Stage::DeadLetter(FailReason::Attempts));
+    assert_eq!(
+        expect_acquired(test.send_claim(request).await).stage,
+        Stage::DeadLetter(FailReason::Attempts)
+    );
 }
 
 /// Failures and interruptions count towards separate limits.
@@ -112,12 +120,12 @@ pub async fn failures_and_crashes_are_counted_separately<H: Harness>(harness: &H
 pub async fn rejection_makes_dead_letter_pending_with_its_reason<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let rejected = test.start("rejected").await;
-    let reason = dead_letter_reason(test.apply(&rejected, reject("wrong currency")).await);
+    let reason = expect_pending_dead_letter(test.apply(&rejected, rejection("wrong currency")).await);
     assert_eq!(reason, FailReason::Rejected("wrong currency".into()));
     let parked = test.start("parked").await;
     let reason = FailReason::Parked("ask Ann".into());
-    let verb = Transition::Fail(Failing::ForGood(reason.clone()));
-    assert_eq!(dead_letter_reason(test.apply(&parked, verb).await), reason);
+    let transition = Transition::Fail(Failing::ForGood(reason.clone()));
+    assert_eq!(expect_pending_dead_letter(test.apply(&parked, transition).await), reason);
     test.expire_leases().await;
     assert_eq!(test.start("parked").await.stage, Stage::DeadLetter(reason));
 }
@@ -126,6 +134,6 @@ pub async fn rejection_makes_dead_letter_pending_with_its_reason<H: Harness>(har
 pub async fn long_failure_reason_is_truncated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
-    let reason = dead_letter_reason(test.apply(&claim, reject(&"ä".repeat(10_000))).await);
+    let reason = expect_pending_dead_letter(test.apply(&claim, rejection(&"ä".repeat(10_000))).await);
     assert!(reason.detail().unwrap().len() <= MAX_REASON_LEN);
 }

@@ -12,21 +12,21 @@ use super::fixture::*;
 pub async fn fence_grows<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
-    let mut grows = |claim: Claim| {
+    let mut assert_higher_fence = |claim: Claim| {
         assert!(claim.fence > last.fence, "{} then {}", last.fence, claim.fence);
         assert_eq!(claim.generation, last.generation);
         last = claim.clone();
         claim
     };
     test.expire_leases().await;
-    let claim = grows(test.start("m").await);
-    test.apply(&claim, release()).await;
-    let claim = grows(test.start("m").await);
-    test.apply(&claim, retry(Duration::ZERO)).await;
-    let claim = grows(test.start("m").await);
-    test.apply(&claim, reject("no")).await;
+    let claim = assert_higher_fence(test.start("m").await);
+    test.apply(&claim, immediate_release()).await;
+    let claim = assert_higher_fence(test.start("m").await);
+    test.apply(&claim, retryable_failure(Duration::ZERO)).await;
+    let claim = assert_higher_fence(test.start("m").await);
+    test.apply(&claim, rejection("no")).await;
     test.expire_leases().await;
-    grows(test.start("m").await);
+    assert_higher_fence(test.start("m").await);
 }
 
 /// A forgotten key starts a new generation, with a higher fencing token than before.
@@ -34,7 +34,7 @@ pub async fn fence_grows_after_forget<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
     for _ in 0..5 {
-        test.apply(&last, complete("r")).await;
+        test.apply(&last, completion("r")).await;
         assert_eq!(test.store.forget(&last.key).await.unwrap(), ForgetAnswer::Forgotten);
         let claim = test.acquire("m").await;
         assert!(claim.fence > last.fence, "{} then {}", last.fence, claim.fence);
@@ -48,7 +48,7 @@ pub async fn fence_grows_after_expiry<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
     for purge in [false, true, true, false] {
-        test.apply(&last, complete("r")).await;
+        test.apply(&last, completion("r")).await;
         test.expire_records().await;
         if purge {
             test.store.purge_expired(100).await.unwrap();
@@ -65,7 +65,7 @@ pub async fn fence_grows_after_force<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
     for _ in 0..5 {
-        test.apply(&last, complete("r")).await;
+        test.apply(&last, completion("r")).await;
         let forced = test.store.force(&last.key, test.rules.retention).await.unwrap();
         let ForceAnswer::Forced(generation) = forced else { panic!("{forced:?}") };
         assert!(generation > last.fence);
@@ -80,10 +80,10 @@ pub async fn fence_grows_after_force<H: Harness>(harness: &H) {
 pub async fn fence_grows_after_a_restart<H: Harness>(harness: &H) {
     let mut test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
-    for kill in [true, false, true] {
-        test.apply(&last, complete("r")).await;
+    for is_crash in [true, false, true] {
+        test.apply(&last, completion("r")).await;
         test.store.forget(&last.key).await.unwrap();
-        let again = if kill { test.crash().await } else { test.reopen().await };
+        let again = if is_crash { test.crash().await } else { test.reopen().await };
         let Some(again) = again else { return };
         test = again;
         let claim = test.acquire("m").await;

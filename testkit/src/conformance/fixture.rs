@@ -30,19 +30,19 @@ pub(super) fn fingerprint_of(content: &str) -> Fingerprint {
     Fingerprint::raw(Some(content.as_bytes()))
 }
 
-pub(super) fn retry(delay: Duration) -> Transition {
+pub(super) fn retryable_failure(delay: Duration) -> Transition {
     Transition::Fail(Failing::Retry { delay })
 }
 
-pub(super) fn reject(reason: &str) -> Transition {
+pub(super) fn rejection(reason: &str) -> Transition {
     Transition::Fail(Failing::ForGood(FailReason::Rejected(reason.to_owned())))
 }
 
-pub(super) fn complete(result: &str) -> Transition {
+pub(super) fn completion(result: &str) -> Transition {
     Transition::Complete { result: Some(Bytes::copy_from_slice(result.as_bytes())) }
 }
 
-pub(super) const fn release() -> Transition {
+pub(super) const fn immediate_release() -> Transition {
     Transition::Release { delay: Duration::ZERO }
 }
 
@@ -87,28 +87,28 @@ impl<'h, H: Harness> Fixture<'h, H> {
     }
 
     /// Returns a claim request whose handler starts immediately.
-    pub(super) fn starting(&self, id: &str) -> ClaimRequest {
+    pub(super) fn started_request(&self, id: &str) -> ClaimRequest {
         ClaimRequest { started: true, ..self.request(id) }
     }
 
-    pub(super) fn with_content(&self, id: &str, content: &str) -> ClaimRequest {
+    pub(super) fn request_with_content(&self, id: &str, content: &str) -> ClaimRequest {
         ClaimRequest { fingerprint: Some(fingerprint_of(content)), ..self.request(id) }
     }
 
-    pub(super) async fn send(&self, request: ClaimRequest) -> ClaimAnswer {
+    pub(super) async fn send_claim(&self, request: ClaimRequest) -> ClaimAnswer {
         self.store.claim(request).await.unwrap()
     }
 
     pub(super) async fn claim(&self, id: &str) -> ClaimAnswer {
-        self.send(self.request(id)).await
+        self.send_claim(self.request(id)).await
     }
 
     pub(super) async fn acquire(&self, id: &str) -> Claim {
-        acquired(self.claim(id).await)
+        expect_acquired(self.claim(id).await)
     }
 
     pub(super) async fn start(&self, id: &str) -> Claim {
-        let claim = acquired(self.send(self.starting(id)).await);
+        let claim = expect_acquired(self.send_claim(self.started_request(id)).await);
         if claim.alone {
             // An isolated claim must record its start separately.
             assert_eq!(self.apply(&claim, Transition::Started).await, Standing::Held);
@@ -116,37 +116,37 @@ impl<'h, H: Harness> Fixture<'h, H> {
         claim
     }
 
-    pub(super) async fn settle(&self, claim: &Claim, verb: Transition) -> SettleAnswer {
-        self.store.settle(claim, verb).await.unwrap()
+    pub(super) async fn settle(&self, claim: &Claim, transition: Transition) -> SettleAnswer {
+        self.store.settle(claim, transition).await.unwrap()
     }
 
     /// Requests a transition and asserts that it is applied.
-    pub(super) async fn apply(&self, claim: &Claim, verb: Transition) -> Standing {
-        applied(self.settle(claim, verb).await)
+    pub(super) async fn apply(&self, claim: &Claim, transition: Transition) -> Standing {
+        expect_applied(self.settle(claim, transition).await)
     }
 
     /// Requests a transition and asserts that it is refused.
-    pub(super) async fn refuse(&self, claim: &Claim, verb: Transition) -> Refusal {
-        refused(self.settle(claim, verb).await)
+    pub(super) async fn expect_refusal(&self, claim: &Claim, transition: Transition) -> Refusal {
+        expect_refused(self.settle(claim, transition).await)
     }
 
     /// Claims `id` and rejects it. Returns the claim, which now holds the pending dead letter.
-    pub(super) async fn pending_dead_letter(&self, id: &str) -> Claim {
+    pub(super) async fn run_to_pending_dead_letter(&self, id: &str) -> Claim {
         let claim = self.start(id).await;
-        dead_letter_reason(self.apply(&claim, reject("no")).await);
+        expect_pending_dead_letter(self.apply(&claim, rejection("no")).await);
         claim
     }
 
     /// Claims `id` and completes it with `result`.
-    pub(super) async fn done(&self, id: &str, result: &str) -> Claim {
+    pub(super) async fn run_to_completion(&self, id: &str, result: &str) -> Claim {
         let claim = self.start(id).await;
-        assert_eq!(self.apply(&claim, complete(result)).await, Standing::Completed);
+        assert_eq!(self.apply(&claim, completion(result)).await, Standing::Completed);
         claim
     }
 
     /// Claims `id`, rejects it, and records its dead letter as published.
-    pub(super) async fn dead_lettered(&self, id: &str) -> Claim {
-        let claim = self.pending_dead_letter(id).await;
+    pub(super) async fn run_to_dead_letter(&self, id: &str) -> Claim {
+        let claim = self.run_to_pending_dead_letter(id).await;
         assert_eq!(self.apply(&claim, Transition::DeadLettered).await, Standing::DeadLettered);
         claim
     }
@@ -199,12 +199,12 @@ impl<'h, H: Harness> Fixture<'h, H> {
     }
 }
 
-pub(super) fn settle_request(claim: &Claim, verb: Transition, group: Option<u32>) -> SettleRequest {
-    SettleRequest { claim: claim.clone(), verb, group }
+pub(super) fn settle_request(claim: &Claim, transition: Transition, group: Option<u32>) -> SettleRequest {
+    SettleRequest { claim: claim.clone(), verb: transition, group }
 }
 
 #[track_caller]
-pub(super) fn acquired(response: ClaimAnswer) -> Claim {
+pub(super) fn expect_acquired(response: ClaimAnswer) -> Claim {
     match response {
         ClaimAnswer::Acquired(claim) => claim,
         other => panic!("expected Acquired, not {other:?}"),
@@ -212,7 +212,7 @@ pub(super) fn acquired(response: ClaimAnswer) -> Claim {
 }
 
 #[track_caller]
-pub(super) fn in_progress(response: ClaimAnswer) -> Duration {
+pub(super) fn expect_in_progress(response: ClaimAnswer) -> Duration {
     match response {
         ClaimAnswer::InProgress { retry_after } => retry_after,
         other => panic!("expected InProgress, not {other:?}"),
@@ -220,7 +220,7 @@ pub(super) fn in_progress(response: ClaimAnswer) -> Duration {
 }
 
 #[track_caller]
-pub(super) fn not_yet(response: ClaimAnswer) -> Duration {
+pub(super) fn expect_not_yet(response: ClaimAnswer) -> Duration {
     match response {
         ClaimAnswer::NotYet { retry_after, .. } => retry_after,
         other => panic!("expected NotYet, not {other:?}"),
@@ -228,7 +228,7 @@ pub(super) fn not_yet(response: ClaimAnswer) -> Duration {
 }
 
 #[track_caller]
-pub(super) fn completed(response: ClaimAnswer) -> Outcome {
+pub(super) fn expect_completed(response: ClaimAnswer) -> Outcome {
     match response {
         ClaimAnswer::Completed(outcome) => outcome,
         other => panic!("expected Completed, not {other:?}"),
@@ -236,7 +236,7 @@ pub(super) fn completed(response: ClaimAnswer) -> Outcome {
 }
 
 #[track_caller]
-pub(super) fn failed(response: ClaimAnswer) -> Failed {
+pub(super) fn expect_failed(response: ClaimAnswer) -> Failed {
     match response {
         ClaimAnswer::Failed(failed) => failed,
         other => panic!("expected Failed, not {other:?}"),
@@ -244,7 +244,7 @@ pub(super) fn failed(response: ClaimAnswer) -> Failed {
 }
 
 #[track_caller]
-pub(super) fn applied(response: SettleAnswer) -> Standing {
+pub(super) fn expect_applied(response: SettleAnswer) -> Standing {
     match response {
         SettleAnswer::Applied(standing) => standing,
         SettleAnswer::Refused(refusal) => panic!("expected Applied, not Refused({refusal:?})"),
@@ -252,7 +252,7 @@ pub(super) fn applied(response: SettleAnswer) -> Standing {
 }
 
 #[track_caller]
-pub(super) fn refused(response: SettleAnswer) -> Refusal {
+pub(super) fn expect_refused(response: SettleAnswer) -> Refusal {
     match response {
         SettleAnswer::Refused(refusal) => refusal,
         SettleAnswer::Applied(standing) => panic!("expected Refused, not Applied({standing:?})"),
@@ -260,7 +260,7 @@ pub(super) fn refused(response: SettleAnswer) -> Refusal {
 }
 
 #[track_caller]
-pub(super) fn dead_letter_reason(standing: Standing) -> FailReason {
+pub(super) fn expect_pending_dead_letter(standing: Standing) -> FailReason {
     match standing {
         Standing::Owed(reason) => reason,
         other => panic!("expected Owed, not {other:?}"),
@@ -269,7 +269,7 @@ pub(super) fn dead_letter_reason(standing: Standing) -> FailReason {
 
 /// Asserts that the key was released, and returns the time until it can be claimed.
 #[track_caller]
-pub(super) fn released(standing: Standing) -> Duration {
+pub(super) fn expect_released(standing: Standing) -> Duration {
     match standing {
         Standing::Released { retry_after, .. } => retry_after,
         other => panic!("expected Released, not {other:?}"),

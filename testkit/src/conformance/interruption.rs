@@ -44,14 +44,14 @@ pub async fn interruption_is_counted_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.start("m").await;
     for _ in 0..3 {
-        in_progress(test.claim("m").await);
+        expect_in_progress(test.claim("m").await);
     }
     test.expire_leases().await;
-    let request = test.starting("m");
+    let request = test.started_request("m");
     for _ in 0..3 {
-        let claim = acquired(test.send(request.clone()).await);
+        let claim = expect_acquired(test.send_claim(request.clone()).await);
         assert_eq!(claim.counters.interruptions, 1);
-        in_progress(test.claim("m").await);
+        expect_in_progress(test.claim("m").await);
     }
 }
 
@@ -59,14 +59,14 @@ pub async fn interruption_is_counted_once<H: Harness>(harness: &H) {
 /// them crashes the process, that does not count against this key.
 pub async fn waiting_for_isolation_does_not_count_as_started<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    interrupt(&test, 2).await;
+    interrupt_then_start(&test, 2).await;
     test.expire_leases().await;
-    let counted = acquired(test.send(test.starting("m")).await).counters;
+    let counted = expect_acquired(test.send_claim(test.started_request("m")).await).counters;
     test.expire_leases().await;
-    assert_eq!(acquired(test.send(test.starting("m")).await).counters, counted);
+    assert_eq!(expect_acquired(test.send_claim(test.started_request("m")).await).counters, counted);
 }
 
-async fn interrupt<H: Harness>(test: &Fixture<'_, H>, times: u32) -> Claim {
+async fn interrupt_then_start<H: Harness>(test: &Fixture<'_, H>, times: u32) -> Claim {
     for _ in 0..times {
         test.start("m").await;
         test.expire_leases().await;
@@ -77,7 +77,7 @@ async fn interrupt<H: Harness>(test: &Fixture<'_, H>, times: u32) -> Claim {
 /// A key runs in isolation after two interruptions. Those two do not count as crashes.
 pub async fn twice_interrupted_key_runs_in_isolation<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    assert!(!interrupt(&test, 1).await.alone);
+    assert!(!interrupt_then_start(&test, 1).await.alone);
     test.expire_leases().await;
     let claim = test.start("m").await;
     assert!(claim.alone);
@@ -89,7 +89,7 @@ pub async fn twice_interrupted_key_runs_in_isolation<H: Harness>(harness: &H) {
 pub async fn crashes_in_isolation_end_as_a_crash_loop<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let limit = test.rules.max_crashes;
-    let last_run = interrupt(&test, 2 + limit - 1).await;
+    let last_run = interrupt_then_start(&test, 2 + limit - 1).await;
     assert_eq!((last_run.stage, last_run.counters.crashes), (Stage::Run, limit - 1));
     test.expire_leases().await;
     let claim = test.start("m").await;
@@ -98,13 +98,13 @@ pub async fn crashes_in_isolation_end_as_a_crash_loop<H: Harness>(harness: &H) {
     assert!(!claim.alone, "publishing a dead letter needs no isolation");
     test.expire_leases().await;
     assert_eq!(test.start("m").await.stage, Stage::DeadLetter(FailReason::CrashLoop));
-    in_progress(test.claim("m").await);
+    expect_in_progress(test.claim("m").await);
 }
 
 /// An interrupted operation can still complete, and its outcome records the attempt number.
 pub async fn interrupted_key_can_still_complete<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let claim = interrupt(&test, 2).await;
-    test.apply(&claim, complete("r")).await;
-    assert_eq!(completed(test.claim("m").await).attempt, 3);
+    let claim = interrupt_then_start(&test, 2).await;
+    test.apply(&claim, completion("r")).await;
+    assert_eq!(expect_completed(test.claim("m").await).attempt, 3);
 }

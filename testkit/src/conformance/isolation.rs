@@ -14,11 +14,11 @@ pub async fn scopes_are_isolated<H: Harness>(harness: &H) {
     let ours = ClaimRequest { fingerprint: Some(fingerprint_of("ours")), ..test.request_in("ours", "m") };
     let theirs =
         ClaimRequest { fingerprint: Some(fingerprint_of("theirs")), ..test.request_in("theirs", "m") };
-    let claim = acquired(test.send(ours.clone()).await);
-    acquired(test.send(theirs.clone()).await);
-    test.apply(&claim, complete("our secret")).await;
+    let claim = expect_acquired(test.send_claim(ours.clone()).await);
+    expect_acquired(test.send_claim(theirs.clone()).await);
+    test.apply(&claim, completion("our secret")).await;
     let theirs_again = ClaimRequest { token: test.request("m").token, ..theirs.clone() };
-    in_progress(test.send(theirs_again).await);
+    expect_in_progress(test.send_claim(theirs_again).await);
     assert_eq!(test.store.get(&theirs.key).await.unwrap().unwrap().phase_name(), "in_progress");
     assert_eq!(test.store.forget(&theirs.key).await.unwrap(), ForgetAnswer::RefusedLive);
     let forced = test.store.force(&ours.key, test.rules.retention).await.unwrap();
@@ -52,12 +52,12 @@ pub async fn distinct_keys_never_collide<H: Harness>(harness: &H) {
         ("\u{10ffff}", "\u{10ffff}"),
     ];
     for (n, (scope, id)) in pairs.into_iter().enumerate() {
-        let claim = acquired(test.send(test.request_in(scope, id)).await);
+        let claim = expect_acquired(test.send_claim(test.request_in(scope, id)).await);
         assert_eq!(claim.key, key(scope, id));
-        test.apply(&claim, complete(&n.to_string())).await;
+        test.apply(&claim, completion(&n.to_string())).await;
     }
     for (n, (scope, id)) in pairs.into_iter().enumerate() {
-        let outcome = completed(test.send(test.request_in(scope, id)).await);
+        let outcome = expect_completed(test.send_claim(test.request_in(scope, id)).await);
         assert_eq!(outcome.result.bytes().unwrap(), n.to_string().as_bytes(), "{scope:?} {id:?}");
     }
 }
@@ -71,9 +71,9 @@ pub async fn maximum_length_keys_are_accepted<H: Harness>(harness: &H) {
         let id = MessageId::new("i".repeat(MAX_LEN - 1) + end).unwrap();
         ClaimRequest { key: DedupKey::new(scope.clone(), id), ..test.request("m") }
     };
-    let claim = acquired(test.send(request("1")).await);
-    acquired(test.send(request("2")).await);
-    test.apply(&claim, complete("r")).await;
-    completed(test.send(request("1")).await);
-    assert!(matches!(test.send(request("2")).await, ClaimAnswer::InProgress { .. }));
+    let claim = expect_acquired(test.send_claim(request("1")).await);
+    expect_acquired(test.send_claim(request("2")).await);
+    test.apply(&claim, completion("r")).await;
+    expect_completed(test.send_claim(request("1")).await);
+    assert!(matches!(test.send_claim(request("2")).await, ClaimAnswer::InProgress { .. }));
 }

@@ -93,7 +93,7 @@ fn text(body: &Bytes) -> &str {
     std::str::from_utf8(body).unwrap()
 }
 
-fn texts(taken: &[Taken]) -> Vec<&str> {
+fn body_texts(taken: &[Taken]) -> Vec<&str> {
     taken.iter().map(|taken| text(&taken.body)).collect()
 }
 
@@ -101,11 +101,11 @@ fn history(failures: u32) -> History {
     History { failures, postponed: 7, last_error: Some("it's \"ä\" \\ {,}".to_owned()) }
 }
 
-fn wait(delay: Duration) -> Verdict {
+fn wait_verdict(delay: Duration) -> Verdict {
     Verdict::Wait { delay, history: history(1) }
 }
 
-fn dead_letter(reason: &str) -> Verdict {
+fn dead_letter_verdict(reason: &str) -> Verdict {
     Verdict::Bury { reason: reason.to_owned(), history: history(2) }
 }
 
@@ -142,10 +142,10 @@ impl<H: Harness> Fixture<'_, H> {
         all.into_iter().find(|counts| counts.queue == name("q")).unwrap_or_else(|| Counts::empty(name("q")))
     }
 
-    async fn list(&self, which: ListKind, limit: usize) -> Vec<Listed> {
+    async fn list(&self, kind: ListKind, limit: usize) -> Vec<Listed> {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
-            let page = self.queue().list(&name("q"), which, after, limit).await.unwrap();
+            let page = self.queue().list(&name("q"), kind, after, limit).await.unwrap();
             assert!(page.entries.len() <= limit);
             all.extend(page.entries);
             after = page.next;
@@ -163,9 +163,10 @@ impl<H: Harness> Fixture<'_, H> {
 
 impl Holder<'_> {
     async fn hold(&mut self) -> ShardAssignment {
-        let holding = self.queue.hold(self.token, vec![(self.name.clone(), LEASE)]).await.unwrap().remove(0);
-        self.shards = holding.leases.iter().map(|lease| lease.shard).collect();
-        holding
+        let assignment =
+            self.queue.hold(self.token, vec![(self.name.clone(), LEASE)]).await.unwrap().remove(0);
+        self.shards = assignment.leases.iter().map(|lease| lease.shard).collect();
+        assignment
     }
 
     async fn release_shards(self) {
@@ -182,9 +183,9 @@ impl Holder<'_> {
     async fn take_skipping(&self, buffered: &[Taken]) -> Vec<Taken> {
         let mut all = buffered.to_vec();
         for _ in 0..1000 {
-            let takings = self.queue.take(self.take_request(&all, 1000)).await.unwrap();
-            let is_end = takings.entries.is_empty() && !takings.more;
-            all.extend(takings.entries);
+            let batch = self.queue.take(self.take_request(&all, 1000)).await.unwrap();
+            let is_end = batch.entries.is_empty() && !batch.more;
+            all.extend(batch.entries);
             if is_end {
                 return all.split_off(buffered.len());
             }

@@ -13,7 +13,7 @@ pub async fn release_does_not_count_as_an_attempt<H: Harness>(harness: &H) {
     for _ in 0..10 {
         let claim = test.start("m").await;
         assert_eq!((claim.stage.clone(), claim.counters), (Stage::Run, Counters::default()));
-        assert!(released(test.apply(&claim, release()).await).is_zero());
+        assert!(expect_released(test.apply(&claim, immediate_release()).await).is_zero());
         assert!(is_released(&test.record("m").await.unwrap()));
     }
 }
@@ -23,8 +23,8 @@ pub async fn claim_after_delayed_release_returns_not_yet<H: Harness>(harness: &H
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
     let delay = test.delay();
-    assert!(released(test.apply(&claim, Transition::Release { delay }).await) <= delay);
-    assert!(not_yet(test.claim("m").await) <= delay);
+    assert!(expect_released(test.apply(&claim, Transition::Release { delay }).await) <= delay);
+    assert!(expect_not_yet(test.claim("m").await) <= delay);
     test.advance(delay).await;
     test.acquire("m").await;
 }
@@ -37,7 +37,7 @@ pub async fn counters_survive_release<H: Harness>(harness: &H) {
     let claim = test.start("m").await;
     let counters = Counters { failures: 1, interruptions: 1, crashes: 0 };
     assert_eq!(claim.counters, counters);
-    test.apply(&claim, release()).await;
+    test.apply(&claim, immediate_release()).await;
     let next = test.start("m").await;
     assert_eq!((next.counters, next.generation), (counters, claim.generation));
     assert!(next.interrupted);
@@ -47,13 +47,25 @@ pub async fn counters_survive_release<H: Harness>(harness: &H) {
 pub async fn released_claim_refuses_further_writes<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
-    test.apply(&claim, release()).await;
-    for verb in [complete("x"), retry(test.delay()), Transition::Started, Transition::Renew] {
-        assert_eq!(test.refuse(&claim, verb.clone()).await, Refusal::AlreadyEnded, "{verb:?}");
+    test.apply(&claim, immediate_release()).await;
+    for transition in
+        [completion("x"), retryable_failure(test.delay()), Transition::Started, Transition::Renew]
+    {
+        assert_eq!(
+            test.expect_refusal(&claim, transition.clone()).await,
+            Refusal::AlreadyEnded,
+            "{transition:?}"
+        );
     }
     let owner = test.start("m").await;
-    for verb in [complete("x"), retry(test.delay()), Transition::Renew, release()] {
-        assert_eq!(test.refuse(&claim, verb.clone()).await, Refusal::TakenOver, "{verb:?}");
+    for transition in
+        [completion("x"), retryable_failure(test.delay()), Transition::Renew, immediate_release()]
+    {
+        assert_eq!(
+            test.expect_refusal(&claim, transition.clone()).await,
+            Refusal::TakenOver,
+            "{transition:?}"
+        );
     }
-    test.apply(&owner, complete("r")).await;
+    test.apply(&owner, completion("r")).await;
 }

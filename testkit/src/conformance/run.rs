@@ -30,9 +30,9 @@ pub fn block_on<F: Future>(case: F) -> F::Output {
 /// message of each case that failed.
 ///
 /// Use this to test the suite itself. A store with a deliberate bug must fail exactly the cases that cover the bug.
-pub fn failing<H: Harness>(make: impl Fn() -> H) -> BTreeMap<&'static str, String> {
+pub fn failing<H: Harness>(new_harness: impl Fn() -> H) -> BTreeMap<&'static str, String> {
     let failure = |case: &Case<H>| {
-        let harness = Arc::new(make());
+        let harness = Arc::new(new_harness());
         let run = async {
             let ended = tokio::time::timeout(CASE_TIMEOUT, (case.run)(Arc::clone(&harness))).await;
             ended.map_err(|_| "the case timed out".to_owned())

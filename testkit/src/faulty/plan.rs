@@ -69,7 +69,7 @@ struct Plan {
     at: BTreeMap<(Method, u64), Fault>,
     down: bool,
     settles_down: bool,
-    chance: Option<RandomFaults>,
+    random_faults: Option<RandomFaults>,
     injected: BTreeMap<(Method, Fault), u64>,
 }
 
@@ -103,14 +103,14 @@ impl Faults {
     /// calls, provided that they are made in the same order.
     pub fn seeded(&self, seed: u64, rate: f64, faults: &[Fault]) {
         let random = StdRng::seed_from_u64(seed);
-        self.lock().chance = Some(RandomFaults { random, rate, faults: faults.to_vec() });
+        self.lock().random_faults = Some(RandomFaults { random, rate, faults: faults.to_vec() });
     }
 
     /// Removes all scheduled and random faults, ends any outage, and releases hanging calls. The counters are not
     /// reset.
     pub fn clear(&self) {
         let mut plan = self.lock();
-        (plan.down, plan.settles_down, plan.chance) = (false, false, None);
+        (plan.down, plan.settles_down, plan.random_faults) = (false, false, None);
         plan.at.clear();
         drop(plan);
         self.release();
@@ -151,16 +151,16 @@ impl Faults {
         self.lock().injected.values().sum()
     }
 
-    /// Counts a call of `method` and returns the fault to inject. `settles` is whether the call is a write that does
+    /// Counts a call of `method` and returns the fault to inject. `is_write` is whether the call is a write that does
     /// more than record a start.
-    pub(super) fn next(&self, method: Method, settles: bool) -> Option<Fault> {
+    pub(super) fn next_fault(&self, method: Method, is_write: bool) -> Option<Fault> {
         let mut plan = self.lock();
         let call = plan.calls.entry(method).or_default();
         *call += 1;
         let call = (method, *call);
         let planned = plan.at.remove(&call);
-        let down = plan.down || settles && plan.settles_down;
-        let fault = planned.or_else(|| down.then_some(Fault::ErrorBefore)).or_else(|| plan.chance())?;
+        let down = plan.down || is_write && plan.settles_down;
+        let fault = planned.or_else(|| down.then_some(Fault::ErrorBefore)).or_else(|| plan.random_fault())?;
         *plan.injected.entry((method, fault)).or_default() += 1;
         Some(fault)
     }
@@ -185,8 +185,8 @@ impl Faults {
 }
 
 impl Plan {
-    fn chance(&mut self) -> Option<Fault> {
-        let RandomFaults { random, rate, faults } = self.chance.as_mut()?;
+    fn random_fault(&mut self) -> Option<Fault> {
+        let RandomFaults { random, rate, faults } = self.random_faults.as_mut()?;
         // Always draw both values, so that later calls do not depend on whether this call fails.
         let (hit, fault) = (random.random::<f64>() < *rate, faults.choose(random).copied());
         fault.filter(|_| hit)

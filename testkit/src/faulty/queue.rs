@@ -29,63 +29,66 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
     async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
         match self.inner_queue() {
             Ok(queue) => {
-                self.batch(Method::SettleMany, true, requests, |requests| queue.settle_with(requests)).await
+                self.batch_with_faults(Method::SettleMany, true, requests, |requests| {
+                    queue.settle_with(requests)
+                })
+                .await
             }
             Err(error) => vec![Err(error); requests.len()],
         }
     }
 
     async fn push(&self, entries: Vec<Entry>) -> Result<()> {
-        self.single(Method::SettleMany, self.inner_queue()?.push(entries)).await
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.push(entries)).await
     }
 
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
-        self.single(Method::SettleMany, self.inner_queue()?.accept(requests)).await
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.accept(requests)).await
     }
 
     async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
-        self.single(Method::Get, self.inner_queue()?.hold(holder, queues)).await
+        self.call_with_faults(Method::Get, self.inner_queue()?.hold(holder, queues)).await
     }
 
     async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
-        self.single(Method::Get, self.inner_queue()?.release(holder, queue, shards)).await
+        self.call_with_faults(Method::Get, self.inner_queue()?.release(holder, queue, shards)).await
     }
 
     async fn take(&self, take: Take) -> Result<TakenBatch> {
-        self.single(Method::Get, self.inner_queue()?.take(take)).await
+        self.call_with_faults(Method::Get, self.inner_queue()?.take(take)).await
     }
 
     async fn finish(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>> {
-        self.single(Method::SettleMany, self.inner_queue()?.finish(queue, verdicts)).await
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.finish(queue, verdicts)).await
     }
 
-    async fn note(&self, id: EntryId, noting: NoteRequest) -> Result<Option<Progress>> {
-        self.single(Method::Get, self.inner_queue()?.note(id, noting)).await
+    async fn note(&self, id: EntryId, request: NoteRequest) -> Result<Option<Progress>> {
+        self.call_with_faults(Method::Get, self.inner_queue()?.note(id, request)).await
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
-        self.single(Method::SettleMany, self.inner_queue()?.bury(entry, reason, history)).await
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.bury(entry, reason, history)).await
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.single(Method::Get, self.inner_queue()?.look()).await
+        self.call_with_faults(Method::Get, self.inner_queue()?.look()).await
     }
 
     async fn list(
         &self,
         queue: &QueueName,
-        which: ListKind,
+        kind: ListKind,
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
-        self.single(Method::Get, self.inner_queue()?.list(queue, which, after, limit)).await
+        self.call_with_faults(Method::Get, self.inner_queue()?.list(queue, kind, after, limit)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.single(Method::SettleMany, self.inner_queue()?.resend(queue, numbers)).await
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.resend(queue, numbers)).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.single(Method::SettleMany, self.inner_queue()?.discard(queue, numbers)).await
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.discard(queue, numbers)).await
     }
 }

@@ -130,7 +130,7 @@ impl Breach {
     ];
 
     /// Returns the key under which the record of `key` is stored.
-    pub(super) fn slot(self, key: &DedupKey) -> DedupKey {
+    pub(super) fn storage_key(self, key: &DedupKey) -> DedupKey {
         let (mut scope, mut id) = (key.scope().clone(), key.id().clone());
         if self == Self::MixesScopes {
             scope = Scope::new("all").unwrap_or(scope);
@@ -144,7 +144,7 @@ impl Breach {
     }
 
     /// Returns the rules that the store applies in place of `rules`.
-    pub(super) const fn rules(self, mut rules: Rules) -> Rules {
+    pub(super) const fn alter_rules(self, mut rules: Rules) -> Rules {
         match self {
             Self::NeverExpires => rules.retention = FOREVER,
             Self::NeverLapses => rules.lease = FOREVER,
@@ -156,8 +156,8 @@ impl Breach {
     }
 
     /// Alters a claim request before it is handled.
-    pub(super) fn request(self, mut request: ClaimRequest) -> ClaimRequest {
-        request.rules = self.rules(request.rules);
+    pub(super) fn alter_request(self, mut request: ClaimRequest) -> ClaimRequest {
+        request.rules = self.alter_rules(request.rules);
         if self == Self::IgnoresTheFingerprint {
             request.fingerprint = None;
         }
@@ -165,7 +165,7 @@ impl Breach {
     }
 
     /// Alters a record whenever it is read.
-    pub(super) fn seen(self, mut record: Record, now: Timestamp) -> Record {
+    pub(super) fn alter_after_read(self, mut record: Record, now: Timestamp) -> Record {
         if self == Self::ServesTheExpired && record.is_expired(now) {
             record.expires_at = Timestamp::MAX;
         }
@@ -182,7 +182,7 @@ impl Breach {
     }
 
     /// Alters a record before `forget` or `force` evaluates it.
-    pub(super) fn seen_by_operator(self, mut record: Record) -> Record {
+    pub(super) fn alter_before_operator_call(self, mut record: Record) -> Record {
         if self == Self::InterferesWithTheLiving
             && let Phase::InProgress { lease_until, .. } = &mut record.phase
         {
@@ -192,9 +192,9 @@ impl Breach {
     }
 
     /// Alters the record of a newly acquired key before it is written.
-    pub(super) fn acquired(self, mut record: Record, claim: &mut Claim, now: Timestamp) -> Record {
+    pub(super) fn alter_after_acquire(self, mut record: Record, claim: &mut Claim, now: Timestamp) -> Record {
         if self == Self::MarksBeforeTheHandler {
-            return settled(record, claim, &Transition::Complete { result: None }, now);
+            return with_transition(record, claim, &Transition::Complete { result: None }, now);
         }
         if self == Self::RunsNothingAlone {
             claim.alone = false;
@@ -206,8 +206,8 @@ impl Breach {
     }
 
     /// Alters the claim that a write presents.
-    pub(super) fn owner(self, mut claim: Claim, held: Option<&Record>) -> Claim {
-        claim.rules = self.rules(claim.rules);
+    pub(super) fn alter_claim(self, mut claim: Claim, held: Option<&Record>) -> Claim {
+        claim.rules = self.alter_rules(claim.rules);
         if self == Self::ForgetsTheFence
             && let Some(Record { phase: Phase::InProgress { token, .. }, fence, generation, .. }) = held
         {
@@ -216,19 +216,19 @@ impl Breach {
         claim
     }
 
-    /// Alters a record before the transition `verb` is applied to it.
-    pub(super) fn seen_by_write(
+    /// Alters a record before the transition `transition` is applied to it.
+    pub(super) fn alter_before_transition(
         self,
         mut record: Record,
         claim: &Claim,
-        verb: &Transition,
+        transition: &Transition,
         now: Timestamp,
     ) -> Record {
-        let own = record.ended.is_some_and(|ended| ended.token == claim.token);
+        let ended_by_this_claim = record.ended.is_some_and(|ended| ended.token == claim.token);
         if self == Self::KeepsTheLastResult
-            && own
+            && ended_by_this_claim
             && !record.is_expired(now)
-            && matches!((&record.phase, verb), (Phase::Completed(_), Transition::Complete { .. }))
+            && matches!((&record.phase, transition), (Phase::Completed(_), Transition::Complete { .. }))
         {
             record.phase = Phase::InProgress {
                 token: claim.token,
@@ -241,26 +241,26 @@ impl Breach {
         record
     }
 
-    /// Alters `new`, which is the result of applying `verb` to `old`, before it is written.
-    pub(super) fn written(
+    /// Alters `new`, which is the result of applying `transition` to `old`, before it is written.
+    pub(super) fn alter_after_transition(
         self,
         old: Option<&Record>,
         mut new: Record,
         claim: &Claim,
-        verb: &Transition,
+        transition: &Transition,
         now: Timestamp,
     ) -> Record {
         let Some(old) = old.cloned() else { return new };
-        match (self, verb) {
+        match (self, transition) {
             (Self::DropsCompletions, Transition::Complete { .. })
             | (Self::RenewsNothing, Transition::Renew)
             | (Self::IgnoresTheStart, Transition::Started) => old,
             (Self::TouchesNothing, _) => Record { expires_at: old.expires_at, ..new },
             (Self::TakesFailedForDone, Transition::Fail(Failing::Retry { .. })) => {
-                settled(old, claim, &Transition::Complete { result: None }, now)
+                with_transition(old, claim, &Transition::Complete { result: None }, now)
             }
             (Self::LosesDeadLetters, Transition::Fail(Failing::ForGood(FailReason::Rejected(_)))) => {
-                settled(new, claim, &Transition::DeadLettered, now)
+                with_transition(new, claim, &Transition::DeadLettered, now)
             }
             (Self::LosesCountersAtARelease, Transition::Release { .. }) => {
                 new.counters = einmal::claim::Counters::default();
@@ -271,9 +271,9 @@ impl Breach {
     }
 }
 
-/// Returns `record` after applying `verb` to it.
-fn settled(record: Record, claim: &Claim, verb: &Transition, now: Timestamp) -> Record {
-    let (change, _) = state::settle(Some(&record), claim, verb, now, usize::MAX);
+/// Returns `record` after applying `transition` to it.
+fn with_transition(record: Record, claim: &Claim, transition: &Transition, now: Timestamp) -> Record {
+    let (change, _) = state::settle(Some(&record), claim, transition, now, usize::MAX);
     let mut slot = Some(record.clone());
     change.apply_to(&mut slot);
     slot.unwrap_or(record)

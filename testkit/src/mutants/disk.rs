@@ -19,7 +19,7 @@ use super::Breach;
 use super::gate::SyncGate;
 use crate::conformance::Bounds;
 
-const MAX_VALUE: usize = 1024;
+const MAX_RESULT_LEN: usize = 1024;
 
 /// The contents of the simulated disk.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ struct DiskState {
     synced: BTreeMap<DedupKey, Record>,
     /// The keys whose new records are waiting to be synced.
     pending: BTreeSet<DedupKey>,
-    damaged: BTreeSet<DedupKey>,
+    corrupt: BTreeSet<DedupKey>,
     /// Survives crashes, like an epoch that a real store syncs when it is opened.
     last_fence: u64,
 }
@@ -57,7 +57,7 @@ pub struct Disk {
     bounds: Bounds,
     breach: Breach,
     /// Serializes writes, so that each one sees the result of the previous one.
-    settling: Arc<tokio::sync::Mutex<()>>,
+    write_lock: Arc<tokio::sync::Mutex<()>>,
     gate: SyncGate,
 }
 
@@ -66,7 +66,7 @@ impl Disk {
     #[must_use]
     pub fn new(breach: Breach, bounds: Bounds, clock: Arc<dyn Clock>) -> Self {
         let (time, disk) = (StoreTime::begin(clock), Arc::default());
-        Self { disk, time, bounds, breach, settling: Arc::default(), gate: SyncGate::default() }
+        Self { disk, time, bounds, breach, write_lock: Arc::default(), gate: SyncGate::default() }
     }
 
     /// Simulates a crash and reopens the store. Unsynced writes are lost, and all leases expire.
@@ -96,13 +96,13 @@ impl Disk {
         disk.synced = disk.table.clone();
         drop(disk);
         self.gate = SyncGate::default();
-        self.settling = Arc::default();
+        self.write_lock = Arc::default();
         self
     }
 
     /// Blocks or unblocks the syncs of writes.
     pub fn hold_sync(&self, hold: bool) {
-        self.gate.close(hold);
+        self.gate.set_closed(hold);
     }
 
     /// Waits until a write is blocked on its sync.
@@ -112,8 +112,8 @@ impl Disk {
 
     /// Makes the record of `key` unreadable.
     pub fn damage(&self, key: &DedupKey) {
-        let slot = self.breach.slot(key);
-        self.lock().damaged.insert(slot);
+        let storage_key = self.breach.storage_key(key);
+        self.lock().corrupt.insert(storage_key);
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {
@@ -127,29 +127,34 @@ impl Disk {
         }
     }
 
-    fn seen(&self, disk: &DiskState, slot: &DedupKey, now: Timestamp) -> Result<Option<Record>, StoreError> {
-        if disk.damaged.contains(slot) {
+    fn read_record(
+        &self,
+        disk: &DiskState,
+        storage_key: &DedupKey,
+        now: Timestamp,
+    ) -> Result<Option<Record>, StoreError> {
+        if disk.corrupt.contains(storage_key) {
             let error = StoreError::new(StoreErrorKind::Undecodable, "the record can't be read");
-            return Err(error.with_key(slot));
+            return Err(error.with_key(storage_key));
         }
-        Ok(disk.table.get(slot).cloned().map(|record| self.breach.seen(record, now)))
+        Ok(disk.table.get(storage_key).cloned().map(|record| self.breach.alter_after_read(record, now)))
     }
 
-    fn put(&self, disk: &mut DiskState, slot: &DedupKey, record: Record) {
+    fn put(&self, disk: &mut DiskState, storage_key: &DedupKey, record: Record) {
         if self.breach != Breach::AnswersBeforeTheSync {
-            disk.synced.insert(slot.clone(), record.clone());
+            disk.synced.insert(storage_key.clone(), record.clone());
         }
-        disk.table.insert(slot.clone(), record);
+        disk.table.insert(storage_key.clone(), record);
     }
 
-    fn change(&self, disk: &mut DiskState, slot: &DedupKey, change: state::Change) {
+    fn change(&self, disk: &mut DiskState, storage_key: &DedupKey, change: state::Change) {
         match change {
             state::Change::Keep => {}
-            state::Change::Put(record) => self.put(disk, slot, record),
+            state::Change::Put(record) => self.put(disk, storage_key, record),
             state::Change::Remove => {
-                disk.table.remove(slot);
+                disk.table.remove(storage_key);
                 if self.breach != Breach::AnswersBeforeTheSync {
-                    disk.synced.remove(slot);
+                    disk.synced.remove(storage_key);
                 }
             }
         }
@@ -166,18 +171,18 @@ impl Disk {
     fn ensure_capacity(
         &self,
         disk: &mut DiskState,
-        slot: &DedupKey,
+        storage_key: &DedupKey,
         now: Timestamp,
     ) -> Result<(), StoreError> {
-        if disk.table.contains_key(slot) {
+        if disk.table.contains_key(storage_key) {
             return Ok(());
         }
-        let full = |bound: &str, max: usize| {
-            Err(StoreError::new(StoreErrorKind::Full, format!("{bound} is reached: {max} keys")))
+        let full = |limit_name: &str, max: usize| {
+            Err(StoreError::new(StoreErrorKind::Full, format!("{limit_name} is reached: {max} keys")))
         };
-        let keys_in_scope = disk.table.keys().filter(|key| key.scope() == slot.scope());
+        let keys_in_scope = disk.table.keys().filter(|key| key.scope() == storage_key.scope());
         if keys_in_scope.count() >= self.bounds.max_keys_per_scope {
-            let expired = disk.expired(now).into_iter().filter(|key| key.scope() == slot.scope());
+            let expired = disk.expired(now).into_iter().filter(|key| key.scope() == storage_key.scope());
             expired.for_each(|key| self.change(disk, &key, state::Change::Remove));
         }
         let mut per_scope = BTreeMap::<_, usize>::new();
@@ -186,7 +191,7 @@ impl Disk {
         }
         let in_scope = match self.breach {
             Breach::LetsAScopeShutOutAll => per_scope.values().max().copied(),
-            _ => per_scope.get(slot.scope()).copied(),
+            _ => per_scope.get(storage_key.scope()).copied(),
         };
         if in_scope.unwrap_or_default() >= self.bounds.max_keys_per_scope {
             return full("max_keys_per_scope", self.bounds.max_keys_per_scope);
@@ -204,11 +209,11 @@ impl Disk {
     }
 
     async fn claim(&self, original: &ClaimRequest) -> Result<ClaimAnswer, StoreError> {
-        let (now, slot) = (self.now(), self.breach.slot(&original.key));
-        let request = self.breach.request(original.clone());
-        let mut early = None;
+        let (now, storage_key) = (self.now(), self.breach.storage_key(&original.key));
+        let request = self.breach.alter_request(original.clone());
+        let mut early_read = None;
         if self.breach == Breach::ClaimsInTwoSteps {
-            early = Some(self.seen(&self.lock(), &slot, now)?);
+            early_read = Some(self.read_record(&self.lock(), &storage_key, now)?);
             // Yield long enough for every other task to read the record too.
             for _ in 0..64 {
                 yield_now().await;
@@ -216,24 +221,24 @@ impl Disk {
         }
         let mut guard = self.lock();
         let disk = &mut *guard;
-        let seen = match early {
-            Some(seen) => seen,
-            None => self.seen(disk, &slot, now)?,
+        let stored = match early_read {
+            Some(stored) => stored,
+            None => self.read_record(disk, &storage_key, now)?,
         };
-        let held_by = match seen.as_ref().map(|record| &record.phase) {
+        let held_by = match stored.as_ref().map(|record| &record.phase) {
             Some(Phase::InProgress { token, .. }) => Some(*token),
             _ => None,
         };
-        let forgotten = self.breach == Breach::ForgetsItsClaims && held_by == Some(request.token);
-        if disk.pending.contains(&slot) || forgotten {
+        let is_unrecognized_retry = self.breach == Breach::ForgetsItsClaims && held_by == Some(request.token);
+        if disk.pending.contains(&storage_key) || is_unrecognized_retry {
             return Ok(ClaimAnswer::InProgress { retry_after: request.rules.lease });
         }
-        self.ensure_capacity(disk, &slot, now)?;
-        let fence = self.next_fence(disk, seen.as_ref());
-        match state::claim(seen.as_ref(), &request, now, fence) {
+        self.ensure_capacity(disk, &storage_key, now)?;
+        let fence = self.next_fence(disk, stored.as_ref());
+        match state::claim(stored.as_ref(), &request, now, fence) {
             (state::Change::Put(record), ClaimAnswer::Acquired(mut claim)) => {
-                let record = self.breach.acquired(record, &mut claim, now);
-                self.put(disk, &slot, record);
+                let record = self.breach.alter_after_acquire(record, &mut claim, now);
+                self.put(disk, &storage_key, record);
                 claim.rules = original.rules;
                 Ok(ClaimAnswer::Acquired(claim))
             }
@@ -247,20 +252,21 @@ impl Disk {
         writes: &[Write],
         request: &SettleRequest,
     ) -> Result<(Option<Write>, SettleAnswer), StoreError> {
-        let (now, slot) = (self.now(), self.breach.slot(&request.claim.key));
-        let earlier = writes.iter().rev().find(|(written, _)| *written == slot);
+        let (now, storage_key) = (self.now(), self.breach.storage_key(&request.claim.key));
+        let earlier = writes.iter().rev().find(|(written, _)| *written == storage_key);
         let old = match earlier {
-            Some((_, record)) => Some(self.breach.seen(record.clone(), now)),
-            None => self.seen(disk, &slot, now)?,
+            Some((_, record)) => Some(self.breach.alter_after_read(record.clone(), now)),
+            None => self.read_record(disk, &storage_key, now)?,
         };
-        let claim = self.breach.owner(request.claim.clone(), old.as_ref());
-        let old = old.map(|record| self.breach.seen_by_write(record, &claim, &request.verb, now));
-        let max = if self.breach == Breach::KeepsAnyResult { usize::MAX } else { MAX_VALUE };
+        let claim = self.breach.alter_claim(request.claim.clone(), old.as_ref());
+        let old = old.map(|record| self.breach.alter_before_transition(record, &claim, &request.verb, now));
+        let max = if self.breach == Breach::KeepsAnyResult { usize::MAX } else { MAX_RESULT_LEN };
         let (change, response) = state::settle(old.as_ref(), &claim, &request.verb, now, max);
         let write = match change {
-            state::Change::Put(new) => {
-                Some((slot, self.breach.written(old.as_ref(), new, &claim, &request.verb, now)))
-            }
+            state::Change::Put(new) => Some((
+                storage_key,
+                self.breach.alter_after_transition(old.as_ref(), new, &claim, &request.verb, now),
+            )),
             state::Change::Keep | state::Change::Remove => None,
         };
         Ok((write, response))
@@ -282,7 +288,7 @@ impl Drop for Pending<'_> {
 #[async_trait]
 impl DedupStore for Disk {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new("disk", MAX_VALUE).durable(true)
+        Capabilities::new("disk", MAX_RESULT_LEN).durable(true)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
@@ -297,15 +303,15 @@ impl DedupStore for Disk {
             groups.saw_claim(request.group, &response);
             responses.push(response);
         }
-        let bad = responses.iter().find_map(|response| response.as_ref().err()).cloned();
-        match bad.filter(|_| self.breach == Breach::FailsAllForOne) {
+        let first_error = responses.iter().find_map(|response| response.as_ref().err()).cloned();
+        match first_error.filter(|_| self.breach == Breach::FailsAllForOne) {
             Some(error) => responses.iter().map(|_| Err(error.clone())).collect(),
             None => responses,
         }
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        let _one_at_a_time = self.settling.lock().await;
+        let _one_at_a_time = self.write_lock.lock().await;
         let mut groups = Groups::default();
         let (mut responses, mut writes) = (Vec::new(), Vec::<Write>::new());
         let pending = {
@@ -322,22 +328,24 @@ impl DedupStore for Disk {
                 groups.saw_settle(request.group, &response);
                 responses.push(response);
             }
-            let slots: Vec<DedupKey> = writes.iter().map(|(slot, _)| slot.clone()).collect();
+            let storage_keys: Vec<DedupKey> =
+                writes.iter().map(|(storage_key, _)| storage_key.clone()).collect();
             match self.breach {
                 Breach::AnswersBeforeTheSync => {}
                 Breach::ShowsBeforeTheSync => disk.table.extend(writes.iter().cloned()),
-                _ => disk.pending.extend(slots.iter().cloned()),
+                _ => disk.pending.extend(storage_keys.iter().cloned()),
             }
-            Pending(self, slots)
+            Pending(self, storage_keys)
         };
         match self.breach {
             Breach::AnswersBeforeTheSync => {}
             Breach::WritesTheLastFirst => {
-                for (slot, record) in writes.iter().rev() {
+                for (storage_key, record) in writes.iter().rev() {
                     self.gate.pass().await;
-                    let later = self.lock().table.get(slot).is_some_and(|there| there.ended == record.ended);
-                    if !later {
-                        self.put(&mut self.lock(), slot, record.clone());
+                    let is_already_written =
+                        self.lock().table.get(storage_key).is_some_and(|stored| stored.ended == record.ended);
+                    if !is_already_written {
+                        self.put(&mut self.lock(), storage_key, record.clone());
                     }
                 }
                 self.gate.pass().await;
@@ -345,8 +353,8 @@ impl DedupStore for Disk {
             _ => self.gate.pass().await,
         }
         let mut disk = self.lock();
-        for (slot, record) in writes {
-            self.put(&mut disk, &slot, record);
+        for (storage_key, record) in writes {
+            self.put(&mut disk, &storage_key, record);
         }
         drop(disk);
         drop(pending);
@@ -355,32 +363,36 @@ impl DedupStore for Disk {
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         let now = self.now();
-        let seen = self.seen(&self.lock(), &self.breach.slot(key), now)?;
-        Ok(seen.filter(|record| !record.is_expired(now)))
+        let stored = self.read_record(&self.lock(), &self.breach.storage_key(key), now)?;
+        Ok(stored.filter(|record| !record.is_expired(now)))
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
-        let (now, slot) = (self.now(), self.breach.slot(key));
+        let (now, storage_key) = (self.now(), self.breach.storage_key(key));
         let mut disk = self.lock();
-        if disk.pending.contains(&slot) {
+        if disk.pending.contains(&storage_key) {
             return Ok(ForgetAnswer::RefusedLive);
         }
-        let seen = self.seen(&disk, &slot, now)?.map(|record| self.breach.seen_by_operator(record));
-        let (change, response) = state::forget(seen.as_ref(), now);
-        self.change(&mut disk, &slot, change);
+        let stored = self
+            .read_record(&disk, &storage_key, now)?
+            .map(|record| self.breach.alter_before_operator_call(record));
+        let (change, response) = state::forget(stored.as_ref(), now);
+        self.change(&mut disk, &storage_key, change);
         Ok(response)
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
-        let (now, slot) = (self.now(), self.breach.slot(key));
+        let (now, storage_key) = (self.now(), self.breach.storage_key(key));
         let mut disk = self.lock();
-        if disk.pending.contains(&slot) {
+        if disk.pending.contains(&storage_key) {
             return Ok(ForceAnswer::RefusedLive);
         }
-        let seen = self.seen(&disk, &slot, now)?.map(|record| self.breach.seen_by_operator(record));
-        let fence = self.next_fence(&mut disk, seen.as_ref());
-        let (change, response) = state::force(seen.as_ref(), now, fence, retention);
-        self.change(&mut disk, &slot, change);
+        let stored = self
+            .read_record(&disk, &storage_key, now)?
+            .map(|record| self.breach.alter_before_operator_call(record));
+        let fence = self.next_fence(&mut disk, stored.as_ref());
+        let (change, response) = state::force(stored.as_ref(), now, fence, retention);
+        self.change(&mut disk, &storage_key, change);
         Ok(response)
     }
 

@@ -19,8 +19,8 @@ impl Default for SyncGate {
 }
 
 impl SyncGate {
-    pub(super) fn close(&self, close: bool) {
-        self.0.send_modify(|state| state.closed = close);
+    pub(super) fn set_closed(&self, closed: bool) {
+        self.0.send_modify(|state| state.closed = closed);
     }
 
     /// Simulates a sync. It completes as soon as the gate is open.

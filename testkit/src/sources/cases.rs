@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::worker::{Lanes, Summary};
 
-use super::fixture::{Fixture, SECOND, finished, message, until};
+use super::fixture::{Fixture, SECOND, finished_count, message, until};
 use super::{Broker, Message};
 #[doc(hidden)]
 pub use crate::released_names::sources::*;
@@ -13,7 +13,7 @@ const ALL_LANE_MODES: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
 const ORDERED_AND_UNORDERED: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
 /// Returns `id` with the given numbers of ordinary IDs before and after it.
-fn around(id: &str, before: usize, after: usize) -> Vec<String> {
+fn ids_around(id: &str, before: usize, after: usize) -> Vec<String> {
     let mut ids: Vec<_> = (0..before + after).map(|number| format!("m{number}")).collect();
     ids.insert(before, id.to_owned());
     ids
@@ -31,11 +31,11 @@ pub async fn duplicates_run_once_and_are_all_settled<B: Broker>(case: &str) {
 
 /// A lane runs its messages in source order, and a retry blocks the messages behind it.
 pub async fn lane_runs_in_source_order<B: Broker>(case: &str) {
-    let Some(test) = Fixture::<B>::new(case, Lanes::Partition, around("flaky", 100, 100)).await else {
+    let Some(test) = Fixture::<B>::new(case, Lanes::Partition, ids_around("flaky", 100, 100)).await else {
         return;
     };
     test.process_all(201).await;
-    let mut expected = around("flaky", 100, 100);
+    let mut expected = ids_around("flaky", 100, 100);
     expected.insert(100, "flaky".to_owned());
     assert_eq!(test.runs(), expected);
 }
@@ -55,24 +55,24 @@ pub async fn nothing_is_settled_while_outcomes_cannot_be_stored<B: Broker>(case:
 
 /// After a shutdown, the next worker receives only the interrupted message and the messages behind it.
 pub async fn messages_completed_before_shutdown_are_not_redelivered<B: Broker>(case: &str) {
-    let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, around("stuck", 100, 50)).await else {
+    let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, ids_around("stuck", 100, 50)).await else {
         return;
     };
     test.config.drain = Duration::ZERO;
     test.run_worker(51, async |summary| until("the first 100 messages", || summary().ran_ok == 100).await)
         .await;
-    test.release.cancel();
+    test.unblock_stuck.cancel();
     assert_eq!(test.process_all(51).await.ran_ok, 51);
 }
 
 /// Ten messages wait behind a handler that runs for longer than a lease. None of them loses its lease or an attempt.
 pub async fn time_in_a_local_buffer_does_not_consume_the_lease<B: Broker>(case: &str) {
-    let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, around("slow", 0, 10)).await else {
+    let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, ids_around("slow", 0, 10)).await else {
         return;
     };
     test.policy = test.policy.lease(SECOND);
     assert_eq!(test.process_all(11).await.ran_ok, 11);
-    assert_eq!(test.runs(), around("slow", 0, 10));
+    assert_eq!(test.runs(), ids_around("slow", 0, 10));
     for id in test.runs() {
         assert_eq!(test.record(&id).await.counters.attempts(), 0, "an attempt was counted for {id}");
     }
@@ -115,12 +115,12 @@ pub async fn oversized_result_is_dropped_and_its_message_does_not_run_again<B: B
 /// While one key is stuck, the worker processes many more messages with other keys than can be in flight together.
 pub async fn slow_key_does_not_block_other_keys<B: Broker>(case: &str) {
     for lanes in [Lanes::Key, Lanes::None] {
-        let Some(test) = Fixture::<B>::new(case, lanes, around("stuck", 0, 5000)).await else { return };
-        let meanwhile = async |summary: &dyn Fn() -> Summary| {
+        let Some(test) = Fixture::<B>::new(case, lanes, ids_around("stuck", 0, 5000)).await else { return };
+        let while_running = async |summary: &dyn Fn() -> Summary| {
             until("all other messages", || summary().ran_ok == 5000).await;
-            test.release.cancel();
+            test.unblock_stuck.cancel();
         };
-        assert_eq!((test.run_worker(0, meanwhile).await.ran_ok, test.runs().len()), (5001, 5001));
+        assert_eq!((test.run_worker(0, while_running).await.ran_ok, test.runs().len()), (5001, 5001));
     }
 }
 
@@ -130,16 +130,16 @@ pub async fn counters_add_up<B: Broker>(case: &str) {
         let kinds = ["done", "rejected", "parked", "ignored", "failing", "flaky"];
         let ids = (0..50).flat_map(|number| kinds.map(|kind| format!("{kind}{number}")));
         let Some(test) = Fixture::<B>::new(case, lanes, ids.clone().chain(ids)).await else { return };
-        let meanwhile = async |summary: &dyn Fn() -> Summary| {
+        let while_running = async |summary: &dyn Fn() -> Summary| {
             // Publish the conflicting payloads later. Without ordering they could run first, which would make both
             // originals conflicts.
-            until("all messages and their duplicates", || finished(summary()) == 600).await;
+            until("all messages and their duplicates", || finished_count(summary()) == 600).await;
             let other = |number| Message { payload: b"second".to_vec(), ..message(format!("done{number}")) };
             let more: Vec<_> = (0..50).flat_map(|number| [other(number), Message::default()]).collect();
             test.broker.publish(&more).await;
-            until("all deliveries to finish", || finished(summary()) == 700).await;
+            until("all deliveries to finish", || finished_count(summary()) == 700).await;
         };
-        let summary = test.run_worker(0, meanwhile).await;
+        let summary = test.run_worker(0, while_running).await;
         assert_eq!((summary.received, summary.ran_ok, summary.ran_failed), (700, 100, 100), "{summary:?}");
         // An ignored message leaves no outcome, so its duplicate runs and is ignored too.
         assert_eq!((summary.ignored, summary.parked, summary.duplicate), (100, 50, 250), "{summary:?}");

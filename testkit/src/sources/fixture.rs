@@ -25,7 +25,7 @@ pub(super) struct Fixture<B> {
     pub(super) policy: PolicyBuilder,
     pub(super) config: WorkerConfig,
     /// Cancelling this token lets the handler of the message `stuck` finish.
-    pub(super) release: CancellationToken,
+    pub(super) unblock_stuck: CancellationToken,
     runs: Arc<Mutex<Vec<String>>>,
 }
 
@@ -57,7 +57,7 @@ impl<B: Broker> Fixture<B> {
             store: FaultyStore::new(MemoryStore::default()),
             policy: Policy::builder().max_attempts(3).backoff(backoff),
             config: WorkerConfig { lanes, ..WorkerConfig::default() },
-            release: CancellationToken::new(),
+            unblock_stuck: CancellationToken::new(),
             runs: Arc::default(),
         })
     }
@@ -72,23 +72,23 @@ impl<B: Broker> Fixture<B> {
         self.store.inner().get(&key).await.unwrap().unwrap()
     }
 
-    /// Runs a new worker until `meanwhile` completes, and shuts it down gracefully. Then asserts the number of
+    /// Runs a new worker until `while_running` completes, and shuts it down gracefully. Then asserts the number of
     /// unsettled messages at the broker.
     pub(super) async fn run_worker(
         &self,
         expected_unsettled: usize,
-        meanwhile: impl AsyncFnOnce(&dyn Fn() -> Summary),
+        while_running: impl AsyncFnOnce(&dyn Fn() -> Summary),
     ) -> Summary {
-        let (runs, release) = (Arc::clone(&self.runs), self.release.clone());
+        let (runs, unblock_stuck) = (Arc::clone(&self.runs), self.unblock_stuck.clone());
         let handler = move |context: Context| {
             runs.lock().unwrap().push(context.key().id().as_str().to_owned());
-            scripted_handler(context, release.clone())
+            scripted_handler(context, unblock_stuck.clone())
         };
         let builder = self.broker.builder().scope(Scope::new(SCOPE).unwrap()).worker(self.config);
         let worker = builder.policy(self.policy.build().unwrap()).build(self.store.clone(), handler).unwrap();
         let (shutdown, summary) = (CancellationToken::new(), || B::summary(&worker));
         tokio::join!(B::run(&worker, shutdown.clone()), async {
-            meanwhile(&summary).await;
+            while_running(&summary).await;
             shutdown.cancel();
         });
         let mut waited = Duration::ZERO;
@@ -110,7 +110,7 @@ impl<B: Broker> Fixture<B> {
     pub(super) async fn process_all(&self, count: u64) -> Summary {
         let summary = self
             .run_worker(0, async |summary| {
-                until("all deliveries to finish", || finished(summary()) >= count).await
+                until("all deliveries to finish", || finished_count(summary()) >= count).await
             })
             .await;
         assert_eq!((summary.received, summary.unsettled), (count, 0), "{summary:?}");
@@ -118,11 +118,11 @@ impl<B: Broker> Fixture<B> {
     }
 }
 
-pub(super) const fn finished(summary: Summary) -> u64 {
+pub(super) const fn finished_count(summary: Summary) -> u64 {
     summary.received - summary.in_flight
 }
 
-async fn scripted_handler(context: Context, release: CancellationToken) -> Result<Reply, Failure> {
+async fn scripted_handler(context: Context, unblock_stuck: CancellationToken) -> Result<Reply, Failure> {
     match (context.key().id().as_str().trim_end_matches(char::is_numeric), context.attempt()) {
         ("rejected", _) => return Err(Failure::reject("no")),
         ("parked", _) => return Err(Failure::park("needs review")),
@@ -132,7 +132,7 @@ async fn scripted_handler(context: Context, release: CancellationToken) -> Resul
         ("small", _) => return Ok(Reply::bytes(vec![7; 8 * 1024])),
         ("large", _) => return Ok(Reply::bytes(vec![7; 8 * 1024 + 1])),
         ("slow", _) => sleep(3 * SECOND).await,
-        ("stuck", _) => release.cancelled().await,
+        ("stuck", _) => unblock_stuck.cancelled().await,
         _ => {}
     }
     Ok(Reply::none())

@@ -82,9 +82,9 @@ impl<E: Engine> Harness for Embedded<E> {
         let (old, bounds) = self.take_last();
         let new = TempDir::new().unwrap();
         // Read until two consecutive reads agree, so that the copy is a consistent snapshot.
-        let mut files = read(old.path());
+        let mut files = read_all_files(old.path());
         loop {
-            let again = read(old.path());
+            let again = read_all_files(old.path());
             if again == files {
                 break;
             }
@@ -101,7 +101,7 @@ impl<E: Engine> Harness for Embedded<E> {
 }
 
 /// Reads all files under `directory`, keyed by their relative paths.
-fn read(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_all_files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
     while let Some(next) = directories.pop() {

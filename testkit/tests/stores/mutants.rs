@@ -8,31 +8,32 @@ use std::time::Duration;
 use einmal_testkit::conformance::{Bounds, Harness, cases, failing, test_name};
 use einmal_testkit::mutants::{Breach, Disk, DiskHarness};
 
-fn all() -> BTreeSet<&'static str> {
+fn all_cases() -> BTreeSet<&'static str> {
     cases::<DiskHarness>().iter().map(|case| test_name(case.name)).collect()
 }
 
 fn exactly(listed: &[&'static str]) -> BTreeSet<&'static str> {
     let listed: BTreeSet<&str> = listed.iter().copied().collect();
-    let unknown: Vec<_> = listed.difference(&all()).copied().collect();
+    let unknown: Vec<_> = listed.difference(&all_cases()).copied().collect();
     assert!(unknown.is_empty(), "no such cases: {unknown:?}");
     listed
 }
 
 fn all_but(listed: &[&'static str]) -> BTreeSet<&'static str> {
-    all().difference(&exactly(listed)).copied().collect()
+    all_cases().difference(&exactly(listed)).copied().collect()
 }
 
 /// Runs the suite, and returns the message of each failure by test name.
-fn failures<H: Harness>(make: impl Fn() -> H) -> BTreeMap<&'static str, String> {
-    failing(make).into_iter().map(|(case, message)| (test_name(case), message)).collect()
+fn failures<H: Harness>(new_harness: impl Fn() -> H) -> BTreeMap<&'static str, String> {
+    failing(new_harness).into_iter().map(|(case, message)| (test_name(case), message)).collect()
 }
 
-fn check(breach: Breach, expected: &BTreeSet<&'static str>) {
+fn assert_failing_cases(breach: Breach, expected_failures: &BTreeSet<&'static str>) {
     let failed = failures(|| DiskHarness::new(breach));
     let names: BTreeSet<&str> = failed.keys().copied().collect();
-    let missed: Vec<_> = expected.difference(&names).collect();
-    let unexpected: BTreeMap<_, _> = failed.iter().filter(|(name, _)| !expected.contains(*name)).collect();
+    let missed: Vec<_> = expected_failures.difference(&names).collect();
+    let unexpected: BTreeMap<_, _> =
+        failed.iter().filter(|(name, _)| !expected_failures.contains(*name)).collect();
     assert!(
         missed.is_empty() && unexpected.is_empty(),
         "{breach:?}: unexpectedly passed: {missed:#?}; unexpectedly failed: {unexpected:#?}"
@@ -43,7 +44,7 @@ macro_rules! mutants {
     ($($test:ident: $breach:ident fails $selector:ident [$($case:ident),* $(,)?];)*) => {
         const LISTED: &[Breach] = &[$(Breach::$breach),*];
 
-        fn expected(breach: Breach) -> BTreeSet<&'static str> {
+        fn expected_failures(breach: Breach) -> BTreeSet<&'static str> {
             match breach {
                 $(Breach::$breach => $selector(&[$(stringify!($case)),*]),)*
                 Breach::None => BTreeSet::new(),
@@ -53,7 +54,7 @@ macro_rules! mutants {
         $(
             #[test]
             fn $test() {
-                check(Breach::$breach, &expected(Breach::$breach));
+                assert_failing_cases(Breach::$breach, &expected_failures(Breach::$breach));
             }
         )*
     };
@@ -248,13 +249,13 @@ mutants! {
 
 #[test]
 fn correct_store_passes_every_case() {
-    check(Breach::None, &BTreeSet::new());
+    assert_failing_cases(Breach::None, &BTreeSet::new());
 }
 
 #[test]
 fn every_breach_is_listed_and_fails_something() {
     assert_eq!(LISTED, Breach::ALL);
-    assert!(LISTED.iter().all(|breach| !expected(*breach).is_empty()));
+    assert!(LISTED.iter().all(|breach| !expected_failures(*breach).is_empty()));
 }
 
 const LISTING_CASES: [&str; 5] = [
@@ -295,8 +296,8 @@ fn store_without_required_listing_fails_the_listing_cases() {
 #[test]
 fn every_case_fails_for_some_breach() {
     let covered: BTreeSet<&str> =
-        LISTED.iter().flat_map(|breach| expected(*breach)).chain(LISTING_CASES).collect();
-    let uncovered: Vec<_> = all().difference(&covered).copied().collect();
+        LISTED.iter().flat_map(|breach| expected_failures(*breach)).chain(LISTING_CASES).collect();
+    let uncovered: Vec<_> = all_cases().difference(&covered).copied().collect();
     let exempt = [
         // Every other case starts with this behaviour.
         "absent_key_is_acquired",

@@ -92,7 +92,7 @@ impl Device {
         }
     }
 
-    async fn purged(&self) -> u64 {
+    async fn purge(&self) -> u64 {
         self.store.purge_expired(1000).await.unwrap().removed
     }
 }
@@ -111,7 +111,7 @@ async fn clock_jumps_while_running_neither_expire_records_nor_extend_waits() {
             assert!(device.is_remembered("done").await);
             assert!((4 * MINUTE..5 * MINUTE).contains(&device.remaining_backoff("failed").await));
             assert!((20 * SECOND..30 * SECOND).contains(&device.remaining_lease("running").await));
-            assert_eq!(device.purged().await, 0);
+            assert_eq!(device.purge().await, 0);
         }
         device.clock.advance(30 * SECOND);
         assert!(device.start("running").await.interrupted, "the lease has expired");
@@ -125,11 +125,11 @@ async fn clock_jumps_while_running_neither_expire_records_nor_extend_waits() {
 /// Simulates the first boots of a device that gets its date from the network, or never gets it.
 #[tokio::test]
 async fn clock_reset_to_1970_across_restarts_causes_no_mass_expiry() {
-    for learns_while_running in [false, true] {
+    for gets_date_while_running in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let device = Device::boot(dir.path(), YEAR_1970).await;
         device.complete("first").await;
-        if learns_while_running {
+        if gets_date_while_running {
             device.clock.set_wall(today(HOUR));
         }
         device.fail("failed").await;
@@ -141,8 +141,8 @@ async fn clock_reset_to_1970_across_restarts_causes_no_mass_expiry() {
 
         let device = Device::boot(dir.path(), today(2 * HOUR)).await;
         assert!(device.is_remembered("first").await, "the downtime is unknown, so it must not count");
-        assert_eq!(device.purged().await, 0);
-        if learns_while_running {
+        assert_eq!(device.purge().await, 0);
+        if gets_date_while_running {
             device.start("failed").await;
         } else {
             assert_eq!(device.remaining_backoff("failed").await, 4 * MINUTE);
@@ -191,7 +191,7 @@ async fn boot_with_future_date_expires_existing_records_only_once() {
     device.shut_down().await;
 
     let device = Device::boot(dir.path(), YEAR_2200).await;
-    assert_eq!(device.purged().await, 2);
+    assert_eq!(device.purge().await, 2);
     assert_eq!(device.start("failed").await.counters.failures, 0, "the record has expired");
     device.complete("then").await;
     device.fail("failed then").await;
@@ -205,7 +205,7 @@ async fn boot_with_future_date_expires_existing_records_only_once() {
             5 * MINUTE,
             "downtime must not count until the future date is reached"
         );
-        assert_eq!(device.purged().await, 0);
+        assert_eq!(device.purge().await, 0);
         device.shut_down().await;
     }
     let device = Device::boot(dir.path(), today(3 * HOUR)).await;

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::{ContentMode, media_type, mode};
+use super::{ContentMode, content_mode, media_type};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Canonicalizer;
 
@@ -16,24 +16,24 @@ enum EventData {
 }
 
 /// Returns a digest of the event's type and data, or `None` if `delivery` is not a readable CloudEvent.
-pub(crate) fn fingerprint(delivery: &Delivery, json: &Canonicalizer) -> Option<[u8; 32]> {
-    let (kind, data) = match mode(delivery).ok()?? {
+pub(crate) fn fingerprint(delivery: &Delivery, canonicalizer: &Canonicalizer) -> Option<[u8; 32]> {
+    let (event_type, data) = match content_mode(delivery).ok()?? {
         ContentMode::Binary(event) => {
             let content_type = delivery.header("content-type").flatten().next();
             let data = match delivery.payload() {
                 // Bindings that have no null payload use an empty payload for "no data".
                 Some(payload) if !payload.is_empty() => {
-                    data_from_bytes(payload, content_type.map(AsRef::as_ref), json)
+                    data_from_bytes(payload, content_type.map(AsRef::as_ref), canonicalizer)
                 }
                 _ => EventData::Nothing,
             };
-            (event.kind.map(String::from), data)
+            (event.event_type.map(String::from), data)
         }
-        ContentMode::Structured(payload) => structured(payload, json)?,
+        ContentMode::Structured(payload) => structured_type_and_data(payload, canonicalizer)?,
     };
-    let kind = kind.unwrap_or_default();
-    let len = u64::try_from(kind.len()).unwrap_or(u64::MAX).to_be_bytes();
-    let hash = Sha256::new().chain_update(len).chain_update(kind);
+    let event_type = event_type.unwrap_or_default();
+    let len = u64::try_from(event_type.len()).unwrap_or(u64::MAX).to_be_bytes();
+    let hash = Sha256::new().chain_update(len).chain_update(event_type);
     let hash = match data {
         EventData::Nothing => hash.chain_update([0]),
         EventData::Json(canonical) => hash.chain_update([1]).chain_update(canonical),
@@ -42,7 +42,10 @@ pub(crate) fn fingerprint(delivery: &Delivery, json: &Canonicalizer) -> Option<[
     Some(hash.finalize().into())
 }
 
-fn structured(payload: &[u8], json: &Canonicalizer) -> Option<(Option<String>, EventData)> {
+fn structured_type_and_data(
+    payload: &[u8],
+    canonicalizer: &Canonicalizer,
+) -> Option<(Option<String>, EventData)> {
     #[derive(Deserialize)]
     struct Event {
         r#type: Option<String>,
@@ -50,11 +53,11 @@ fn structured(payload: &[u8], json: &Canonicalizer) -> Option<(Option<String>, E
         data: Option<Value>,
         data_base64: Option<String>,
     }
-    let event: Event = json.read(payload)?;
+    let event: Event = canonicalizer.read(payload)?;
     let content_type = event.datacontenttype.as_deref().map(str::as_bytes);
     let data = match (event.data, event.data_base64) {
         (None, None) => EventData::Nothing,
-        (None, Some(text)) => data_from_bytes(&base64(&text)?, content_type, json),
+        (None, Some(text)) => data_from_bytes(&decode_base64(&text)?, content_type, canonicalizer),
         (Some(Value::String(text)), None) if !is_json(content_type) => EventData::Bytes(text.into_bytes()),
         (Some(value), None) => EventData::Json(serde_json_canonicalizer::to_vec(&value).ok()?),
         // The JSON event format forbids having both `data` and `data_base64`.
@@ -63,8 +66,8 @@ fn structured(payload: &[u8], json: &Canonicalizer) -> Option<(Option<String>, E
     Some((event.r#type, data))
 }
 
-fn data_from_bytes(bytes: &[u8], content_type: Option<&[u8]>, json: &Canonicalizer) -> EventData {
-    let canonical = if is_json(content_type) { json.canonical(bytes) } else { None };
+fn data_from_bytes(bytes: &[u8], content_type: Option<&[u8]>, canonicalizer: &Canonicalizer) -> EventData {
+    let canonical = if is_json(content_type) { canonicalizer.canonical(bytes) } else { None };
     canonical.map_or_else(|| EventData::Bytes(bytes.to_vec()), EventData::Json)
 }
 
@@ -77,7 +80,7 @@ fn is_json(content_type: Option<&[u8]>) -> bool {
 }
 
 /// Decodes base64 in the standard alphabet, with or without padding.
-fn base64(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let digits = text.trim_end_matches('=');
     let (mut bytes, mut bits, mut bit_count) = (Vec::with_capacity(digits.len()), 0_u32, 0_u32);
     for digit in digits.bytes() {
@@ -117,25 +120,25 @@ mod tests {
         event(Some(payload), &[("content-type", "application/cloudevents+json")])
     }
 
-    fn binary(payload: Option<&'static str>, content_type: &'static str) -> Option<[u8; 32]> {
+    fn binary_event(payload: Option<&'static str>, content_type: &'static str) -> Option<[u8; 32]> {
         event(payload, &[("ce_type", "t"), ("content-type", content_type)])
     }
 
     #[test]
     fn binary_and_structured_mode_have_the_same_fingerprint() {
-        let json = binary(Some(r#"{"b": 1.0, "a": "x"}"#), "application/json; charset=utf-8");
+        let json = binary_event(Some(r#"{"b": 1.0, "a": "x"}"#), "application/json; charset=utf-8");
         assert!(json.is_some());
         assert_eq!(json, structured_event(r#"{"type":"t","data":{"a":"x","b":1}}"#));
         assert_eq!(json, structured_event(r#"{"type":"t","data_base64":"eyJhIjoieCIsImIiOjF9"}"#));
-        let text = binary(Some("hello"), "text/plain");
+        let text = binary_event(Some("hello"), "text/plain");
         assert_eq!(text, structured_event(r#"{"type":"t","datacontenttype":"text/plain","data":"hello"}"#));
         assert_eq!(
             text,
             structured_event(r#"{"type":"t","datacontenttype":"text/plain","data_base64":"aGVsbG8="}"#)
         );
-        let nothing = binary(None, "application/json");
+        let nothing = binary_event(None, "application/json");
         assert_eq!(nothing, structured_event(r#"{"type":"t"}"#));
-        assert_eq!(nothing, binary(Some(""), "application/json"));
+        assert_eq!(nothing, binary_event(Some(""), "application/json"));
     }
 
     #[test]

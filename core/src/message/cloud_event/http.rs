@@ -21,7 +21,7 @@ pub(super) fn decode(value: &str) -> Result<Cow<'_, str>, IdError> {
     let mut bytes = value.bytes();
     while let Some(byte) = bytes.next() {
         match byte {
-            b'%' => decoded.push(digit(bytes.next())? << 4 | digit(bytes.next())?),
+            b'%' => decoded.push(hex_digit(bytes.next())? << 4 | hex_digit(bytes.next())?),
             other => decoded.push(other),
         }
     }
@@ -41,9 +41,9 @@ fn unquote(quoted: &str) -> Result<String, IdError> {
     characters.next().map_or(Ok(text), |_| Err(BAD_QUOTING))
 }
 
-fn digit(byte: Option<u8>) -> Result<u8, IdError> {
-    let digit = byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or(BAD_PERCENT_ENCODING)?;
-    u8::try_from(digit).map_err(|_| BAD_PERCENT_ENCODING)
+fn hex_digit(byte: Option<u8>) -> Result<u8, IdError> {
+    let hex_digit = byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or(BAD_PERCENT_ENCODING)?;
+    u8::try_from(hex_digit).map_err(|_| BAD_PERCENT_ENCODING)
 }
 
 #[cfg(test)]

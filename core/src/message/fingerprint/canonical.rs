@@ -43,7 +43,7 @@ impl Canonicalizer {
     }
 
     pub(crate) fn read<T: DeserializeOwned>(&self, json: &[u8]) -> Option<T> {
-        let rounded = payload::read_as_released(json).ok()?;
+        let rounded = payload::read_rejecting_bom(json).ok()?;
         if self.exact == ExactNumbers::None {
             self.has_seen_wide
                 .set(self.has_seen_wide() || Tokens(json).any(|token| number(token).is_some_and(is_wide)));
@@ -56,7 +56,7 @@ impl Canonicalizer {
                 None => rewritten.extend(token),
             }
         }
-        payload::read_as_released(&rewritten).ok()
+        payload::read_rejecting_bom(&rewritten).ok()
     }
 }
 

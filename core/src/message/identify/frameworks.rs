@@ -37,7 +37,7 @@ pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, IdE
         return Ok(None);
     }
     let payload = delivery.payload().ok_or(IdError::Malformed("the envelope is missing"))?;
-    let envelope: Envelope = payload::read_as_released(payload).map_err(|_| {
+    let envelope: Envelope = payload::read_rejecting_bom(payload).map_err(|_| {
         IdError::Malformed("the envelope is not a JSON object with exactly one string `messageId`")
     })?;
     let id = envelope.message_id.ok_or(IdError::Malformed("the envelope has no `messageId`"))?;

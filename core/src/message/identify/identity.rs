@@ -58,21 +58,22 @@ impl Identifier {
             if let Some(problem) = &found.skipped_payload {
                 self.warn_of_skipped_payload(&key, delivery, problem);
             }
-            let is_internal = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
-            let unwrapped = found.unwrapped.or_else(|| self.without_mark_if_strict(delivery));
-            let read = unwrapped.as_ref().filter(|_| !is_internal).unwrap_or(delivery);
-            let content = self.fingerprint.of(read);
-            let older = content.is_some_and(Fingerprint::is_envelope_version);
-            let older = older.then(|| FingerprintPolicy::RawPayload.of(read)).flatten();
-            match found.is_position.then(|| self.fingerprint.for_record(content, read)).flatten() {
-                None => Identity { key, fingerprint: content, content: older },
-                fingerprint => Identity { key, fingerprint, content: older.or(content) },
+            let is_custom_rule = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
+            let unwrapped = found.unwrapped.or_else(|| self.strip_bom_if_strict(delivery));
+            let hashed_delivery = unwrapped.as_ref().filter(|_| !is_custom_rule).unwrap_or(delivery);
+            let content = self.fingerprint.of(hashed_delivery);
+            let older_fingerprint = content.is_some_and(Fingerprint::is_envelope_version);
+            let older_fingerprint =
+                older_fingerprint.then(|| FingerprintPolicy::RawPayload.of(hashed_delivery)).flatten();
+            match found.is_position.then(|| self.fingerprint.for_record(content, hashed_delivery)).flatten() {
+                None => Identity { key, fingerprint: content, content: older_fingerprint },
+                fingerprint => Identity { key, fingerprint, content: older_fingerprint.or(content) },
             }
         }))
     }
 
     /// Strips the byte order mark for fingerprints that parse JSON. Fingerprints of raw bytes include the mark.
-    fn without_mark_if_strict(&self, delivery: &Delivery) -> Option<Delivery> {
+    fn strip_bom_if_strict(&self, delivery: &Delivery) -> Option<Delivery> {
         let reads_json = matches!(
             self.fingerprint,
             FingerprintPolicy::CanonicalJson { .. } | FingerprintPolicy::CloudEvent

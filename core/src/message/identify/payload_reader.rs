@@ -12,7 +12,7 @@ use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::payload;
 
-const WRAPPED: &str = "its JSON is behind a byte order mark or inside a form";
+const WRAPPED_JSON_DIAGNOSIS: &str = "its JSON is behind a byte order mark or inside a form";
 
 pub(super) struct PayloadReader {
     is_strict: bool,
@@ -34,7 +34,7 @@ impl PayloadReader {
         pick: impl Fn(T) -> Option<R>,
     ) -> Option<R> {
         let bytes = delivery.payload().filter(|bytes| !bytes.trim_ascii().is_empty())?;
-        if let Ok(value) = payload::read_as_released(bytes) {
+        if let Ok(value) = payload::read_rejecting_bom(bytes) {
             return pick(value);
         }
         match payload::json(delivery.json().map(AsRef::as_ref)).map(pick) {
@@ -43,7 +43,7 @@ impl PayloadReader {
                 self.has_unwrapped = true;
                 return found;
             }
-            Ok(Some(_)) => self.skipped_payload = Some(WRAPPED.to_owned()),
+            Ok(Some(_)) => self.skipped_payload = Some(WRAPPED_JSON_DIAGNOSIS.to_owned()),
             Err(problem) => self.skipped_payload = Some(problem),
         }
         None
@@ -56,9 +56,9 @@ impl PayloadReader {
     ) -> Result<Option<MessageId>, IdError> {
         let pick = |value: Value| {
             let is_encoded_twice = || payload::is_encoded_twice(&value);
-            let twice =
+            let double_encoded_error =
                 || is_encoded_twice().then(|| Err(IdError::Unreadable(payload::DOUBLE_ENCODED.to_owned())));
-            source::id_at_pointer(&value, pointer).transpose().or_else(twice)
+            source::id_at_pointer(&value, pointer).transpose().or_else(double_encoded_error)
         };
         match self.find(delivery, pick) {
             Some(Err(IdError::Unreadable(problem))) => {

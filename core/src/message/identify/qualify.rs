@@ -65,15 +65,22 @@ fn mass_transit_retry_count(delivery: &Delivery, reader: &mut PayloadReader) -> 
         #[serde(default)]
         headers: Value,
     }
-    let count = |inside: &Value| {
-        let read =
-            |name| header(delivery, name).map(str::to_owned).or_else(|| Some(inside.get(name)?.to_string()));
+    let count = |envelope_headers: &Value| {
+        let read = |name| {
+            header(delivery, name)
+                .map(str::to_owned)
+                .or_else(|| Some(envelope_headers.get(name)?.to_string()))
+        };
         let count = read("MT-Redelivery-Count").filter(|_| read("MT-OriginalMessageId").is_none())?;
         count.trim_matches('"').parse().ok().filter(|count| *count != 0)
     };
-    let by_headers = count(&Value::Null);
-    let differing = |envelope: Envelope| Some(count(&envelope.headers)).filter(|count| *count != by_headers);
-    is_envelope(delivery).then(|| reader.find(delivery, differing)).flatten().unwrap_or(by_headers)
+    let count_from_headers = count(&Value::Null);
+    let differing_envelope_count =
+        |envelope: Envelope| Some(count(&envelope.headers)).filter(|count| *count != count_from_headers);
+    is_envelope(delivery)
+        .then(|| reader.find(delivery, differing_envelope_count))
+        .flatten()
+        .unwrap_or(count_from_headers)
 }
 
 fn header<'a>(delivery: &'a Delivery, name: &'a str) -> Option<&'a str> {

@@ -58,7 +58,7 @@ impl Identify {
     ) -> Result<Result<FoundId, NoId>, NotNow> {
         let normalized = self.normalized.then(|| normalize::normalize_headers(original));
         let delivery = normalized.as_ref().unwrap_or(original);
-        let mut failed = None;
+        let mut failed_source = None;
         for source in &self.sources {
             let result = match source {
                 IdSource::Lookup(function) => lookup::look_up(function, original).await?,
@@ -74,11 +74,11 @@ impl Identify {
                     return Ok(Ok(FoundId { unwrapped, ..found }));
                 }
                 Ok(None) => continue,
-                Err(error) => failed = Some((source, error)),
+                Err(error) => failed_source = Some((source, error)),
             }
             break;
         }
-        let is_missing = failed.as_ref().is_none_or(|(_, error)| *error == IdError::EMPTY);
+        let is_missing = failed_source.as_ref().is_none_or(|(_, error)| *error == IdError::EMPTY);
         if is_missing
             && missing == MissingIdPolicy::Position
             && let Some(Ok(id)) = id_from_position(delivery)
@@ -91,17 +91,17 @@ impl Identify {
                 is_from_payload: false,
             }));
         }
-        Ok(self.second_pass(delivery, failed))
+        Ok(self.second_pass(delivery, failed_source))
     }
 
     /// Searches the unwrapped delivery. If a source failed in the first pass, only that source is tried.
     fn second_pass(
         &self,
         delivery: &Delivery,
-        failed: Option<(&IdSource, IdError)>,
+        failed_source: Option<(&IdSource, IdError)>,
     ) -> Result<FoundId, NoId> {
         let unwrapped = normalize::unwrapped(delivery);
-        let sources = match &failed {
+        let sources = match &failed_source {
             Some((source, _)) => vec![*source],
             None => self.sources.iter().chain(&self.fallback).collect(),
         };
@@ -112,7 +112,7 @@ impl Identify {
                 Err(error) => return Err(explain_error(source, error, &unwrapped)),
             }
         }
-        Err(failed.map_or_else(
+        Err(failed_source.map_or_else(
             || self.missing_id_error(delivery),
             |(source, error)| explain_error(source, error, delivery),
         ))
@@ -146,15 +146,15 @@ impl Identify {
 
     fn missing_id_error(&self, delivery: &Delivery) -> NoId {
         let bytes = delivery.payload().map(AsRef::as_ref);
-        let has = |predicate: fn(&IdSource) -> bool| self.sources.iter().any(predicate);
-        let problem = if bytes.is_some() && has(|source| matches!(source, IdSource::Decoded(..))) {
+        let has_source = |predicate: fn(&IdSource) -> bool| self.sources.iter().any(predicate);
+        let problem = if bytes.is_some() && has_source(|source| matches!(source, IdSource::Decoded(..))) {
             None
-        } else if bytes.is_none() || has(|source| matches!(source, IdSource::JsonPointer(_))) {
+        } else if bytes.is_none() || has_source(|source| matches!(source, IdSource::JsonPointer(_))) {
             match payload::json::<Value>(bytes) {
                 Ok(value) if payload::is_encoded_twice(&value) => Some(payload::DOUBLE_ENCODED.to_owned()),
                 read => read.err(),
             }
-        } else if has(|source| matches!(source, IdSource::CloudEvents | IdSource::Custom(_))) {
+        } else if has_source(|source| matches!(source, IdSource::CloudEvents | IdSource::Custom(_))) {
             payload::hidden_json(bytes)
         } else {
             None
@@ -173,6 +173,6 @@ fn explain_error(source: &IdSource, error: IdError, delivery: &Delivery) -> NoId
         (IdSource::MassTransit, IdError::Malformed(_)) => is_envelope(delivery),
         _ => false,
     };
-    let hidden = is_in_payload.then(|| payload::hidden_json(delivery.payload().map(AsRef::as_ref)));
-    hidden.flatten().map_or(error, IdError::Unreadable).into_no_id(format!("{source:?}"))
+    let diagnosis = is_in_payload.then(|| payload::hidden_json(delivery.payload().map(AsRef::as_ref)));
+    diagnosis.flatten().map_or(error, IdError::Unreadable).into_no_id(format!("{source:?}"))
 }

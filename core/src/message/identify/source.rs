@@ -214,7 +214,7 @@ fn id_from_bytes(bytes: Option<&[u8]>) -> Result<Option<MessageId>, IdError> {
 
 fn id_from_json(delivery: &Delivery, pointer: &str) -> Result<Option<MessageId>, IdError> {
     let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
-    payload::read_as_released(payload).map_or(Ok(None), |value| id_at_pointer(&value, pointer))
+    payload::read_rejecting_bom(payload).map_or(Ok(None), |value| id_at_pointer(&value, pointer))
 }
 
 pub(super) fn id_at_pointer(value: &Value, pointer: &str) -> Result<Option<MessageId>, IdError> {

@@ -33,30 +33,30 @@ fn first_source_with_an_id_wins() {
 /// With these settings, every message would be dead-lettered or every duplicate would be a conflict.
 #[test]
 fn sources_that_can_never_match_are_refused_at_build_time() {
-    let built = |identify: Identify, leave_out: &[&str]| {
+    let build = |identify: Identify, leave_out: &[&str]| {
         let leave_out = leave_out.iter().map(ToString::to_string).collect();
         let settings = Settings::new(Scope::new("s").unwrap()).identify(identify);
         let settings = settings.fingerprint(FingerprintPolicy::CanonicalJson { leave_out });
         Idempotent::without_handler(MemoryStore::default(), settings).map(drop)
     };
-    let refused = |source: IdSource| {
-        let error = built(Identify::new([IdSource::RecordKey, source]), &[]).unwrap_err();
+    let build_error = |source: IdSource| {
+        let error = build(Identify::new([IdSource::RecordKey, source]), &[]).unwrap_err();
         assert_eq!(error.field(), "identify");
         error.to_string()
     };
     for pointer in ["id", "event/id", "/a~b", "/a~"] {
-        assert!(refused(IdSource::json_pointer(pointer)).contains(pointer));
+        assert!(build_error(IdSource::json_pointer(pointer)).contains(pointer));
     }
     for source in [IdSource::header(""), IdSource::DebeziumOutbox("".into())] {
-        assert!(refused(source).contains("name the header"));
+        assert!(build_error(source).contains("name the header"));
     }
-    assert_eq!(built(Identify::new([]), &[]).unwrap_err().field(), "identify");
-    built(Identify::new([]).or(MissingIdPolicy::Position), &[]).unwrap();
+    assert_eq!(build(Identify::new([]), &[]).unwrap_err().field(), "identify");
+    build(Identify::new([]).or(MissingIdPolicy::Position), &[]).unwrap();
     // Both are valid pointers: the whole payload, and a member name that contains a slash and a tilde.
-    built(Identify::new([IdSource::json_pointer(""), IdSource::json_pointer("/a~1b~0c/0")]), &["/a"])
+    build(Identify::new([IdSource::json_pointer(""), IdSource::json_pointer("/a~1b~0c/0")]), &["/a"])
         .unwrap();
-    for nothing in ["sent_at", ""] {
-        assert_eq!(built(Identify::default(), &["/a", nothing]).unwrap_err().field(), "fingerprint");
+    for invalid_pointer in ["sent_at", ""] {
+        assert_eq!(build(Identify::default(), &["/a", invalid_pointer]).unwrap_err().field(), "fingerprint");
     }
 }
 

@@ -67,7 +67,7 @@ pub(crate) enum Expected {
 }
 
 impl Model {
-    pub(crate) fn live(&self, now: Timestamp) -> Option<Owner> {
+    pub(crate) fn live_owner(&self, now: Timestamp) -> Option<Owner> {
         match self.operation.as_ref()?.state {
             ModelState::Running { owner, until, .. }
             | ModelState::PublishingDeadLetter { owner, until, .. }
@@ -82,7 +82,7 @@ impl Model {
     /// Removes an expired record, unless its claim is still live.
     pub(crate) fn remove_if_expired(&mut self, now: Timestamp) {
         let expired = self.operation.as_ref().is_some_and(|operation| operation.expires_at <= now);
-        if expired && self.live(now).is_none() {
+        if expired && self.live_owner(now).is_none() {
             (self.operation, self.last_end) = (None, None);
         }
     }
@@ -103,14 +103,14 @@ impl Model {
             return Expected::Conflict;
         }
         let mut dead_letter_reason = None;
-        let mut again = None;
+        let mut retrying_owner = None;
         match &operation.state {
             ModelState::Done { result, attempt } => return Expected::Completed(result.clone(), *attempt),
             ModelState::DeadLettered { reason } => return Expected::Failed(reason.clone()),
             ModelState::Running { owner, .. } | ModelState::PublishingDeadLetter { owner, .. }
                 if owner.token == request.token =>
             {
-                again = Some(*owner);
+                retrying_owner = Some(*owner);
             }
             ModelState::Running { until, .. } | ModelState::PublishingDeadLetter { until, .. }
                 if now < *until =>
@@ -132,7 +132,7 @@ impl Model {
         operation.content = operation.content.or(content);
         operation.expires_at = now.after(rules.retention.max(rules.lease));
         let lease_until = now.after(rules.lease);
-        if let Some(owner) = again {
+        if let Some(owner) = retrying_owner {
             match &mut operation.state {
                 ModelState::Running { until, .. } | ModelState::PublishingDeadLetter { until, .. } => {
                     *until = lease_until
@@ -174,7 +174,7 @@ impl Model {
     pub(crate) fn settle(
         &mut self,
         claim: &Claim,
-        verb: &Transition,
+        transition: &Transition,
         now: Timestamp,
     ) -> Result<Standing, Refusal> {
         self.remove_if_expired(now);
@@ -183,21 +183,24 @@ impl Model {
         if operation.generation != claim.generation.get() {
             return Err(Refusal::Superseded);
         }
-        if self.last_end.as_ref().is_some_and(|(owner, last)| *owner == caller && same_call(last, verb))
+        if self
+            .last_end
+            .as_ref()
+            .is_some_and(|(owner, last)| *owner == caller && is_retry_of(last, transition))
             && let Some(standing) = operation.standing(now)
         {
             return Ok(standing);
         }
         let rules = &claim.rules;
         let held_until = now.after(rules.lease);
-        let free_from = |delay: &Duration| now.after((*delay).min(rules.max_delay));
+        let claimable_at = |delay: &Duration| now.after((*delay).min(rules.max_delay));
         let mut retention = rules.retention.max(rules.lease);
-        let mut ends = true;
-        let state = match (&operation.state, verb) {
-            (ModelState::Running { owner, started, alone, .. }, _) if *owner == caller => match verb {
+        let mut ends_claim = true;
+        let state = match (&operation.state, transition) {
+            (ModelState::Running { owner, started, alone, .. }, _) if *owner == caller => match transition {
                 Transition::Started | Transition::Renew => {
-                    ends = false;
-                    let started = *started || *verb == Transition::Started;
+                    ends_claim = false;
+                    let started = *started || *transition == Transition::Started;
                     ModelState::Running { owner: caller, until: held_until, started, alone: *alone }
                 }
                 Transition::Complete { result } => ModelState::Done {
@@ -218,27 +221,29 @@ impl Model {
                             reason: FailReason::Attempts,
                         }
                     } else {
-                        ModelState::Waiting { not_before: free_from(delay) }
+                        ModelState::Waiting { not_before: claimable_at(delay) }
                     }
                 }
-                Transition::Release { delay } => ModelState::Waiting { not_before: free_from(delay) },
+                Transition::Release { delay } => ModelState::Waiting { not_before: claimable_at(delay) },
                 Transition::DeadLettered => return Err(Refusal::AlreadyEnded),
             },
-            (ModelState::PublishingDeadLetter { owner, reason, .. }, _) if *owner == caller => match verb {
-                Transition::Renew => {
-                    ends = false;
-                    ModelState::PublishingDeadLetter {
-                        owner: caller,
-                        until: held_until,
-                        reason: reason.clone(),
+            (ModelState::PublishingDeadLetter { owner, reason, .. }, _) if *owner == caller => {
+                match transition {
+                    Transition::Renew => {
+                        ends_claim = false;
+                        ModelState::PublishingDeadLetter {
+                            owner: caller,
+                            until: held_until,
+                            reason: reason.clone(),
+                        }
+                    }
+                    Transition::DeadLettered => ModelState::DeadLettered { reason: reason.clone() },
+                    Transition::Release { .. } => ModelState::DeadLetterPending { reason: reason.clone() },
+                    Transition::Started | Transition::Complete { .. } | Transition::Fail(_) => {
+                        return Err(Refusal::AlreadyEnded);
                     }
                 }
-                Transition::DeadLettered => ModelState::DeadLettered { reason: reason.clone() },
-                Transition::Release { .. } => ModelState::DeadLetterPending { reason: reason.clone() },
-                Transition::Started | Transition::Complete { .. } | Transition::Fail(_) => {
-                    return Err(Refusal::AlreadyEnded);
-                }
-            },
+            }
             _ if caller.fence < self.highest_fence => return Err(Refusal::TakenOver),
             _ => return Err(Refusal::AlreadyEnded),
         };
@@ -247,16 +252,16 @@ impl Model {
         }
         operation.state = state;
         operation.expires_at = now.after(retention);
-        if !ends {
+        if !ends_claim {
             return Ok(Standing::Held);
         }
-        self.last_end = Some((caller, verb.clone()));
+        self.last_end = Some((caller, transition.clone()));
         Ok(operation.standing(now).unwrap_or(Standing::Held))
     }
 
     pub(crate) fn forget(&mut self, now: Timestamp) -> ForgetAnswer {
         self.remove_if_expired(now);
-        if self.live(now).is_some() {
+        if self.live_owner(now).is_some() {
             return ForgetAnswer::RefusedLive;
         }
         match self.operation.as_ref().map(|operation| &operation.state) {
@@ -273,7 +278,7 @@ impl Model {
 
     pub(crate) fn force(&mut self, now: Timestamp, retention: Duration) -> ForceAnswer {
         self.remove_if_expired(now);
-        if self.live(now).is_some() {
+        if self.live_owner(now).is_some() {
             return ForceAnswer::RefusedLive;
         }
         let Some(operation) = &mut self.operation else { return ForceAnswer::Absent };
@@ -316,7 +321,7 @@ impl Operation {
 
 /// Returns whether one transition is a retry of the other. A different delay or reason still counts as a retry, and
 /// gets the stored state as its response.
-fn same_call(one: &Transition, other: &Transition) -> bool {
+fn is_retry_of(one: &Transition, other: &Transition) -> bool {
     match (one, other) {
         (Transition::Complete { result: one }, Transition::Complete { result: other }) => {
             StoredResult::within(one.clone(), MAX_RESULT) == StoredResult::within(other.clone(), MAX_RESULT)

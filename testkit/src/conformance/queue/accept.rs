@@ -8,9 +8,9 @@ use einmal::store::queue::{
 use einmal::{DedupStore, StoreErrorKind};
 use futures_util::future::join_all;
 
-use super::{Fixture, Harness, MINUTE, dead_letter, entry, texts, wait};
+use super::{Fixture, Harness, MINUTE, body_texts, dead_letter_verdict, entry, wait_verdict};
 use crate::conformance::Bounds;
-use crate::conformance::fixture::{acquired, complete, fingerprint_of, key, retry};
+use crate::conformance::fixture::{completion, expect_acquired, fingerprint_of, key, retryable_failure};
 #[doc(hidden)]
 pub use crate::released_names::queue_accept::*;
 
@@ -28,13 +28,13 @@ async fn accept<H: Harness>(test: &Fixture<'_, H>, request: AcceptRequest) -> Ac
 }
 
 #[track_caller]
-fn accepted(response: AcceptAnswer) -> Fence {
+fn expect_accepted(response: AcceptAnswer) -> Fence {
     let AcceptAnswer::Accepted(generation) = response else { panic!("expected Accepted, not {response:?}") };
     generation
 }
 
 #[track_caller]
-fn known(response: AcceptAnswer) -> &'static str {
+fn expect_known_phase(response: AcceptAnswer) -> &'static str {
     let AcceptAnswer::Known(record) = response else { panic!("expected Known, not {response:?}") };
     record.phase_name()
 }
@@ -43,17 +43,17 @@ fn known(response: AcceptAnswer) -> &'static str {
 pub async fn accepted_key_has_one_entry<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut twice = test.queue().accept(vec![request("a"), request("a")]).await.unwrap();
-    assert_eq!(known(twice.remove(1)), "released");
-    let generation = accepted(twice.remove(0));
+    assert_eq!(expect_known_phase(twice.remove(1)), "released");
+    let generation = expect_accepted(twice.remove(0));
     let test = test.crash_if_durable().await;
-    assert_eq!(known(accept(&test, request("a")).await), "released");
+    assert_eq!(expect_known_phase(accept(&test, request("a")).await), "released");
     let other = AcceptRequest { fingerprint: Some(fingerprint_of("other")), ..request("a") };
     assert_eq!(accept(&test, other).await, AcceptAnswer::Conflict);
     let claim = test.start("a").await;
     assert_eq!((claim.generation, claim.attempt()), (generation, 1));
-    assert_eq!(known(accept(&test, request("a")).await), "in_progress");
-    test.apply(&claim, complete("done")).await;
-    assert_eq!(known(accept(&test, request("a")).await), "completed");
+    assert_eq!(expect_known_phase(accept(&test, request("a")).await), "in_progress");
+    test.apply(&claim, completion("done")).await;
+    assert_eq!(expect_known_phase(accept(&test, request("a")).await), "completed");
     assert_eq!(test.counts().await.waiting, 1);
     test.assert_key_count(1).await;
 }
@@ -62,21 +62,24 @@ pub async fn accepted_key_has_one_entry<H: Harness>(harness: &H) {
 /// purged.
 pub async fn accepted_key_does_not_expire<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    accepted(accept(&test, request("a")).await);
-    let claiming =
-        || ClaimRequest { rules: Rules { retention: UNTIL_OUTCOME, ..test.rules }, ..test.starting("a") };
+    expect_accepted(accept(&test, request("a")).await);
+    let claim_request = || ClaimRequest {
+        rules: Rules { retention: UNTIL_OUTCOME, ..test.rules },
+        ..test.started_request("a")
+    };
     let assert_not_expired = async || {
         test.expire_records().await;
         test.store.purge_expired(100).await.unwrap();
         assert!(test.record("a").await.is_some_and(|record| record.is_accepted()));
     };
     assert_not_expired().await;
-    test.apply(&acquired(test.send(claiming()).await), retry(test.delay())).await;
+    test.apply(&expect_acquired(test.send_claim(claim_request()).await), retryable_failure(test.delay()))
+        .await;
     assert_not_expired().await;
-    assert_eq!(known(accept(&test, request("a")).await), "released");
-    let mut claim = acquired(test.send(claiming()).await);
+    assert_eq!(expect_known_phase(accept(&test, request("a")).await), "released");
+    let mut claim = expect_acquired(test.send_claim(claim_request()).await);
     claim.rules = test.rules;
-    test.apply(&claim, complete("done")).await;
+    test.apply(&claim, completion("done")).await;
     test.expire_records().await;
     while test.store.purge_expired(100).await.unwrap().more {}
     assert_eq!(test.phase("a").await, "absent");
@@ -93,21 +96,21 @@ pub async fn keys_are_accepted_all_or_none<H: Harness>(harness: &H) {
     assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
     assert_eq!((test.phase("a").await, test.counts().await.waiting), ("absent", 0));
     let responses = test.queue().accept(["b", "a"].map(request).into()).await.unwrap();
-    assert_eq!(responses.into_iter().map(accepted).count(), 2);
-    assert_eq!(texts(&test.holder().await.take().await), ["b", "a"]);
+    assert_eq!(responses.into_iter().map(expect_accepted).count(), 2);
+    assert_eq!(body_texts(&test.holder().await.take().await), ["b", "a"]);
 }
 
 /// A key without an entry can be accepted after a failed attempt or an expired lease. It retains its counters.
 pub async fn abandoned_key_can_be_accepted<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let (failed, lapsed) = (test.start("failed").await, test.start("lapsed").await);
-    test.apply(&failed, retry(test.delay())).await;
-    test.pending_dead_letter("pending").await;
+    test.apply(&failed, retryable_failure(test.delay())).await;
+    test.run_to_pending_dead_letter("pending").await;
     test.expire_leases().await;
-    assert_eq!(accepted(accept(&test, request("failed")).await), failed.generation);
-    assert_eq!(accepted(accept(&test, request("lapsed")).await), lapsed.generation);
-    assert_eq!(known(accept(&test, request("pending")).await), "owed");
-    test.refuse(&lapsed, complete("late")).await;
+    assert_eq!(expect_accepted(accept(&test, request("failed")).await), failed.generation);
+    assert_eq!(expect_accepted(accept(&test, request("lapsed")).await), lapsed.generation);
+    assert_eq!(expect_known_phase(accept(&test, request("pending")).await), "owed");
+    test.expect_refusal(&lapsed, completion("late")).await;
     test.expire_records().await;
     assert_eq!(test.start("failed").await.counters.failures, 1);
     assert!(test.start("lapsed").await.interrupted);
@@ -117,13 +120,16 @@ pub async fn abandoned_key_can_be_accepted<H: Harness>(harness: &H) {
 /// A redrive is accepted once, and only if the key failed in the given generation. It starts a new generation.
 pub async fn redrive_reopens_only_the_failed_generation<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let (failed, done) = (test.dead_lettered("a").await, test.done("b", "done").await);
+    let (failed, done) = (test.run_to_dead_letter("a").await, test.run_to_completion("b", "done").await);
     let redrive = |id, generation| AcceptRequest { failed_in: Some(generation), ..request(id) };
-    assert_eq!(known(accept(&test, request("a")).await), "failed");
-    assert_eq!(known(accept(&test, redrive("a", Fence::new(failed.generation.get() + 1))).await), "failed");
-    assert_eq!(known(accept(&test, redrive("b", done.generation)).await), "completed");
-    let generation = accepted(accept(&test, redrive("a", failed.generation)).await);
-    assert_eq!(known(accept(&test, redrive("a", failed.generation)).await), "released");
+    assert_eq!(expect_known_phase(accept(&test, request("a")).await), "failed");
+    assert_eq!(
+        expect_known_phase(accept(&test, redrive("a", Fence::new(failed.generation.get() + 1))).await),
+        "failed"
+    );
+    assert_eq!(expect_known_phase(accept(&test, redrive("b", done.generation)).await), "completed");
+    let generation = expect_accepted(accept(&test, redrive("a", failed.generation)).await);
+    assert_eq!(expect_known_phase(accept(&test, redrive("a", failed.generation)).await), "released");
     let claim = test.start("a").await;
     assert!(generation > failed.fence && claim.generation == generation && claim.attempt() == 1);
     assert_eq!(test.counts().await.waiting, 1);
@@ -164,10 +170,10 @@ pub async fn notes_live_as_long_as_their_entry<H: Harness>(harness: &H) {
     let test = test.crash_if_durable().await;
     let holder = test.holder().await;
     let taken = holder.take().await;
-    holder.apply(&taken[..1], wait(MINUTE)).await;
+    holder.apply(&taken[..1], wait_verdict(MINUTE)).await;
     assert_eq!(test.queue().note(a, NoteRequest::Read).await.unwrap(), progress);
     holder.apply(&taken[..1], Verdict::Done).await;
-    holder.apply(&taken[1..2], dead_letter("attempts")).await;
+    holder.apply(&taken[1..2], dead_letter_verdict("attempts")).await;
     for id in [a, b] {
         assert_eq!(test.queue().note(id, NoteRequest::Read).await.unwrap(), None);
     }

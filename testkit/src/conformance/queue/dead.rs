@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use einmal::store::queue::{Entry, History, ListKind};
 
-use super::{Fixture, Harness, MINUTE, dead_letter, entry, history, name, text, texts, wait};
+use super::{
+    Fixture, Harness, MINUTE, body_texts, dead_letter_verdict, entry, history, name, text, wait_verdict,
+};
 #[doc(hidden)]
 pub use crate::released_names::queue_dead::*;
 
@@ -17,12 +19,12 @@ pub async fn dead_letter_retains_the_message_and_unblocks_its_key<H: Harness>(ha
     test.push(sent.clone()).await;
     let holder = test.holder().await;
     let taken = holder.take().await;
-    holder.apply(&taken[..1], dead_letter("attempts")).await;
-    holder.apply(&taken[1..2], wait(Duration::ZERO)).await;
+    holder.apply(&taken[..1], dead_letter_verdict("attempts")).await;
+    holder.apply(&taken[1..2], wait_verdict(Duration::ZERO)).await;
     for _ in 0..2 {
-        holder.apply(&taken[1..2], dead_letter("too_old")).await;
+        holder.apply(&taken[1..2], dead_letter_verdict("too_old")).await;
     }
-    assert_eq!(texts(&holder.take().await), ["next"]);
+    assert_eq!(body_texts(&holder.take().await), ["next"]);
     let foreign = entry(2, "foreign");
     test.queue().bury(foreign.clone(), "attempts".to_owned(), history(2)).await.unwrap();
 
@@ -51,7 +53,7 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
     test.push(["a", &long, "c"].map(|text| entry(1, text))).await;
     let holder = test.holder().await;
     let taken = holder.take().await;
-    holder.apply(&taken, dead_letter("rejected")).await;
+    holder.apply(&taken, dead_letter_verdict("rejected")).await;
     test.advance(10 * MINUTE).await;
     test.push([entry(1, "new")]).await;
     let numbers: Vec<_> = test.list(ListKind::Dead, 10).await.iter().map(|dead| dead.number).collect();
@@ -60,7 +62,7 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
     assert_eq!(test.queue().discard(&name("q"), numbers.clone()).await.unwrap(), 1);
     assert_eq!(test.queue().resend(&name("q"), numbers).await.unwrap(), 0);
     let again = holder.take().await;
-    assert_eq!(texts(&again), ["new", &long, "a"]);
+    assert_eq!(body_texts(&again), ["new", &long, "a"]);
     assert_eq!((again[2].id, &again[2].history), (taken[0].id, &History::default()));
     assert!(again[2].age < 5 * MINUTE);
     let counts = test.counts().await;
@@ -76,8 +78,8 @@ pub async fn queue_listing_is_paginated<H: Harness>(harness: &H) {
     test.push(sent.clone()).await;
     let holder = test.holder().await;
     let taken = holder.take().await;
-    holder.apply(&taken[..5], wait(MINUTE)).await;
-    holder.apply(&taken[5..12], dead_letter("rejected")).await;
+    holder.apply(&taken[..5], wait_verdict(MINUTE)).await;
+    holder.apply(&taken[5..12], dead_letter_verdict("rejected")).await;
     for limit in [1, 3, 100] {
         let (waiting, dead) =
             (test.list(ListKind::Waiting, limit).await, test.list(ListKind::Dead, limit).await);

@@ -7,7 +7,7 @@ use einmal::store::queue::{EntryId, Taken, Verdict};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Fixture, Harness, MINUTE, dead_letter, entry, wait};
+use super::{Fixture, Harness, MINUTE, dead_letter_verdict, entry, wait_verdict};
 
 /// The entries that a relay has taken for a key are always a prefix of that key's list, and every entry is eventually
 /// taken.
@@ -47,9 +47,9 @@ pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &
                 }
                 let choice = if is_ending { 99 } else { random.random_range(0..20) };
                 match choice {
-                    0 => verdicts.push((taken.place, wait(Duration::ZERO))),
-                    1 => verdicts.push((taken.place, wait(MINUTE))),
-                    2 => verdicts.push((taken.place, dead_letter("attempts"))),
+                    0 => verdicts.push((taken.place, wait_verdict(Duration::ZERO))),
+                    1 => verdicts.push((taken.place, wait_verdict(MINUTE))),
+                    2 => verdicts.push((taken.place, dead_letter_verdict("attempts"))),
                     3..8 => {}
                     _ => verdicts.push((taken.place, Verdict::Done)),
                 }

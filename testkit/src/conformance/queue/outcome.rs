@@ -4,17 +4,17 @@ use bytes::Bytes;
 use einmal::claim::{Claim, Refusal, SettleAnswer, Standing};
 use einmal::store::queue::{Entry, QueueChanges, Verdict};
 
-use super::{Fixture, Harness, MINUTE, entry, name, texts, wait};
-use crate::conformance::fixture::{applied, complete, refused, settle_request};
+use super::{Fixture, Harness, MINUTE, body_texts, entry, name, wait_verdict};
+use crate::conformance::fixture::{completion, expect_applied, expect_refused, settle_request};
 #[doc(hidden)]
 pub use crate::released_names::queue_outcome::*;
 
 async fn complete_with<H: Harness>(
     test: &Fixture<'_, H>,
     claim: &Claim,
-    attached: impl Into<QueueChanges>,
+    changes: impl Into<QueueChanges>,
 ) -> SettleAnswer {
-    let request = (settle_request(claim, complete("done"), None), attached.into());
+    let request = (settle_request(claim, completion("done"), None), changes.into());
     test.queue().settle_with(vec![request]).await.remove(0).unwrap()
 }
 
@@ -22,12 +22,12 @@ async fn complete_with<H: Harness>(
 pub async fn entries_are_stored_with_their_outcome<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let (claim, sent) = (test.start("a").await, vec![entry(1, "first"), entry(1, "second"), entry(1, "")]);
-    assert_eq!(applied(complete_with(&test, &claim, sent.clone()).await), Standing::Completed);
+    assert_eq!(expect_applied(complete_with(&test, &claim, sent.clone()).await), Standing::Completed);
     let test = test.crash_if_durable().await;
     test.advance(MINUTE).await;
     assert_eq!(test.phase("a").await, "completed");
     let taken = test.holder().await.take().await;
-    assert_eq!(texts(&taken), ["first", "second", ""]);
+    assert_eq!(body_texts(&taken), ["first", "second", ""]);
     for (taken, sent) in taken.iter().zip(&sent) {
         assert_eq!((taken.id, taken.place.order, &taken.history), (sent.id, sent.order, &Default::default()));
         assert!((MINUTE..10 * MINUTE).contains(&taken.age), "{:?}", taken.age);
@@ -43,9 +43,12 @@ pub async fn refused_outcome_stores_no_entry<H: Harness>(harness: &H) {
     let stale = test.start("a").await;
     test.expire_leases().await;
     let new_owner = test.start("a").await;
-    assert_eq!(refused(complete_with(&test, &stale, vec![entry(1, "stale")]).await), Refusal::TakenOver);
-    applied(complete_with(&test, &new_owner, vec![entry(1, "new owner")]).await);
-    assert_eq!(texts(&test.holder().await.take().await), ["new owner"]);
+    assert_eq!(
+        expect_refused(complete_with(&test, &stale, vec![entry(1, "stale")]).await),
+        Refusal::TakenOver
+    );
+    expect_applied(complete_with(&test, &new_owner, vec![entry(1, "new owner")]).await);
+    assert_eq!(body_texts(&test.holder().await.take().await), ["new owner"]);
 }
 
 /// A retried outcome does not store its entries again, even if they have already been delivered.
@@ -53,12 +56,12 @@ pub async fn retried_outcome_stores_its_entries_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let (claim, sent, holder) = (test.start("a").await, vec![entry(1, "once")], test.holder().await);
     for _ in 0..2 {
-        assert_eq!(applied(complete_with(&test, &claim, sent.clone()).await), Standing::Completed);
+        assert_eq!(expect_applied(complete_with(&test, &claim, sent.clone()).await), Standing::Completed);
     }
     let taken = holder.take().await;
-    assert_eq!(texts(&taken), ["once"]);
+    assert_eq!(body_texts(&taken), ["once"]);
     holder.apply(&taken, Verdict::Done).await;
-    applied(complete_with(&test, &claim, sent).await);
+    expect_applied(complete_with(&test, &claim, sent).await);
     assert_eq!(holder.take().await, []);
     assert_eq!(test.queue().look().await.unwrap(), []);
 }
@@ -80,19 +83,19 @@ pub async fn entries_of_a_group_are_a_prefix<H: Harness>(harness: &H) {
         ("free", None),
     ] {
         let claim = if id == "stale" { stale.clone() } else { test.start(id).await };
-        let attached = if id == "m" {
+        let changes = if id == "m" {
             QueueChanges::default()
         } else {
             vec![entry(u64::from(group.is_some()), id)].into()
         };
-        requests.push((settle_request(&claim, complete("done"), group), attached));
+        requests.push((settle_request(&claim, completion("done"), group), changes));
     }
     let responses = test.queue().settle_with(requests).await;
     let is_applied: Vec<_> =
         responses.into_iter().map(|response| matches!(response.unwrap(), SettleAnswer::Applied(_))).collect();
     assert_eq!(is_applied, [true, true, true, false, false, true]);
     let taken = test.holder().await.take().await;
-    assert_eq!(texts(&taken).into_iter().filter(|text| *text != "free").collect::<Vec<_>>(), ["z", "b"]);
+    assert_eq!(body_texts(&taken).into_iter().filter(|text| *text != "free").collect::<Vec<_>>(), ["z", "b"]);
     assert_eq!(taken.len(), 3);
 }
 
@@ -104,7 +107,7 @@ pub async fn entry_is_removed_with_its_outcome<H: Harness>(harness: &H) {
     let holder = test.holder().await;
     let mut taken = holder.take().await;
     taken.sort_by_key(|taken| taken.body.clone());
-    holder.apply(&taken[..1], wait(MINUTE)).await;
+    holder.apply(&taken[..1], wait_verdict(MINUTE)).await;
     holder.release_shards().await;
     let stale = test.start("a").await;
     test.expire_leases().await;
@@ -113,10 +116,10 @@ pub async fn entry_is_removed_with_its_outcome<H: Harness>(harness: &H) {
         ..QueueChanges::default()
     };
     let new_owner = test.start("a").await;
-    refused(complete_with(&test, &stale, removes(0)).await);
+    expect_refused(complete_with(&test, &stale, removes(0)).await);
     assert_eq!(test.counts().await.waiting, 2);
-    applied(complete_with(&test, &new_owner, removes(0)).await);
-    applied(complete_with(&test, &test.start("b").await, removes(1)).await);
+    expect_applied(complete_with(&test, &new_owner, removes(0)).await);
+    expect_applied(complete_with(&test, &test.start("b").await, removes(1)).await);
     assert_eq!(test.queue().look().await.unwrap(), []);
     test.advance(MINUTE).await;
     assert_eq!(test.holder().await.take().await, []);
@@ -129,7 +132,7 @@ pub async fn bodies_of_any_size_round_trip<H: Harness>(harness: &H) {
     let bodies = [0, 1, 7 * 1024, 7 * 1024 + 1, 14 * 1024, 300_000].map(body);
     test.push(bodies.iter().map(|body| Entry { body: body.clone(), ..entry(1, "") })).await;
     let holder = test.holder().await;
-    holder.apply(&holder.take().await[..1], wait(MINUTE)).await;
+    holder.apply(&holder.take().await[..1], wait_verdict(MINUTE)).await;
     assert_eq!(holder.take().await, []);
     holder.release_shards().await;
     let test = test.crash_if_durable().await;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use einmal::store::queue::{Entry, Verdict};
 
-use super::{Fixture, Harness, LEASE, MINUTE, dead_letter, entry, texts, wait};
+use super::{Fixture, Harness, LEASE, MINUTE, body_texts, dead_letter_verdict, entry, wait_verdict};
 #[doc(hidden)]
 pub use crate::released_names::queue_shards::*;
 
@@ -16,13 +16,13 @@ pub async fn shard_has_one_holder_at_a_time<H: Harness>(harness: &H) {
     assert!(!shards.is_empty());
     for _ in 0..5 {
         test.advance(LEASE / 2).await;
-        let holding = first.hold().await;
+        let assignment = first.hold().await;
         assert!(
-            holding
+            assignment
                 .leases
                 .iter()
                 .all(|lease| (LEASE / 4 * 3..=LEASE).contains(&lease.left) && !lease.surplus),
-            "{holding:?}"
+            "{assignment:?}"
         );
         assert_eq!(first.shards, shards);
     }
@@ -53,13 +53,16 @@ pub async fn stale_holder_changes_nothing<H: Harness>(harness: &H) {
     test.advance(LEASE).await;
     assert!(!test.counts().await.is_held);
     let new_owner = test.holder().await;
-    for verdict in [Verdict::Done, wait(MINUTE), dead_letter("late")] {
+    for verdict in [Verdict::Done, wait_verdict(MINUTE), dead_letter_verdict("late")] {
         assert_eq!(old.finish(&taken, verdict).await, [false]);
     }
     assert_eq!(old.take().await, []);
     assert_eq!(old.hold().await.leases, []);
     let again = new_owner.take().await;
-    assert_eq!((texts(&again), again[0].id, &again[0].history), (vec!["a"], taken[0].id, &taken[0].history));
+    assert_eq!(
+        (body_texts(&again), again[0].id, &again[0].history),
+        (vec!["a"], taken[0].id, &taken[0].history)
+    );
 }
 
 /// Several holders divide the shards fairly, and each entry belongs to exactly one holder.
@@ -91,10 +94,10 @@ pub async fn due_flag_reports_available_work<H: Harness>(harness: &H) {
     let mut holder = test.holder().await;
     assert!(!holder.hold().await.due);
     test.push([Entry { delay: MINUTE, ..entry(1, "a") }]).await;
-    for verdict in [wait(MINUTE), Verdict::Done] {
+    for verdict in [wait_verdict(MINUTE), Verdict::Done] {
         test.advance(MINUTE).await;
-        let holding = holder.hold().await;
-        assert!(holding.due && holding.counts.waiting == 1, "{holding:?}");
+        let assignment = holder.hold().await;
+        assert!(assignment.due && assignment.counts.waiting == 1, "{assignment:?}");
         holder.apply(&holder.take().await, verdict).await;
     }
     assert_eq!(holder.take().await, []);
