@@ -1,5 +1,5 @@
-//! Claims: the exclusive right to run the handler for a key. This module defines the requests and responses of a
-//! store.
+//! Claims: the exclusive right to run the handler for a key. This module defines a claim, its tokens, and the
+//! requests and responses with which a store claims, updates, forgets and forces a key.
 //!
 //! [`state`] contains the state machine that defines how these requests change a key's [`Record`].
 
@@ -20,12 +20,12 @@ use crate::outcome::{FailReason, Failed, Outcome};
 pub(crate) use record::UNTIL_OUTCOME;
 pub use record::{Counters, Ended, EndedBy, Phase, Record};
 
-// The released names of these items.
+// `Verb` is the name that `Transition` had in earlier versions.
 #[doc(hidden)]
 pub use self::Transition as Verb;
 
-/// Identifies one claim. Every claim has a new random token, which is reused only to retry a request whose response
-/// was lost.
+/// A random value that identifies one claim. Every claim has a new token, which is reused only to retry a request
+/// whose response was lost. A relay also uses a token to identify itself as the holder of shard leases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Token([u8; 16]);
 
@@ -64,11 +64,11 @@ impl fmt::Debug for Token {
     }
 }
 
-/// A fencing token: a number that only increases for a key, even across restarts, forgetting, expiry and forced
-/// reruns.
+/// A fencing token: a number that increases with each claim of a key. It never decreases, even after a restart or
+/// after the key was forgotten, expired or forced to run again.
 ///
 /// A downstream system that remembers the highest fencing token can refuse an owner that has lost its claim. Do not
-/// include it in an idempotency key, which must be the same on every attempt.
+/// include the token in an idempotency key, because that key must be the same on every attempt.
 #[doc(alias = "FencingToken")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fence(u64);
@@ -116,7 +116,7 @@ pub struct Rules {
     pub max_result: usize,
 }
 
-/// The purpose of a claim.
+/// The stage of a claim: whether its owner runs the handler or publishes the dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// The owner runs the handler.
@@ -141,7 +141,8 @@ pub struct ClaimRequest {
     /// that must run [in isolation](Claim::alone) still needs that transition, because it first waits for the other
     /// handlers.
     pub started: bool,
-    /// The ordered group within the batch that this request belongs to.
+    /// The request's group. Requests of one batch that have the same group number are processed in order. Once one of
+    /// them has to wait, fails, or acquires a pending dead letter, the rest get [`ClaimAnswer::Behind`].
     pub group: Option<u32>,
 }
 
@@ -154,15 +155,17 @@ pub struct Claim {
     pub token: Token,
     /// The fencing token of this claim.
     pub fence: Fence,
-    /// The fencing token with which the operation began: that of its first claim, or of the last forced rerun.
+    /// Identifies this run of the operation, across all its attempts. It is the fencing token of the first claim, or
+    /// of the last forced rerun.
     pub generation: Fence,
-    /// The purpose of the claim.
+    /// Whether the owner runs the handler or publishes the dead letter.
     pub stage: Stage,
     /// The key's earlier failures, interruptions and crashes.
     pub counters: Counters,
     /// Whether an earlier attempt was interrupted after it had started, so that its effect may have happened.
     pub interrupted: bool,
-    /// Whether the handler must run in isolation in its process, because this key has been interrupted repeatedly.
+    /// Whether the handler must run in isolation, with no other handler running in its process, because this key has
+    /// been interrupted repeatedly.
     #[doc(alias = "isolated")]
     pub alone: bool,
     /// When the operation was first claimed, in the store's time.
@@ -204,18 +207,21 @@ pub enum ClaimAnswer {
         /// The time remaining until then.
         retry_after: Duration,
     },
-    /// The request was skipped, because an earlier request stopped its group. The key was not read.
+    /// The request was skipped, because an earlier request of its [group](ClaimRequest::group) stopped that group.
+    /// The key was not read.
     Behind,
 }
 
-/// A request to apply a state transition to a claimed key.
+/// A request to apply a state transition to a claimed key. This is a write to the store, and does not settle a
+/// message with the broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleRequest {
     /// The caller's claim.
     pub claim: Claim,
     /// The transition to apply.
     pub verb: Transition,
-    /// The ordered group within the batch that this request belongs to.
+    /// The request's group. Requests of one batch that have the same group number are processed in order. Once one of
+    /// them is not applied, the rest get [`Refusal::Behind`].
     pub group: Option<u32>,
 }
 
@@ -275,7 +281,7 @@ impl fmt::Debug for Transition {
 #[doc(alias = "SettleResponse")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SettleAnswer {
-    /// The transition was applied, either now or by an earlier copy of the same request.
+    /// The transition was applied, either now or when the same request was first sent.
     Applied(Standing),
     /// The record was not changed.
     Refused(Refusal),
@@ -296,8 +302,8 @@ pub enum Standing {
         /// The time remaining until then.
         retry_after: Duration,
     },
-    /// The dead letter is pending after a permanent failure. The same claim still holds the key in order to publish
-    /// it.
+    /// The dead letter is pending after a permanent failure. The same claim still holds the key, so that its owner
+    /// can publish the dead letter.
     #[doc(alias = "DeadLetterPending")]
     Owed(FailReason),
     /// The dead letter is pending after a permanent failure, and the claim has been released.
@@ -309,13 +315,14 @@ pub enum Standing {
 /// The reason why a transition was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The record was forgotten, has expired, or belongs to a later generation.
+    /// The record was forgotten, has expired, or belongs to a later [generation](Claim::generation).
     Superseded,
     /// A later claim of the same operation has taken over the key.
     TakenOver,
     /// The claim has already ended in another way, or its stage does not allow the transition.
     AlreadyEnded,
-    /// The request was skipped, because an earlier request of its group was not applied. The key was not read.
+    /// The request was skipped, because an earlier request of its [group](SettleRequest::group) was not applied. The
+    /// key was not read.
     Behind,
 }
 
@@ -330,7 +337,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// The response to a request to forget a key.
+/// The response to a request to forget a key, that is, to delete its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForgetAnswer {
     /// The record was removed. The next delivery is a new operation.
@@ -346,7 +353,8 @@ pub enum ForgetAnswer {
 /// The response to a request to force an operation to run again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForceAnswer {
-    /// The next claim runs the operation as this generation, with its counters reset to zero.
+    /// The key was reset. The next claim runs the operation as this new [generation](Claim::generation), with its
+    /// counters at zero.
     Forced(Fence),
     /// The key has no record, so the next delivery runs anyway.
     Absent,

@@ -1,4 +1,5 @@
-//! The [`Clock`] trait and [`Timestamp`]. Einmal reads time only through a clock, so that tests can control it.
+//! The [`Clock`] trait, the [`SystemClock`], [`Timestamp`], and helpers for timeouts and jitter. Einmal reads time
+//! only through a clock, so that tests can control it.
 
 use std::fmt;
 use std::ops::Range;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-/// A point in a store's time, in microseconds since 1970-01-01T00:00:00Z.
+/// A point in time, in microseconds since 1970-01-01T00:00:00Z.
 ///
 /// Arithmetic saturates, so a broken clock can cause a wrong time but never a panic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Connection settings that all adapters and stores share: passwords and TLS certificates.
+//! Connection settings that all adapters and stores share: passwords, TLS certificates and address validation.
 
 #[doc(hidden)]
 pub mod address;

@@ -1,8 +1,13 @@
 //! Dead letters, which are messages that are no longer retried, and the [`DeadLetters`] trait that publishes them.
 //!
-//! The order of the steps ensures that none is lost. First the store durably records that the dead letter is pending.
-//! Then the dead letter is published and confirmed, and the store records that. Only then is the message settled. A
-//! crash between these steps can publish a dead letter twice, with the same ID, but cannot lose it.
+//! The order of these steps ensures that no dead letter is lost:
+//!
+//! 1. The store durably records that the dead letter is pending.
+//! 2. The dead letter is published and confirmed.
+//! 3. The store records that it was published.
+//! 4. The message is settled with the broker.
+//!
+//! A crash between the steps can publish a dead letter twice, with the same ID.
 
 use std::error::Error;
 use std::fmt;
@@ -32,7 +37,7 @@ pub enum DeadLetterReason {
     Undecodable,
     /// The broker's client cannot read the message, so nothing is known about it.
     Unreadable,
-    /// The message has no payload, and the policy is to [dead-letter tombstones](crate::Tombstones::DeadLetter).
+    /// The message has no payload, and the tombstone policy is to [dead-letter it](crate::Tombstones::DeadLetter).
     Tombstone,
 }
 
@@ -109,16 +114,17 @@ impl DeadLetter {
         }
     }
 
-    /// Creates the dead letter for a message that has no operation of its own. Its ID is derived from the message's
-    /// position, and also from its payload if the position has no offset.
+    /// Creates the dead letter for a message that was never claimed, for example because it has no usable ID. The
+    /// dead letter's ID is derived from the message's position, and also from its payload if the position has no
+    /// offset.
     #[must_use]
     pub fn from_message(delivery: Delivery, reason: DeadLetterReason, at: Timestamp) -> Self {
         let id = message_id(&delivery);
         Self { id, delivery, key: None, reason, last_error: None, attempts: 0, first_at: None, last_at: at }
     }
 
-    /// The prefix of all headers that Einmal adds. If a redriven message fails again, such headers from its earlier
-    /// dead letter must not be copied to the new one.
+    /// The prefix of all headers that Einmal adds. If a redriven message fails again, the headers with this prefix
+    /// must not be copied from its earlier dead letter to the new one.
     pub const HEADER_PREFIX: &'static str = "einmal-";
 
     pub(crate) const ID_HEADER: &'static str = "einmal-letter-id";
@@ -131,10 +137,13 @@ impl DeadLetter {
 
     /// Returns the dead letter's metadata as headers, to be published with the message's own headers.
     ///
-    /// The headers are `einmal-letter-id` (equal if a dead letter is published twice), `einmal-reason`,
-    /// `einmal-detail`, `einmal-last-error`, `einmal-scope`, `einmal-id`, either `einmal-topic` with
-    /// `einmal-partition` and `einmal-offset` or `einmal-queue`, `einmal-attempts`, `einmal-sent-at`,
-    /// `einmal-first-at` and `einmal-last-at`. Times are in microseconds since the Unix epoch.
+    /// - `einmal-letter-id`, which is the same if a dead letter is published twice
+    /// - `einmal-reason`, `einmal-detail`, `einmal-last-error` and `einmal-attempts`
+    /// - `einmal-scope` and `einmal-id`
+    /// - `einmal-topic`, `einmal-partition` and `einmal-offset`, or else `einmal-queue`
+    /// - `einmal-sent-at`, `einmal-first-at` and `einmal-last-at`, in microseconds since the Unix epoch
+    ///
+    /// A header whose value is unknown is omitted.
     #[must_use]
     pub fn headers(&self) -> Vec<(&'static str, String)> {
         let position = self.delivery.position();
@@ -182,11 +191,13 @@ impl DeadLetter {
     }
 }
 
+/// Returns the ID of the dead letter for a failed operation.
 pub(crate) fn operation_id(key: &DedupKey, generation: Fence) -> String {
     let hash = Sha256::new().chain_update(b"operation\0").chain_update(key.encode());
     hex(&hash.chain_update(generation.get().to_be_bytes()).finalize())
 }
 
+/// Returns the ID of the dead letter for a message that was never claimed. This is not the message's own ID.
 pub(crate) fn message_id(delivery: &Delivery) -> String {
     let position = delivery.position();
     let hash = Sha256::new().chain_update(b"message\0").chain_update(position.to_string());
@@ -213,6 +224,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 #[error("the dead letter was not confirmed: {message}; its message stays unsettled")]
 pub struct DeadLetterError {
     message: String,
+    /// The dead letter's reason. It is set only if the error is that no destination is configured.
     without_destination: Option<Box<DeadLetterReason>>,
     #[source]
     source: Option<Arc<dyn Error + Send + Sync>>,

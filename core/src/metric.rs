@@ -21,6 +21,7 @@ impl Metric {
         Self(Key::from_parts(name, vec![Label::new(label, value)]))
     }
 
+    /// Adds another label.
     pub(crate) fn with(self, label: &'static str, value: &'static str) -> Self {
         Self(self.0.with_extra_labels(vec![Label::new(label, value)]))
     }

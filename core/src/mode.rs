@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 /// | returns another [`Failure`](crate::Failure), panics or exceeds `time_limit` | stays unsettled and is retried, without a limit, backoff or dead letter. The worker pauses for up to a second between attempts, or for the `retry_after` that the handler requested |
 ///
 /// A message that the handler rejects, parks or always fails on therefore blocks its lane, as it would without
-/// Einmal. It does so until the handler ignores it or the mode is switched to `Enforce`.
+/// Einmal. The lane stays blocked until the handler ignores the message or the mode is switched to `Enforce`.
 ///
 /// For a run without a claim, the [`Context`](crate::Context) reports attempt 1, no interruption and fencing token 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -45,7 +45,7 @@ impl Mode {
     }
 }
 
-/// The two questions that code outside `flow::modes` may ask about a mode.
+/// Code outside `flow::modes` must use these two methods instead of matching on the mode.
 impl Mode {
     /// Returns whether the store's responses decide what runs and what is settled.
     pub(crate) const fn is_enforced(self) -> bool {

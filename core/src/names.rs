@@ -1,7 +1,7 @@
 //! The names of Einmal's metrics, with their types and labels.
 //!
-//! Counters start at zero when the process starts. A worker's metrics have the label `scope`. A store's metrics (live
-//! keys, bytes on disk, purged records) have no label.
+//! Counters start at zero when the process starts. A worker's metrics have the label `scope`, and relay and queue
+//! metrics have the label `destination`. A store's metrics (live keys, bytes on disk, purged records) have no label.
 
 /// Counter: deliveries received by a worker.
 pub const RECEIVED: &str = "einmal_received_total";
@@ -13,7 +13,7 @@ pub const ANSWERED: &str = "einmal_answered_total";
 pub const IN_FLIGHT: &str = "einmal_in_flight";
 /// Gauge: the total size of the deliveries in flight, in bytes.
 pub const IN_FLIGHT_BYTES: &str = "einmal_in_flight_bytes";
-/// Gauge: deliveries that are waiting for a running duplicate or for their backoff.
+/// Gauge: deliveries that are waiting for their backoff, or for another delivery with the same key to finish.
 pub const WAITING: &str = "einmal_waiting";
 /// Counter: handler runs started.
 pub const RUNS: &str = "einmal_runs_total";
@@ -41,7 +41,7 @@ pub const REFUSED: &str = "einmal_settle_refused_total";
 pub const TX_CONFLICTS: &str = "einmal_tx_conflicts_total";
 /// Counter: events in `Observe` mode. The label `would` says what `Enforce` would have done. Each delivery is counted
 /// once as `run`, `duplicate`, `conflict`, `in_progress`, `not_yet`, `dead_letter`, `reject`, or `unknown` if the
-/// store failed. Later events are counted as `fail`, `give_up` or `not_stored`.
+/// store failed. After its handler has run, a delivery can also be counted as `fail`, `give_up` or `not_stored`.
 pub const OBSERVED: &str = "einmal_observed_total";
 /// Gauge: the mode of a worker, which is 0 for `Off`, 1 for `Observe` and 2 for `Enforce`.
 pub const MODE: &str = "einmal_mode";
@@ -56,10 +56,10 @@ pub const BYTES_ON_DISK: &str = "einmal_bytes_on_disk";
 pub const PURGED: &str = "einmal_purged_total";
 /// Counter: purges of expired records that failed.
 pub const PURGE_ERRORS: &str = "einmal_purge_errors_total";
-/// Counter: deliveries that a destination confirmed. This metric and all relay and queue metrics have the label
-/// `destination`.
+/// Counter: relay deliveries that a destination confirmed.
 pub const RELAY_SENT: &str = "einmal_relay_sent_total";
-/// Counter: deliveries that were not confirmed, by label `blame`: `down`, `postponed`, `failed`, `rejected`.
+/// Counter: relay deliveries that were not confirmed. The label `blame` is the [error
+/// class](crate::relay::ErrorClass): `down`, `postponed`, `failed` or `rejected`.
 pub const RELAY_FAILED: &str = "einmal_relay_failed_total";
 /// Counter: messages that a relay dead-lettered, by label `reason`: `attempts`, `rejected`, `too_old`.
 #[doc(alias = "RELAY_DEAD_LETTERED")]

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Timestamp;
 use crate::error::MAX_REASON_LEN;
 
-/// These reasons are stored as messages instead of new [`FailReason`] variants, so that older workers can read them.
-/// The texts are part of the stored format.
+/// The explanations for three failure reasons of Einmal's own. They are stored as text instead of as new
+/// [`FailReason`] variants, so that older workers can read them. The texts are part of the stored format.
 pub(crate) const CANCELLED: &str = "cancelled on request";
 const INTERRUPTED: &str = "interrupted: outcome unknown";
 const LATE: &str = "late: older than the retention";
@@ -33,8 +33,8 @@ pub enum StoredResult {
     /// The result was stored.
     #[doc(alias = "Stored")]
     Kept(Bytes),
-    /// The result exceeded the size limit of the store or the policy. The operation has completed and does not run
-    /// again, but duplicates get no result.
+    /// The result was too large for the store or for [`Rules::max_result`](crate::claim::Rules::max_result). The
+    /// operation has completed and does not run again, but duplicates get no result.
     #[doc(alias = "TooLarge")]
     NotKept {
         /// The size of the result, in bytes.

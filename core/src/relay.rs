@@ -29,9 +29,14 @@
 //! # }
 //! ```
 
-// This file renews the shard leases. Each destination has a `dispatcher`, which reads entries into its `window`,
-// delivers each in an `attempt`, and stores the results. While a destination is down, `pause` limits deliveries to
-// single probes.
+// This file builds the relay and renews its leases on the shards (partitions) of each queue. The modules are:
+//
+// - `dispatcher`: the loop for one destination, which reads queue entries, delivers them and stores the results.
+// - `window`: the entries that a dispatcher has read but not yet finished.
+// - `attempt`: one delivery, and the decision to retry or dead-letter it.
+// - `pause`: the circuit breaker for a destination that is unavailable.
+// - `watchdog` and `summary`: stall detection and counters.
+// - `destination`: the public trait that users implement.
 mod attempt;
 mod destination;
 mod dispatcher;
@@ -62,7 +67,7 @@ pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undeliv
 use summary::Counters;
 pub use summary::Summary;
 
-// The released names of these items.
+// `Blame` is the name that `ErrorClass` had in earlier versions.
 #[doc(hidden)]
 pub use self::ErrorClass as Blame;
 
@@ -190,8 +195,9 @@ struct Target {
 type LeaseUpdate = Option<(Duration, ShardAssignment)>;
 
 impl RelayContext {
-    /// Starts the store's background maintenance if its server expires the records. For such a store, maintenance
-    /// checks the server, which a relay depends on too. It runs until the returned handle is dropped.
+    /// Starts the store's background maintenance if the store's server expires records itself, as Redis does. For
+    /// such a store, maintenance only checks the server, and a relay needs those checks as much as a worker does.
+    /// Maintenance runs until the returned handle is dropped.
     fn start_server_checks(&self) -> Option<Arc<StoreHandle>> {
         (!self.store.capabilities().counts_keys).then(|| {
             let handle = StoreHandle::new(
@@ -209,6 +215,7 @@ impl RelayContext {
         self.store.queue().ok_or_else(crate::store::no_queue_error)
     }
 
+    /// Awaits a store call, and fails it if it takes longer than `limit`.
     async fn call<T>(
         &self,
         limit: Duration,
@@ -301,6 +308,7 @@ impl Relay {
         let context = &*self.context;
         let queues: Vec<_> =
             self.targets.iter().map(|target| (target.queue.clone(), target.policy.lease())).collect();
+        // Renew at least eight times during the shortest lease.
         let interval = queues.iter().map(|(_, lease)| *lease / 8).fold(LEASE_RENEWAL_INTERVAL, Duration::min);
         let label = queues.iter().map(|(queue, _)| queue.as_str()).collect::<Vec<_>>().join(", ");
         let (issue_name, mut gauges) =

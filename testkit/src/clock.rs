@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 
 /// The initial wall time of a [`ManualClock`], 2100-01-01T00:00:00Z. It is far in the future because a store
-/// distrusts any wall time before the date on which it was built.
+/// distrusts any wall time that is earlier than the build date of its code.
 pub const START: Timestamp = Timestamp::from_micros(4_102_444_800_000_000);
 
 /// A clock that advances only when a test advances it. Clones share the same time.

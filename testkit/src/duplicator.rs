@@ -19,7 +19,9 @@ use rand::{RngExt, SeedableRng};
 pub struct Duplicator {
     seed: u64,
     adjacent: f64,
+    /// The rate, and the maximum distance.
     far: (f64, usize),
+    /// The rate, and the number of duplicates.
     repeated: (f64, usize),
 }
 

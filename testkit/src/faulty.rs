@@ -138,6 +138,7 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
+        // `false`: a claim does not count as a write, so `Faults::settles_down` does not affect it.
         self.batch_with_faults(Method::ClaimMany, false, requests, |requests| self.inner.claim_many(requests))
             .await
     }

@@ -24,7 +24,7 @@ pub use duplicator::{Duplicator, Redelivered};
 pub use faulty::{Fault, Faults, FaultyStore, Method};
 pub use manual_source::{Handle, ManualAck, ManualSource, Settlement, SourceController, manual_source};
 
-// The released names of these items.
+// The names that these items had in earlier versions.
 #[doc(hidden)]
 pub use self::{
     ManualAck as HandAck, ManualSource as HandSource, Settlement as Fate, SourceController as Hand,

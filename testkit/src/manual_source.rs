@@ -8,7 +8,7 @@ use einmal::Delivery;
 use einmal::worker::{Ack, Assignment, Incoming, Source};
 use tokio::sync::{mpsc, watch};
 
-/// The state of a delivery that was pushed to a [`ManualSource`].
+/// Whether and how a delivery that was pushed to a [`ManualSource`] has been settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Settlement {
     /// The worker has not received the delivery yet, or is still processing it.
@@ -22,7 +22,7 @@ pub enum Settlement {
     Dropped,
 }
 
-/// Creates a manually controlled source: a [`ManualSource`] for the worker, and the [`SourceController`] that controls it.
+/// Creates a manually controlled source: a [`SourceController`] for the test, and a [`ManualSource`] for the worker.
 #[must_use]
 pub fn manual_source() -> (SourceController, ManualSource) {
     let (push, queue) = mpsc::unbounded_channel();
@@ -41,9 +41,12 @@ struct Tracker {
 
 #[derive(Debug, Default)]
 struct SourceState {
+    /// The settlement of each delivery, in push order.
     settlements: Vec<Settlement>,
+    /// The numbers of the settled deliveries, in the order in which they were settled.
     settled: Vec<usize>,
     taken: usize,
+    /// Whether the worker is waiting for the next delivery.
     waiting: bool,
 }
 
@@ -80,7 +83,7 @@ pub struct SourceController {
 }
 
 impl SourceController {
-    /// Pushes a delivery to the source, under the current assignment. After [`end`](SourceController::end), the delivery is
+    /// Pushes a delivery to the source, under the current assignment. After [`end`](Self::end), the delivery is
     /// dropped.
     pub fn push(&mut self, delivery: Delivery) -> Handle {
         let number = self.pushed;
@@ -141,7 +144,7 @@ impl SourceController {
         self.tracker.wait_for(|state| (state.waiting && state.taken == pushed).then_some(())).await;
     }
 
-    /// Waits until no delivery is pending, and returns the final state of each.
+    /// Waits until no delivery is pending, and returns the settlement of each.
     pub async fn wait_all(&self) -> Vec<Settlement> {
         let done = |state: &SourceState| {
             (!state.settlements.contains(&Settlement::Pending)).then(|| state.settlements.clone())
@@ -164,13 +167,13 @@ impl Handle {
         self.number
     }
 
-    /// Returns the delivery's current state.
+    /// Returns the delivery's current settlement.
     #[must_use]
     pub fn fate(&self) -> Settlement {
         self.tracker.lock().settlements.get(self.number).copied().unwrap_or(Settlement::Pending)
     }
 
-    /// Waits until the delivery is no longer pending, and returns its final state.
+    /// Waits until the delivery is no longer pending, and returns its settlement.
     pub async fn wait(&self) -> Settlement {
         let check = |state: &SourceState| {
             let settlement = state.settlements.get(self.number).copied()?;

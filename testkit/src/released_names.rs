@@ -11,13 +11,13 @@ macro_rules! released_names {
             pub use crate::$($segment)::+::{$($current as $released),+};
         })+
 
-        /// Pairs of a released name and the current name.
+        /// Pairs of a case's name in version 0.1.1 and its current name.
         const RENAMED: &[(&str, &str)] = &[$($((stringify!($released), stringify!($current)),)+)+];
     };
 }
 
-/// Returns the name of the function and of the generated test for the case with this
-/// [name](crate::conformance::Case::name).
+/// Converts the stable [name](crate::conformance::Case::name) of a case to the name of its function and of its
+/// generated test.
 ///
 /// The two differ for cases whose functions were renamed after version 0.1.1.
 #[must_use]

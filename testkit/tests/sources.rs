@@ -53,6 +53,7 @@ impl Source for Consumer {
     }
 }
 
+/// The acknowledgement for the message with this number.
 struct Tag(Queue, usize);
 
 impl Ack for Tag {

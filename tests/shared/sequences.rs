@@ -18,7 +18,9 @@ use proptest::sample::Index;
 use proptest::test_runner::TestRunner;
 use tokio::runtime::Runtime;
 
+/// The maximum size of a stored result in this test, in bytes.
 pub(crate) const MAX_RESULT: usize = 4;
+/// The time at which each test case starts, in microseconds since the Unix epoch.
 pub(crate) const START: u64 = 4_000_000_000_000_000;
 
 #[derive(Clone, Debug)]

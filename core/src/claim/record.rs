@@ -9,14 +9,15 @@ use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 use crate::outcome::{FailReason, Failed, Outcome};
 
-/// The retention of an accepted key until it has an outcome: 200 years.
+/// The retention of an [accepted](crate::store::queue::accept) key until it has an outcome: 200 years.
 ///
-/// The worker that processes the entry also claims the key with this retention, and passes the real retention only
-/// when it stores the outcome. This way records need no additional field, and older workers can still read them.
+/// The worker that processes the key's queue entry also claims the key with this retention, and passes the real
+/// retention only when it stores the outcome. Records therefore need no field that marks them as accepted, and older
+/// workers can still read them.
 pub const UNTIL_OUTCOME: Duration = Duration::from_secs(200 * 365 * 24 * 3600);
 
-/// The stored state of a key. Durable stores write its serde form, so fields and variants may only be appended, and
-/// the store must then use a new version byte.
+/// The stored state of a key. Durable stores write its serde form, so fields and variants may only be appended. After
+/// such a change, a store must write a new format version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The operation's current phase.
@@ -25,7 +26,8 @@ pub struct Record {
     pub fingerprint: Option<Fingerprint>,
     /// The failures, interruptions and crashes of the current generation.
     pub counters: Counters,
-    /// The fencing token with which the operation began: that of its first claim, or of the last forced rerun.
+    /// Identifies the current run of the operation, across all its attempts. It is the fencing token of the first
+    /// claim, or of the last forced rerun.
     pub generation: Fence,
     /// The highest fencing token issued for this key.
     pub fence: Fence,
@@ -33,7 +35,7 @@ pub struct Record {
     pub first_at: Timestamp,
     /// When the record expires, unless a claim is live at that time.
     pub expires_at: Timestamp,
-    /// The last claim that was ended by its owner. It lets the store recognize a retry of that request.
+    /// The last claim that was ended by its owner. It lets the store recognize a retry of the request that ended it.
     pub ended: Option<Ended>,
 }
 
@@ -46,7 +48,7 @@ pub enum Phase {
         token: Token,
         /// When the lease expires.
         lease_until: Timestamp,
-        /// The purpose of the claim.
+        /// Whether the owner runs the handler or publishes the dead letter.
         stage: Stage,
         /// Whether the handler has started under this claim.
         started: bool,
@@ -70,7 +72,7 @@ pub enum Phase {
 /// The counts of a key's unsuccessful attempts. They survive releases and restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Retryable errors, panics, and attempts that exceeded `time_limit`.
+    /// Retryable errors, panics, and attempts that exceeded the handler's time limit.
     pub failures: u32,
     /// Claims whose lease expired after the handler had started.
     pub interruptions: u32,

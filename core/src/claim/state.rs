@@ -40,7 +40,8 @@ impl Change {
 
 /// Handles a claim request. Returns the change to the record and the response.
 ///
-/// `next_fence` is used only if the key is acquired. If necessary, it is raised above the record's fencing token.
+/// `next_fence` is the fencing token for the new claim, and is used only if the key is acquired. If necessary, it is
+/// raised above the record's fencing token.
 #[must_use]
 pub fn claim(
     record: Option<&Record>,
@@ -103,6 +104,7 @@ fn new_record(request: &ClaimRequest, now: Timestamp, fence: Fence) -> Record {
     }
 }
 
+/// Counts an expired lease as an interruption if the handler had started, and also as a crash if it ran in isolation.
 pub(crate) const fn count_interruption(record: &mut Record, started: bool, alone: bool) {
     if started {
         record.counters.interruptions = record.counters.interruptions.saturating_add(1);
@@ -112,6 +114,7 @@ pub(crate) const fn count_interruption(record: &mut Record, started: bool, alone
     }
 }
 
+/// Returns the stage of the next claim, which publishes a dead letter if a limit has been reached.
 fn next_stage(record: &Record, request: &ClaimRequest) -> Stage {
     if record.counters.crashes >= request.rules.max_crashes {
         Stage::DeadLetter(FailReason::CrashLoop)
@@ -179,8 +182,8 @@ fn acquired_response(record: &Record, request: &ClaimRequest) -> ClaimAnswer {
     })
 }
 
-/// Handles a transition requested by the owner of `claim`. `max_result` is the store's limit on the size of a result,
-/// in bytes.
+/// Handles a transition requested by the owner of `claim`. Returns the change to the record and the response.
+/// `max_result` is the store's limit on the size of a result, in bytes.
 #[must_use]
 pub fn settle(
     record: Option<&Record>,
@@ -240,7 +243,8 @@ fn already_applied(
         (Phase::Owed(reason), EndedBy::Release, Transition::Release { .. }) => {
             Some(Standing::OwedUnclaimed(reason.clone()))
         }
-        // Only if the same claim still holds the key. After a takeover, the new owner publishes the dead letter.
+        // A retried failure is recognized only while the same claim holds the key. After a takeover, the new owner
+        // publishes the dead letter.
         (
             Phase::InProgress { stage: Stage::DeadLetter(reason), .. },
             EndedBy::Retry,
@@ -255,6 +259,7 @@ fn already_applied(
     }
 }
 
+/// The fields of `Phase::InProgress` for the claim that currently holds the key.
 struct ActiveClaim<'a> {
     token: Token,
     stage: &'a Stage,

@@ -42,7 +42,7 @@ pub fn check_name(name: &str) -> Result<(), InvalidSetting> {
     Ok(())
 }
 
-/// Validates the start of an address.
+/// Checks that no other text precedes the URL scheme of an address.
 ///
 /// # Errors
 /// Fails if a command or a variable name was pasted in front of `scheme`.

@@ -46,8 +46,8 @@ impl Password {
     /// Calls `function` at each login, and removes a trailing line break from its result. Use this for a vault or for
     /// cloud access tokens.
     ///
-    /// The function's errors are logged. The causes of an `anyhow::Error`, `io::Error` or `Box<dyn Error + Send +
-    /// Sync>` are included. To log the causes of another error type, map it to an [`ErrorChain`].
+    /// The function's errors are logged. For an `anyhow::Error`, an `io::Error` or a boxed `dyn Error`, the log
+    /// includes the causes. To log the causes of another error type, map it to an [`ErrorChain`].
     #[must_use]
     pub fn from_fn<F, Fut, E>(function: F) -> Self
     where
@@ -99,8 +99,8 @@ impl Password {
     }
 }
 
-/// Downcasts the error to a known type. `from_fn` only requires `Display`, so this is the only way to reach
-/// `source()`.
+/// Downcasts the error in `result` if it is an `io::Error` or a boxed `dyn Error`. `from_fn` only requires `Display`,
+/// so this is the only way to reach `source()`.
 fn downcast_error<Fut: Future + 'static>(result: &Fut::Output) -> Option<&(dyn Error + 'static)> {
     let result: &dyn Any = result;
     if let Some(Err(boxed)) = result.downcast_ref::<Result<String, Box<dyn Error + Send + Sync>>>() {

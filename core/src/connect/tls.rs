@@ -12,9 +12,11 @@ use crate::error::InvalidSetting;
 #[derive(Clone, Default)]
 #[must_use]
 pub struct Tls {
+    /// The certificate authorities that the user has set, in PEM format.
     authorities: Option<String>,
     /// Whether the system's roots are trusted too. `None` uses the adapter's default.
     with_system: Option<bool>,
+    /// The client certificate and its private key, in PEM format.
     identity: Option<(String, String)>,
 }
 
@@ -50,8 +52,8 @@ impl Tls {
         Self { identity: Some((normalize_pem(&certificate.into()), normalize_pem(&key.into()))), ..self }
     }
 
-    /// Returns the roots to trust. `system_by_default` is whether [`trust`](Self::trust) includes the system's roots for the
-    /// calling adapter.
+    /// Returns the roots to trust. `system_by_default` is whether [`trust`](Self::trust) includes the system's roots
+    /// for the calling adapter.
     #[doc(hidden)]
     #[must_use]
     pub fn roots(&self, system_by_default: bool) -> Roots<'_> {
@@ -66,8 +68,8 @@ impl Tls {
         self.identity.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()))
     }
 
-    /// Validates the settings. Adapters call this when they are built. If the connection is not encrypted, `unencrypted_reason`
-    /// gives the reason.
+    /// Validates the settings. Adapters call this when they are built. `unencrypted_reason` explains why the
+    /// connection is not encrypted, and is `None` if it is encrypted.
     ///
     /// # Errors
     /// Fails if certificates are set for an unencrypted connection, or if a certificate or key is not in PEM format.

@@ -1,5 +1,5 @@
-//! Reads the `source` and `id` attributes of a CloudEvent, in binary or structured content mode, for the Kafka, HTTP
-//! and AMQP protocol bindings.
+//! Parses CloudEvents, in binary or structured content mode, for the Kafka, HTTP and AMQP protocol bindings. It
+//! detects the content mode, and reads the attributes that an event's ID and fingerprint need.
 //!
 //! This follows version 1.0 of the specification. The attributes that are read here are the same in earlier versions.
 
@@ -22,7 +22,7 @@ const HEADER_PREFIXES: [(&str, ValueEncoding); 4] = [
     ("ce_", ValueEncoding::Plain),
     // HTTP.
     ("ce-", ValueEncoding::Http),
-    // AMQP 1.0, in its old and new form. RabbitMQ also exposes these as AMQP 0-9-1 headers.
+    // AMQP 1.0, with its old and its new prefix. RabbitMQ also exposes these as AMQP 0-9-1 headers.
     ("cloudEvents:", ValueEncoding::Plain),
     ("cloudEvents_", ValueEncoding::Plain),
 ];
@@ -97,6 +97,7 @@ pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
     matches!(content_mode(delivery), Ok(None)) && delivery.payload().is_some_and(is_event)
 }
 
+/// Returns the content mode of the event in `delivery`, or `None` if the delivery is not a CloudEvent.
 fn content_mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
     let mut formats =
         delivery.header("content-type").flatten().map(|value| Format::from_media_type(media_type(value)));
@@ -166,6 +167,7 @@ fn read_binary_attributes(delivery: &Delivery) -> Result<Option<ContentMode<'_>>
     Ok(has_attribute.then_some(ContentMode::Binary(event)))
 }
 
+/// Returns the attribute name in a header name, and the encoding of its value. Returns `None` for any other header.
 fn attribute(header: &str) -> Option<(&str, ValueEncoding)> {
     HEADER_PREFIXES.iter().find_map(|(prefix, encoding)| {
         let (start, rest) = header.split_at_checked(prefix.len())?;

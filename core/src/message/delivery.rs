@@ -87,8 +87,8 @@ struct Parts {
     original: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-/// For adapters: the serialized [original](Delivery::original) in a stored dead letter. See
-/// [`Settings::originals`](crate::Settings::originals).
+/// For adapters: the broker client's [original message](Delivery::original) in serialized form, as it is stored with
+/// a dead letter. See [`Settings::originals`](crate::Settings::originals).
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct KeptOriginal(pub Bytes);
@@ -197,7 +197,8 @@ impl Delivery {
         self.0.payload.as_ref()
     }
 
-    /// Returns the record key. It determines the order of messages, and is not the message ID.
+    /// Returns the broker's record key. It determines the order of messages, and is neither the message ID nor the
+    /// dedup key.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         self.0.key.as_ref()
@@ -290,6 +291,7 @@ mod tests {
         let shown = format!("{delivery:?}");
         assert!(shown.contains("t[1]@7") && shown.contains("payload_len: Some(6)"), "{shown}");
         assert!(!["secret", "hush", "token"].iter().any(|text| shown.contains(text)), "{shown}");
+        // The payload, the key, the header's name and the header's value.
         assert_eq!(delivery.size(), 6 + 4 + 13 + 5);
     }
 

@@ -44,10 +44,11 @@ impl Fingerprint {
     const CLOUD_EVENT: u8 = 3;
     /// Version of [`FingerprintPolicy::Message`], for an envelope.
     const ENVELOPE: u8 = 4;
-    /// A flag that [`Fingerprint::from_json`] adds to the version. The flag by itself is the exact form of
-    /// [`Fingerprint::FIRST_CUSTOM_VERSION`].
+    /// A version flag that [`Fingerprint::from_json`] sets if the digest includes exact numbers. As a special case,
+    /// the version that consists of only this flag is the exact form of [`Fingerprint::FIRST_CUSTOM_VERSION`].
     const EXACT: u8 = 32;
-    /// A flag that [`Fingerprint::for_record`] adds to the version of the content's fingerprint.
+    /// A version flag that [`Fingerprint::for_record`] sets if the digest includes a Kafka record's timestamp and
+    /// key.
     const RECORD: u8 = 64;
     /// The lowest version available for user-defined rules. See [`Fingerprint::custom`].
     pub const FIRST_CUSTOM_VERSION: u8 = 128;
@@ -76,14 +77,14 @@ impl Fingerprint {
     /// matters. For use by adapters.
     ///
     /// If `compute` depends on a number that a double cannot represent, the result has a separate version. The first
-    /// half of its digest comes from the fingerprint with rounded numbers, which versions up to 0.1.1 stored, and the
-    /// second half is exact. `compute` must return a built-in version or the first custom version.
+    /// half of its digest comes from the fingerprint with rounded numbers, which Einmal stored up to release 0.1.1,
+    /// and the second half is exact. `compute` must return a built-in version or the first custom version.
     #[doc(hidden)]
     #[must_use]
     pub fn from_json(compute: impl Fn(&Canonicalizer) -> Self) -> Self {
         let canonicalizer = Canonicalizer::default();
         let rounded = compute(&canonicalizer);
-        // The wide number may be in a member that is ignored.
+        // A wide number is one that a double cannot represent. It has no effect if it is in a member that is ignored.
         if !canonicalizer.has_seen_wide() || compute(&Canonicalizer::new(ExactNumbers::Wide)) == rounded {
             return rounded;
         }
@@ -104,6 +105,7 @@ impl Fingerprint {
     fn canonicalized(payload: Option<&[u8]>, leave_out: &[String], canonicalizer: &Canonicalizer) -> Self {
         let canonical = payload.and_then(|bytes| canonicalize(bytes, leave_out, canonicalizer));
         let digest = match canonical {
+            // The prefix 2 distinguishes JSON from the prefixes 0 and 1 that `hash_optional_bytes` uses.
             Some(bytes) => Sha256::new().chain_update([2]).chain_update(bytes).finalize().into(),
             None => hash_optional_bytes(payload),
         };
@@ -119,8 +121,8 @@ impl Fingerprint {
         Self { version: version.max(Self::FIRST_CUSTOM_VERSION), digest: Sha256::digest(bytes).into() }
     }
 
-    /// Hashes a record whose ID is its position. The timestamp and key are included, because a recreated topic reuses
-    /// positions for other records, which may have equal `content`.
+    /// Hashes a Kafka record whose ID is its position. The record's timestamp and key are included, because a
+    /// recreated topic reuses positions for other records, which may have equal `content`.
     fn for_record(content: Option<Self>, record: &Delivery, sent_at: Timestamp) -> Self {
         let Self { version, digest } = content.unwrap_or(Self { version: 0, digest: [0; 32] });
         let hash = Sha256::new().chain_update(digest).chain_update(sent_at.as_micros().to_be_bytes());
@@ -157,8 +159,9 @@ impl Fingerprint {
 
     /// Returns whether the two fingerprints have the same version and different digests.
     ///
-    /// A payload with a number that a double cannot represent has a separate version. It conflicts with a fingerprint
-    /// of its rule's ordinary version if the two differ even with rounded numbers.
+    /// There is one exception. A payload with a number that a double cannot represent gets a separate version. Its
+    /// fingerprint still conflicts with an ordinary fingerprint of the same rule if the two payloads differ even with
+    /// rounded numbers.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
         if self.version == other.version {
@@ -228,9 +231,10 @@ pub enum FingerprintPolicy {
     /// No content check: a known ID with different content silently gets the old outcome. Use this for producers
     /// whose payload differs on every attempt.
     Unchecked,
-    /// The payload's bytes, except for a MassTransit envelope. There only the message and its type are used, because
-    /// `sentTime` and `host` change when a message is published again. This is the default for workers and
-    /// [`Settings`](crate::Settings).
+    /// The payload's bytes, except for a MassTransit envelope. For an envelope, only the message and its type are
+    /// used, because `sentTime` and `host` change when a message is published again. Workers and
+    /// [`Settings`](crate::Settings) use this policy by default, although `Default::default()` returns
+    /// [`RawPayload`](Self::RawPayload).
     Message,
     /// The bytes that a user-defined function returns. See [`FingerprintPolicy::custom`].
     Custom(CustomFingerprint),
@@ -281,7 +285,8 @@ impl FingerprintPolicy {
         Self::Custom(CustomFingerprint { version, content: Arc::new(AssertUnwindSafe(Box::new(content))) })
     }
 
-    /// Validates the policy. An invalid pointer would exclude nothing, so every duplicate would become a conflict.
+    /// Validates the policy. An invalid JSON pointer would exclude nothing, so every duplicate would become a
+    /// conflict.
     pub(crate) fn check(&self) -> Result<(), InvalidSetting> {
         if let Self::Custom(custom) = self {
             return InvalidSetting::unless_within("fingerprint version", &custom.version, 0..=63);
@@ -315,8 +320,8 @@ impl FingerprintPolicy {
         }
     }
 
-    /// Extends the fingerprint of `content` for a record whose ID is its position. Returns `None` if the record has
-    /// no timestamp.
+    /// Extends the fingerprint `content` with the timestamp and key of a Kafka record whose ID is its position.
+    /// Returns `None` if the record has no timestamp.
     pub(crate) fn for_record(&self, content: Option<Fingerprint>, record: &Delivery) -> Option<Fingerprint> {
         let sent_at = record.sent_at()?;
         let for_record = |content| Fingerprint::for_record(content, record, sent_at);

@@ -204,6 +204,7 @@ impl DedupKey {
         &self.parts.1
     }
 
+    /// Returns the cached hash of the scope and the ID.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
@@ -218,6 +219,7 @@ impl DedupKey {
     }
 
     pub(crate) fn encoded_len(&self) -> usize {
+        // One byte for the format version, and two for each length.
         5 + self.parts.0.0.len() + self.parts.1.0.len()
     }
 
@@ -228,7 +230,7 @@ impl DedupKey {
     pub(crate) fn encode_with(&self, mut write: impl FnMut(&[u8])) {
         write(&[FORMAT]);
         for part in [&self.parts.0.0, &self.parts.1.0] {
-            // Both parts are at most 287 bytes long by construction.
+            // The longest part is a scope with a prefix, at 287 bytes, so the conversion cannot fail.
             let len = u16::try_from(part.len()).unwrap_or(u16::MAX);
             write(&len.to_be_bytes());
             write(part.as_bytes());
@@ -245,8 +247,8 @@ impl DedupKey {
         if max_len < 32 {
             return Err(InvalidSetting::new("max_len", format!("must be at least 32, not {max_len}")));
         }
-        // The generation is not included, because on an embedded store the attempt after a crash can start a new
-        // generation. The encoded key is length-prefixed, so the label cannot be confused with part of it.
+        // The operation's generation is not hashed, because on an embedded store the attempt after a crash can start
+        // a new generation. The encoded key is length-prefixed, so the label cannot be confused with part of it.
         let hash = Sha256::new().chain_update(self.encode()).chain_update(label).finalize();
         let mut text = crate::dead_letter::hex(&hash);
         text.truncate(max_len);
@@ -294,6 +296,7 @@ impl Ord for DedupKey {
     }
 }
 
+/// Splits one length-prefixed string off the start of `bytes`. Returns the string and the remaining bytes.
 fn part(bytes: &[u8]) -> Option<(&str, &[u8])> {
     let (len, rest) = bytes.split_first_chunk::<2>()?;
     let (part, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;

@@ -1,4 +1,5 @@
-//! Message ID extraction. [`Identify`] holds an ordered list of ID sources and the policy for messages without an ID.
+//! Message ID extraction. [`Identify`] holds an ordered list of ID sources. [`MissingIdPolicy`] and [`Tombstones`]
+//! determine what happens to messages without an ID or without a payload.
 
 mod event_id;
 mod frameworks;
@@ -131,7 +132,8 @@ impl Identify {
         self
     }
 
-    /// Declares that an ID means the same operation in every topic, queue and cluster that feeds the scope, as UUIDs do.
+    /// Declares that equal IDs mean the same operation in every topic, queue and cluster that feeds the scope. This
+    /// is true of UUIDs, for example.
     ///
     /// Without this setting, Einmal warns when it sees two such [origins](crate::Origin) in one scope. The setting
     /// does not change any key. To separate the origins instead, see [`per_topic`](Self::per_topic).
@@ -155,8 +157,9 @@ impl Identify {
     /// Never skips a payload that might contain the ID. JSON with a byte order mark is parsed like any other JSON. A
     /// message whose payload cannot be parsed has no ID, instead of getting its ID from the next source.
     ///
-    /// Without this setting, such a message keeps the ID that earlier versions gave it, and a warning is logged. With
-    /// it, a message that was processed under that ID runs again if it is redelivered. Enable it in new programs.
+    /// Without this setting, such a message gets its ID from the next source, as in earlier versions, and a warning
+    /// is logged. Enabling the setting can change that ID, so a message that was already processed runs again if it
+    /// is redelivered. Enable it in new programs.
     #[must_use]
     pub const fn strict_json(mut self) -> Self {
         self.strict_json = true;
@@ -202,8 +205,8 @@ impl Identify {
     /// Returns the ID of `delivery`.
     ///
     /// # Errors
-    /// Fails if no source contains an ID and the policy is not to use the position, if a source contains an unusable
-    /// ID, or if a [lookup](IdSource::lookup) does not complete immediately.
+    /// Fails if no source contains an ID and the [`MissingIdPolicy`] is not to use the position, if a source contains
+    /// an unusable ID, or if a [lookup](IdSource::lookup) does not complete immediately.
     pub fn identify(&self, delivery: &Delivery) -> Result<MessageId, NoId> {
         match self.find(delivery, self.missing).now_or_never() {
             Some(Ok(found)) => found.map(|found| found.id),

@@ -23,6 +23,7 @@ pub struct Origin(pub(crate) Arc<Parts>);
 pub(crate) struct Parts {
     pub(crate) kind: String,
     pub(crate) locations: Vec<String>,
+    /// Advice on how to separate two origins, which replaces the default advice in the warning.
     pub(crate) separated_by: Option<&'static str>,
     /// A hash of `kind` and `locations`, which avoids comparing them for every message.
     pub(crate) hash: u64,
@@ -41,7 +42,7 @@ impl Origin {
         Self(Arc::new(Parts { kind, locations, separated_by: None, hash }))
     }
 
-    /// Sets the advice that the warning gives, for an adapter that has no `scope` setting.
+    /// Sets the warning's advice on how to separate two origins. This is for an adapter that has no `scope` setting.
     #[doc(hidden)]
     #[must_use]
     pub fn separated_by(mut self, advice: &'static str) -> Self {

@@ -45,8 +45,9 @@ pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, Str
     })
 }
 
-/// Returns a diagnosis if the payload is missing, is in a recognized encoding, or is a broken JSON object. Returns
-/// `None` for valid JSON and for unrelated content.
+/// Diagnoses a payload that was probably meant to be JSON. Returns the diagnosis if the payload is missing, is in a
+/// recognized encoding such as gzip, or is a broken JSON object. Returns `None` for valid JSON and for unrelated
+/// content.
 #[must_use]
 pub fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
     let looks_like_json =
@@ -61,6 +62,7 @@ pub(crate) fn is_encoded_twice(value: &Value) -> bool {
     value.as_str().is_some_and(|text| text.starts_with('{'))
 }
 
+/// Recognizes a payload's format by its first bytes. The text completes a sentence that starts with "it".
 fn detect_encoding(payload: &[u8]) -> Option<&'static str> {
     Some(match payload {
         [0x1f, 0x8b, ..] => "is compressed with gzip: unpack it first",

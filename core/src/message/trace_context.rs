@@ -6,8 +6,8 @@ use crate::message::delivery::Delivery;
 
 /// The length of `version-traceid-parentid-flags`. Future versions may append fields, which are ignored.
 const TRACEPARENT_LEN: usize = 55;
-/// The length of `tracestate` that the W3C recommendation requires to be propagated, in bytes. A longer value is
-/// dropped.
+/// The maximum length of `tracestate`, in bytes. The W3C recommendation requires values up to this length to be
+/// propagated. A longer value is dropped.
 const MAX_TRACESTATE_LEN: usize = 512;
 
 /// Returns a valid `traceparent` header, truncated to its known fields.
@@ -47,6 +47,7 @@ pub(crate) fn state(delivery: &Delivery) -> Option<String> {
     Some(state).filter(|state| !state.is_empty())
 }
 
+/// Returns the trace context headers as a map, which OpenTelemetry calls a carrier.
 pub(crate) fn carrier(delivery: &Delivery) -> HashMap<String, String> {
     let parent = parent(delivery).map(|value| ("traceparent".to_owned(), value.to_owned()));
     let state = state(delivery).map(|value| ("tracestate".to_owned(), value));

@@ -46,7 +46,7 @@ pub(super) async fn deliver(
 }
 
 /// Decides whether an undelivered message is retried after a delay or dead-lettered. It is not called if the whole
-/// destination is down.
+/// destination is unavailable.
 pub(super) fn decide_verdict(
     target: &Target,
     entry: &WindowEntry,
@@ -79,6 +79,7 @@ pub(super) fn decide_verdict(
     // Cap the delay, so that the message is due again when it reaches `max_age` and can be dead-lettered.
     let delay =
         delay.min(policy.max_age.saturating_sub(entry.age(now))).min(Duration::from_secs(u32::MAX.into()));
+    // Round up to whole milliseconds.
     let delay = Duration::from_millis(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
     let (destination, id, message) = (target.queue.as_str(), entry.taken.id, history.last_error.as_deref());
     if target.counters.may_warn(now) {
@@ -87,6 +88,7 @@ pub(super) fn decide_verdict(
     Verdict::Wait { delay, history }
 }
 
+/// Logs and counts a dead letter, and returns the verdict that makes the store record it.
 pub(super) fn dead_letter(target: &Target, taken: &Taken, reason: &'static str, history: History) -> Verdict {
     let (destination, last_error) = (target.queue.as_str(), history.last_error.as_deref());
     tracing::error!(destination, id = %taken.id, reason, last_error, "the message becomes a dead letter in the store");

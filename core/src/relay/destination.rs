@@ -15,7 +15,7 @@ use crate::store::queue::{EntryId, Listed};
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A receiver that confirms messages, such as a topic, an exchange or a webhook.
+/// The target of a relay's deliveries, such as a topic, an exchange or a webhook. It confirms each message.
 #[async_trait]
 pub trait Destination: Send + Sync + 'static {
     /// Returns the delivery policy. It is called once, when the relay is built.
@@ -49,8 +49,9 @@ impl<D: Destination + ?Sized> Destination for Arc<D> {
 /// The timeouts and limits for one destination.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct DeliveryPolicy {
-    /// The timeout of one delivery, after which the destination counts as down. A shard's lease is three times as
-    /// long, which is how long messages wait after a relay has crashed. 100 ms to 10 min, default 10 s.
+    /// The timeout of one delivery, after which the destination counts as unavailable. The relay's lease on the queue
+    /// is three times as long, which is how long messages wait after a relay has crashed. 100 ms to 10 min, default
+    /// 10 s.
     #[doc(alias = "timeout")]
     pub time_limit: Duration,
     /// The maximum number of concurrent deliveries. 1 to 10,000, default 1,024.
@@ -60,7 +61,8 @@ pub struct DeliveryPolicy {
     pub max_attempts: u32,
     /// The age at which a message is dead-lettered, regardless of its attempts. At least 1 s, default 7 days.
     pub max_age: Duration,
-    /// How long a message and its ordering key wait after a failure. At most one day.
+    /// How long a failed message waits before it is retried. Later messages with its ordering key wait too. At most
+    /// one day.
     pub backoff: Backoff,
     /// The relay is not ready while a waiting message is older than this. The default is 15 min.
     pub stalled_after: Option<Duration>,
@@ -94,6 +96,7 @@ impl DeliveryPolicy {
         within("backoff.factor", &self.backoff.factor, 1.0..=100.0)
     }
 
+    /// Returns the duration of a shard lease.
     pub(super) fn lease(&self) -> Duration {
         3 * self.time_limit
     }
@@ -227,7 +230,7 @@ impl Outgoing {
         self.content.address.as_deref()
     }
 
-    /// Returns the sender's headers and the trace context headers.
+    /// Returns the headers that the sending handler set, and the trace context headers.
     pub fn headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
         self.content.headers.iter().map(|(name, value)| (&**name, value))
     }

@@ -25,9 +25,9 @@ use crate::store::queue::{
     EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
 };
 
-/// The minimum time between store calls, so that each call carries a batch. Polling finds the entries that other
-/// processes store. After each empty poll the interval doubles, until it reaches the lease renewal interval.
+/// The minimum time between store calls, so that each call carries a batch.
 const MIN_CALL_INTERVAL: Duration = Duration::from_millis(5);
+/// The delay before the next store call after a call has failed.
 const ERROR_BACKOFF: Duration = Duration::from_millis(250);
 
 struct DeliveryResult {
@@ -36,28 +36,33 @@ struct DeliveryResult {
     result: Result<(), Undelivered>,
 }
 
-/// The entries that a store call read, or `None` if it read none for lack of capacity or leases. An error comes with
-/// the verdicts that were not stored.
+/// The entries that a store call read, or `None` if it did not read because the window was full or no lease was
+/// usable. An error comes with the verdicts (the results of deliveries) that were not stored.
 type CallResult = Result<Option<TakenBatch>, (StoreError, Vec<(EntryLocation, Verdict)>)>;
 
 struct Dispatcher<'a> {
     context: &'a RelayContext,
     target: &'a Target,
     holder: Token,
-    /// The current shard leases, and the time at which they were requested.
+    /// The time at which the current shard leases were requested, and those leases.
     leases: (Duration, Vec<ShardLease>),
+    /// Whether other relays hold all shards of the queue.
     is_standby: bool,
     window: Window,
     in_flight: FuturesUnordered<BoxFuture<'a, DeliveryResult>>,
     pause: Pause<'a>,
     watchdog: Watchdog<'a>,
+    /// When the destination last confirmed a delivery.
     last_confirmed: Option<Duration>,
     /// The error that paused the destination. It is recorded in messages that expire during the pause.
     last_outage_error: Option<String>,
+    /// The store call that is in flight.
     call: Option<BoxFuture<'a, CallResult>>,
     no_call_before: Duration,
     /// When to poll for entries next.
     poll_at: Option<Duration>,
+    /// The time between polls, which find the entries that other processes have stored. It doubles after each empty
+    /// poll, until it reaches the lease renewal interval.
     poll_interval: Duration,
 }
 
@@ -141,8 +146,8 @@ impl<'a> Dispatcher<'a> {
         self.watchdog.check(now, has_lease);
     }
 
-    /// Returns the shards whose lease outlasts a delivery that starts now. A fencing token prevents a late removal
-    /// from the queue, but not a late delivery.
+    /// Returns the shards whose lease outlasts a delivery that starts now. After a lease has expired, the fencing
+    /// token stops this relay from removing an entry, but nothing would stop it from delivering the entry.
     fn usable_shards(&self, now: Duration) -> impl Iterator<Item = Shard> {
         let (requested_at, leases) = &self.leases;
         let delivery_deadline = now + self.target.policy.time_limit;
@@ -152,6 +157,7 @@ impl<'a> Dispatcher<'a> {
             .map(|lease| lease.shard)
     }
 
+    /// Returns when to probe a paused destination, if an entry is ready and no delivery is in flight.
     fn next_probe_at(&self) -> Option<Duration> {
         self.pause.until().filter(|_| self.window.has_ready() && self.in_flight.is_empty())
     }
@@ -163,6 +169,7 @@ impl<'a> Dispatcher<'a> {
         if let Some(until) = self.pause.until() {
             self.window.extract_ready_heads(is_too_old).into_iter().for_each(|entry| self.expire(&entry));
             self.window.choose_probe();
+            // While paused, allow a single probe once it is due.
             max_in_flight = usize::from(until <= now);
         }
         while self.in_flight.len() < max_in_flight
@@ -181,6 +188,7 @@ impl<'a> Dispatcher<'a> {
         }
     }
 
+    /// Dead-letters an entry that has reached the delivery policy's `max_age`.
     fn expire(&mut self, WindowEntry { taken, .. }: &WindowEntry) {
         let outage_error = self.last_outage_error.clone().filter(|_| self.pause.until().is_some());
         let history = History {
@@ -226,13 +234,14 @@ impl<'a> Dispatcher<'a> {
         self.window.finish_head(place, Some(verdict));
     }
 
-    /// Returns whether other messages were confirmed in the second half of this attempt, or since this message's
-    /// previous attempt. If so, only part of the destination is down, such as one partition, or the message itself
-    /// causes the error.
+    /// Returns whether other messages were confirmed since this message's previous attempt or, if this is its first,
+    /// in the second half of this attempt. If so, either only part of the destination is unavailable, such as one
+    /// partition, or the message itself causes the error.
     fn others_succeeded(&self, entry: &WindowEntry, started_at: Duration, now: Duration) -> bool {
         let since = match (entry.down_at, entry.taken.history.postponed) {
             (Some(at), _) => at,
             (None, 0) => started_at + (now - started_at) / 2,
+            // The time of the previous attempt is not stored, so estimate it from the backoff.
             (None, times) => {
                 started_at.saturating_sub(self.target.policy.backoff.ceiling(times) + LEASE_RENEWAL_INTERVAL)
             }
@@ -290,10 +299,12 @@ impl<'a> Dispatcher<'a> {
         });
         (self.call, self.no_call_before) = (None, now + MIN_CALL_INTERVAL);
         let poll_at = match self.context.track_health(issue_name, result)? {
+            // The call failed with an error that is not fatal.
             None => {
                 self.no_call_before = now + ERROR_BACKOFF;
                 Some(now)
             }
+            // The call succeeded, but did not read the queue.
             Some(None) => None,
             Some(Some(TakenBatch { entries, more })) => {
                 self.watchdog.record_progress(now);
@@ -317,7 +328,7 @@ impl<'a> Dispatcher<'a> {
             tokio::join!(OptionFuture::from(call), self.in_flight.by_ref().collect::<Vec<_>>());
         delivered.into_iter().for_each(|delivered| self.on_delivery_result(delivered));
         match result {
-            // The call timed out, so its verdicts may not be stored. Later verdicts must not overtake them.
+            // The call timed out, so its verdicts may not be stored. Storing later verdicts would break their order.
             Some(None) => return Ok(()),
             Some(Some(Err((_, verdicts)))) => self.window.restore_verdicts(verdicts),
             _ => {}

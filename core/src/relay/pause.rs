@@ -1,5 +1,5 @@
-//! A circuit breaker for a destination that is down. It allows one probe at a time, with exponential backoff, until
-//! the destination responds.
+//! A circuit breaker for a destination that is unavailable. It allows one trial delivery (a probe) at a time, with
+//! exponential backoff, until the destination responds.
 
 use std::time::Duration;
 
@@ -27,11 +27,12 @@ impl<'a> Pause<'a> {
         Self { queue, health, clock, paused: None }
     }
 
+    /// Returns the time of the next probe, or `None` if the destination is not paused.
     pub(super) fn until(&self) -> Option<Duration> {
         self.paused.map(|(until, _)| until)
     }
 
-    /// Records that a delivery that started at `started_at` found the destination down.
+    /// Records that a delivery that began at `started_at` found the destination unavailable.
     pub(super) fn record_unavailable(&mut self, error: &Undelivered, started_at: Duration, now: Duration) {
         let destination = self.queue.as_str();
         let (until, probes) = match self.paused {
@@ -52,7 +53,7 @@ impl<'a> Pause<'a> {
         self.paused = Some((until.max(now + error.retry_after.unwrap_or_default().min(MAX_PAUSE)), probes));
     }
 
-    /// Records that the destination responded to a delivery that started at `started_at`.
+    /// Records that the destination responded to a delivery that began at `started_at`.
     pub(super) fn record_response(&mut self, started_at: Duration) {
         if self.paused.take_if(|(until, _)| started_at >= *until).is_some() {
             tracing::info!(destination = self.queue.as_str(), "the destination is available again");
@@ -60,7 +61,7 @@ impl<'a> Pause<'a> {
         }
     }
 
-    /// Ends a long overdue pause when no message is left to probe the destination with.
+    /// Ends the pause if its probe is long overdue. Call this when no message is left to probe the destination with.
     pub(super) fn end_if_overdue(&mut self, now: Duration) {
         if self.paused.take_if(|(until, _)| now >= *until + PROBE_BACKOFF.max).is_some() {
             self.health.clear(&self.issue_name());

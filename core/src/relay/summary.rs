@@ -77,8 +77,8 @@ impl Counters {
             .increment(1);
     }
 
-    /// Limits warnings to one per second, because one cause often affects many messages. Each message's error is
-    /// still stored in its history.
+    /// Returns whether a failed delivery may be logged now. This limits warnings to one per second, because one cause
+    /// often affects many messages. Each message's error is still stored in its history.
     pub(super) fn may_warn(&self, now: Duration) -> bool {
         let mut at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
         at.take_if(|at| now >= *at + Duration::from_secs(1));

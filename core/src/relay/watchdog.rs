@@ -8,7 +8,7 @@ use crate::activity::STALL_AFTER;
 use crate::health::HealthCell;
 use crate::store::queue::{EntryId, History, QueueName};
 
-/// A message is reported after this many deliveries that did not count as attempts.
+/// The number of deliveries that did not count as attempts after which a message is reported in a health issue.
 const MAX_UNCOUNTED_DELIVERIES: u32 = 3;
 const MAX_TRACKED_MESSAGES: usize = 1024;
 
@@ -17,7 +17,8 @@ pub(super) struct Watchdog<'a> {
     queue: &'a QueueName,
     health: &'a HealthCell,
     last_progress: Duration,
-    /// Each reported message with its last error, and the time after which another relay must have taken it.
+    /// The messages that are postponed repeatedly. Each has its last error, and the time at which it is no longer
+    /// reported because another relay has presumably taken it over.
     postponed_messages: BTreeMap<EntryId, (String, Duration)>,
 }
 

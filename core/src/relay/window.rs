@@ -1,9 +1,9 @@
 //! A dispatcher's buffer of queue entries, organized as one chain per ordering key. Only the head of a chain is ever
 //! in flight.
 //!
-//! A chain that cannot continue is marked as stopped, and is removed only when the next store call starts. A call
-//! that is already in flight skips the chain's entries and can return later entries with the same key. Those must not
-//! start a new chain.
+//! A chain whose head was not confirmed is marked as stopped, but is removed only when the next store call starts.
+//! The reason is that a call in flight skips the chain's entries, and can return later entries with the same ordering
+//! key. If the chain were already removed, those entries would start a new chain and be delivered out of order.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Taken, Verdict};
 
+/// The limit on the total size of the buffered message bodies.
 const MAX_BYTES: usize = 32 << 20;
 
 /// A queue entry, and the time at which it was read.
@@ -18,7 +19,7 @@ const MAX_BYTES: usize = 32 << 20;
 pub(super) struct WindowEntry {
     pub(super) taken: Taken,
     taken_at: Duration,
-    /// When a delivery of this entry last found the destination down.
+    /// When a delivery of this entry last found the destination unavailable.
     pub(super) down_at: Option<Duration>,
 }
 
@@ -34,10 +35,13 @@ struct Chain {
 }
 
 pub(super) struct Window {
+    /// The maximum number of buffered entries.
     capacity: usize,
+    /// The chains, by the hash of their ordering key.
     chains: BTreeMap<u64, Chain>,
     /// The chains whose heads are ready for delivery.
     ready: VecDeque<u64>,
+    /// The verdicts (the results of deliveries) that the next store call writes.
     verdicts: Vec<(EntryLocation, Verdict)>,
     any_stopped: bool,
 }
@@ -45,6 +49,7 @@ pub(super) struct Window {
 /// The verdicts that the next store call writes, and the limits for the entries that it reads.
 pub(super) struct StoreBatch {
     pub(super) verdicts: Vec<(EntryLocation, Verdict)>,
+    /// The sequence numbers of the entries that are already buffered.
     pub(super) skip: Vec<u64>,
     pub(super) limit: usize,
     pub(super) bytes: usize,
@@ -83,8 +88,9 @@ impl Window {
         self.chains.get(&self.ready.pop_front()?)?.entries.front().cloned()
     }
 
-    /// Moves the best probe to the front. That is the newest head that has never found the destination down, or else
-    /// the head that did so longest ago. This prevents a message that always fails from being the only probe.
+    /// Moves the best head for probing a paused destination to the front. That is the newest head that has never
+    /// found the destination unavailable, or else the head that did so longest ago. This prevents a message that
+    /// always fails from being the only probe.
     pub(super) fn choose_probe(&mut self) {
         let down_at = |order: &u64| self.chains.get(order)?.entries.front()?.down_at;
         let best = self
@@ -97,7 +103,8 @@ impl Window {
         self.ready.rotate_left(best.unwrap_or_default());
     }
 
-    /// Returns all ready heads that match `wanted`. They must be handed back like those from [`next_ready_head`](Self::next_ready_head).
+    /// Returns all ready heads that match `wanted`. The caller must hand each one back, as for
+    /// [`next_ready_head`](Self::next_ready_head).
     pub(super) fn extract_ready_heads(&mut self, wanted: impl Fn(&WindowEntry) -> bool) -> Vec<WindowEntry> {
         let mut found = Vec::new();
         self.ready.retain(|order| {
@@ -109,7 +116,7 @@ impl Window {
         found
     }
 
-    /// Makes a head ready again after its delivery found the destination down.
+    /// Makes a head ready again after its delivery found the destination unavailable.
     pub(super) fn requeue(&mut self, head: EntryLocation, now: Duration) {
         if let Some(entry) = self.chains.get_mut(&head.order).and_then(|chain| chain.entries.front_mut()) {
             entry.down_at = Some(now);
@@ -155,8 +162,8 @@ impl Window {
         if std::mem::take(&mut self.any_stopped) {
             self.chains.retain(|_, chain| !chain.is_stopped);
         }
-        // A key with a backlog is delivered one entry at a time and would fill the window. Defer the key, so that the
-        // store returns its entries in short runs.
+        // An ordering key with a backlog is delivered one entry at a time and would fill the window. Defer it with a
+        // delay of zero, so that the store returns at most `MAX_RUN` of its entries at a time.
         if self.entries().count() > self.capacity / 2 {
             for Chain { entries, .. } in
                 self.chains.values_mut().filter(|chain| chain.entries.len() > MAX_RUN)

@@ -17,6 +17,12 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 const POISON: &[u8] = b"poison";
+/// Values for the parameter `publish_panics`.
+const NO_PUBLISH_PANIC: usize = 0;
+const ONE_PUBLISH_PANIC: usize = 1;
+/// Values for the parameter `ack_panics`.
+const ACK_SUCCEEDS: bool = false;
+const ACK_PANICS: bool = true;
 
 #[derive(Debug)]
 struct PanickingDeadLetters {
@@ -33,6 +39,7 @@ impl DeadLetters for PanickingDeadLetters {
     }
 }
 
+/// An acknowledgement that panics if its flag is set.
 struct MayPanic(bool);
 
 impl Ack for MayPanic {
@@ -127,7 +134,13 @@ async fn run_ordered_and_unordered<H: einmal::Handler + Copy>(
 
 #[tokio::test]
 async fn panic_in_error_display_fails_only_its_message() {
-    for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 0, false).await
+    for summary in run_ordered_and_unordered(
+        fails_with_error_that_panics,
+        IdSource::Position,
+        NO_PUBLISH_PANIC,
+        ACK_SUCCEEDS,
+    )
+    .await
     {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
@@ -135,8 +148,13 @@ async fn panic_in_error_display_fails_only_its_message() {
 
 #[tokio::test]
 async fn panic_in_drop_of_timed_out_handler_fails_only_its_message() {
-    for summary in
-        run_ordered_and_unordered(never_ends_and_panics_when_dropped, IdSource::Position, 0, false).await
+    for summary in run_ordered_and_unordered(
+        never_ends_and_panics_when_dropped,
+        IdSource::Position,
+        NO_PUBLISH_PANIC,
+        ACK_SUCCEEDS,
+    )
+    .await
     {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
@@ -144,8 +162,13 @@ async fn panic_in_drop_of_timed_out_handler_fails_only_its_message() {
 
 #[tokio::test]
 async fn panic_in_drop_of_panic_payload_fails_only_its_message() {
-    for summary in
-        run_ordered_and_unordered(panics_with_a_payload_that_panics, IdSource::Position, 0, false).await
+    for summary in run_ordered_and_unordered(
+        panics_with_a_payload_that_panics,
+        IdSource::Position,
+        NO_PUBLISH_PANIC,
+        ACK_SUCCEEDS,
+    )
+    .await
     {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
@@ -157,14 +180,20 @@ async fn panic_in_id_function_rejects_only_its_message() {
         assert!(delivery.payload().is_some_and(|payload| &payload[..] != POISON), "no id");
         Some(delivery.position().to_string())
     });
-    for summary in run_ordered_and_unordered(succeeds, ids, 0, false).await {
+    for summary in run_ordered_and_unordered(succeeds, ids, NO_PUBLISH_PANIC, ACK_SUCCEEDS).await {
         assert_eq!((summary.ran_ok, summary.rejected_before_claim, summary.received), (2, 1, 3));
     }
 }
 
 #[tokio::test]
 async fn panic_in_dead_letter_publish_is_retried() {
-    for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 1, false).await
+    for summary in run_ordered_and_unordered(
+        fails_with_error_that_panics,
+        IdSource::Position,
+        ONE_PUBLISH_PANIC,
+        ACK_SUCCEEDS,
+    )
+    .await
     {
         // The second publish succeeds, and the handler does not run again.
         assert_eq!((summary.ran_ok, summary.dead_lettered_without_run, summary.received), (2, 1, 3));
@@ -173,7 +202,8 @@ async fn panic_in_dead_letter_publish_is_retried() {
 
 #[tokio::test]
 async fn panic_in_ack_does_not_stop_the_worker() {
-    for summary in run_ordered_and_unordered(succeeds, IdSource::Position, 0, true).await {
+    for summary in run_ordered_and_unordered(succeeds, IdSource::Position, NO_PUBLISH_PANIC, ACK_PANICS).await
+    {
         assert_eq!((summary.ran_ok, summary.received, summary.in_flight), (3, 3, 0));
     }
 }

@@ -1,4 +1,5 @@
-//! ID extraction and fingerprints for the ID and payload formats that real producers send.
+//! Tests ID extraction, fingerprints and tombstone handling for the formats that real producers send. One test also
+//! checks that an explicit retention is not overridden.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ fn message(payload: impl AsRef<[u8]>, headers: Headers<'_>) -> Delivery {
     Delivery::new(Position::in_log("t", 2, 9), payload).with_headers(headers.collect())
 }
 
+/// Returns the ID of `delivery`, or the error message if it has none.
 fn id(identify: &Identify, delivery: &Delivery) -> String {
     identify.identify(delivery).map_or_else(|no_id| no_id.to_string(), |id| id.as_str().to_owned())
 }
@@ -45,6 +47,7 @@ async fn succeeds(_: Context) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Processes `delivery`, and returns a word for the result or the explanation of its dead letter.
 async fn process<H: einmal::Run>(
     idempotent: &Idempotent<Arc<MemoryStore>, H>,
     delivery: &Delivery,

@@ -21,8 +21,8 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// Returns one of three policies, as three versions of a program might use. In the last, the retention is shorter
-/// than the lease.
+/// Returns one of three rule sets, as three versions of a program might use. In the last one, the retention is
+/// shorter than the lease.
 fn rules(index: u8) -> Rules {
     let (lease, retention, max_failures, max_crashes, max_delay) = match index {
         0 => (30, 100, 3, 2, 20),
@@ -41,7 +41,7 @@ enum Step {
         started: bool,
     },
     ClaimAgain(Index),
-    /// `recent` selects one of the latest claims, which are more likely to still hold the key.
+    /// Applies a transition. `recent` selects one of the latest claims, which are more likely to still hold the key.
     Settle {
         index: Index,
         recent: bool,
@@ -108,8 +108,10 @@ struct Run {
     model: Model,
     now: Timestamp,
     claims: Vec<Claim>,
+    /// Each claim request so far, with the content that its fingerprint was made from.
     requests: Vec<(ClaimRequest, Option<u8>)>,
     settles: Vec<(Claim, Transition)>,
+    /// The number of claim tokens issued so far.
     tokens: u8,
 }
 
@@ -324,6 +326,7 @@ proptest! {
 fn two_interruptions_lead_to_isolation_and_then_to_a_crash_loop() {
     let mut stored_record = None;
     let mut now = Timestamp::from_micros(1);
+    // Each call claims the key and lets the lease expire. `record_start` also sends `Transition::Started`.
     let mut claim = |record_start: bool| {
         let request = ClaimRequest {
             key: DedupKey::new(Scope::new("s").unwrap(), MessageId::new("m").unwrap()),

@@ -1,4 +1,5 @@
-//! Cases for batched requests, and for the ordered groups within a batch.
+//! Cases for batched requests, and for groups. A group consists of the requests in a batch that have the same group
+//! number and must be processed in order.
 
 use einmal::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, Standing, Transition};
 use einmal::{DedupStore, StoreErrorKind};

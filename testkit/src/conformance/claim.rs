@@ -242,8 +242,8 @@ pub async fn wall_clock_jump_does_not_expire_a_lease<H: Harness>(harness: &H) {
     test.acquire("m").await;
 }
 
-/// A lease of zero that gets past the policy's validation is refused or expires immediately. It never means "no
-/// expiry".
+/// If a lease of zero gets past the validation in `Policy`, the store refuses it or lets it expire immediately. It
+/// never means "no expiry".
 pub async fn zero_lease_does_not_mean_infinite<H: Harness>(harness: &H) {
     use einmal::DedupStoreExt;
     let test = Fixture::open(harness).await;

@@ -38,8 +38,8 @@ pub async fn batch_claim_is_atomic<H: Harness>(harness: &H) {
     assert_each_acquired_once(test.store, rounds, ROUNDS * IDS).await;
 }
 
-/// Runs the tasks concurrently and asserts that each of `ids` keys is acquired exactly once. The tasks start each
-/// batch together.
+/// Runs the tasks concurrently, and asserts that `ids` different keys are acquired, each exactly once. Each task is a
+/// list of batches, and all tasks start each batch together.
 async fn assert_each_acquired_once<S: DedupStore>(
     store: S,
     tasks: Vec<Vec<Vec<einmal::claim::ClaimRequest>>>,
@@ -95,7 +95,7 @@ pub async fn take_over_is_atomic<H: Harness>(harness: &H) {
     }
 }
 
-/// Concurrent copies of the same write all succeed, and are applied once.
+/// Identical writes that run concurrently all succeed, and are applied once.
 pub async fn concurrent_identical_writes_are_applied_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claims = [test.start("completed").await, test.start("failed").await];

@@ -80,6 +80,7 @@ pub async fn crash_loop_ends_across_kills<H: Harness>(harness: &H) {
     for run in 1.. {
         let claim = test.start("m").await;
         if let Stage::DeadLetter(reason) = claim.stage {
+            // Two interruptions lead to isolation, `max_crashes` runs crash, and the next claim gets the dead letter.
             assert_eq!((reason, run), (FailReason::CrashLoop, 2 + test.rules.max_crashes + 1));
             return;
         }
@@ -158,8 +159,8 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
     assert_eq!(record.phase_name(), "completed");
 }
 
-/// The outcomes of a group become durable in order. After a crash at any point in a batch, no outcome is stored
-/// without all earlier ones.
+/// The outcomes of a [group](einmal::claim::SettleRequest::group) become durable in order. After a crash at any point
+/// in a batch, no outcome is stored without all earlier ones.
 pub async fn group_is_durable_as_a_prefix<H: Harness>(harness: &H) {
     let mut test = Fixture::open(harness).await;
     for polls in 0..8 {

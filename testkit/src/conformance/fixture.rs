@@ -1,6 +1,6 @@
 //! The fixture and the assertion helpers that the store cases share.
 //!
-//! The assertion helpers at the end of this file unwrap a response of the expected kind, and panic on any other.
+//! The `expect_*` functions at the end of this file unwrap a response of the expected kind, and panic on any other.
 
 use std::time::Duration;
 
@@ -99,14 +99,17 @@ impl<'h, H: Harness> Fixture<'h, H> {
         self.store.claim(request).await.unwrap()
     }
 
+    /// Sends a claim request for `id`, and returns the response.
     pub(super) async fn claim(&self, id: &str) -> ClaimAnswer {
         self.send_claim(self.request(id)).await
     }
 
+    /// Claims `id` without starting its handler, and asserts that the key is acquired.
     pub(super) async fn acquire(&self, id: &str) -> Claim {
         expect_acquired(self.claim(id).await)
     }
 
+    /// Claims `id`, asserts that the key is acquired, and records that its handler has started.
     pub(super) async fn start(&self, id: &str) -> Claim {
         let claim = expect_acquired(self.send_claim(self.started_request(id)).await);
         if claim.alone {
@@ -155,6 +158,7 @@ impl<'h, H: Harness> Fixture<'h, H> {
         self.store.get(&key("scope", id)).await.unwrap()
     }
 
+    /// Returns the name of the record's phase, or "absent" if `id` has no record.
     pub(super) async fn phase(&self, id: &str) -> &'static str {
         self.record(id).await.map_or("absent", |record| record.phase_name())
     }

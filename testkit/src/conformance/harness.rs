@@ -54,8 +54,8 @@ pub trait Harness: Send + Sync + 'static {
         }
     }
 
-    /// Returns whether the store must support [listing records](DedupStore::list_records). Otherwise it may return an
-    /// error.
+    /// Returns whether the store must support [listing records](DedupStore::list_records). If this is `false`, the
+    /// store may respond to a listing with an error.
     fn lists(&self) -> bool {
         false
     }
@@ -100,8 +100,7 @@ pub trait Harness: Send + Sync + 'static {
         let _ = store;
     }
 
-    /// Makes the record of `key` undecodable, as disk corruption or an unknown format would. Returns `false` if
-    /// unsupported.
+    /// Corrupts the record of `key`, so that it cannot be decoded. Returns `false` if unsupported.
     async fn damage(&self, store: &Self::Store, key: &DedupKey) -> bool {
         let _ = (store, key);
         false

@@ -66,6 +66,7 @@ pub async fn waiting_for_isolation_does_not_count_as_started<H: Harness>(harness
     assert_eq!(expect_acquired(test.send_claim(test.started_request("m")).await).counters, counted);
 }
 
+/// Interrupts the key `m` the given number of times, and returns the started claim of the next attempt.
 async fn interrupt_then_start<H: Harness>(test: &Fixture<'_, H>, times: u32) -> Claim {
     for _ in 0..times {
         test.start("m").await;
@@ -89,6 +90,7 @@ pub async fn twice_interrupted_key_runs_in_isolation<H: Harness>(harness: &H) {
 pub async fn crashes_in_isolation_end_as_a_crash_loop<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let limit = test.rules.max_crashes;
+    // The first two interruptions lead to isolation, and only the later ones are crashes.
     let last_run = interrupt_then_start(&test, 2 + limit - 1).await;
     assert_eq!((last_run.stage, last_run.counters.crashes), (Stage::Run, limit - 1));
     test.expire_leases().await;

@@ -1,4 +1,4 @@
-//! The conformance suite for a store's [queue](einmal::store::queue).
+//! The conformance suite for a store's [queue](einmal::store::queue), and the helpers that its cases share.
 //! [`queue_conformance!`](crate::queue_conformance!) generates a test for each case, using the same [`Harness`] as
 //! the store suite.
 
@@ -162,6 +162,7 @@ impl<H: Harness> Fixture<'_, H> {
 }
 
 impl Holder<'_> {
+    /// Acquires or renews the shard leases.
     async fn hold(&mut self) -> ShardAssignment {
         let assignment =
             self.queue.hold(self.token, vec![(self.name.clone(), LEASE)]).await.unwrap().remove(0);
@@ -202,6 +203,7 @@ impl Holder<'_> {
         self.queue.finish(&self.name, verdicts).await.unwrap()
     }
 
+    /// Finishes each entry with `verdict`, and asserts that the store applies all of them.
     async fn apply(&self, taken: &[Taken], verdict: Verdict) {
         assert_eq!(self.finish(taken, verdict).await, vec![true; taken.len()]);
     }

@@ -33,7 +33,7 @@ pub async fn claim_is_taken_over_after_renewal_stops<H: Harness>(harness: &H) {
     assert_eq!(expect_completed(test.claim("m").await).result.bytes().unwrap(), "next");
 }
 
-/// A renewal does not clear the record that the handler has started.
+/// A renewal does not clear the flag that says that the handler has started.
 pub async fn renewal_preserves_the_started_flag<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;

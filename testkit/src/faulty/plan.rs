@@ -8,8 +8,8 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{Notify, watch};
 
-/// A method of [`DedupStore`](einmal::DedupStore). Queue calls count as `SettleMany` if they change entries, and as
-/// `Get` otherwise. `list_records` and `store_time` also count as `Get`.
+/// A method of [`DedupStore`](einmal::DedupStore). Queue calls count as `SettleMany` if they add, finish or remove
+/// entries, and as `Get` otherwise. `list_records` and `store_time` also count as `Get`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "each variant is named after its method")]
 pub enum Method {
@@ -66,6 +66,7 @@ pub struct Faults {
 #[derive(Debug, Default)]
 struct Plan {
     calls: BTreeMap<Method, u64>,
+    /// The scheduled faults, by method and call number.
     at: BTreeMap<(Method, u64), Fault>,
     down: bool,
     settles_down: bool,
@@ -94,7 +95,7 @@ impl Faults {
     }
 
     /// Starts or ends a write outage, during which handlers can start but their outcomes cannot be stored. Every
-    /// write fails without being applied, unless it only records a start.
+    /// [`Method::SettleMany`] call fails without being applied, unless it only records that handlers have started.
     pub fn settles_down(&self, down: bool) {
         self.lock().settles_down = down;
     }
@@ -151,8 +152,8 @@ impl Faults {
         self.lock().injected.values().sum()
     }
 
-    /// Counts a call of `method` and returns the fault to inject. `is_write` is whether the call is a write that does
-    /// more than record a start.
+    /// Counts a call of `method` and returns the fault to inject. `is_write` is whether a write outage affects the
+    /// call.
     pub(super) fn next_fault(&self, method: Method, is_write: bool) -> Option<Fault> {
         let mut plan = self.lock();
         let call = plan.calls.entry(method).or_default();

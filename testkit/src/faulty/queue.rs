@@ -1,5 +1,5 @@
-//! Fault injection for a `FaultyStore`'s queue. Calls that change entries count as [`Method::SettleMany`], and all
-//! others as [`Method::Get`].
+//! Fault injection for a `FaultyStore`'s queue. Calls that add, finish or remove entries count as
+//! [`Method::SettleMany`], and all others as [`Method::Get`].
 
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
     async fn settle_with(&self, requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>> {
         match self.inner_queue() {
             Ok(queue) => {
+                // `true`: this is a write, so `Faults::settles_down` affects it.
                 self.batch_with_faults(Method::SettleMany, true, requests, |requests| {
                     queue.settle_with(requests)
                 })

@@ -6,7 +6,7 @@ use einmal::FailReason;
 use einmal::claim::{Claim, ClaimRequest, Failing, Phase, Record, Rules, Transition, state};
 use einmal::{DedupKey, MessageId, Scope, Timestamp};
 
-/// A deliberate contract violation by a [`Disk`](super::Disk).
+/// A deliberate bug (a mutation) that makes a [`Disk`](super::Disk) store violate the store contract.
 #[doc(alias = "Mutation", alias = "Bug")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Breach {
@@ -54,7 +54,7 @@ pub enum Breach {
     LosesDeadLetters,
     /// Stores results that exceed its declared size limit.
     KeepsAnyResult,
-    /// Continues a group after a request that should have stopped it.
+    /// Continues a [group](ClaimRequest::group) of requests after a request that should have stopped it.
     IgnoresGroups,
     /// Fails a whole batch because of one undecodable record.
     FailsAllForOne,
@@ -216,7 +216,7 @@ impl Breach {
         claim
     }
 
-    /// Alters a record before the transition `transition` is applied to it.
+    /// Alters a record before `transition` is applied to it.
     pub(super) fn alter_before_transition(
         self,
         mut record: Record,

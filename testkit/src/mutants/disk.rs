@@ -24,13 +24,14 @@ const MAX_RESULT_LEN: usize = 1024;
 /// The contents of the simulated disk.
 #[derive(Debug, Default)]
 struct DiskState {
+    /// The records that readers see.
     table: BTreeMap<DedupKey, Record>,
     /// The records that survive a crash.
     synced: BTreeMap<DedupKey, Record>,
     /// The keys whose new records are waiting to be synced.
     pending: BTreeSet<DedupKey>,
     corrupt: BTreeSet<DedupKey>,
-    /// Survives crashes, like an epoch that a real store syncs when it is opened.
+    /// The last fencing token issued. It survives crashes, like the epoch that a real store syncs when it is opened.
     last_fence: u64,
 }
 
@@ -110,7 +111,7 @@ impl Disk {
         self.gate.wait_held().await;
     }
 
-    /// Makes the record of `key` unreadable.
+    /// Corrupts the record of `key`, so that it cannot be decoded.
     pub fn damage(&self, key: &DedupKey) {
         let storage_key = self.breach.storage_key(key);
         self.lock().corrupt.insert(storage_key);

@@ -1,4 +1,7 @@
 //! The cases of the source suite. Each takes its own name, which it passes to [`Broker::create`].
+//!
+//! A message's ID determines what the handler does. For example, `flaky` fails once, `slow` takes three seconds, and
+//! `stuck` waits until the case unblocks it.
 
 use std::time::Duration;
 
@@ -47,6 +50,7 @@ pub async fn nothing_is_settled_while_outcomes_cannot_be_stored<B: Broker>(case:
         let Some(mut test) = Fixture::<B>::new(case, lanes, ["a"]).await else { return };
         (test.policy, test.config.drain) = (test.policy.lease(SECOND), Duration::ZERO);
         test.store.faults().settles_down(true);
+        // One message must remain unsettled at the broker.
         test.run_worker(1, async |_| until("the handler to run", || test.runs().len() == 1).await).await;
         test.store.faults().settles_down(false);
         assert_eq!((test.process_all(1).await.duplicate, test.runs().len()), (1, 1));
@@ -65,7 +69,8 @@ pub async fn messages_completed_before_shutdown_are_not_redelivered<B: Broker>(c
     assert_eq!(test.process_all(51).await.ran_ok, 51);
 }
 
-/// Ten messages wait behind a handler that runs for longer than a lease. None of them loses its lease or an attempt.
+/// Ten messages wait behind a handler that runs for longer than a lease. No lease expires, and no failed attempt is
+/// counted.
 pub async fn time_in_a_local_buffer_does_not_consume_the_lease<B: Broker>(case: &str) {
     let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, ids_around("slow", 0, 10)).await else {
         return;
@@ -112,7 +117,8 @@ pub async fn oversized_result_is_dropped_and_its_message_does_not_run_again<B: B
     }
 }
 
-/// While one key is stuck, the worker processes many more messages with other keys than can be in flight together.
+/// While the handler for one key is stuck, the worker processes 5,000 messages with other keys. That is far more than
+/// can be in flight together.
 pub async fn slow_key_does_not_block_other_keys<B: Broker>(case: &str) {
     for lanes in [Lanes::Key, Lanes::None] {
         let Some(test) = Fixture::<B>::new(case, lanes, ids_around("stuck", 0, 5000)).await else { return };

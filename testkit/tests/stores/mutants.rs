@@ -28,6 +28,7 @@ fn failures<H: Harness>(new_harness: impl Fn() -> H) -> BTreeMap<&'static str, S
     failing(new_harness).into_iter().map(|(case, message)| (test_name(case), message)).collect()
 }
 
+/// Asserts that a store with the bug `breach` fails exactly the expected cases.
 fn assert_failing_cases(breach: Breach, expected_failures: &BTreeSet<&'static str>) {
     let failed = failures(|| DiskHarness::new(breach));
     let names: BTreeSet<&str> = failed.keys().copied().collect();

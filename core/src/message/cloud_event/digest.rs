@@ -34,6 +34,7 @@ pub(crate) fn fingerprint(delivery: &Delivery, canonicalizer: &Canonicalizer) ->
     let event_type = event_type.unwrap_or_default();
     let len = u64::try_from(event_type.len()).unwrap_or(u64::MAX).to_be_bytes();
     let hash = Sha256::new().chain_update(len).chain_update(event_type);
+    // The first byte distinguishes the three kinds of data.
     let hash = match data {
         EventData::Nothing => hash.chain_update([0]),
         EventData::Json(canonical) => hash.chain_update([1]).chain_update(canonical),

@@ -10,7 +10,8 @@ use crate::message::payload;
 /// Above this value, a double cannot distinguish neighbouring integers.
 const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_991.0;
 
-/// Parses JSON for a fingerprint. See [`Fingerprint::from_json`](super::Fingerprint::from_json).
+/// Parses and canonicalizes JSON for a fingerprint, and remembers whether it has seen a number that a double cannot
+/// represent. See [`Fingerprint::from_json`](super::Fingerprint::from_json).
 #[derive(Debug, Default)]
 pub struct Canonicalizer {
     exact: ExactNumbers,
@@ -61,7 +62,7 @@ impl Canonicalizer {
 }
 
 /// Splits valid JSON into strings, numbers and single bytes. `serde_json` cannot be used for this, because it rounds
-/// numbers while parsing. Its feature that prevents this would change its behaviour for the whole program.
+/// numbers while parsing. Its feature `arbitrary_precision` prevents that, but would affect the whole program.
 struct Tokens<'a>(&'a [u8]);
 
 impl<'a> Iterator for Tokens<'a> {
@@ -76,6 +77,7 @@ impl<'a> Iterator for Tokens<'a> {
                     is_escaped = *byte == b'\\' && !is_escaped;
                     is_end
                 };
+                // Add 2 for the quotes.
                 rest.iter().position(is_end)? + 2
             }
             (b'-' | b'0'..=b'9', _) => {

@@ -10,7 +10,7 @@ use crate::message::id::{InvalidId, MAX_LEN, MessageId, check};
 /// pairs never get the same ID.
 ///
 /// If that is too long, the ID is `ce-sha256:<hash of the pair>:` followed by as much of the source as fits, for
-/// readability. No short ID starts with that prefix.
+/// readability. An unhashed ID never starts with `ce-sha256:`, so the two forms cannot collide.
 pub(super) fn event_id(event: &Identity<'_>) -> Result<MessageId, InvalidId> {
     let (source, id) = (event.source.as_ref(), event.id.as_ref());
     for part in [source, id] {
@@ -58,6 +58,7 @@ mod tests {
 
     #[test]
     fn event_id_is_hashed_only_above_the_length_limit() {
+        // The prefix `ce:1:s:` has 7 bytes.
         let short = id_for("s", &"x".repeat(255 - 7));
         assert_eq!((short.as_str().len(), &short.as_str()[..6]), (255, "ce:1:s"));
         assert!(id_for("s", &"x".repeat(256 - 7)).as_str().starts_with("ce-sha256:"));

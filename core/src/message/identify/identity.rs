@@ -18,14 +18,15 @@ use crate::message::payload;
 pub(crate) struct Identity {
     pub(crate) key: DedupKey,
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// The fingerprint that older records have, if `fingerprint` was computed by a newer rule.
+    /// The fingerprint that earlier versions of Einmal stored for this content, if `fingerprint` uses a newer rule.
+    /// It detects conflicts with records that those versions wrote.
     pub(crate) content: Option<Fingerprint>,
 }
 
-/// The identity of a delivery, or the reason why it has none. Both are final.
+/// The identity of a delivery, or the reason why it has none. Neither result is computed again.
 pub(crate) type Identified = Result<Identity, NoId>;
 
-/// The settings of one flow that determine identities.
+/// Determines the identity of deliveries, using the scope, ID sources and policies from the user's settings.
 #[derive(Debug)]
 pub(crate) struct Identifier {
     pub(crate) scope: Scope,
@@ -33,13 +34,13 @@ pub(crate) struct Identifier {
     pub(crate) fingerprint: FingerprintPolicy,
     pub(crate) tombstones: Tombstones,
     pub(crate) clock: Arc<dyn Clock>,
-    /// When the next warning about an overlooked payload may be logged, in seconds of the monotonic clock.
+    /// The earliest time for the next warning about a skipped payload, in seconds of the monotonic clock.
     pub(crate) warn_from: AtomicU64,
 }
 
 impl Identifier {
-    /// Determines the key and fingerprint of `delivery`. If it has an ID, `on_found` is told whether that ID includes
-    /// the name of the topic or queue.
+    /// Determines the key and fingerprint of `delivery`. If an ID is found, this calls `on_found` with a flag that
+    /// says whether the ID includes the name of the topic or queue.
     pub(crate) async fn resolve(
         &self,
         delivery: &Delivery,
@@ -84,7 +85,7 @@ impl Identifier {
         Some(delivery.clone().with_payload(Some(bytes.slice_ref(payload::without_mark(bytes)))))
     }
 
-    /// Logs a warning, at most once a minute.
+    /// Warns that an ID was determined without reading the payload. It logs at most once a minute.
     fn warn_of_skipped_payload(&self, key: &DedupKey, delivery: &Delivery, problem: &str) {
         let now = self.clock.monotonic().as_secs();
         let next = |from| (now >= from).then_some(now + 60);

@@ -58,6 +58,7 @@ pub enum Undecoded {
     NotNow(NotNow),
 }
 
+/// The outer error is transient, and the lookup is retried. The inner error means that the message has no usable ID.
 type LookupResult = Result<Result<Option<MessageId>, IdError>, NotNow>;
 
 /// Calls the lookup `function` and validates the ID that it returns.

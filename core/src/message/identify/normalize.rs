@@ -16,6 +16,7 @@ pub(super) fn normalize_id(id: &str) -> Cow<'_, str> {
     guid(&id).map_or(id, |guid| Cow::Owned(guid.to_string()))
 }
 
+/// Parses a GUID, which may be enclosed in braces or parentheses.
 pub(super) fn guid(text: &str) -> Option<Uuid> {
     let inside = |open, close| text.strip_prefix(open)?.strip_suffix(close);
     Uuid::try_parse(inside('{', '}').or_else(|| inside('(', ')')).unwrap_or(text)).ok()
@@ -27,8 +28,8 @@ pub(super) fn normalize_headers(delivery: &Delivery) -> Delivery {
     delivery.clone().with_headers(map_headers(delivery, normalize))
 }
 
-/// Returns a copy of `delivery` without a byte order mark and without AMQP 1.0 type tags in its headers. An
-/// undeclared CloudEvent gets its content type.
+/// Returns a copy of `delivery` without a byte order mark in its payload and without AMQP 1.0 type tags in its
+/// headers. If the payload is a CloudEvent that no header declares, the CloudEvents content type is added.
 pub(super) fn unwrapped(delivery: &Delivery) -> Delivery {
     let payload = delivery.payload().map(|bytes| bytes.slice_ref(payload::without_mark(bytes)));
     let mut headers = map_headers(delivery, |value| {
@@ -53,12 +54,14 @@ fn map_headers(delivery: &Delivery, change: impl Fn(&Bytes) -> Option<Bytes>) ->
 fn decode_amqp_value(value: &Bytes) -> Option<Bytes> {
     let text = |len: u32, text: &[u8]| (u32::try_from(text.len()) == Ok(len)).then(|| value.slice_ref(text));
     let number: i128 = match *value.as_ref() {
-        // Binary, string and symbol.
+        // Binary, string and symbol, with a length of one byte and then of four bytes.
         [0xa0 | 0xa1 | 0xa3, len, ref rest @ ..] => return text(len.into(), rest),
         [0xb0 | 0xb1 | 0xb3, a, b, c, d, ref rest @ ..] => {
             return text(u32::from_be_bytes([a, b, c, d]), rest);
         }
+        // A UUID.
         [0x98, ref rest @ ..] => return Some(Uuid::from_slice(rest).ok()?.to_string().into()),
+        // Unsigned and signed integers of one, four and eight bytes.
         [0x52 | 0x53, small] => small.into(),
         [0x54 | 0x55, small] => small.cast_signed().into(),
         [0x70, ref rest @ ..] => u32::from_be_bytes(rest.try_into().ok()?).into(),

@@ -18,7 +18,8 @@ pub(super) struct PayloadReader {
     is_strict: bool,
     /// Why the payload was skipped. The text completes the sentence "the payload can't be read: ".
     pub(super) skipped_payload: Option<String>,
-    /// Whether strict mode found a value that the first pass of earlier versions would have missed.
+    /// Whether strict mode found a value behind a byte order mark or inside a form. Without strict mode, the [first
+    /// pass](super::search) skips such a value.
     pub(super) has_unwrapped: bool,
 }
 
@@ -49,6 +50,7 @@ impl PayloadReader {
         None
     }
 
+    /// Returns the ID at the JSON `pointer`. A payload that is encoded twice is recorded as skipped.
     pub(super) fn at_pointer(
         &mut self,
         delivery: &Delivery,

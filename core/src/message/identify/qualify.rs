@@ -1,4 +1,5 @@
-//! Extends an ID that its producer uses for several operations with the retry count or topic that distinguishes them.
+//! Appends a retry count to an ID, or prefixes it with its topic. This distinguishes operations for which a producer
+//! uses the same ID.
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -57,7 +58,7 @@ fn celery_retry_count(id: &MessageId, delivery: &Delivery) -> Option<u64> {
     header(delivery, "retries")?.parse().ok()
 }
 
-/// Returns MassTransit's redelivery count, or `None` if it has already given the retry a new ID
+/// Returns MassTransit's redelivery count, or `None` if MassTransit has already given the retry a new ID
 /// (`MT-OriginalMessageId` is set).
 fn mass_transit_retry_count(delivery: &Delivery, reader: &mut PayloadReader) -> Option<u64> {
     #[derive(serde::Deserialize)]
@@ -75,6 +76,7 @@ fn mass_transit_retry_count(delivery: &Delivery, reader: &mut PayloadReader) -> 
         count.trim_matches('"').parse().ok().filter(|count| *count != 0)
     };
     let count_from_headers = count(&Value::Null);
+    // The envelope matters only if it changes the count. Otherwise, skipping the payload needs no warning.
     let differing_envelope_count =
         |envelope: Envelope| Some(count(&envelope.headers)).filter(|count| *count != count_from_headers);
     is_envelope(delivery)

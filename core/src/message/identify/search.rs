@@ -23,7 +23,7 @@ use crate::message::{cloud_event, payload};
 pub(super) struct FoundId {
     pub(super) id: MessageId,
     pub(super) is_position: bool,
-    /// The unwrapped delivery, if the ID was found in the second pass.
+    /// The unwrapped delivery, if the ID was found in the second pass or, in strict mode, in wrapped JSON.
     pub(super) unwrapped: Option<Delivery>,
     /// Why the payload, which might have given a different ID, was skipped.
     pub(super) skipped_payload: Option<String>,
@@ -63,6 +63,7 @@ impl Identify {
             let result = match source {
                 IdSource::Lookup(function) => lookup::look_up(function, original).await?,
                 IdSource::Decoded(pointer, function) => lookup::decode(function, pointer, original).await?,
+                // `false` disables normalization: a user's function gets the original delivery.
                 IdSource::Custom(_) => extract_id(source, original, false),
                 IdSource::JsonPointer(pointer) => reader.at_pointer(delivery, pointer),
                 source => extract_id(source, delivery, self.normalized),
@@ -118,6 +119,7 @@ impl Identify {
         ))
     }
 
+    /// Applies normalization, the retry count and the topic prefix to the ID that `source` returned.
     fn qualify_id(
         &self,
         result: Result<Option<MessageId>, IdError>,
@@ -140,10 +142,13 @@ impl Identify {
         }))
     }
 
+    /// Lists all ID sources, for an error message.
     fn looked_in(&self) -> String {
         format!("{:?}", self.sources.iter().chain(&self.fallback).collect::<Vec<_>>())
     }
 
+    /// Builds the error for a message in which no source found an ID. It includes a diagnosis if the payload is
+    /// unreadable.
     fn missing_id_error(&self, delivery: &Delivery) -> NoId {
         let bytes = delivery.payload().map(AsRef::as_ref);
         let has_source = |predicate: fn(&IdSource) -> bool| self.sources.iter().any(predicate);
@@ -167,6 +172,7 @@ impl Identify {
     }
 }
 
+/// Converts the error of `source` into a [`NoId`]. If the cause is an unreadable payload, that is reported instead.
 fn explain_error(source: &IdSource, error: IdError, delivery: &Delivery) -> NoId {
     let is_in_payload = match (source, &error) {
         (IdSource::CloudEvents, IdError::Malformed(_)) => cloud_event::is_structured(delivery),

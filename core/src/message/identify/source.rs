@@ -30,8 +30,8 @@ pub enum IdSource {
     /// The record's key. Use this only if every message has a unique key.
     RecordKey,
     /// The topic, partition and offset. This detects only redeliveries, because an operation that a producer sends
-    /// twice has two positions. A recreated or mirrored topic reuses positions for new messages. Einmal detects this
-    /// from their timestamps and keys, and reports them as conflicts.
+    /// twice has two positions. A recreated or mirrored topic reuses positions for new messages. Einmal recognizes
+    /// those messages by their timestamps and keys, and reports them as conflicts.
     Position,
     /// A user-defined function, which returns `None` if it finds no ID. It is called once per delivery.
     Custom(CustomId),
@@ -76,8 +76,8 @@ impl IdSource {
     ///
     /// The message ID is `ce:<length of source in bytes>:<source>:<id>`, for example `ce:7:/orders:42`. If that
     /// exceeds 255 bytes, it is `ce-sha256:<hash>:` followed by as much of the source as fits. Different events never
-    /// get the same ID. IDs are not namespaced by their source, so the same text in another configured header
-    /// identifies the same operation.
+    /// get the same ID. A message ID does not record which [`IdSource`] it came from, so the same text in another
+    /// configured header identifies the same operation.
     ///
     /// Use [`FingerprintPolicy::CloudEvent`] if an event can arrive in either mode. Its payload differs between the
     /// modes, which would otherwise be a conflict.
@@ -130,8 +130,8 @@ impl IdSource {
     ///
     /// An `Ok` result is final, including `Ok(None)`, which means that there is no ID. If the function returns an
     /// error or takes longer than a third of the lease, the lookup is retried with a growing delay of up to 10 s.
-    /// Meanwhile the message is not claimed or dead-lettered, and no attempt is counted. Its ordered lane waits with
-    /// it, the other lanes continue, and the worker reports a health issue.
+    /// Meanwhile the message is not claimed or dead-lettered, and no attempt is counted. Later messages in its lane
+    /// wait too, the other lanes continue, and the worker reports a health issue.
     ///
     /// ```
     /// # async fn find(_: &[u8]) -> std::io::Result<Option<String>> { Ok(None) }
@@ -186,7 +186,7 @@ pub(super) fn extract_id(
             None => Ok(None),
         },
         IdSource::Header(name) => {
-            // A header without a value also counts as a different value.
+            // If the header is repeated, a missing value conflicts with a present one.
             let mut values = delivery.header(name);
             let first = values.next();
             if values.any(|other| Some(other) != first) {

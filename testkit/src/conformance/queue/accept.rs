@@ -34,6 +34,7 @@ fn expect_accepted(response: AcceptAnswer) -> Fence {
 }
 
 #[track_caller]
+/// Asserts that the key was already known, and returns the name of its phase.
 fn expect_known_phase(response: AcceptAnswer) -> &'static str {
     let AcceptAnswer::Known(record) = response else { panic!("expected Known, not {response:?}") };
     record.phase_name()

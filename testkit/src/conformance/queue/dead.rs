@@ -46,7 +46,7 @@ pub async fn dead_letter_retains_the_message_and_unblocks_its_key<H: Harness>(ha
     assert_eq!((counts.waiting, counts.bytes, counts.dead_bytes), (1, 4, 17));
 }
 
-/// A dead letter can be resent or discarded, but only once.
+/// A dead letter can be redriven with `resend`, or discarded, but only once.
 pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let long = "b".repeat(20_000);

@@ -45,6 +45,8 @@ pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &
                 if blocked.contains(&order) {
                     return !dropped.contains(&order);
                 }
+                // 0 and 1 defer the entry, and 2 dead-letters it. 3 drops it without a verdict, 4 to 7 leave it in
+                // the buffer, and any higher number confirms it.
                 let choice = if is_ending { 99 } else { random.random_range(0..20) };
                 match choice {
                     0 => verdicts.push((taken.place, wait_verdict(Duration::ZERO))),

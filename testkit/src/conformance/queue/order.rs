@@ -73,8 +73,8 @@ pub async fn deferred_entry_blocks_only_its_ordering_key<H: Harness>(harness: &H
     assert_eq!(body_texts(&holder.take().await), ["f"]);
 }
 
-/// The backlog of a key that was blocked is returned in runs of `MAX_RUN` entries, which leaves capacity for other
-/// keys.
+/// The backlog of an ordering key that was blocked is returned at most `MAX_RUN` entries at a time, which leaves
+/// capacity for other keys.
 pub async fn blocked_key_is_returned_in_limited_runs<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let all: Vec<_> = (0..3 * MAX_RUN).map(|number| number.to_string()).collect();

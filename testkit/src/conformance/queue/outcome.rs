@@ -66,8 +66,8 @@ pub async fn retried_outcome_stores_its_entries_once<H: Harness>(harness: &H) {
     assert_eq!(test.queue().look().await.unwrap(), []);
 }
 
-/// A group's entries are stored in request order, regardless of the order of their keys, up to the first refused
-/// request.
+/// The entries of a [group](einmal::claim::SettleRequest::group) of requests are stored in request order, regardless
+/// of the order of their keys, up to the first refused request.
 pub async fn entries_of_a_group_are_a_prefix<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let stale = test.start("stale").await;
