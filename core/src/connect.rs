@@ -3,6 +3,9 @@
 #[doc(hidden)]
 pub mod address;
 mod password;
+#[cfg(feature = "rustls")]
+#[doc(hidden)]
+pub mod rustls_config;
 mod tls;
 
 pub use password::{NoPassword, Password};

@@ -2,56 +2,22 @@
 
 use std::sync::Arc;
 
+use einmal::connect::rustls_config::{UnusableRoot, client_config, root_store};
 use einmal::{InvalidSetting, Tls};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-fn invalid_tls(problem: &str) -> InvalidSetting {
-    InvalidSetting::new("tls", problem)
-}
-
-fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, InvalidSetting> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    read.ok()
-        .filter(|read| !read.is_empty())
-        .ok_or_else(|| invalid_tls("has no PEM certificate where one is expected"))
-}
-
 pub(super) fn connector(tls: &Tls, skip_hostname_check: bool) -> Result<MakeRustlsConnect, InvalidSetting> {
-    let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
-    roots.add_parsable_certificates(trusted.own.map(certificates).transpose()?.unwrap_or_default());
-    if trusted.system {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let mut client = client_config(tls, UnusableRoot::Skip)?;
+    if skip_hostname_check {
+        let algorithms = client.crypto_provider().signature_verification_algorithms;
+        let verifier = CaOnlyVerifier { roots: root_store(tls, UnusableRoot::Skip)?, algorithms };
+        client.dangerous().set_certificate_verifier(Arc::new(verifier));
     }
-    if roots.is_empty() {
-        return Err(invalid_tls("has no trusted root certificate: set one that can be read"));
-    }
-    // The provider is explicit, because a process that links two providers has no default.
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let algorithms = provider.signature_verification_algorithms;
-    let client = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|_| invalid_tls("has no supported TLS version"))?;
-    let client = match skip_hostname_check {
-        true => client
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(CaOnlyVerifier { roots, algorithms })),
-        false => client.with_root_certificates(roots),
-    };
-    let mut client = match tls.certificate_and_key() {
-        Some((certificate, key)) => {
-            let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-                .map_err(|_| invalid_tls("has an invalid private key"))?;
-            let client = client.with_client_auth_cert(certificates(certificate)?, key);
-            client.map_err(|_| invalid_tls("has a key and a certificate that don't belong together"))?
-        }
-        None => client.with_no_client_auth(),
-    };
     // libpq sets this protocol too, and `sslnegotiation=direct` requires it.
     client.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(MakeRustlsConnect::new(client))

@@ -46,39 +46,9 @@ impl Connector {
 
     #[cfg(feature = "tls")]
     pub(crate) fn encrypted(tls: &Tls) -> Result<Self, InvalidSetting> {
-        use rustls::pki_types::pem::PemObject;
-        use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+        use einmal::connect::rustls_config::{UnusableRoot, client_config};
 
-        let invalid = |problem| InvalidSetting::new("tls", problem);
-        let certificates = |pem: &str| {
-            CertificateDer::pem_slice_iter(pem.as_bytes())
-                .collect::<Result<Vec<_>, _>>()
-                .map_err(|_| invalid("has an invalid certificate"))
-        };
-        let (trusted, mut roots) = (tls.roots(false), rustls::RootCertStore::empty());
-        roots.add_parsable_certificates(certificates(trusted.own.unwrap_or_default())?);
-        if trusted.system {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        if roots.is_empty() {
-            return Err(invalid("has no trusted root certificate: set one that can be read"));
-        }
-        // The provider is explicit, because a process that links two providers has no default.
-        let client =
-            rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let client = client
-            .with_safe_default_protocol_versions()
-            .map_err(|_| invalid("has no supported TLS version"))?
-            .with_root_certificates(roots);
-        let client = match tls.certificate_and_key() {
-            Some((certificate, key)) => {
-                let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-                    .map_err(|_| invalid("has an invalid private key"))?;
-                let client = client.with_client_auth_cert(certificates(certificate)?, key);
-                client.map_err(|_| invalid("has a key and a certificate that don't belong together"))?
-            }
-            None => client.with_no_client_auth(),
-        };
+        let client = client_config(tls, UnusableRoot::Skip)?;
         Ok(Self { has_connected: Arc::default(), tls: Some(Arc::new(client).into()) })
     }
 }

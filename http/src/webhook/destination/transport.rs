@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::connect::rustls_config::{UnusableRoot, client_config};
 use einmal::{Clock, InvalidSetting, Tls};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -21,9 +22,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -244,38 +243,7 @@ async fn drive_while<T>(
 
 /// Builds the TLS connector from the trusted roots and the client certificate in `tls`.
 pub(super) fn connector(tls: &Tls) -> Result<TlsConnector, InvalidSetting> {
-    let invalid = |problem: &str| InvalidSetting::new("tls", problem);
-    let certificates = |pem: &str| {
-        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        read.ok().filter(|read| !read.is_empty()).ok_or_else(|| invalid("has a malformed certificate"))
-    };
-    // `false`: a root set with `Tls::trust` replaces the system's roots instead of adding to them.
-    let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
-    for own in trusted.own.map(certificates).transpose()?.unwrap_or_default() {
-        roots.add(own).map_err(|_| invalid("has a malformed certificate"))?;
-    }
-    if trusted.system {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    if roots.is_empty() {
-        return Err(invalid(
-            "has no trusted roots; install the system's roots (`ca-certificates`), or set one with `trust_only`",
-        ));
-    }
-    // Choose the crypto provider explicitly. If a process links two providers, rustls has no default.
-    let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|_| invalid("has no supported TLS version"))?
-        .with_root_certificates(roots);
-    let mut client = match tls.certificate_and_key() {
-        Some((certificate, key)) => {
-            let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-                .map_err(|_| invalid("has a malformed private key"))?;
-            let client = client.with_client_auth_cert(certificates(certificate)?, key);
-            client.map_err(|_| invalid("has a key and a certificate that do not match"))?
-        }
-        None => client.with_no_client_auth(),
-    };
+    let mut client = client_config(tls, UnusableRoot::Refuse)?;
     client.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(client).into())
 }
