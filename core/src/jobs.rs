@@ -40,7 +40,7 @@ use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::message::origin::Origin;
 use crate::outbox::{FillLevel, Message, OutboxMonitor};
-use crate::store::local::StoreHandle;
+use crate::store::local::TrackedStore;
 use crate::store::local::origins::{Arrival, Tracker};
 use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName};
 use crate::store::timed::TimedStore;
@@ -97,7 +97,7 @@ pub struct Jobs {
 struct Shared {
     store: TimedStore,
     /// The same store, with this process's key table and maintenance task.
-    local: Arc<StoreHandle>,
+    local: Arc<TrackedStore>,
     queue: QueueName,
     /// Checks the queue's capacity, and wakes the worker when a job is stored.
     monitor: Arc<OutboxMonitor>,

@@ -377,7 +377,7 @@ impl PolicyBuilder {
         within("backoff.max", &backoff.max, backoff.initial..=24 * HOUR)?;
         within("max_wait", max_wait, Duration::ZERO..=Duration::from_secs(300))?;
         within("pipeline", pipeline, 1..=4096)?;
-        within("batch.most", &self.0.batch.0, 1..=10_000)?;
+        within("batch.max", &self.0.batch.0, 1..=10_000)?;
         within("batch.wait", &self.0.batch.1, Duration::ZERO..=60 * SECOND)?;
         within("shared_tx", &self.0.shared_tx, 1..=32)?;
         if let Some((after, _)) = &self.0.fail_fast {

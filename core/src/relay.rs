@@ -61,7 +61,7 @@ use crate::health::{HealthCell, HealthGauges};
 use crate::mode::ModeSwitch;
 use crate::policy::Policy;
 use crate::store::DedupStore;
-use crate::store::local::StoreHandle;
+use crate::store::local::TrackedStore;
 use crate::store::queue::{QueueName, QueueStore, ShardAssignment};
 pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undelivered};
 use summary::Counters;
@@ -198,9 +198,9 @@ impl RelayContext {
     /// Starts the store's background maintenance if the store's server expires records itself, as Redis does. For
     /// such a store, maintenance only checks the server, and a relay needs those checks as much as a worker does.
     /// Maintenance runs until the returned handle is dropped.
-    fn start_server_checks(&self) -> Option<Arc<StoreHandle>> {
+    fn start_server_checks(&self) -> Option<Arc<TrackedStore>> {
         (!self.store.capabilities().counts_keys).then(|| {
-            let handle = StoreHandle::new(
+            let handle = TrackedStore::new(
                 Arc::clone(&self.store),
                 &Policy::default(),
                 Arc::clone(&self.clock),

@@ -18,7 +18,7 @@ use crate::names;
 use crate::outbox::{Outbox, OutboxMonitor};
 use crate::policy::{OnLate, OnUnknown, Policy};
 use crate::store::DedupStore;
-use crate::store::local::StoreHandle;
+use crate::store::local::TrackedStore;
 use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
 use crate::store::system_tables::consumer_queue;
@@ -241,7 +241,7 @@ impl Settings {
         let new_monitor =
             |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
         let outbox = self.outbox.map(new_monitor).transpose()?;
-        let store = StoreHandle::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
+        let store = TrackedStore::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let client = StoreClient { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };
         let Self { identify, fingerprint, tombstones, .. } = self;
@@ -254,13 +254,13 @@ impl Settings {
             is_shared,
         );
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
-        let (clock, warn_from) = (Arc::clone(&self.clock), 0.into());
+        let (clock, next_warning_at) = (Arc::clone(&self.clock), 0.into());
         Ok(Flow {
             clock: self.clock,
             policy: self.policy,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
-            identifier: Identifier { scope, identify, fingerprint, tombstones, clock, warn_from },
+            identifier: Identifier { scope, identify, fingerprint, tombstones, clock, next_warning_at },
             queue,
             origins,
             recover: self.recover,

@@ -52,7 +52,7 @@ use crate::health::HealthGauges;
 use crate::idempotent::Idempotent;
 use crate::mode::Mode;
 use crate::store::DedupStore;
-use crate::store::local::StoreHandle;
+use crate::store::local::TrackedStore;
 use budget::Budget;
 use operator_agent::OperatorAgent;
 use summary::Counters;
@@ -221,7 +221,7 @@ impl Worker {
         self
     }
 
-    pub(crate) fn store(&self) -> &StoreHandle {
+    pub(crate) fn store(&self) -> &TrackedStore {
         &self.shared.flow.client.store
     }
 

@@ -191,7 +191,7 @@ pub struct ManualSource {
 
 impl fmt::Debug for ManualSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HandSource").field("waiting", &self.queue.len()).finish_non_exhaustive()
+        f.debug_struct("ManualSource").field("waiting", &self.queue.len()).finish_non_exhaustive()
     }
 }
 

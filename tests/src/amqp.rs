@@ -182,7 +182,7 @@ impl Queue {
     ///
     /// # Errors
     /// If that does not happen in time.
-    pub async fn until_consumed(&self) -> Result<()> {
+    pub async fn until_has_consumer(&self) -> Result<()> {
         let has_consumer =
             async || Ok(self.stats(&self.name).await.is_ok_and(|queue| queue.consumer_count() > 0));
         wait::try_until(&format!("a consumer of {}", self.name), WAIT_TIMEOUT, has_consumer).await

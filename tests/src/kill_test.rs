@@ -151,7 +151,7 @@ impl KillTest {
     pub fn spawn_to_work(&self, more: usize) -> Result<Child> {
         let mut starts = Tail::from_end(self.dir.starts())?;
         let mut child = self.spawn(None)?;
-        wait_while(&mut child, "the first handlers", || Ok(starts.count()? > more))?;
+        wait_until(&mut child, "the first handlers", || Ok(starts.count()? > more))?;
         Ok(child)
     }
 
@@ -290,7 +290,7 @@ fn repeated(starts: &[Start]) -> BTreeMap<&str, Vec<(u32, u64)>> {
 ///
 /// # Errors
 /// If the worker exits, the wait times out, or `condition` returns an error.
-pub fn wait_while(
+pub fn wait_until(
     child: &mut Child,
     description: &str,
     mut condition: impl FnMut() -> Result<bool>,

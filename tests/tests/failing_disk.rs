@@ -16,7 +16,7 @@ use einmal::claim::ClaimAnswer;
 use einmal::{DedupStore, DedupStoreExt, Durability, FjallStore, SledStore, StoreError, StoreErrorKind};
 use einmal_services::wait::until;
 use einmal_tests::failing_disk::{Fault, FaultyDisk};
-use einmal_tests::kill_test::{KillTest, wait, wait_while};
+use einmal_tests::kill_test::{KillTest, wait, wait_until};
 use einmal_tests::power::acks::{self, Acks};
 use einmal_tests::power::read_back::{Findings, read_back};
 use einmal_tests::power::sandbox;
@@ -146,7 +146,7 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     let logging = Some(("einmal=warn", File::create(&log).unwrap()));
     let mut worker = kill_test.spawn_with_log(None, logging).unwrap();
     let mut settled = Tail::new(kill_test.dir.settled());
-    wait_while(&mut worker, "work", || Ok(settled.count()? > PROGRESS_BEFORE_FAULT)).unwrap();
+    wait_until(&mut worker, "work", || Ok(settled.count()? > PROGRESS_BEFORE_FAULT)).unwrap();
     disk.inject_fault().unwrap();
     let mut ended = None;
     let end = || {

@@ -63,7 +63,7 @@ const EVENTS_WITHOUT_ATTEMPT: [&str; 8] = [
     "the message ID was already used for a message with different content",
     "a duplicate is still running after `max_wait`",
     "the store failed; the message waits for it",
-    "was not settled, and will be processed again",
+    "the message was not settled, and will be processed again",
     "the user's code panicked",
 ];
 
@@ -145,7 +145,7 @@ async fn logs_identify_the_message_and_never_show_its_content() {
             "dead letter not confirmed",
             "the store failed; the message waits",
             "the lease was lost",
-            "was not settled, and will be processed again",
+            "the message was not settled, and will be processed again",
             "could not be released",
             "the stored outcome is replayed",
             "retrying the write",

@@ -61,7 +61,7 @@ impl Deployment {
             StoreKind::Sled | StoreKind::Fjall => {}
             StoreKind::Postgres => {
                 let Some(server) = Cluster::make(deployment.folder.path()).unwrap() else {
-                    einmal_services::skip("operating", "PostgreSQL's programs", "install postgresql");
+                    einmal_services::skip("operating", "postgres", ": install postgresql");
                     return None;
                 };
                 server.start(&[]).unwrap();

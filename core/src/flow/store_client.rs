@@ -10,7 +10,7 @@ use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, timeout_error};
 use crate::message::id::DedupKey;
 use crate::names;
-use crate::store::local::StoreHandle;
+use crate::store::local::TrackedStore;
 use crate::store::missing_response;
 use crate::store::queue::QueueChanges;
 
@@ -18,7 +18,7 @@ pub(super) type Responses<T> = Vec<Result<T, StoreError>>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct StoreClient {
-    pub(crate) store: Arc<StoreHandle>,
+    pub(crate) store: Arc<TrackedStore>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) activity: Arc<Activity>,
     /// The length of a lease, from which the timeouts are derived.

@@ -11,7 +11,7 @@ use crate::mode::ModeSwitch;
 use crate::outbox::{Bound, FillLevel, Outbox, OutboxMonitor};
 use crate::policy::Policy;
 use crate::store::DedupStore;
-use crate::store::local::StoreHandle;
+use crate::store::local::TrackedStore;
 use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
@@ -116,7 +116,7 @@ impl JobsBuilder {
         outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(scaled_bound(2)) };
         let monitor =
             Arc::new(OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.for_jobs());
-        let store = StoreHandle::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
+        let store = TrackedStore::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
         let origins = tracks_origins.then(|| {
             // The retention is a setting of the queue's worker, which may run in another process.
             let (mode, retention) = (ModeSwitch::default(), Policy::default().rules().retention);

@@ -1,7 +1,7 @@
 //! The state that all users of a store share within one process, across all of its handles.
 //!
 //! - `key_table` tracks which keys this process holds.
-//! - `store_handle` routes claims through that table.
+//! - `tracked_store` routes claims through that table.
 //! - `maintenance` purges expired records.
 //! - `forecast` warns before the store is full.
 //! - `writes` tracks outcomes that are not stored yet.
@@ -11,7 +11,7 @@ mod forecast;
 mod key_table;
 mod maintenance;
 pub(crate) mod origins;
-mod store_handle;
+mod tracked_store;
 pub(crate) mod writes;
 
 use std::collections::HashMap;
@@ -25,7 +25,7 @@ use crate::store::queue::QueueName;
 use key_table::Keys;
 use maintenance::Maintenance;
 use origins::Registry;
-pub(crate) use store_handle::StoreHandle;
+pub(crate) use tracked_store::TrackedStore;
 
 /// The per-process state of a store, such as the keys that this process holds and the task that purges expired
 /// records.

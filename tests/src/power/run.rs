@@ -15,7 +15,7 @@ use super::drive::{Drive, RecoveredDrive, SurvivingWrites};
 use super::read_back::Findings;
 use super::sandbox::{Sandbox, run as run_program};
 use super::subject::Subject;
-use crate::kill_test::wait_while;
+use crate::kill_test::wait_until;
 
 /// The settings of a power-loss run.
 #[derive(Clone, Debug)]
@@ -174,7 +174,7 @@ impl WriterLauncher<'_> {
             let store = self.drive.path().join("store");
             let is_created =
                 || store.join("einmal.started").exists() && !store.join("einmal.creating").exists();
-            wait_while(&mut writer.0, "the creation of the store", || {
+            wait_until(&mut writer.0, "the creation of the store", || {
                 Ok(if during_creation { store.exists() } else { is_created() })
             })?;
             let max_delay = if during_creation { CREATION_TIME } else { OPERATION_TIME };
@@ -182,7 +182,7 @@ impl WriterLauncher<'_> {
         } else {
             // A line of the log has about seven bytes.
             let until = before + random.random_range(1..8_000);
-            wait_while(&mut writer.0, "enough acknowledgements", || Ok(acks::length(self.acks)? >= until))?;
+            wait_until(&mut writer.0, "enough acknowledgements", || Ok(acks::length(self.acks)? >= until))?;
             std::thread::sleep(random.random_range(Duration::ZERO..OPERATION_TIME));
         }
         Ok(writer)

@@ -37,7 +37,7 @@ async fn replaced_queue_with_a_low_delivery_limit_loses_no_message() {
             // Without a consumer, the broker does not notify the worker that the queue is deleted.
             running.until_not_ready("while the store is unavailable").await.unwrap();
         } else {
-            queue.until_consumed().await.unwrap();
+            queue.until_has_consumer().await.unwrap();
         }
         replace(&queue, &[("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongInt(2))])
             .await;
@@ -94,10 +94,10 @@ async fn queue_with_a_message_ttl_is_consumed_during_a_store_outage() {
         };
         store.faults().down(down_at_start);
         let running = start(&queue);
-        queue.until_consumed().await.unwrap();
+        queue.until_has_consumer().await.unwrap();
         let other = start(&control);
         if !down_at_start {
-            control.until_consumed().await.unwrap();
+            control.until_has_consumer().await.unwrap();
         }
         store.faults().down(true);
         other.until_not_ready("while the store is unavailable").await.unwrap();

@@ -122,7 +122,7 @@ async fn running_worker_has_no_consumer_while_the_store_is_down() {
         let (gate, store) = (Gate::default(), FaultyStore::new(MemoryStore::default()));
         let faults = store.faults();
         let running = gate.start(AmqpConfig::builder(&queue.address, &queue.name), lanes, store);
-        queue.until_consumed().await.unwrap();
+        queue.until_has_consumer().await.unwrap();
         send(&queue, 0..prefetched).await;
         running
             .until("deliveries", || Ok(running.worker().summary().received == prefetched as u64))

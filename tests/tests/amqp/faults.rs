@@ -272,7 +272,7 @@ async fn deleted_queue_is_declared_again_and_consumed() {
         queue.publish(0..100).await.unwrap();
         running.until_processed(100).await.unwrap();
         queue.delete().await.unwrap();
-        queue.until_consumed().await.unwrap();
+        queue.until_has_consumer().await.unwrap();
         queue.publish(100..200).await.unwrap();
         running.until_processed(200).await.unwrap();
         running.stop().await.unwrap();

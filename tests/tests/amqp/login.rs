@@ -67,7 +67,7 @@ async fn fail_on_refusal_stops_only_the_first_login_and_a_new_password_is_used()
         (tempfile::NamedTempFile::new().unwrap(), url.password.unwrap_or("guest".into()) + "\n");
     std::fs::write(&file, &right).unwrap();
     let running = start(config.password(Password::file(file.path())));
-    queue.until_consumed().await.unwrap();
+    queue.until_has_consumer().await.unwrap();
     // Simulate a password that has changed on the broker but not yet in the file.
     std::fs::write(&file, "outdated").unwrap();
     proxy.cut();

@@ -22,7 +22,7 @@ async fn slow_leader_causes_no_reconnect(broker: &DedicatedBroker) {
     let runs = Runs::default();
     let worker = queue.worker(queue.config()).unwrap().build(MemoryStore::default(), runs.counter());
     let running = Running::start(worker.unwrap());
-    queue.until_consumed().await.unwrap();
+    queue.until_has_consumer().await.unwrap();
     let connections = broker.proxy.accepted();
     let leader = async |function: &str| {
         broker.control(&["eval", &format!("sys:{function}('%2F_{}').", queue.name)]).await

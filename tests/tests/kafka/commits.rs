@@ -13,7 +13,7 @@ use einmal_testkit::FaultyStore;
 use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
 use einmal_tests::kafka_worker::{Running, Runs};
-use einmal_tests::kill_test::{KillTest, wait_while};
+use einmal_tests::kill_test::{KillTest, wait_until};
 use einmal_tests::log_broker::id_of;
 use tokio::sync::RwLock;
 
@@ -83,7 +83,7 @@ async fn after_a_kill_only_the_stalled_message_runs_again() {
         std::fs::write(kill_test.dir.stalled(), id_of(10)).unwrap();
         let mut child = kill_test.spawn(None).unwrap();
         let _stdin = child.stdin.take();
-        wait_while(&mut child, "all but the stalled message to be settled", || {
+        wait_until(&mut child, "all but the stalled message to be settled", || {
             Ok(kill_test.dir.read_settled()?.len() == MESSAGES - 1 && topic.committed()? == [10])
         })
         .unwrap();

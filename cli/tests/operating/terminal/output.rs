@@ -87,7 +87,7 @@ fn on_terminal(
 #[test]
 fn terminal_gets_prompts_colours_and_tables_that_fit() {
     if !Command::new("script").arg("--version").output().is_ok_and(|output| output.status.success()) {
-        return einmal_services::skip("operating", "script", "install util-linux");
+        return einmal_services::skip("operating", "script", ": install util-linux");
     }
     let mut worker = TestWorker::with_dead_letters(&["a-1"]);
     let shown = |line: &str| on_terminal(&worker, line, || "").1;

@@ -35,7 +35,7 @@ pub(crate) struct Identifier {
     pub(crate) tombstones: Tombstones,
     pub(crate) clock: Arc<dyn Clock>,
     /// The earliest time for the next warning about a skipped payload, in seconds of the monotonic clock.
-    pub(crate) warn_from: AtomicU64,
+    pub(crate) next_warning_at: AtomicU64,
 }
 
 impl Identifier {
@@ -89,7 +89,7 @@ impl Identifier {
     fn warn_of_skipped_payload(&self, key: &DedupKey, delivery: &Delivery, problem: &str) {
         let now = self.clock.monotonic().as_secs();
         let next = |from| (now >= from).then_some(now + 60);
-        if self.warn_from.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+        if self.next_warning_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
             tracing::warn!(
                 %key,
                 position = %delivery.position(),

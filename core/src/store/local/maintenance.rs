@@ -1,12 +1,12 @@
 //! The background task that purges expired records and updates the store's gauges and health. Each store has one such
-//! task per process. It runs from the store's first use until the last [`StoreHandle`] is dropped.
+//! task per process. It runs from the store's first use until the last [`TrackedStore`] is dropped.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use super::forecast::Forecast;
-use super::{LocalState, StoreHandle};
+use super::{LocalState, TrackedStore};
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, timeout_error};
 use crate::health::HealthGauges;
@@ -40,7 +40,7 @@ pub(super) struct Maintenance {
 struct MaintenanceState {
     /// The handles that use the store. The references are weak, so that the store closes when the last handle is
     /// dropped.
-    handles: Vec<Weak<StoreHandle>>,
+    handles: Vec<Weak<TrackedStore>>,
     /// The error of the last round of purging, if it failed.
     purge_error: Option<StoreError>,
 }
@@ -50,7 +50,7 @@ impl Maintenance {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn register(&self, handle: &Arc<StoreHandle>) {
+    pub(super) fn register(&self, handle: &Arc<TrackedStore>) {
         let handles = &mut self.lock().handles;
         handles.retain(|handle| handle.strong_count() > 0);
         handles.push(Arc::downgrade(handle));
@@ -86,7 +86,7 @@ impl Drop for MaintenanceTask {
 
 impl MaintenanceTask {
     /// Returns a live handle to the store, preferably a handle whose mode is not `Off`.
-    fn handle(&self) -> Option<Arc<StoreHandle>> {
+    fn handle(&self) -> Option<Arc<TrackedStore>> {
         let handles: Vec<_> = self.0.0.maintenance.lock().handles.iter().filter_map(Weak::upgrade).collect();
         handles.iter().find(|handle| handle.mode.get().uses_store()).or(handles.first()).cloned()
     }

@@ -25,7 +25,7 @@ use crate::message::delivery::{Delivery, Position};
 use crate::message::id::Scope;
 use crate::message::origin::Origin;
 use crate::mode::ModeSwitch;
-use crate::store::local::StoreHandle;
+use crate::store::local::TrackedStore;
 
 const HEALTH_ISSUE: &str = "mixed_origins";
 /// The maximum number of feeds that one tracker records. Further feeds are ignored.
@@ -35,7 +35,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(600);
 /// Observes the origins of one flow or job queue.
 #[derive(Debug)]
 pub(crate) struct Tracker {
-    store: Arc<StoreHandle>,
+    store: Arc<TrackedStore>,
     clock: Arc<dyn Clock>,
     mode: ModeSwitch,
     retention: Duration,
@@ -74,7 +74,7 @@ impl Arrival<'_> {
 
 impl Tracker {
     pub(crate) fn new(
-        store: Arc<StoreHandle>,
+        store: Arc<TrackedStore>,
         clock: Arc<dyn Clock>,
         mode: ModeSwitch,
         retention: Duration,

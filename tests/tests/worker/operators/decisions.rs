@@ -115,7 +115,7 @@ async fn unarchive_restores_dead_letters_and_only_archived_ones_can_be_deleted()
     let audit: Vec<_> = audit.iter().map(|entry| format!("{} {}", entry.action, entry.what)).collect();
     assert_eq!(
         audit,
-        ["redrive 290 letters", "delete 10 letters", "unarchive 290 letters", "archive 300 letters"]
+        ["redrive 290 dead letters", "delete 10 dead letters", "unarchive 290 dead letters", "archive 300 dead letters"]
     );
 }
 

@@ -214,7 +214,7 @@ async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
         |id| RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
     let error =
         fixture.operator.redrive(&fixture.select_all().await, &with_new_id("b"), &ada()).await.unwrap_err();
-    assert!(error.to_string().contains("exactly one letter"), "{error}");
+    assert!(error.to_string().contains("exactly one dead letter"), "{error}");
     let conflict = Filter { reason: Some("conflict".into()), ..Filter::default() };
     let conflict = fixture.operator.select(&conflict).await.unwrap();
     let taken = fixture.wait_for_end(&fixture.start_redrive(&conflict, with_new_id("a")).await).await;

@@ -11,7 +11,7 @@ use super::feed::Feed;
 use super::registry::Exchange;
 use crate::clock::Clock;
 use crate::error::StoreError;
-use crate::store::local::{LocalState, StoreHandle};
+use crate::store::local::{LocalState, TrackedStore};
 use crate::store::system_tables::Table;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
@@ -20,7 +20,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Starts the task that performs the pending exchanges. If no other process or later run could read the feeds, or the
 /// store has no queue to hold them, the pending work is discarded instead.
-pub(super) fn exchange_in_background(store: &Arc<StoreHandle>, clock: &Arc<dyn Clock>) {
+pub(super) fn exchange_in_background(store: &Arc<TrackedStore>, clock: &Arc<dyn Clock>) {
     let (capabilities, local) = (store.capabilities(), store.local().clone());
     let is_private = !capabilities.durable && !capabilities.shared && store.local_state().is_some();
     if is_private || store.queue().is_none() {
@@ -42,7 +42,7 @@ pub(super) fn exchange_in_background(store: &Arc<StoreHandle>, clock: &Arc<dyn C
 /// Performs exchanges until none is pending. Returns `None` if the store's handle was dropped first.
 ///
 /// `store` is a weak reference, because the task must not keep an embedded store open while it waits.
-async fn exchange_all(local: &LocalState, store: &Weak<StoreHandle>, clock: &Arc<dyn Clock>) -> Option<()> {
+async fn exchange_all(local: &LocalState, store: &Weak<TrackedStore>, clock: &Arc<dyn Clock>) -> Option<()> {
     while let Some(mut next) = local.origins().next_exchange() {
         let Some(timed) =
             store.upgrade().map(|store| TimedStore::new(store.inner(), Arc::clone(clock), ADMIN_TIMEOUT))

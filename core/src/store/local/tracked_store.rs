@@ -22,7 +22,7 @@ use crate::store::{DedupStore, missing_response};
 /// Wraps a store for one flow, relay or job queue. Claims consult this process's key table first, and all other calls
 /// go to the store directly.
 #[derive(Debug)]
-pub(crate) struct StoreHandle {
+pub(crate) struct TrackedStore {
     store: Arc<dyn DedupStore>,
     local: LocalState,
     /// Whether every claim goes through this process's key table.
@@ -32,7 +32,7 @@ pub(crate) struct StoreHandle {
     pub(super) mode: ModeSwitch,
 }
 
-impl Deref for StoreHandle {
+impl Deref for TrackedStore {
     type Target = dyn DedupStore;
 
     fn deref(&self) -> &Self::Target {
@@ -40,7 +40,7 @@ impl Deref for StoreHandle {
     }
 }
 
-impl StoreHandle {
+impl TrackedStore {
     pub(crate) fn new(
         store: Arc<dyn DedupStore>,
         policy: &Policy,
@@ -171,7 +171,7 @@ impl StoreHandle {
 /// The reservations of claims in flight. If this is dropped without responses, they are remembered as unconfirmed,
 /// because the store may have granted them.
 struct Reserved<'a> {
-    handle: &'a StoreHandle,
+    handle: &'a TrackedStore,
     reservations: Vec<Reservation>,
 }
 
