@@ -329,7 +329,7 @@ mod tests {
         let good = || AmqpConfig::builder("amqp://localhost", "orders");
         assert!(good().build().is_ok());
         assert!(problem(good().prefetch(0)).starts_with("prefetch must be between 1 and 65535"));
-        assert!(problem(good().close(Duration::ZERO)).starts_with("close must lie"));
+        assert!(problem(good().close(Duration::ZERO)).starts_with("close must be between"));
         for queue in ["", " orders", "a\0"] {
             assert!(problem(AmqpConfig::builder("amqp://localhost", queue)).starts_with("queue must be"));
         }

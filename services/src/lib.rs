@@ -7,10 +7,10 @@
 
 mod folder;
 pub mod images;
-mod path;
 mod ports;
 pub mod postgres;
 pub mod probe;
+mod programs;
 #[cfg(feature = "tokio")]
 pub mod proxy;
 pub mod rabbitmq;
@@ -23,8 +23,8 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use folder::{server_data_dir, server_folder};
-pub use path::which;
 pub use ports::free_port;
+pub use programs::which;
 pub use skip::{SkipAllowlist, address_or_skip, skip};
 pub use url::{Url, redact_url};
 

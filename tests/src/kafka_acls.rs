@@ -39,7 +39,7 @@ impl Resource<'_> {
     ///
     /// # Errors
     /// If the broker refuses.
-    pub fn open(self, broker: SocketAddr) -> Result<()> {
+    pub fn remove_restriction(self, broker: SocketAddr) -> Result<()> {
         self.send_request(broker, DELETE_ACLS)
     }
 

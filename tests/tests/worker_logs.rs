@@ -57,7 +57,7 @@ const WORKER_EVENTS: [&str; 4] = [
 
 /// Prefixes of the events about a delivery that has no attempt number, because it has no claim.
 const EVENTS_WITHOUT_ATTEMPT: [&str; 8] = [
-    "the record can't be read",
+    "the key's record can't be read",
     "the message stays unsettled",
     "the message has no usable ID",
     "the message ID was already used for a message with different content",
@@ -137,7 +137,7 @@ async fn logs_identify_the_message_and_never_show_its_content() {
             "rejected the message",
             "parked the message",
             "panicked",
-            "ran too long",
+            "exceeded its time limit",
             "result is too large",
             "different content",
             "no usable ID",

@@ -24,8 +24,7 @@ use crate::test::ALL_CLIENT_FEATURES;
 use listing::Listing;
 
 const LISTINGS_DIR: &str = "tests/released/api";
-/// The file with the lines of the release listings that have changed without breaking any program. A comment above
-/// each line explains why.
+/// Lists the exceptions: released lines that may be missing today, because no program can notice the change.
 const COMPATIBLE_CHANGES_FILE: &str = "tests/released/api-compatible.txt";
 const RUSTDOC_FLAGS: [&str; 3] = ["-Zunstable-options", "--output-format=json", "--document-hidden-items"];
 

@@ -38,8 +38,8 @@ fn link(key: &Key, decision: Decision) -> String {
     Params::for_key(&key.key).with("action", decision.name()).link("decide")
 }
 
-/// Returns the state that a confirmation applies to. This prevents forgetting a key that completed while the
-/// confirmation page was open.
+/// Returns a digest of the key's state. The confirmation form carries it, so that the action is refused if the key
+/// changed while the page was open.
 fn digest(key: &Key) -> String {
     format!("{:?}-{}", key.state, key.generation)
 }

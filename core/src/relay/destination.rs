@@ -105,7 +105,7 @@ impl DeliveryPolicy {
 /// A delivery error. Its constructor determines whether the relay pauses, retries or dead-letters the message.
 ///
 /// The error's text appears in logs and dead letters, so keep payloads and secrets out of it. An `anyhow` error is
-/// recorded with its causes. Pass any other error as [`ErrorChain::new(&error)`](crate::ErrorChain).
+/// recorded with its causes. Pass any other error as [`ErrorChain::new(&error)`](crate::error::ErrorChain).
 #[doc(alias = "DeliveryError")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
@@ -131,7 +131,8 @@ pub enum ErrorClass {
 
 impl Undelivered {
     fn new(error_class: ErrorClass, message: impl fmt::Display) -> Self {
-        let message = crate::ErrorChain::from_display(&message).shortened().replace(char::is_control, " ");
+        let message =
+            crate::error::ErrorChain::from_display(&message).shortened().replace(char::is_control, " ");
         Self { error_class, message, retry_after: None }
     }
 

@@ -278,7 +278,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
         listing::list(&self.handle.shared, query).await
     }
 
-    async fn store_time(&self) -> Result<crate::Timestamp, StoreError> {
+    async fn store_time(&self) -> Result<crate::clock::Timestamp, StoreError> {
         self.handle.shared.check_usable().map(|()| self.handle.shared.time.now())
     }
 

@@ -29,8 +29,8 @@ pub use super::embedded::{Durability, WritePoint};
 ///   try to recover a damaged store.
 /// - A snapshot that sled did not finish writing is renamed to `einmal.aside.*`.
 ///
-/// If only single bytes of that file are damaged, opening fails and leaves the file unchanged, and
-/// [`export`](EmbeddedStore::export) repairs it.
+/// If only single bytes of the log are damaged, opening fails and leaves the log unchanged. Use
+/// [`export`](EmbeddedStore::export) to recover the data.
 pub type SledStore = EmbeddedStore<Sled>;
 
 /// The settings of a [`SledStore`].

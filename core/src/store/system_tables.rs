@@ -1,8 +1,8 @@
 //! Einmal's own records, such as the audit log, stored in queues whose names start with `einmal:`. Also has the names
 //! of other queues that Einmal creates, and a cursor over any queue's entries.
 //!
-//! A queue's dead-letter list works as a table: rows can be appended, listed in order and removed, and no consumer
-//! takes them. No store therefore needs to know about these records. Existing stores contain these names and
+//! A queue's dead-letter list is used as a table, because rows can be appended, listed in order and removed, and no
+//! consumer takes them. This way, stores need no extra code for these records. Existing stores contain these names and
 //! encodings, so they must not change.
 //!
 //! | queue | one row is | encoding |
@@ -12,7 +12,7 @@
 //! | `einmal:reports` | the status of one worker | JSON |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
-//! | `einmal:redrives:<queue>` | a redrive: a waiting entry while it runs, and a row once it has ended | JSON; progress in the entry's note |
+//! | `einmal:redrives:<queue>` | a redrive: one that has ended. A running redrive is a queue entry instead. | JSON; the entry's note holds the progress |
 //!
 //! [`QueueStore::look`](super::queue::QueueStore::look) hides these queues, except within [`with_internal_queues`],
 //! which [`TimedStore::all_counts`] uses.
@@ -59,7 +59,8 @@ pub(crate) fn is_internal(queue: &QueueName) -> bool {
     queue.as_str().starts_with(INTERNAL_PREFIX)
 }
 
-/// Returns the queue that holds the dead letters of a broker's worker, and through which they are redriven.
+/// Returns the queue in which a Kafka or RabbitMQ worker stores its dead letters. The worker also takes redriven
+/// messages from this queue.
 pub(crate) fn consumer_queue(scope: &Scope) -> QueueName {
     prefixed(CONSUMER_PREFIX, scope.as_str())
 }

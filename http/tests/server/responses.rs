@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::common::*;
+use axum::Router;
 use axum::body::Body;
 use axum::routing::post as on_post;
-use axum::{Extension, Router};
 use bytes::Bytes;
 use einmal_http::{DoNotKeep, IdempotencyLayerBuilder, ResponsePolicy};
 use einmal_testkit::ManualClock;
@@ -137,7 +137,6 @@ async fn response_that_is_not_stored_releases_the_claim() {
         Response::from_parts(parts, body)
     };
     assert_eq!(runs_after_two_requests(ResponsePolicy::Everything, opts_out).await, 2);
-    let _extractor = Extension(DoNotKeep);
 }
 
 /// A handler that panics may have had its effect, just like one that returns 500.

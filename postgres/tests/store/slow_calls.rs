@@ -25,7 +25,7 @@ async fn claim_for(store: &impl DedupStore, lease: Duration) -> Claim {
 }
 
 /// Returns when every open transaction has been idle for longer than one second, or has been ended.
-async fn slow_call(client: &Client) {
+async fn until_idle_for_a_second(client: &Client) {
     until_row(
         client,
         &format!("SELECT WHERE NOT EXISTS ({OPEN_TRANSACTIONS} AND state_change > now() - interval '1.3 s')"),
@@ -44,7 +44,7 @@ async fn idle_timeout_starts_at_the_first_statement_where_the_client_allows_it<D
     let mut single = store.begin_for(&held, TIME_LIMIT).await.unwrap();
     let mut shared = store.begin_for(&held, TIME_LIMIT).await.unwrap();
     store.savepoint(&mut shared, 0).await.unwrap();
-    slow_call(&client).await;
+    until_idle_for_a_second(&client).await;
     if !D::SEES_FIRST_STATEMENT {
         until_ended(&client).await;
         let error: StoreError = store.commit(single, &held, None).await.unwrap_err();
@@ -53,7 +53,8 @@ async fn idle_timeout_starts_at_the_first_statement_where_the_client_allows_it<D
     }
     single.run("SELECT 1".to_owned()).await.unwrap();
     shared.run("SELECT 1".to_owned()).await.unwrap();
-    // The next handler of a shared transaction holds the locks of the previous ones, whatever they rolled back.
+    // The idle timeout must stay active after a rollback to a savepoint, because the shared transaction still holds
+    // the locks of earlier handlers.
     assert!(store.roll_back_to_savepoint(&mut shared, 0).await);
     store.savepoint(&mut shared, 1).await.unwrap();
     until_ended(&client).await;
@@ -65,7 +66,7 @@ async fn idle_timeout_starts_when_the_handler_takes_the_raw_client() {
     let Some(database) = Database::create().await else { return };
     let (store, client) = (TokioPostgres::open(&database.address).await, database.client().await);
     let tx = store.begin_for(&claim_for(&store, Duration::from_secs(1)).await, TIME_LIMIT).await.unwrap();
-    slow_call(&client).await;
+    until_idle_for_a_second(&client).await;
     tx.client().batch_execute("SELECT 1").await.unwrap();
     until_ended(&client).await;
 }
@@ -87,7 +88,7 @@ async fn transaction_timeout_starts_at_the_first_statement<D: Driver>() {
     let store = D::open(&database.address).await;
     let mut tx =
         store.begin_for(&claim_for(&store, Duration::from_secs(3600)).await, TIME_LIMIT).await.unwrap();
-    slow_call(&client).await;
+    until_idle_for_a_second(&client).await;
     tx.run("SELECT 1".to_owned()).await.unwrap();
     until_ended(&client).await;
 }

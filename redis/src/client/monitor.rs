@@ -109,7 +109,7 @@ impl Monitor {
         if let Some((used, max)) = settings.number("used_memory").zip(settings.number("maxmemory")) {
             let used = used.saturating_sub(settings.number("mem_not_counted_for_evict").unwrap_or_default());
             let problem = self.server(endpoint, |server| server.memory.sample(used, max)).map(|problem| {
-                format!("Redis at {endpoint} {problem}; at the limit it refuses new IDs: raise it, or shorten the retention")
+                format!("Redis at {endpoint} {problem}; when it is full, it refuses new IDs: raise `maxmemory`, or shorten the retention")
             });
             self.report(Issue::Memory, endpoint, problem);
         }
@@ -209,7 +209,7 @@ async fn check_server(client: &Client, endpoint: &Endpoint, topology: &Topology)
         rollback::check(client, link.fast(), &topology, &settings, false).await
     };
     let Err(failure) = checked.await else { return Ok(()) };
-    // Calls then need a new connection, which is refused for as long as a setting is wrong.
+    // Closing the link makes the next call reconnect. That repeats the check, so calls fail until the setting is fixed.
     link.close();
     if failure.cause != Cause::Other {
         client.topology.forget(&topology);

@@ -7,8 +7,8 @@ each_record(1, function(key, value)
   if fence_after(record) == NOW_FENCE then
     call('DEL', key)
   else
-    -- The clock would not yield a higher fencing token yet, so the key stays as an expired record that preserves the
-    -- last fencing token.
+    -- A new record takes its fencing token from the clock, and the clock has not passed this record's token yet.
+    -- Deleting the key could reuse a token, so it is stored as an expired record instead.
     local stays = math.max(record.expires, now + 1000)
     record.phase, record.expires, record.tail = RELEASED, 0, ''
     set(key, encode(record), stays)

@@ -78,8 +78,8 @@ async fn each_missing_permission_is_named(program: &Path) {
     for command in RECORD_COMMANDS.split(' ').chain(QUEUE_COMMANDS.split(' ')).map(|command| &command[1..]) {
         let error = store(&node, &format!("-{command}")).await.unwrap_err();
         let (kind, message) = (error.kind(), error.to_string());
-        let is_named =
-            message.contains(&format!("may not run {command}:")) || message.contains(&format!("'{command}'"));
+        let is_named = message.contains(&format!("may not run {command} on"))
+            || message.contains(&format!("'{command}'"));
         assert!(kind == Misuse && is_named, "{command}: {message}");
     }
     assert_refused(store(&node, "resetkeys ~einmal:*").await, Misuse, "`~{einmal}:*`");

@@ -40,8 +40,9 @@ fn spawn_get(store: &RedisStore, id: &'static str) -> JoinHandle<bool> {
     tokio::spawn(async move { store.get(&key(id)).await.unwrap().is_some() })
 }
 
-/// Writes the outcome of `a` without a sync, and cuts its connection before `WAITAOF`.
-async fn cut_before_the_wait(node: &Node) -> JoinHandle<SettleAnswer> {
+/// Writes the outcome of `a` without a sync, and cuts its connection before `WAITAOF`. The store reconnects
+/// through the returned proxy.
+async fn cut_before_the_wait(node: &Node) -> (Proxy, JoinHandle<SettleAnswer>) {
     let (proxy, store) = Proxy::start(node).await;
     let claim = claim(&store, "a").await;
     node.stop_syncs().await;
@@ -49,12 +50,12 @@ async fn cut_before_the_wait(node: &Node) -> JoinHandle<SettleAnswer> {
     let stopped = stopped.await.unwrap();
     until_async("the outcome to be written", WAIT_TIMEOUT, async || node.has_outcome("a").await).await;
     stopped.send(CommandAction::Cut).unwrap();
-    outcome
+    (proxy, outcome)
 }
 
 async fn disconnect_before_waitaof_is_not_treated_as_a_sync(program: &Path) {
     let node = Node::start(program, &[HIDDEN_CONFIG]);
-    let outcome = cut_before_the_wait(&node).await;
+    let (_proxy, outcome) = cut_before_the_wait(&node).await;
     assert!(node.blocks(&outcome, 1).await);
     node.resume_syncs().await;
     assert_eq!(outcome.await.unwrap(), COMPLETED);
@@ -65,7 +66,7 @@ async fn retried_outcome_is_not_confirmed_and_then_lost_in_a_power_cut(program: 
         return;
     }
     let mut node = Node::on_disk(program, &[HIDDEN_CONFIG]);
-    let outcome = cut_before_the_wait(&node).await;
+    let (_proxy, outcome) = cut_before_the_wait(&node).await;
     node.blocks(&outcome, 1).await;
     node.cut_power();
     node.server.start().unwrap();

@@ -37,9 +37,11 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
     let queues: Vec<_> =
         overview.queues.iter().map(|entry| (&*entry.name, entry.waiting, entry.dead_letters.len())).collect();
     assert_eq!((queues, overview.archived), (vec![("invoices", 1, 0), ("jobs:reminders", 1, 0)], 0));
-    let audit: Vec<_> =
+    let mut audit: Vec<_> =
         operator.audit(100).await.unwrap().into_iter().rev().map(|entry| entry.actor.who).collect();
-    assert_eq!(audit, ["ada", "grace", "ada", "today", "today", "today"]);
+    // The parts above run concurrently, so the order of their entries varies.
+    audit[3..].sort();
+    assert_eq!(audit, ["ada", "grace", "ada", "Jobs::redrive", "today", "today", "today"]);
 }
 
 /// Runs a worker or a relay until `steps` are done, and then shuts it down.

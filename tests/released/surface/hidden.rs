@@ -1,5 +1,6 @@
 //! Items that were `#[doc(hidden)]` in a release. They are missing from that release's listing, but programs can use them.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use einmal::claim::Claim;
@@ -44,4 +45,13 @@ fn hidden_items_keep_their_signatures() {
     let _: fn(JobWorker, fn(Delivery) -> Delivery) -> JobWorker = JobWorker::preparing;
     let _: fn(WorkerBuilder<CustomBroker>, SledStore, CustomRun) -> Result<CustomWorker, InvalidSetting> =
         WorkerBuilder::build_run;
+}
+
+/// These types were documented in a release. Today's listing can't show their auto traits.
+#[test]
+fn types_that_are_hidden_now_keep_their_auto_traits() {
+    fn check_send<T: Send + Unpin>() {}
+    fn check_all<T: Send + Sync + Unpin + UnwindSafe + RefUnwindSafe>() {}
+    check_send::<Effect>();
+    check_all::<(einmal::KeptOriginal, einmal::connect::Roots<'_>, einmal::store::embedded::WritePoint)>();
 }

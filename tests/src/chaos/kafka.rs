@@ -91,7 +91,7 @@ impl Broker for Kafka {
         let committed = self.topic.committed();
         ledger.read()?;
         if let Ok(committed) = committed {
-            ledger.commits(&committed);
+            ledger.check_commits(&committed);
         }
         Ok(())
     }

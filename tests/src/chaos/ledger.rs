@@ -43,9 +43,9 @@ pub struct Ledger {
     committed: Vec<usize>,
     incarnation: usize,
     started_now: HashMap<String, usize>,
-    settled_now: HashSet<String>,
+    ids_settled_in_run: HashSet<String>,
     cancelled_now: HashMap<String, usize>,
-    settles_now: usize,
+    settlements_in_run: usize,
     /// A description of each violated guarantee.
     pub violations: Vec<String>,
 }
@@ -72,9 +72,9 @@ impl Ledger {
             committed: vec![0; partitions],
             incarnation: 0,
             started_now: HashMap::new(),
-            settled_now: HashSet::new(),
+            ids_settled_in_run: HashSet::new(),
             cancelled_now: HashMap::new(),
-            settles_now: 0,
+            settlements_in_run: 0,
             violations: Vec::new(),
         }
     }
@@ -108,8 +108,8 @@ impl Ledger {
             let id = id_of(number);
             self.settled_numbers.insert(number);
             self.settled_in.entry(id.clone()).or_insert(self.incarnation);
-            self.settled_now.insert(id);
-            self.settles_now += 1;
+            self.ids_settled_in_run.insert(id);
+            self.settlements_in_run += 1;
         }
         Ok(())
     }
@@ -119,7 +119,7 @@ impl Ledger {
     ///
     /// # Errors
     /// If a log or the store can't be read.
-    pub async fn after(&mut self, exit: Exit) -> Result<usize> {
+    pub async fn check_after_exit(&mut self, exit: Exit) -> Result<usize> {
         self.read()?;
         let store = SledStore::open(SledConfig::new(self.dir.store())?).await?;
         let cancelled_runs = std::mem::take(&mut self.cancelled_now);
@@ -136,7 +136,7 @@ impl Ledger {
                 self.violations.push(format!("{id} ran without being cancelled, but has no outcome"));
             }
         }
-        for id in std::mem::take(&mut self.settled_now) {
+        for id in std::mem::take(&mut self.ids_settled_in_run) {
             if !has_outcome(&store, &id).await? {
                 self.violations.push(format!("{id} is settled, but has no outcome in the store"));
             }
@@ -144,7 +144,7 @@ impl Ledger {
         store.close().await?;
         self.check_summary(exit)?;
         self.interrupted_by_kills += interrupted;
-        self.settles_now = 0;
+        self.settlements_in_run = 0;
         self.incarnation += 1;
         Ok(interrupted)
     }
@@ -162,7 +162,7 @@ impl Ledger {
         let without_run = count("dead_lettered_without_run")?;
         // This sum covers all ways in which these workers settle a delivery.
         let settled = count("ran_ok")? + count("ran_failed")? + count("duplicate")? + without_run;
-        let settles = self.settles_now as u64;
+        let settles = self.settlements_in_run as u64;
         let adds_up = count("in_flight")? == 0
             && count("received")? == settled + count("unsettled")?
             && settled == settles;
@@ -173,7 +173,7 @@ impl Ledger {
     }
 
     /// Checks that no committed offset passes an unsettled message or moves backwards.
-    pub fn commits(&mut self, committed: &[usize]) {
+    pub fn check_commits(&mut self, committed: &[usize]) {
         for (partition, end) in committed.iter().copied().enumerate() {
             let (Some(settled_up_to), Some(before)) =
                 (self.settled_up_to.get_mut(partition), self.committed.get_mut(partition))

@@ -217,7 +217,7 @@ impl<B: Broker> Chaos<B> {
                 self.worker.child.kill()?;
                 self.worker.child.wait()?;
                 let at = self.elapsed().as_secs();
-                let in_flight = self.ledger.after(Exit::Killed).await?;
+                let in_flight = self.ledger.check_after_exit(Exit::Killed).await?;
                 self.kills.push(Kill { at, in_flight, lanes: self.worker.lanes });
                 self.worker = spawn(&self.settings, &self.broker, &self.dir, &mut self.random)?;
             }
@@ -268,7 +268,7 @@ impl<B: Broker> Chaos<B> {
         if !status.success() {
             self.ledger.violations.push(format!("after SIGTERM, the worker exited with {status}"));
         }
-        self.ledger.after(Exit::Graceful).await?;
+        self.ledger.check_after_exit(Exit::Graceful).await?;
         Ok(())
     }
 

@@ -34,7 +34,7 @@ async fn missing_acl_is_reported_until_it_is_granted() {
     let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
     println!("{}", worker.until_not_ready("READ ACL on the group").await.unwrap());
     assert_eq!(runs.ids(), 0);
-    group.open(address).unwrap();
+    group.remove_restriction(address).unwrap();
 
     println!("{}", worker.until_degraded("READ ACL on the topic").await.unwrap());
     worker.until_committed(&open, &[10]).await.unwrap();
@@ -44,7 +44,7 @@ async fn missing_acl_is_reported_until_it_is_granted() {
     let message =
         worker.until_degraded(&format!("no messages are read from {} [0]", denied.name)).await.unwrap();
     assert!(message.contains("READ ACL on the topic"), "{message}");
-    topic.open(address).unwrap();
+    topic.remove_restriction(address).unwrap();
     worker.until_healthy().await.unwrap();
     worker.until("the remaining messages", || Ok(runs.once()? == ids_of(0..30))).await.unwrap();
     worker.stop().await.unwrap();

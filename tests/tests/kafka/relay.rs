@@ -175,7 +175,7 @@ async fn missing_acl_and_unavailable_broker_are_reported_and_count_no_attempt() 
     let test_relay = relay(topic.client(), &topic.name, single_attempt());
     test_relay.send(numbered(0..3000, 30)).await;
     test_relay.until_health_issue("may not write").await;
-    Resource::Topic(&topic.name).open(address).unwrap();
+    Resource::Topic(&topic.name).remove_restriction(address).unwrap();
     test_relay.until_sent(100, 0).await;
 
     broker.proxy.down();

@@ -1,4 +1,4 @@
-//! Measures Einmal's inbox, which writes one PostgreSQL row per Kafka message here, compared with hand-written loops.
+//! Compares Einmal's inbox with hand-written consumer loops. Each writes one PostgreSQL row per Kafka message.
 //!
 //! Three of ten messages are duplicates: two follow their original closely, and one comes much later. Each variant
 //! reads the whole topic with a new consumer group, into new tables. The variants alternate. Time and CPU are

@@ -150,7 +150,7 @@ impl Fixture {
         futures_util::stream::iter((0..count).step_by(2)).for_each_concurrent(64, force).await;
     }
 
-    /// Starts `einmal` with the arguments `collect`, and kills it once it has stored a tenth of `count` dead letters.
+    /// Runs the given `einmal collect` command, and kills it when it has stored a tenth of the `count` dead letters.
     pub(super) fn kill_collect_midway(&self, collect: &[&str], count: usize) {
         let mut command = self.einmal(collect).stdout(Stdio::null()).spawn().unwrap();
         self.until_stored(count as u64 / 10);

@@ -14,8 +14,8 @@ impl Provider {
     ///
     /// The handler's result is sent to Twilio as TwiML, and duplicates get the same result. Only POST is supported.
     ///
-    /// `url` must be the URL configured in Twilio, with or without its port. It is signed, and behind a proxy this
-    /// server sees a different one.
+    /// `url` must be the URL configured in Twilio, with or without its port. Twilio includes that URL in the
+    /// signature. It can't be taken from the request, because a reverse proxy changes it.
     ///
     /// # Errors
     /// Fails if there is no token, a token is empty, or `url` is not an absolute URL.

@@ -20,7 +20,7 @@ async fn full_queue_refuses_batches_with_new_jobs_but_still_recognizes_known_job
         assert_eq!(
             full.to_string(),
             format!(
-                "the queue is full: {capacity} messages wait for \"jobs:q\"; run its worker, or raise its bound"
+                "the queue is full: {capacity} messages wait for \"jobs:q\"; run its worker, or raise its limit"
             )
         );
         assert!(matches!(jobs.enqueue(job(0)).await.unwrap(), Enqueued::Known(_)));

@@ -53,7 +53,7 @@ async fn decisions_are_refused_while_a_key_is_claimed() {
 
     for decision in [Decision::Fail, Decision::Release] {
         assert!(
-            matches!(fixture.decide("a", decision).await, Decided::Refused(reason) if reason.contains("done"))
+            matches!(fixture.decide("a", decision).await, Decided::Refused(reason) if reason.contains("completed"))
         );
     }
     assert_eq!(
@@ -115,7 +115,12 @@ async fn unarchive_restores_dead_letters_and_only_archived_ones_can_be_deleted()
     let audit: Vec<_> = audit.iter().map(|entry| format!("{} {}", entry.action, entry.what)).collect();
     assert_eq!(
         audit,
-        ["redrive 290 dead letters", "delete 10 dead letters", "unarchive 290 dead letters", "archive 300 dead letters"]
+        [
+            "redrive 290 dead letters",
+            "delete 10 dead letters",
+            "unarchive 290 dead letters",
+            "archive 300 dead letters"
+        ]
     );
 }
 
