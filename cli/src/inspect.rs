@@ -125,6 +125,10 @@ pub(crate) async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     }
     let scope = args.id.as_ref().map(|_| filter::scope(&args.first)).transpose()?;
     let id = filter::id(args.id.as_ref().unwrap_or(&args.first))?;
+    let in_scope = scope
+        .as_ref()
+        .map(|scope| format!(" in the scope \"{}\"", sanitize(scope.as_str())))
+        .unwrap_or_default();
     let work = async |store: &mut Store| {
         let keys = match scope {
             Some(scope) => [DedupKey::new(scope, id.clone())].into(),
@@ -160,7 +164,7 @@ pub(crate) async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
         return Ok(Exit::Success);
     }
     errln!(
-        "There is no record of \"{}\" in {name}: it was never delivered, or its record has expired or was deleted.",
+        "There is no record of \"{}\"{in_scope} in {name}: it was never delivered, or its record has expired or was deleted.",
         sanitize(id.as_str())
     );
     Ok(Exit::NotDone)

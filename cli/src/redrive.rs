@@ -138,15 +138,17 @@ async fn redrive(
         (true, false) => outln!("{preview}"),
         (false, _) => errln!("{preview}"),
     }
-    for unfinished in store.operator.redrives().await?.iter().filter(|redrive| !redrive.state.has_ended()) {
+    let overlaps =
+        |redrive: &&Redrive| !redrive.state.has_ended() && selection.includes_queue(&redrive.queue);
+    for unfinished in store.operator.redrives().await?.iter().filter(overlaps) {
         let (id, scope, who) = (
             &unfinished.id,
             text::sanitize(status::scope(unfinished)),
             text::sanitize(&unfinished.actor.who),
         );
         errln!(
-            "Redrive {id} of \"{scope}\", started by {who}, has not ended. Dead letters that it also covers \
-             will be counted as gone."
+            "Redrive {id} of \"{scope}\", started by {who}, has not ended. A dead letter that both redrives \
+             select runs only once."
         );
     }
     if args.dry_run {
@@ -211,10 +213,11 @@ fn describe_preview(preview: &Preview) -> String {
         ),
         (needs_id, "will be skipped: they have no ID of their own (assign one with --dead-letter and --as)"),
         (unreadable, "will be skipped: they can't be read"),
-        (resent, "were dead-lettered by a relay, and will be resent without a rate limit"),
+        (resent, "will be resent through the outbox, without a rate limit"),
         (gone, "were just removed by someone else"),
     ];
-    let shown = meanings.iter().enumerate().filter(|(index, (count, _))| *index == 0 || *count > 0);
+    let shown =
+        meanings.iter().enumerate().filter(|(index, (count, _))| *count > 0 || (*index == 0 && resent == 0));
     let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
     if run + run_as_new + foreign + resent > 0 {
         lines.push(

@@ -177,3 +177,20 @@ async fn show_handles_hyphenated_ids_control_characters_and_closed_stdout() {
         assert_eq!((ended.status.code(), printed(&ended)), (Some(code), String::new()));
     }
 }
+
+#[cfg(feature = "fjall")]
+#[tokio::test]
+async fn wrong_engine_or_input_is_not_reported_as_damage() {
+    let folder = tempfile::tempdir().unwrap();
+    let (directory, file) = (folder.path().join("store"), folder.path().join("notes.txt"));
+    create_filled_store(&directory).await;
+    std::fs::write(&file, "a text that is longer than the header of an export").unwrap();
+    let (store, file, new) = (directory.to_str().unwrap(), file.to_str().unwrap(), folder.path().join("new"));
+
+    let wrong_engine = expect_exit(2, &["--store", store, "--engine", "fjall", "stats"]);
+    assert!(wrong_engine.contains("is a sled store") && !wrong_engine.contains("backup"), "{wrong_engine}");
+    let wrong_input = expect_exit(2, &["import", new.to_str().unwrap(), "--from", file]);
+    assert!(wrong_input.contains("is not an export") && !wrong_input.contains("backup"), "{wrong_input}");
+    let wrong_path = SledStore::open(SledConfig::new(file).unwrap()).await.unwrap_err().to_string();
+    assert!(wrong_path.ends_with("give the path of a directory"), "{wrong_path}");
+}

@@ -18,6 +18,7 @@
 //! | [`Context`] | The handler's argument: payload, key, attempt and outbox. |
 //! | [`Reply`], [`Failure`] | The handler's result, and its error: retry, reject, park or ignore. |
 //! | [`Settings`], [`Policy`] | Scope, dead-letter queue, retention, retries and time limits. |
+//! | [`DedupKey`], [`Scope`] | A message ID, and the consumer within which it is handled once. |
 //! | [`Identify`] | Where the message ID is found. |
 //! | [`DedupStore`] | The store of claims and outcomes, such as `SledStore` or [`MemoryStore`]. |
 //! | [`Disposition`] | Tells your consumer loop whether to acknowledge a delivery. |

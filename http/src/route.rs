@@ -47,7 +47,7 @@ impl Route {
         let Some(prefix) = prefix.filter(|_| ends_with_colon) else {
             return Err(InvalidSetting::new(
                 "key_prefix",
-                "must have 1 to 32 bytes without control characters, and end in its only colon",
+                "must have 1 to 32 bytes, end with `:`, and contain no other colon or control character",
             ));
         };
         InvalidSetting::unless_within("max_key_length", &config.max_key, 1..=MAX_LEN)?;

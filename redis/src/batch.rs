@@ -51,15 +51,13 @@ impl Observed {
         }
     }
 
-    /// If the record is an outcome or an acceptance that is not yet known to be durable, returns whether it is an
-    /// outcome, and its generation.
+    /// Returns `(is_outcome, generation)` if the record is an outcome or an accepted job that may not be durable yet.
     fn unconfirmed(&self) -> Option<(bool, Fence)> {
         let record = self.record.as_ref()?;
         let (written_at, is_outcome) = match &record.phase {
             Phase::Completed(outcome) => (outcome.at, true),
             Phase::Failed(failed) => (failed.at, true),
-            // The first claim can be much older than the acceptance, so derive the time of the last write from the
-            // expiry.
+            // An accepted record has no write time, so it is computed from the expiry.
             _ if record.is_accepted() => {
                 let written = record.expires_at.since(Timestamp::MIN.after(UNTIL_OUTCOME));
                 (Timestamp::MIN.after(written), false)
@@ -93,7 +91,7 @@ pub(crate) enum KeyResult {
     Observed(Observed),
     /// The key was skipped, because an earlier key of its group could not proceed.
     Behind,
-    /// The key's first claim has completed it, in which case the script does not return the old record.
+    /// The record was completed on the fast path, so the script returned no previous record.
     CompletedOnFastPath,
 }
 

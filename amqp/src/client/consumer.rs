@@ -260,7 +260,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 Ok(0) => {}
             }
         }
-        tracing::warn!(queue = state.config.queue(), trouble = %cause, ?wait, "not consuming the queue; reconnecting");
+        tracing::warn!(queue = state.config.queue(), error = %cause, ?wait, "not consuming the queue; reconnecting");
         state
             .health
             .fail_readiness(CONSUMER_ISSUE, format!("not consuming {:?}: {cause}", state.config.queue()));

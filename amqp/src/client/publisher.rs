@@ -26,7 +26,7 @@ use crate::config::short_string;
 const CHANNELS: usize = 16;
 /// How long to wait for a confirm. A broker with a memory or disk alarm sends none.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
-/// The health issue of a broker that blocks publishers.
+/// The name of the health issue that is raised while the broker blocks publishers.
 pub(crate) const BLOCKED_ISSUE: &str = "publishing";
 
 /// The reason why a message was not published, or is not known to be.

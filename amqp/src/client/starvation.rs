@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The upper limit of the time without a delivery after which starvation is reported. Including the polls before and
-/// after that time, the issue appears within a minute.
+/// Starvation is reported after at most this long without a delivery. With polling delays, the health issue appears
+/// within a minute.
 const MAX_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// One poll of the queue.

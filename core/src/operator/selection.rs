@@ -128,6 +128,12 @@ impl Selection {
         self.len == 0
     }
 
+    /// Returns whether any of the selected dead letters is in `queue`, as named by [`Redrive::queue`](super::Redrive::queue).
+    #[must_use]
+    pub fn includes_queue(&self, queue: &str) -> bool {
+        self.parts.keys().any(|name| name.as_str() == queue)
+    }
+
     /// Returns a hash that is equal for equal selections. A web page uses it to check that it acts on the same
     /// selection that it displayed.
     #[must_use]

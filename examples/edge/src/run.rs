@@ -67,10 +67,10 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     let summary = worker.run(source, shutdown.clone()).await?;
     gateway.store().close().await?;
     tracing::info!(
-        taken_in = summary.received,
+        received = summary.received,
         new = summary.ran_ok,
-        repeats = summary.duplicate,
-        put_aside = summary.received - summary.ran_ok - summary.duplicate - summary.unsettled,
+        duplicates = summary.duplicate,
+        dead_lettered = summary.received - summary.ran_ok - summary.duplicate - summary.unsettled,
         unsettled = summary.unsettled,
         "stopped"
     );

@@ -33,6 +33,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "MIB", default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub(crate) max_file: u64,
     /// The disk space for dead letters in MiB. At the limit, the oldest dead letters are deleted.
-    #[arg(long, value_name = "MIB", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    #[arg(long = "max-dead-letters", alias = "max-letters", value_name = "MIB", default_value_t = 4)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub(crate) max_letters: u64,
 }

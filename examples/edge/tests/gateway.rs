@@ -240,11 +240,11 @@ fn file_without_a_usable_event_fails_on_every_run() {
     let dir = tempfile::tempdir().unwrap();
     let (bad, good) = ("id;value\n \n{\"id\":\"1\"}\n", format!("\u{feff}[{},\r\n7]", event(0)));
     for (text, code, expected_text) in [
-        (bad, 1, "put_aside=2"),
+        (bad, 1, "dead_lettered=2"),
         (bad, 1, "dead-letters.jsonl has the reason"),
         ("\n", 1, "contains no events"),
-        (&good, 0, "new=1 repeats=0 put_aside=1"),
-        (&good, 0, "new=0 repeats=1 put_aside=1"),
+        (&good, 0, "new=1 duplicates=0 dead_lettered=1"),
+        (&good, 0, "new=0 duplicates=1 dead_lettered=1"),
     ] {
         std::fs::write(dir.path().join("in"), text).unwrap();
         let mut command = Command::new(PROGRAM);

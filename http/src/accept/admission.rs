@@ -1,4 +1,4 @@
-//! Admission of a long-running operation: stores a fully read request as a job, then responds with 202 or the result.
+//! Handles a request in accept-first mode: stores it as a job, then responds with 202 or the result.
 
 use std::time::Duration;
 

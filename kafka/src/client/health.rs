@@ -128,7 +128,7 @@ impl ClientHealth {
         // The client reports this only once, so the issue stays until a request succeeds.
         self.has_connection_issue = true;
         let cause = match &self.last_connection_error {
-            Some(cause) => format!(" (the last: {cause})"),
+            Some(cause) => format!(" (last error: {cause})"),
             // A broker that expects TLS just closes a plaintext connection.
             None => " (a wrong security.protocol looks like this, too)".to_owned(),
         };

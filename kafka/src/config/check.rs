@@ -226,9 +226,9 @@ pub(crate) fn accepted_by_client(client: &ClientConfig, kind: RDKafkaType) -> Re
         .and_then(|settings| Client::new(&trial, settings, kind, LogContext));
     match created {
         // The client's error text contains the value, which may be a secret.
-        Err(ClientError::ClientConfig(_, _, field, _)) => {
-            rejected(format!("has `{field}`, whose name or value the Kafka client rejects"))
-        }
+        Err(ClientError::ClientConfig(_, _, field, _)) => rejected(format!(
+            "has the setting `{field}`, which librdkafka rejects: unknown name or invalid value"
+        )),
         Err(ClientError::ClientCreation(reason)) => {
             rejected(format!("must be accepted by the Kafka client: {reason}"))
         }

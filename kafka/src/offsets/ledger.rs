@@ -1,5 +1,5 @@
 //! The table of currently assigned partitions. It dispatches their messages fairly, and passes acks and commit
-//! results to the right [`Epoch`] of each partition.
+//! results to the right [`Epoch`], which is one uninterrupted assignment of a partition.
 //!
 //! Each partition has a quota of deliveries in flight and of waiting messages. Without quotas, the messages behind
 //! one stuck message would fill the worker, and a backlog would be processed one partition at a time.

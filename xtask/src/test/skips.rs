@@ -109,7 +109,7 @@ mod tests {
         assert!(error.to_string().starts_with("1 tests were skipped"), "{error}");
     }
 
-    /// The test starts its own binary, and plays the test with the missing requirement in that child process.
+    /// Runs itself again in a child process, where it reports a missing requirement.
     #[test]
     fn test_with_a_missing_requirement_fails_unless_exempt() {
         const INNER: &str = "EINMAL_TEST_LACKS";

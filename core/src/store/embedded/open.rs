@@ -65,11 +65,20 @@ pub(super) fn open<E: Engine>(
         let detail = "an import or a reset was interrupted: empty the directory and run it again";
         return Err(base.error(StoreErrorKind::Corrupt, detail));
     }
+    if base.path.is_file() {
+        let detail = "its path is a file; give the path of a directory";
+        return Err(base.error(StoreErrorKind::Unavailable, detail).without_advice());
+    }
     fs::create_dir_all(&base.path).map_err(io("its directory cannot be created or read"))?;
     let directory_lock = lock_for_creation(&base)?;
     let creating =
         prepare_directory::<E>(&base.path).map_err(io("its directory cannot be created or read"))?;
     let Some(creating) = creating else {
+        if let Some(other) = detect_engine(&base.path).filter(|name| *name != E::NAME) {
+            let detail =
+                format!("it is a {other} store, but was opened as a {} store; open it with {other}", E::NAME);
+            return Err(base.error(StoreErrorKind::Corrupt, &detail).without_advice());
+        }
         let detail = format!("its directory is not empty but has no complete {} database", E::NAME);
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     };
@@ -215,6 +224,13 @@ fn prepare_directory<E: Engine>(path: &Path) -> io::Result<Option<bool>> {
     File::create_new(path.join(CREATING_MARKER))?.sync_all()?;
     sync_directory(path)?;
     Ok(Some(true))
+}
+
+/// Returns the name of the engine whose files are in `path`. It works even if that engine's feature is off.
+fn detect_engine(path: &Path) -> Option<&'static str> {
+    let (is_sled, is_fjall) =
+        (path.join("db").is_file() && path.join("conf").is_file(), path.join("db/version").is_file());
+    is_sled.then_some("sled").or(is_fjall.then_some("fjall"))
 }
 
 /// Syncs the directory entries and removes the creation marker. Call this once the first batch is durable.

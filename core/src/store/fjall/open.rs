@@ -96,7 +96,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
             kind => kind,
         };
         let detail = match kind {
-            StoreErrorKind::Locked => "is open elsewhere".to_owned(),
+            StoreErrorKind::Locked => "it is open elsewhere".to_owned(),
             _ => format!("fjall cannot open its files{}", io_cause(&error)),
         };
         base.error(kind, &detail).with_source(error)
@@ -116,7 +116,7 @@ fn lock(base: &BaseConfig) -> Result<File, StoreError> {
     };
     locked().map_err(|error| {
         if error.kind() == io::ErrorKind::WouldBlock {
-            return base.error(StoreErrorKind::Locked, "is open elsewhere").with_source(error);
+            return base.error(StoreErrorKind::Locked, "it is open elsewhere").with_source(error);
         }
         let detail = format!("it cannot be locked ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)

@@ -119,7 +119,7 @@ fn quarantine_snapshots(path: &Path) -> io::Result<bool> {
 }
 
 fn locked_error(base: &BaseConfig) -> StoreError {
-    base.error(StoreErrorKind::Locked, "is open elsewhere")
+    base.error(StoreErrorKind::Locked, "it is open elsewhere")
 }
 
 fn is_contended(error: &io::Error) -> bool {

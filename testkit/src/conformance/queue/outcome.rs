@@ -99,8 +99,8 @@ pub async fn entries_of_a_group_are_a_prefix<H: Harness>(harness: &H) {
     assert_eq!(taken.len(), 3);
 }
 
-/// An outcome removes the entry that its handler worked on, whether that entry is ready or blocked, and without a
-/// shard lease. A refused outcome does not.
+/// Storing an outcome removes its queue entry, even if the entry is blocked or no shard lease is held. If the outcome
+/// is refused, the entry stays.
 pub async fn entry_is_removed_with_its_outcome<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.push([entry(1, "ready"), entry(2, "blocked")]).await;

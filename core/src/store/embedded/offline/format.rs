@@ -140,7 +140,10 @@ impl<R: Read> ExportReader<R> {
                     "has format version {version}, which this version of Einmal cannot read"
                 )));
             }
-            _ => return Err(damaged_error("is not in Einmal's export format")),
+            _ => {
+                let message = "the input is not an export; give a file that `einmal export` has written";
+                return Err(StoreError::new(StoreErrorKind::Corrupt, message).without_advice());
+            }
         }
         let frame = source.frame()?;
         let header = Some(frame)

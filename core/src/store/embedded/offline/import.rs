@@ -113,8 +113,7 @@ impl<E: Engine> EmbeddedStore<E> {
 /// Writes the frames of an export to the database in batches, and rebuilds the expiry lists and key counts.
 struct Importer<'a> {
     disk: &'a dyn Database,
-    /// The expiry time to index an undecodable record under. It is the store's current time, so the first purge
-    /// checks the record.
+    /// Undecodable records are indexed as expiring at this time (now), so that the first purge checks them.
     undecodable_at: Timestamp,
     batch: Batch,
     bytes: usize,
