@@ -261,7 +261,7 @@ async fn fatal_error_is_logged_with_the_message_that_caused_it() {
 
         let events = capture.events.lock().unwrap().clone();
         for (text, position) in [
-            ("the record can't be read", "topic[0]@0"),
+            ("the key's record can't be read", "topic[0]@0"),
             ("dead letter published", "topic[0]@0"),
             ("no usable ID", "topic[0]@1"),
             ("the message stays unsettled", "topic[0]@1"),
