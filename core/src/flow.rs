@@ -14,6 +14,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | `lease`, `renewal` | Hold claims and renew them. |
+//! | `control` | Holds messages back for a pause, an open circuit breaker or a rate limit. |
+//! | `deferral` | Delays a message that snoozes, or whose dependency is unavailable. |
 //! | `isolation` | Runs a message that may have crashed the process while no other handler runs. |
 //! | `modes`, `observed` | Implement the `Observe` and `Off` modes. |
 //! | `store_client` | Calls the store, with timeouts. |
@@ -25,7 +27,9 @@ pub(crate) mod background;
 pub(crate) mod batch;
 pub(crate) mod claim;
 mod completion;
+pub(crate) mod control;
 mod dead_letters;
+mod deferral;
 pub(crate) mod disposition;
 mod failure;
 mod handle;
@@ -57,6 +61,7 @@ use crate::store::queue::QueueName;
 pub(crate) use attempt::AttemptError;
 pub(crate) use completion::{CommitResult, Completion};
 pub(crate) use dead_letters::{Originals, Publisher, Routes};
+pub(crate) use deferral::Outage;
 pub(crate) use handle::{Caller, Handled, after_conflict, handle, identify};
 pub(crate) use isolation::RunPermit;
 pub(crate) use lease::{Lease, Write, placeholder_claim};
@@ -89,6 +94,9 @@ pub(crate) struct Flow {
     pub(crate) dead_letters: Publisher,
     pub(crate) outbox: Option<Arc<OutboxMonitor>>,
     pub(crate) spans: Spans,
+    /// `None` unless a pause switch, a circuit breaker or a rate limit is set.
+    pub(crate) control: Option<Arc<control::Control>>,
+    pub(crate) outage: Outage,
     /// Counts the runs of the handler.
     pub(crate) runs: Metric,
     pub(crate) handler_seconds: Metric,

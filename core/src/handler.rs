@@ -144,6 +144,8 @@ pub(crate) enum FailureKind {
     Park(String),
     Ignore,
     Postpone(Duration),
+    Unavailable,
+    Snooze(Duration),
 }
 
 impl Failure {
@@ -174,6 +176,25 @@ impl Failure {
     #[must_use]
     pub const fn retry_after(delay: Duration) -> Self {
         Self::from_kind(FailureKind::Retry(Some(delay)))
+    }
+
+    /// Retries the message without counting an attempt, because something that the handler depends on is unavailable.
+    ///
+    /// The delay between tries grows from 1 s to 30 s, and the worker's health is degraded meanwhile. A
+    /// [circuit breaker](crate::worker::CircuitBreaker) sees this as a failure. If the message is older than the
+    /// policy's [`max_age`](crate::PolicyBuilder::max_age), it is dead-lettered with `source` as its last error.
+    pub fn unavailable(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { kind: FailureKind::Unavailable, source: Some(source.into()) }
+    }
+
+    /// Runs the message or job again after `delay`, without counting an attempt or reporting a failure. Use it for
+    /// work that can't be done yet. In an ordered lane, the messages behind it wait too.
+    ///
+    /// The delay is at least 50 ms, and at most half the retention. It ends early when the message reaches the policy's
+    /// [`max_age`](crate::PolicyBuilder::max_age). A message that snoozes again after that is dead-lettered.
+    #[must_use]
+    pub const fn snooze(delay: Duration) -> Self {
+        Self::from_kind(FailureKind::Snooze(delay))
     }
 
     /// Dead-letters the message without a retry. The reason is truncated to 512 bytes.
@@ -216,6 +237,19 @@ impl Failure {
     pub fn because(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.source = Some(source.into());
         self
+    }
+
+    /// Returns the error that caused this failure, if there is one.
+    #[must_use]
+    pub fn error(&self) -> Option<&(dyn Error + Send + Sync + 'static)> {
+        self.source.as_deref()
+    }
+
+    /// Returns whether this is an ordinary failure that counts as an attempt and is retried. That is the result of
+    /// `?`, [`retry`](Self::retry) and [`retry_after`](Self::retry_after).
+    #[must_use]
+    pub const fn is_retry(&self) -> bool {
+        matches!(self.kind, FailureKind::Retry(_))
     }
 }
 

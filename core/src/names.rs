@@ -45,6 +45,10 @@ pub const TX_CONFLICTS: &str = "einmal_tx_conflicts_total";
 pub const OBSERVED: &str = "einmal_observed_total";
 /// Gauge: the mode of a worker, which is 0 for `Off`, 1 for `Observe` and 2 for `Enforce`.
 pub const MODE: &str = "einmal_mode";
+/// Gauge: the Unix time, in seconds, at which a worker's circuit breaker opened, or 0 while it is closed.
+pub const BREAKER_OPEN_SINCE: &str = "einmal_breaker_open_since_seconds";
+/// Gauge: 1 while a worker is paused, and 0 otherwise.
+pub const PAUSED: &str = "einmal_paused";
 /// Gauge: 1 while a health issue is reported, and 0 afterwards. Its labels are `component` (a worker's scope, `relay` or
 /// `store`), `issue` and `severity` (`degraded`, `not_ready` or `fatal`).
 pub const HEALTH_ISSUE: &str = "einmal_health_issue";

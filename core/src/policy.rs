@@ -79,6 +79,7 @@ pub struct Policy {
     time_limit: Duration,
     backoff: Backoff,
     max_wait: Duration,
+    max_age: Duration,
     pipeline: usize,
     batch: (usize, Duration),
     shared_tx: usize,
@@ -116,6 +117,7 @@ impl Default for Policy {
             time_limit: Duration::from_secs(300),
             backoff,
             max_wait: Duration::from_secs(5),
+            max_age: 24 * HOUR,
             pipeline: 64,
             batch: (100, Duration::from_millis(10)),
             shared_tx: 1,
@@ -176,6 +178,12 @@ impl Policy {
     #[must_use]
     pub const fn max_wait(&self) -> Duration {
         self.max_wait
+    }
+
+    /// Returns the age up to which a message may snooze or wait for an unavailable dependency.
+    #[must_use]
+    pub const fn max_age(&self) -> Duration {
+        self.max_age
     }
 
     /// Returns how many outcomes of a lane may be in flight to the store. That many effects of a lane can repeat
@@ -289,6 +297,16 @@ impl PolicyBuilder {
         self
     }
 
+    /// Sets the age up to which a message may [snooze](crate::Failure::snooze) or wait for an
+    /// [unavailable](crate::Failure::unavailable) dependency, from 1 s to 10 years. The default is 24 h. If an older
+    /// message fails in one of these ways, it is dead-lettered with the reason `parked`.
+    ///
+    /// The age counts from the message's first claim in the store, so it survives restarts.
+    pub const fn max_age(mut self, max_age: Duration) -> Self {
+        self.0.max_age = max_age;
+        self
+    }
+
     /// Sets how many outcomes of an ordered lane may be in flight to the store while the next handler runs, from 1 to
     /// 4,096. The default is 64. That many effects of a lane can repeat after a crash.
     pub const fn pipeline(mut self, depth: usize) -> Self {
@@ -376,6 +394,7 @@ impl PolicyBuilder {
         within("backoff.factor", &backoff.factor, 1.0..=100.0)?;
         within("backoff.max", &backoff.max, backoff.initial..=24 * HOUR)?;
         within("max_wait", max_wait, Duration::ZERO..=Duration::from_secs(300))?;
+        within("max_age", &self.0.max_age, SECOND..=10 * YEAR)?;
         within("pipeline", pipeline, 1..=4096)?;
         within("batch.max", &self.0.batch.0, 1..=10_000)?;
         within("batch.wait", &self.0.batch.1, Duration::ZERO..=60 * SECOND)?;

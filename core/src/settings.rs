@@ -6,7 +6,8 @@ use crate::activity::Activity;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
-use crate::flow::{Flow, Leases, Observer, Originals, Publisher, Routes, Spans, StoreClient};
+use crate::flow::control::ControlSettings;
+use crate::flow::{Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient};
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
@@ -43,6 +44,8 @@ pub struct Settings {
     job_queue: Option<QueueName>,
     spans: Spans,
     mode: ModeSwitch,
+    /// Only a worker applies flow control, so only its builder sets this.
+    pub(crate) control: ControlSettings,
 }
 
 /// The defaults without a scope, for an adapter that derives the scope from its consumer.
@@ -64,6 +67,7 @@ impl Default for Settings {
             job_queue: None,
             spans: Spans::default(),
             mode: ModeSwitch::default(),
+            control: ControlSettings::default(),
         }
     }
 }
@@ -209,6 +213,7 @@ impl Settings {
     pub(crate) fn flow(self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
         self.identify.check()?;
         self.fingerprint.check()?;
+        let control = self.control.build(&self.clock)?;
         let (max, store_max) = (self.policy.max_result(), store.capabilities().max_value);
         if max > store_max {
             let problem = format!("is {max} bytes, but the store accepts at most {store_max}");
@@ -270,6 +275,8 @@ impl Settings {
             dead_letters: Publisher::new(routes, self.originals),
             outbox,
             spans: self.spans,
+            control,
+            outage: Outage::default(),
             runs: Metric::new(names::RUNS, &scope_label),
             handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),
         })

@@ -12,6 +12,7 @@
 mod backups;
 mod budget;
 mod builder;
+mod control_report;
 mod erased;
 mod housekeeping;
 mod in_flight;
@@ -59,6 +60,7 @@ use summary::Counters;
 use tasks::Tasks;
 use tokio::sync::mpsc::{Receiver, Sender};
 
+pub use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
 pub use crate::health::{Health, HealthCell};
 #[doc(hidden)]
 pub use backups::{BackupId, Backups};
@@ -101,7 +103,7 @@ pub struct WorkerConfig {
     /// How long running handlers may continue after a shutdown request, up to 1 h. The default is 20 s.
     pub drain: Duration,
     /// How long a delivery may be in flight before the worker fails readiness. It is at least 1 s, and 15 min by
-    /// default.
+    /// default. The time starts again after a pause, an open circuit breaker or an unavailable dependency.
     pub stalled_after: Duration,
 }
 
@@ -234,6 +236,12 @@ impl Worker {
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         &self.shared.health
+    }
+
+    /// Returns whether the worker's [`PauseSwitch`] is paused. An adapter can then stop fetching messages.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.shared.flow.control.as_ref().is_some_and(|control| control.is_paused())
     }
 
     /// Returns the counts of deliveries by result so far.

@@ -6,7 +6,7 @@ use tracing::Instrument;
 
 use super::batch::BatchRole;
 use super::disposition::Unsettled;
-use super::{Flow, Lease, RunPermit, late_messages, recover};
+use super::{Flow, Lease, RunPermit, deferral, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
@@ -28,6 +28,8 @@ pub(crate) enum AttemptError {
     Ignored,
     /// The message must wait for this long. No attempt is counted.
     Postponed(Duration),
+    /// Like `Postponed`, because a dependency is unavailable. `error` is the text of the handler's error.
+    Unavailable { delay: Duration, error: Option<String> },
     /// The operation failed permanently before this claim, and its dead letter is still pending.
     DeadLetterPending(FailReason),
     /// The run was cancelled or could not start. No attempt is counted.
@@ -67,10 +69,16 @@ pub(super) async fn attempt(
     }
     lease.start();
     let _running = flow.client.activity.progressing();
-    let attempt = match recover::is_needed(flow, lease) {
+    let mut attempt = match recover::is_needed(flow, lease) {
         true => Box::pin(recover::attempt(flow, handler, lease, delivery, stop)).await,
         false => run(flow, handler, lease, delivery, stop).await,
     };
+    if let Some(control) = &flow.control {
+        match &mut attempt {
+            Ok(_) => control.record_success(flow),
+            Err(attempt_error) => control.record_error(lease, attempt_error),
+        }
+    }
     if !lease.runs_in_isolation() {
         lease.permit = None;
     }
@@ -191,6 +199,11 @@ pub(super) fn classify_failure(flow: &Flow, claim: &Claim, failure: Failure) -> 
     let reason = match failure.kind {
         FailureKind::Ignore => return AttemptError::Ignored,
         FailureKind::Postpone(delay) => return AttemptError::Postponed(delay),
+        FailureKind::Snooze(delay) => return deferral::snooze(flow, claim, delay, error),
+        FailureKind::Unavailable => {
+            tracing::warn!(cause, "a dependency of the handler is unavailable");
+            return deferral::unavailable(flow, claim, error);
+        }
         FailureKind::Retry(delay) => {
             tracing::warn!(cause, "the handler failed");
             return retry_error(flow, claim, delay, error);

@@ -5,7 +5,7 @@
 //! join a batch takes that path from the start.
 //!
 //! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
-//! failure counts.
+//! failure counts. A batch that snoozes, or whose dependency is unavailable, is delayed as a whole instead.
 
 use std::sync::Arc;
 
@@ -20,8 +20,9 @@ use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
 use super::{AttemptError, CommitResult, Completion, Flow, Lease, Order, RunPermit, late_messages, recover};
 use crate::cancellation::Stop;
+use crate::claim::Stage;
 use crate::error::StoreErrorKind;
-use crate::handler::{AttemptTimer, Batch, Commit, Context, Effects, Failure, Reply, Run};
+use crate::handler::{AttemptTimer, Batch, Commit, Context, Effects, Failure, FailureKind, Reply, Run};
 use crate::message::delivery::Delivery;
 use crate::policy::OnLate;
 use crate::unwind::{Caught, drop_caught, panic_text};
@@ -58,6 +59,13 @@ impl BatchMember<'_> {
 /// Returns whether `claimed` can still join a batch.
 pub(crate) const fn can_join_batch(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::Open | BatchRole::Last, .. }))
+}
+
+/// Returns whether the handler has yet to run for `claimed`.
+pub(crate) fn awaits_run(claimed: &Claimed) -> bool {
+    claimed.as_ref().is_ok_and(|lease| {
+        lease.claim().stage == Stage::Run && !matches!(lease.batch_role, BatchRole::Ran(_))
+    })
 }
 
 /// Takes the completion that a batch produced for `claimed`, if it has yet to be stored. `claimed` is left as
@@ -246,6 +254,15 @@ async fn run_handler(
             std::mem::forget(abort_guard);
             BatchEnd::Ran(Ran { effects, contexts, spans })
         }
+        Some(Ok(Err(failure))) if applies_to_each_message(&failure) => {
+            let (kind, error) = (failure.kind.clone(), failure.chain().map(|chain| chain.to_string()));
+            drop_caught(failure);
+            let copy = |_| Err(Failure { kind: kind.clone(), source: error.clone().map(Into::into) });
+            let effects =
+                Effects { results: contexts.iter().map(copy).collect(), tx: None, is_rolled_back: false };
+            drop(abort_guard);
+            BatchEnd::Ran(Ran { effects, contexts, spans })
+        }
         Some(Ok(Err(failure))) => BatchEnd::Failed(describe_failure(failure)),
         Some(Err(panic)) => {
             let cause = format!("the handler panicked: {}", panic_text(&*panic));
@@ -254,6 +271,12 @@ async fn run_handler(
         }
         None => BatchEnd::Interrupted(Some(format!("the handler exceeded its time limit of {time_limit:?}"))),
     }
+}
+
+/// Returns whether the failure of a whole batch only delays its messages, so that bisecting would not help.
+fn applies_to_each_message(failure: &Failure) -> bool {
+    matches!(failure.kind, FailureKind::Unavailable | FailureKind::Snooze(_))
+        && failure.store_error().is_none()
 }
 
 fn describe_failure(failure: Failure) -> String {
@@ -284,10 +307,12 @@ async fn record_results(
             }
             Ok(reply) => {
                 lease.set_effect_possible(true);
+                flow.control.iter().for_each(|control| control.record_success(flow));
                 BatchRole::Ran(Box::new(Ok((reply, context))))
             }
             Err(failure) => {
-                let attempt_error = span.in_scope(|| classify_failure(flow, lease.claim(), failure));
+                let mut attempt_error = span.in_scope(|| classify_failure(flow, lease.claim(), failure));
+                flow.control.iter().for_each(|control| control.record_error(lease, &mut attempt_error));
                 // In a shared transaction, the failure counts only if the other messages' writes are committed.
                 if tx.is_none() {
                     lease.retain_rejection(flow, &attempt_error);

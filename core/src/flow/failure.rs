@@ -47,7 +47,7 @@ async fn write(
             write(Write::ignored()).await?;
             return Ok(Disposition::Settle(Settled::Ignored));
         }
-        AttemptError::Postponed(delay) => {
+        AttemptError::Postponed(delay) | AttemptError::Unavailable { delay, .. } => {
             write(Transition::Release { delay }.into()).await?;
             return Ok(Disposition::Later { why: Later::NotYet, retry_after: delay });
         }

@@ -138,7 +138,7 @@ pub(super) fn dispose_failure(flow: &Flow, lease: &Lease, attempt_error: Attempt
             tracing::warn!(%key, position, attempt, %problem, "the handler's writes or outbox messages were not committed");
             Duration::ZERO
         }
-        AttemptError::Postponed(delay) => delay,
+        AttemptError::Postponed(delay) | AttemptError::Unavailable { delay, .. } => delay,
         AttemptError::DeadLetterPending(_) => Duration::ZERO,
     };
     Disposition::Later { why: Later::FailedUncharged, retry_after }

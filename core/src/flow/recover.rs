@@ -164,6 +164,8 @@ async fn call_recover(
         }
         // The store has not counted this interruption, so the claim must expire for `recover` to be called again.
         AttemptError::Failed { failing: Failing::Retry { .. }, .. }
+        | AttemptError::Postponed(_)
+        | AttemptError::Unavailable { .. }
             if lease.is_effect_possible() && !claim.interrupted =>
         {
             AttemptError::Stopped(Unsettled::OutcomeUnknown(None))

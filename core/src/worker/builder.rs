@@ -1,7 +1,10 @@
 //! [`WorkerBuilder`], the builder that all adapters share, and the [`Adapter`] trait through which they add their
 //! broker.
 
+use std::time::Duration;
+
 use crate::error::InvalidSetting;
+use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
 use crate::handler::{BatchHandler, BatchTxHandler, Context, Failure, Handler, Recovered, Run, TxHandler};
 use crate::idempotent::Idempotent;
 use crate::message::delivery::Delivery;
@@ -15,7 +18,7 @@ use crate::settings::Settings;
 use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
 
-use super::{Worker, WorkerConfig};
+use super::{Lanes, Limits, Worker, WorkerConfig};
 
 /// The broker-specific part of a [`WorkerBuilder`], usually the consumer's configuration.
 pub trait Adapter: Sized {
@@ -121,9 +124,60 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
-    /// Sets the ordering and concurrency.
+    /// Replaces all settings for ordering and concurrency, including the adapter's own defaults. To change one
+    /// setting, use a setter such as [`lanes`](Self::lanes) or [`concurrency`](Self::concurrency).
     pub fn worker(mut self, worker: WorkerConfig) -> Self {
         self.chosen.worker = worker;
+        self
+    }
+
+    /// Sets which deliveries are processed in order. The default depends on the adapter.
+    pub fn lanes(mut self, lanes: Lanes) -> Self {
+        self.chosen.worker.lanes = lanes;
+        self
+    }
+
+    /// Sets the maximum number of concurrent handlers. See [`Limits::handlers`].
+    pub fn concurrency(mut self, handlers: usize) -> Self {
+        self.chosen.worker.limits.handlers = handlers;
+        self
+    }
+
+    /// Sets all concurrency and memory limits. This replaces an earlier [`concurrency`](Self::concurrency).
+    pub fn limits(mut self, limits: Limits) -> Self {
+        self.chosen.worker.limits = limits;
+        self
+    }
+
+    /// Sets how long running handlers may continue after a shutdown request. See [`WorkerConfig::drain`].
+    pub fn drain(mut self, drain: Duration) -> Self {
+        self.chosen.worker.drain = drain;
+        self
+    }
+
+    /// Sets how long a delivery may be in flight before the worker fails readiness. See
+    /// [`WorkerConfig::stalled_after`].
+    pub fn stalled_after(mut self, stalled_after: Duration) -> Self {
+        self.chosen.worker.stalled_after = stalled_after;
+        self
+    }
+
+    /// Sets the [`CircuitBreaker`], which protects good messages during an outage behind the handler. There is none by
+    /// default, and `None` removes it.
+    pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
+        self.chosen.settings.control.breaker = breaker.into();
+        self
+    }
+
+    /// Limits the rate at which this worker passes messages to its handler. There is no limit by default.
+    pub fn rate_limit(mut self, limit: RateLimit) -> Self {
+        self.chosen.settings.control.rate = Some(limit);
+        self
+    }
+
+    /// Lets `switch` pause and resume this worker. Keep a clone of it.
+    pub fn pause_switch(mut self, switch: PauseSwitch) -> Self {
+        self.chosen.settings.control.pause = Some(switch);
         self
     }
 

@@ -25,6 +25,7 @@ use super::wait::{key_release_token, settle_or_wait};
 use crate::claim::Failing;
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
+use crate::flow::control::Admission;
 use crate::flow::disposition::{Disposition, Later};
 use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, RunPermit, SHORT_TIMEOUT, batch};
 use crate::message::delivery::Position;
@@ -106,9 +107,11 @@ impl Lane<'_> {
             return Some(wait_reason);
         }
         let closing = self.window.front().filter(|_| !self.pipeline.has_failed_write())?.closing();
-        let (slot, permit) = tokio::select! {
+        let (slot, admission, permit) = tokio::select! {
             biased;
-            slot_and_permit = async { (slots.acquire().await, RunPermit::shared().await) } => slot_and_permit,
+            acquired = async {
+                (slots.acquire().await, Admission::acquire(flow).await, RunPermit::shared().await)
+            } => acquired,
             () = closing.requested() => return None,
             () = self.pipeline.write_until_failure() => return None,
         };
@@ -120,11 +123,13 @@ impl Lane<'_> {
             || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.contains_key(key)))
         {
             drop((slot, permit));
+            admission.refund(|| 1);
             self.pipeline.drain_to(0).await;
             self.mode = mode;
             return None;
         }
         let count = if mode.is_enforced() { self.batch_size.current() } else { 1 };
+        let count = admission.extend_to(count.min(self.window.len()), self.shared.batch(mode).is_some());
         let subjects: Vec<_> =
             self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
         let starting_count = if self.shared.batch(mode).is_some() {
@@ -136,10 +141,14 @@ impl Lane<'_> {
         let any_ran = self.pipeline.len() > 0;
         let claims =
             self.pipeline.write_during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
+        admission.refund(|| {
+            count.saturating_sub(claims.iter().filter(|claimed| batch::awaits_run(claimed)).count())
+        });
         let unclaimed_count = self.window.len().saturating_sub(claims.len());
         self.claims = claims.into_iter();
-        let wait_reason = self.run(any_ran).await;
+        let wait_reason = self.run(any_ran, &admission).await;
         let mut claims = std::mem::take(&mut self.claims);
+        admission.refund(|| claims.as_slice().iter().filter(|claimed| batch::awaits_run(claimed)).count());
         // A batch handler may have continued after a failure. The messages that it completed must not run again.
         let mut index = self.window.len().saturating_sub(unclaimed_count + claims.len());
         for claimed in claims.as_mut_slice() {
@@ -173,7 +182,7 @@ impl Lane<'_> {
 
     /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` says whether outcomes were
     /// in flight during the claim.
-    async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
+    async fn run(&mut self, mut any_ran: bool, admission: &Admission) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut handled_count) = (flow.clock.monotonic(), 0);
         loop {
@@ -193,6 +202,7 @@ impl Lane<'_> {
                     continue;
                 }
                 Err(_) => {}
+                claimed if admission.is_revoked() && batch::awaits_run(claimed) => break,
                 claimed if in_batches && batch::can_join_batch(claimed) => {
                     self.pipeline.drain_to(0).await.then_some(())?;
                     let members = self.window.iter_mut().zip(self.claims.as_mut_slice());

@@ -19,8 +19,9 @@ use super::tasks::Spawner;
 use super::wait::{key_release_token, settle_or_wait};
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
+use crate::flow::control::Admission;
 use crate::flow::disposition::Disposition;
-use crate::flow::{self, Completion, Handled, Order, RunPermit};
+use crate::flow::{self, Completion, Handled, Lease, Order, RunPermit};
 
 /// The maximum numbers of claims and of outcomes in one call to the store.
 const MAX_CLAIM_BATCH: usize = 256;
@@ -110,12 +111,14 @@ impl Unordered {
             (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_INTERVAL);
         loop {
             self.wait_for_full_batch(queue, &mut ready).await;
-            let Some((mut slots, permit)) = self.acquire_slot(queue, &mut ready, &mut sweep_at).await else {
+            let Some((mut slots, admission, permit)) =
+                self.acquire_slot(queue, &mut ready, &mut sweep_at).await
+            else {
                 if self.ready.remove_if_empty(&queue) { return } else { continue }
             };
             if let Some((max, _)) = self.shared.batch(self.shared.flow.mode.get()) {
-                let items = ready.drain(..max.min(ready.len())).collect();
-                self.tasks.spawn(Arc::clone(&self).run_as_batch(items, slots, permit));
+                let items = ready.drain(..admission.extend_to(max.min(ready.len()), true)).collect();
+                self.tasks.spawn(Arc::clone(&self).run_as_batch(items, slots, admission, permit));
                 continue;
             }
             if self.shared.handler.commits_on_server() {
@@ -128,12 +131,13 @@ impl Unordered {
             {
                 slots.merge(more);
             }
-            let items = ready.drain(..slots.num_permits().min(ready.len())).collect();
+            let count = admission.extend_to(slots.num_permits().min(ready.len()), false);
+            let items = ready.drain(..count).collect();
             // Run the last batch in this task. Spawning would add latency for a message that arrives by itself.
             if ready.is_empty() && self.ready.remove_if_empty(&queue) {
-                return self.run_concurrently(items, slots, permit).await;
+                return self.run_concurrently(items, slots, admission, permit).await;
             }
-            self.tasks.spawn(Arc::clone(&self).run_concurrently(items, slots, permit));
+            self.tasks.spawn(Arc::clone(&self).run_concurrently(items, slots, admission, permit));
         }
     }
 
@@ -155,17 +159,19 @@ impl Unordered {
         drop(timeout(&*self.shared.flow.clock, SLOT_LINGER, self.shared.slots.acquire_many(more)).await);
     }
 
-    /// Waits for a slot, and meanwhile drops deliveries whose assignment is closing. Returns `None` if no delivery is
-    /// ready.
+    /// Waits for a slot and an admission, and meanwhile drops deliveries whose assignment is closing. Returns `None` if
+    /// no delivery is ready.
     async fn acquire_slot(
         &self,
         queue: usize,
         ready: &mut VecDeque<InFlight>,
         sweep_at: &mut Duration,
-    ) -> Option<(OwnedSemaphorePermit, RunPermit)> {
+    ) -> Option<(OwnedSemaphorePermit, Admission, RunPermit)> {
         let Shared { flow, slots, .. } = &*self.shared;
-        let mut slot =
-            pin!(async { Some((Arc::clone(slots).acquire_owned().await.ok()?, RunPermit::shared().await)) });
+        let mut slot = pin!(async {
+            let slot = Arc::clone(slots).acquire_owned().await.ok()?;
+            Some((slot, Admission::acquire(flow).await, RunPermit::shared().await))
+        });
         loop {
             self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
             let now = flow.clock.monotonic();
@@ -183,14 +189,24 @@ impl Unordered {
         }
     }
 
-    async fn claim(&self, items: &mut Vec<InFlight>, permit: RunPermit) -> Vec<Claimed> {
-        let flow = &self.shared.flow;
+    async fn claim(
+        &self,
+        items: &mut Vec<InFlight>,
+        admission: &Admission,
+        permit: RunPermit,
+    ) -> Vec<Claimed> {
+        let (flow, admitted) = (&self.shared.flow, items.len());
         items.retain(|item| !item.is_closing());
         for item in &mut *items {
             item.message.try_identify(flow);
         }
         let subjects: Vec<_> = items.iter().map(|item| Subject::Message(&item.message)).collect();
-        claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some((permit, subjects.len()))).await
+        let claims =
+            claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some((permit, subjects.len()))).await;
+        admission.refund(|| {
+            admitted.saturating_sub(claims.iter().filter(|claimed| flow::batch::awaits_run(claimed)).count())
+        });
+        claims
     }
 
     /// Passes `items` to a batch handler or a shared transaction.
@@ -198,10 +214,11 @@ impl Unordered {
         self: Arc<Self>,
         mut items: Vec<InFlight>,
         _slot: OwnedSemaphorePermit,
+        admission: Admission,
         permit: RunPermit,
     ) {
         let Shared { flow, handler, .. } = &*self.shared;
-        let claims = self.claim(&mut items, permit).await;
+        let claims = self.claim(&mut items, &admission, permit).await;
         let mut remaining: Vec<_> = items.into_iter().zip(claims).collect();
         loop {
             // Before any await, so that no finished result is lost if this task is dropped.
@@ -228,14 +245,25 @@ impl Unordered {
             }
             let open = remaining.iter_mut().filter(|(_, claimed)| flow::batch::can_join_batch(claimed));
             let members: Vec<_> = open.map(|(item, claimed)| item.batch_member(claimed)).collect();
-            if members.is_empty() {
+            if members.is_empty() || admission.is_revoked() {
                 break;
             }
             flow::batch::run(flow, &**handler, members, Order::Any).await;
         }
+        let (mut held_back, mut leases) = (Vec::new(), Vec::new());
         for (mut item, claimed) in remaining {
+            if admission.is_revoked() && flow::batch::awaits_run(&claimed) {
+                held_back.push(item);
+                leases.extend(claimed);
+                continue;
+            }
             let handled = self.handle(&mut item, claimed, None).await;
             self.route_result(item, handled);
+        }
+        if !held_back.is_empty() {
+            admission.refund(|| held_back.len());
+            Lease::release_all(leases).await;
+            self.enqueue(held_back);
         }
     }
 
@@ -243,9 +271,10 @@ impl Unordered {
         self: Arc<Self>,
         mut items: Vec<InFlight>,
         slots: OwnedSemaphorePermit,
+        admission: Admission,
         permit: RunPermit,
     ) {
-        let claims = self.claim(&mut items, permit).await;
+        let claims = self.claim(&mut items, &admission, permit).await;
         self.run(Arc::new(Batch::new(items, claims, slots))).await;
     }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::Shared;
+use super::{Shared, control_report};
 use crate::activity::STALL_AFTER;
 use crate::flow::RunPermit;
 
@@ -19,19 +19,47 @@ pub(super) struct Watchdog<'a> {
     /// idle, or something was progressing.
     progress_marks: Option<(u64, u64)>,
     last_progress: Duration,
+    /// When deliveries were last held back on purpose, which is not a stall.
+    last_held_back: Duration,
+    /// When a delivery last waited for its admission, usually because of the rate limit.
+    last_throttled: Duration,
 }
 
 impl<'a> Watchdog<'a> {
     pub(super) fn new(shared: &'a Shared) -> Self {
-        Self { shared, progress_marks: None, last_progress: shared.flow.clock.monotonic() }
+        let now = shared.flow.clock.monotonic();
+        Self {
+            shared,
+            progress_marks: None,
+            last_progress: now,
+            last_held_back: Duration::ZERO,
+            last_throttled: Duration::ZERO,
+        }
     }
 
     /// Call this about once a second.
     pub(super) fn check(&mut self) {
         let Shared { flow, health, budget, stalled_after, .. } = self.shared;
         let now = flow.clock.monotonic();
+        if control_report::update(self.shared) {
+            self.last_held_back = now;
+        } else if flow.control.as_ref().is_some_and(|control| control.has_waiters()) {
+            self.last_throttled = now;
+        }
+        let age = |since: Duration| now.saturating_sub(since.max(self.last_held_back));
         // One lane can be blocked for hours while all others make progress.
-        match budget.oldest().map(|(since, position)| (now.saturating_sub(since), position)) {
+        match budget.oldest().map(|(since, position)| (age(since), position)) {
+            Some((in_flight, position))
+                if in_flight > *stalled_after && age(self.last_throttled) <= *stalled_after =>
+            {
+                let seconds = in_flight.as_secs();
+                health.degrade(
+                    STALLED_ISSUE,
+                    format!(
+                        "{position} has been in flight for {seconds} s, while the rate limit delays messages"
+                    ),
+                );
+            }
             Some((age, position)) if age > *stalled_after => {
                 health.fail_readiness(
                     STALLED_ISSUE,
@@ -117,6 +145,7 @@ impl<'a> Watchdog<'a> {
 
 impl Drop for Watchdog<'_> {
     fn drop(&mut self) {
+        control_report::clear(self.shared);
         [STALLED_ISSUE, NO_PROGRESS_ISSUE, STORE_WRITES_ISSUE, NO_RELAY_ISSUE]
             .into_iter()
             .for_each(|name| self.shared.health.clear(name));

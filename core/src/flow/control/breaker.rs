@@ -1,0 +1,195 @@
+//! [`CircuitBreaker`] and its state machine, which is pure: the caller passes in the monotonic time.
+//!
+//! ```text
+//! closed ─failures in a row─▶ open ─a success─▶ resuming ─5 s─▶ closed
+//!                              └─max_open─▶ open, and failed probes count as attempts
+//! ```
+
+use std::time::Duration;
+
+use crate::error::{InvalidSetting, within};
+use crate::message::id::DedupKey;
+
+/// The time before the first probe, and between probes once `max_open` has passed.
+pub(super) const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// While the worker resumes, the number of messages that may have started doubles with each step.
+const RESUME_STEP: Duration = Duration::from_millis(500);
+const RESUME_STEPS: u32 = 10;
+
+/// Stops [a worker](crate::worker::WorkerBuilder::circuit_breaker) from using up the attempts of good messages while
+/// something that its handler depends on is unavailable. The handler only needs to return its errors with `?`.
+///
+/// The breaker opens after [several failures](Self::failures) in a row, of at least two different messages. Errors,
+/// panics, timeouts and [`Failure::unavailable`](crate::Failure::unavailable) are failures. A message that is
+/// rejected, parked, ignored or snoozed is neither a failure nor a success. A single poison message never opens the
+/// breaker, and is dead-lettered as usual.
+///
+/// While the breaker is open, no attempt is counted, and only one message at a time is started as a probe. The
+/// waiting messages take turns, as far as their order allows. After the first success, the worker returns to its full
+/// speed within five seconds.
+///
+/// An open breaker degrades the worker's health, with the time and the last error. It does not fail readiness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct CircuitBreaker {
+    failures: u32,
+    max_probe_interval: Duration,
+    max_open: Duration,
+}
+
+impl Default for CircuitBreaker {
+    fn default() -> Self {
+        Self { failures: 5, max_probe_interval: Duration::from_secs(10), max_open: Duration::from_secs(300) }
+    }
+}
+
+impl CircuitBreaker {
+    /// Sets how many failures in a row open the breaker, from 2 to 10,000. The default is 5. With more than the
+    /// policy's `max_attempts`, an outage can dead-letter several messages before the breaker opens.
+    pub const fn failures(mut self, failures: u32) -> Self {
+        self.failures = failures;
+        self
+    }
+
+    /// Sets the longest time between two probes, from 1 s to 1 h. The time starts at 1 s and doubles. The default is
+    /// 10 s.
+    pub const fn max_probe_interval(mut self, interval: Duration) -> Self {
+        self.max_probe_interval = interval;
+        self
+    }
+
+    /// Sets for how long an open breaker prevents attempts from being counted, from 1 s to 24 h. The default is 5 min.
+    ///
+    /// A run of poison messages looks like an outage, and must not block the worker for ever. So after this time, the
+    /// worker probes once a second and counts each failure, until a handler succeeds. Poison messages then reach the
+    /// dead-letter queue, and a longer outage dead-letters good messages only at that slow rate. To lose none, return
+    /// [`Failure::unavailable`](crate::Failure::unavailable).
+    pub const fn max_open(mut self, max_open: Duration) -> Self {
+        self.max_open = max_open;
+        self
+    }
+
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        let (min, hour) = (MIN_PROBE_INTERVAL, Duration::from_secs(3600));
+        within("circuit_breaker.failures", &self.failures, 2..=10_000)?;
+        within("circuit_breaker.max_probe_interval", &self.max_probe_interval, min..=hour)?;
+        within("circuit_breaker.max_open", &self.max_open, min..=24 * hour)
+    }
+}
+
+#[derive(Debug)]
+enum State {
+    Closed,
+    Open { since: Duration, next_probe: Duration, interval: Duration, last_error: String },
+    Resuming { since: Duration, started: usize },
+}
+
+/// The failures since the last success.
+#[derive(Debug)]
+struct Streak {
+    first: DedupKey,
+    has_other_messages: bool,
+    failures: u32,
+}
+
+/// Describes an open breaker.
+#[derive(Debug)]
+pub(crate) struct OpenBreaker {
+    pub(crate) open_for: Duration,
+    pub(crate) counts_attempts: bool,
+    pub(crate) last_error: String,
+}
+
+#[derive(Debug)]
+pub(super) struct Breaker {
+    settings: CircuitBreaker,
+    state: State,
+    streak: Option<Streak>,
+}
+
+impl Breaker {
+    pub(super) const fn new(settings: CircuitBreaker) -> Self {
+        Self { settings, state: State::Closed, streak: None }
+    }
+
+    pub(super) const fn is_open(&self) -> bool {
+        matches!(self.state, State::Open { .. })
+    }
+
+    pub(super) fn describe_open(&self, now: Duration) -> Option<OpenBreaker> {
+        let State::Open { since, last_error, .. } = &self.state else { return None };
+        let open_for = now.saturating_sub(*since);
+        let counts_attempts = open_for >= self.settings.max_open;
+        Some(OpenBreaker { open_for, counts_attempts, last_error: last_error.clone() })
+    }
+
+    /// Returns how many messages may start now, or else how long to wait for one.
+    pub(super) fn available(&self, now: Duration) -> Result<usize, Duration> {
+        match self.state {
+            State::Closed => Ok(usize::MAX),
+            State::Open { next_probe, .. } if now < next_probe => Err(next_probe - now),
+            State::Open { .. } => Ok(1),
+            State::Resuming { since, started } => {
+                let elapsed = now.saturating_sub(since);
+                let Some(step) = (1..=RESUME_STEPS).find(|step| elapsed < RESUME_STEP * *step) else {
+                    return Ok(usize::MAX);
+                };
+                match (1_usize << step).saturating_sub(started) {
+                    0 => Err(RESUME_STEP * step - elapsed),
+                    count => Ok(count),
+                }
+            }
+        }
+    }
+
+    /// Records that `count` messages start. Probes are timed from their start, so that a probe that hangs does not
+    /// delay the next.
+    pub(super) fn take(&mut self, count: usize, now: Duration) {
+        match &mut self.state {
+            State::Closed => {}
+            State::Open { since, next_probe, interval, .. } => {
+                *interval = (*interval * 2).min(self.settings.max_probe_interval);
+                let counts_from = *since + self.settings.max_open;
+                *next_probe = (now + *interval).min(counts_from).max(now + MIN_PROBE_INTERVAL);
+            }
+            State::Resuming { started, .. } => *started = started.saturating_add(count),
+        }
+    }
+
+    /// Records that `count` messages did not reach the dependency after all. If one of them was a probe, the next
+    /// probe is due immediately.
+    pub(super) fn refund(&mut self, count: usize, was_probe: bool) {
+        match &mut self.state {
+            State::Open { next_probe, .. } if was_probe => *next_probe = Duration::ZERO,
+            State::Resuming { started, .. } => *started = started.saturating_sub(count),
+            State::Closed | State::Open { .. } => {}
+        }
+    }
+
+    /// Returns whether this success has closed the breaker.
+    pub(super) fn record_success(&mut self, now: impl FnOnce() -> Duration) -> bool {
+        self.streak = None;
+        let was_open = self.is_open();
+        if was_open {
+            self.state = State::Resuming { since: now(), started: 0 };
+        }
+        was_open
+    }
+
+    /// Returns whether this failure counts as an attempt.
+    pub(super) fn record_failure(&mut self, key: &DedupKey, error: &str, now: Duration) -> bool {
+        if let State::Open { since, last_error, .. } = &mut self.state {
+            error.clone_into(last_error);
+            return now.saturating_sub(*since) >= self.settings.max_open;
+        }
+        let new_streak = || Streak { first: key.clone(), has_other_messages: false, failures: 0 };
+        let streak = self.streak.get_or_insert_with(new_streak);
+        streak.failures = streak.failures.saturating_add(1);
+        streak.has_other_messages |= streak.first != *key;
+        if streak.has_other_messages && streak.failures >= self.settings.failures {
+            let (interval, last_error) = (MIN_PROBE_INTERVAL, error.to_owned());
+            self.state = State::Open { since: now, next_probe: now + interval, interval, last_error };
+        }
+        !self.is_open()
+    }
+}

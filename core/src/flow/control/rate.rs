@@ -1,0 +1,82 @@
+//! [`RateLimit`], and the generic cell rate algorithm (GCRA) that enforces it.
+//!
+//! The `governor` crate is not used, because it can't return the permit of a message that turns out to be a
+//! duplicate, and because its waits would bypass the `Clock`.
+
+use std::time::Duration;
+
+use crate::error::{InvalidSetting, within};
+
+/// The maximum rate at which [one worker](crate::worker::WorkerBuilder::rate_limit) passes messages to its handler.
+///
+/// Retries count against the limit, and duplicates don't. A batch counts as its size: it starts as a whole, and the
+/// next one waits accordingly. A message waits before it is claimed, so the wait is not part of its time limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct RateLimit {
+    messages: u32,
+    period: Duration,
+    burst: u32,
+}
+
+impl RateLimit {
+    /// Allows `messages` per second, from 1 to 1,000,000.
+    pub const fn per_second(messages: u32) -> Self {
+        Self { messages, period: Duration::from_secs(1), burst: messages.div_ceil(10) }
+    }
+
+    /// Allows `messages` per minute, from 1 to 1,000,000.
+    pub const fn per_minute(messages: u32) -> Self {
+        Self { messages, period: Duration::from_secs(60), burst: messages.div_ceil(600) }
+    }
+
+    /// Sets how many messages may start together after an idle time, from 1 to 1,000,000. The default is the number
+    /// that the rate allows in 100 ms, rounded up.
+    pub const fn burst(mut self, messages: u32) -> Self {
+        self.burst = messages;
+        self
+    }
+
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        within("rate_limit", &self.messages, 1..=1_000_000)?;
+        within("rate_limit.burst", &self.burst, 1..=1_000_000)
+    }
+}
+
+/// The state of a rate limit. All times are monotonic.
+#[derive(Debug)]
+pub(super) struct Limiter {
+    interval: Duration,
+    /// How far `paid_until` may be ahead of the present.
+    tolerance: Duration,
+    /// The time at which the messages so far would have ended, had they been evenly spaced.
+    paid_until: Duration,
+}
+
+impl Limiter {
+    pub(super) fn new(limit: RateLimit) -> Self {
+        let interval = limit.period / limit.messages.max(1);
+        Self { interval, tolerance: interval.saturating_mul(limit.burst), paid_until: Duration::ZERO }
+    }
+
+    /// Returns how many messages may start now, or else how long to wait for one.
+    pub(super) fn available(&self, now: Duration) -> Result<usize, Duration> {
+        let debt = self.paid_until.saturating_sub(now);
+        match self.tolerance.saturating_sub(debt).as_nanos() / self.interval.as_nanos().max(1) {
+            0 => Err((debt + self.interval).saturating_sub(self.tolerance)),
+            count => Ok(usize::try_from(count).unwrap_or(usize::MAX)),
+        }
+    }
+
+    pub(super) fn take(&mut self, count: usize, now: Duration) {
+        self.paid_until = self.paid_until.max(now).saturating_add(self.cost(count));
+    }
+
+    pub(super) fn refund(&mut self, count: usize) {
+        self.paid_until = self.paid_until.saturating_sub(self.cost(count));
+    }
+
+    fn cost(&self, count: usize) -> Duration {
+        self.interval.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
+    }
+}

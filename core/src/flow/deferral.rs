@@ -1,0 +1,69 @@
+//! Delays a message without counting an attempt, after `Failure::unavailable` or `Failure::snooze`, until it reaches
+//! the policy's maximum age.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::attempt::retry_error;
+use super::{AttemptError, Flow};
+use crate::claim::{Claim, Failing};
+use crate::clock::jittered;
+use crate::outcome::FailReason;
+
+const MIN_SNOOZE: Duration = Duration::from_millis(50);
+const MIN_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(30);
+/// How long an outage is still reported after the last retry was due, which gives that retry time to fail again.
+const REPORT_MARGIN: Duration = Duration::from_secs(10);
+
+/// The last error of an unavailable dependency, and the time until which it is reported.
+///
+/// The report ends by time, because the retry may run in another process, and because the success of another message
+/// says nothing about this dependency.
+#[derive(Debug, Default)]
+pub(crate) struct Outage(Mutex<Option<(Duration, String)>>);
+
+impl Outage {
+    fn lock(&self) -> MutexGuard<'_, Option<(Duration, String)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record(&self, until: Duration, error: &str) {
+        let mut last = self.lock();
+        let until = last.as_ref().map_or(until, |(earlier, _)| until.max(*earlier));
+        *last = Some((until, error.to_owned()));
+    }
+
+    pub(crate) fn last_error(&self, now: Duration) -> Option<String> {
+        self.lock().as_ref().filter(|(until, _)| now < *until).map(|(_, error)| error.clone())
+    }
+}
+
+/// The delay follows from the message's age, because a record has no counter for these tries.
+pub(super) fn unavailable(flow: &Flow, claim: &Claim, error: Option<String>) -> AttemptError {
+    let age = flow.clock.wall().since(claim.first_at);
+    if age >= flow.policy.max_age() {
+        return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
+    }
+    let delay = jittered(&*flow.clock, age.min(MAX_DELAY), 0.5..1.0).max(MIN_DELAY);
+    flow.outage
+        .record(flow.clock.monotonic() + delay + REPORT_MARGIN, error.as_deref().unwrap_or("not given"));
+    AttemptError::Unavailable { delay, error }
+}
+
+pub(super) fn snooze(flow: &Flow, claim: &Claim, delay: Duration, error: Option<String>) -> AttemptError {
+    let left = flow.policy.max_age().saturating_sub(flow.clock.wall().since(claim.first_at));
+    if left.is_zero() {
+        return too_old(flow, claim, "snoozed for longer than `max_age`", error);
+    }
+    // If the record expired during the delay, the message's age would start again.
+    AttemptError::Postponed(delay.min(left).min(claim.rules.retention / 2).max(MIN_SNOOZE))
+}
+
+fn too_old(flow: &Flow, claim: &Claim, detail: &str, error: Option<String>) -> AttemptError {
+    if flow.retry_rejected {
+        return retry_error(flow, claim, None, error);
+    }
+    let failing = Failing::ForGood(FailReason::Parked(detail.to_owned()));
+    AttemptError::Failed { failing, requested_delay: None, error }
+}

@@ -1,0 +1,56 @@
+//! Reports a pause, an open circuit breaker and an unavailable dependency in the worker's health and metrics.
+
+use std::time::Duration;
+
+use super::Shared;
+use crate::names;
+
+const PAUSED_ISSUE: &str = "paused";
+const BREAKER_ISSUE: &str = "circuit breaker";
+const DEPENDENCY_ISSUE: &str = "dependency";
+
+/// Updates the health issues and gauges. Returns whether any of these causes holds back deliveries.
+pub(super) fn update(shared: &Shared) -> bool {
+    let Shared { flow, health, .. } = shared;
+    let outage = flow.outage.last_error(flow.clock.monotonic()).map(|error| {
+        format!("a dependency is unavailable, and messages wait for it without using up attempts: {error}")
+    });
+    let has_outage = outage.is_some();
+    health.set_degraded(DEPENDENCY_ISSUE, outage);
+    let Some(control) = &flow.control else { return has_outage };
+    let (is_paused, open) = (control.is_paused(), control.open_breaker());
+    let open_since = open.as_ref().map(|open| {
+        Duration::from_micros(flow.clock.wall().as_micros()).saturating_sub(open.open_for).as_secs_f64()
+    });
+    export_gauges(shared, is_paused, open_since);
+    let paused = "the worker is paused, and starts no handler until `PauseSwitch::resume` is called";
+    health.set_degraded(PAUSED_ISSUE, is_paused.then(|| paused.to_owned()));
+    let reason = open.map(|open| {
+        let attempts = match open.counts_attempts {
+            true => "`max_open` has passed, so failed probes count as attempts",
+            false => "no attempts are counted",
+        };
+        format!(
+            "the circuit breaker has been open for {} s, because different messages failed in a row; {attempts}; \
+             the last error was: {}",
+            open.open_for.as_secs(),
+            open.last_error
+        )
+    });
+    health.set_degraded(BREAKER_ISSUE, reason);
+    has_outage || is_paused || open_since.is_some()
+}
+
+/// Withdraws the reports of a worker that stops.
+pub(super) fn clear(shared: &Shared) {
+    [PAUSED_ISSUE, BREAKER_ISSUE, DEPENDENCY_ISSUE].into_iter().for_each(|name| shared.health.clear(name));
+    if shared.flow.control.is_some() {
+        export_gauges(shared, false, None);
+    }
+}
+
+fn export_gauges(shared: &Shared, is_paused: bool, open_since: Option<f64>) {
+    let scope = || shared.flow.client.scope_label.clone();
+    metrics::gauge!(names::PAUSED, "scope" => scope()).set(u8::from(is_paused));
+    metrics::gauge!(names::BREAKER_OPEN_SINCE, "scope" => scope()).set(open_since.unwrap_or_default());
+}
