@@ -127,6 +127,12 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 }
 
 impl<S: DedupStore, H: Run> Idempotent<S, H> {
+    /// For adapters that have their own kind of handler.
+    #[doc(hidden)]
+    pub fn from_run(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
+        Self::from_parts(Arc::new(store), handler, settings)
+    }
+
     /// Processes one delivery, and returns whether to settle it with the broker.
     ///
     /// `cancel` stops a running handler and releases its claim, which does not count as an attempt.

@@ -86,7 +86,37 @@ impl<P> fmt::Debug for Inbox<P> {
     }
 }
 
+/// Creates an [`Inbox`] in the database of a sqlx pool, and creates or updates the schema `einmal` if the role may do
+/// so.
+///
+/// The store opens four connections of its own, with the pool's address and login. Unlike sqlx, it always verifies
+/// the server's certificate, and it treats `sslmode=prefer` as no TLS. For other settings, or behind PgBouncer, use
+/// [`Inbox::new`].
+///
+/// # Errors
+/// Fails if the pool does not [reveal its address](TxPool::store_config), or for the same reasons as
+/// [`PostgresStore::migrate_and_connect`] and [`Inbox::new`].
+pub async fn inbox<P: TxPool>(pool: P) -> Result<Inbox<P>, StoreError> {
+    let misuse = |problem: String| {
+        StoreError::new(
+            StoreErrorKind::Misuse,
+            format!("{problem}; connect a `PostgresStore`, and call `Inbox::new`"),
+        )
+    };
+    let config =
+        pool.store_config().ok_or_else(|| misuse("this pool does not reveal its address".to_owned()))?;
+    let config =
+        config.build().map_err(|error| misuse(format!("the pool's settings can't be used: {error}")))?;
+    Inbox::new(PostgresStore::migrate_and_connect(config).await?, pool).await
+}
+
 impl<P: TxPool> Inbox<P> {
+    /// Returns the store that holds the claims and outcomes.
+    #[must_use]
+    pub const fn store(&self) -> &PostgresStore {
+        &self.store
+    }
+
     /// Creates an inbox, after checking that `pool` can store outcomes in `store`.
     ///
     /// # Errors

@@ -110,7 +110,7 @@ pub use einmal::{Password, Tls};
 pub use error::store_error;
 #[cfg(feature = "diesel-async")]
 pub use inbox::diesel::{DieselPool, DieselTx};
-pub use inbox::{ClientError, Inbox, TxPool};
+pub use inbox::{ClientError, Inbox, TxPool, inbox};
 pub use schema::additive::{AdditiveMigration, additive_migrations};
 pub use schema::{Migration, migrate, migrations, queue_migrations};
 pub use store::PostgresStore;

@@ -192,6 +192,25 @@ impl PostgresStore {
         Ok(Self { inner: Arc::new(inner), pool_check: None })
     }
 
+    /// Calls [`migrate`](crate::migrate), and then [connects](Self::connect). A role that may not migrate can still
+    /// connect if the schema is up to date.
+    ///
+    /// # Errors
+    /// Fails if the server is unreachable, or if the schema is not usable and can't be migrated.
+    pub async fn migrate_and_connect(config: PostgresConfig) -> Result<Self, StoreError> {
+        match schema::migrate(&config).await {
+            Ok(()) => Self::connect(config).await,
+            Err(error) if error.is_retryable() => Err(error),
+            Err(not_migrated) => {
+                let store = Self::connect(config).await.map_err(|error| {
+                    StoreError::new(error.kind(), format!("{error}; migrating failed: {not_migrated}"))
+                })?;
+                tracing::info!(error = %not_migrated, "the schema was not migrated, and is used as it is");
+                Ok(store)
+            }
+        }
+    }
+
     /// Waits until the store is idle, with no claim or write in flight. This includes calls whose futures were
     /// dropped, which the server may still be running. Use it at the end of a graceful shutdown, and in tests.
     #[doc(alias = "wait_idle", alias = "drain")]

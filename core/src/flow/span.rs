@@ -6,13 +6,37 @@
 use std::fmt;
 use std::sync::Arc;
 
-use tracing::{Span, error_span, info_span};
+use tracing::field::{Empty, display};
+use tracing::{Level, Span};
 
 use crate::claim::Claim;
 use crate::dead_letter::DeadLetter;
 use crate::message::delivery::Delivery;
 use crate::message::id::{DedupKey, Scope};
 use crate::unwind::caught_at;
+
+/// Creates a span that also has the fields of OpenTelemetry's messaging conventions.
+///
+/// They repeat the other fields, so they are recorded only if there is a hook, which indicates that spans are
+/// exported. The last three depend on the broker, and are left for the hook to record.
+macro_rules! message_span {
+    ($level:expr, $name:literal, $($fields:tt)*) => {
+        tracing::span!(
+            $level,
+            $name,
+            $($fields)*
+            otel.kind = Empty,
+            "messaging.operation.type" = Empty,
+            messaging.operation.name = Empty,
+            messaging.destination.name = Empty,
+            messaging.destination.partition.id = Empty,
+            messaging.message.id = Empty,
+            messaging.system = Empty,
+            messaging.consumer.group.name = Empty,
+            messaging.kafka.offset = Empty,
+        )
+    };
+}
 
 /// Creates spans, and passes each to the user's hook before it is entered.
 ///
@@ -36,7 +60,8 @@ impl Spans {
 
     /// Creates the span for one run of the handler.
     pub(crate) fn attempt(&self, claim: &Claim, delivery: &Delivery) -> Span {
-        let span = error_span!(
+        let span = message_span!(
+            Level::ERROR,
             "einmal.attempt",
             scope = %claim.key.scope(),
             id = %claim.key.id(),
@@ -45,12 +70,13 @@ impl Spans {
             fence = claim.fence.get(),
             traceparent = delivery.traceparent(),
         );
-        self.call_hook(span, delivery)
+        self.call_hook(span, Some(&claim.key), delivery)
     }
 
     /// Creates the span for a duplicate. It names the attempt whose outcome is replayed.
     pub(crate) fn duplicate(&self, key: &DedupKey, delivery: &Delivery, answered_by_attempt: u32) -> Span {
-        let span = info_span!(
+        let span = message_span!(
+            Level::INFO,
             "einmal.duplicate",
             scope = %key.scope(),
             id = %key.id(),
@@ -58,7 +84,7 @@ impl Spans {
             answered_by_attempt,
             traceparent = delivery.traceparent(),
         );
-        self.call_hook(span, delivery)
+        self.call_hook(span, Some(key), delivery)
     }
 
     /// Creates the span for publishing a dead letter.
@@ -68,20 +94,28 @@ impl Spans {
         key: Option<&DedupKey>,
         dead_letter: &DeadLetter,
     ) -> Span {
-        let span = error_span!(
+        let span = message_span!(
+            Level::ERROR,
             "einmal.dead_letter",
             %scope,
-            id = key.map(|key| tracing::field::display(key.id())),
+            id = key.map(|key| display(key.id())),
             position = %dead_letter.delivery.position(),
             attempts = dead_letter.attempts,
             reason = dead_letter.reason.code(),
             traceparent = dead_letter.delivery.traceparent(),
         );
-        self.call_hook(span, &dead_letter.delivery)
+        self.call_hook(span, key, &dead_letter.delivery)
     }
 
-    fn call_hook(&self, span: Span, delivery: &Delivery) -> Span {
+    fn call_hook(&self, span: Span, key: Option<&DedupKey>, delivery: &Delivery) -> Span {
         if let Some(hook) = self.0.as_ref().filter(|_| !span.is_disabled()) {
+            let position = delivery.position();
+            span.record("otel.kind", "consumer")
+                .record("messaging.operation.type", "process")
+                .record("messaging.operation.name", "process")
+                .record("messaging.destination.name", position.source().as_ref())
+                .record("messaging.destination.partition.id", position.partition().map(display))
+                .record("messaging.message.id", key.map(|key| display(key.id())));
             let _ = caught_at(delivery.position(), || hook(&span, delivery));
         }
         span

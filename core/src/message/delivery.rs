@@ -216,8 +216,11 @@ impl Delivery {
         named.map(|(_, value)| value.as_ref())
     }
 
-    /// Returns the W3C `traceparent` header. It is `None` if the header is malformed, or occurs twice with different
-    /// values. For versions after 00, it returns the part that version 00 defines.
+    /// Returns the W3C `traceparent` header. It is `None` if the header is malformed. For versions after 00, it
+    /// returns the part that version 00 defines.
+    ///
+    /// If a Kafka record has several of these headers, the last one counts. Any other message whose headers have
+    /// different values has no `traceparent`.
     #[must_use]
     pub fn traceparent(&self) -> Option<&str> {
         trace_context::parent(self)

@@ -12,13 +12,14 @@ const MAX_TRACESTATE_LEN: usize = 512;
 
 /// Returns a valid `traceparent` header, truncated to its known fields.
 pub(crate) fn parent(delivery: &Delivery) -> Option<&str> {
-    let mut values = delivery.header("traceparent").flatten();
-    let first = values.next()?;
-    // Conflicting headers are treated as no header.
-    if values.any(|other| other != first) {
+    let last = delivery.header("traceparent").flatten().last()?;
+    // A Kafka client that forwards a record appends its own header, so the last one names the immediate producer.
+    // Elsewhere, conflicting headers are treated as no header.
+    let is_log_record = delivery.position().offset().is_some();
+    if !is_log_record && delivery.header("traceparent").flatten().any(|other| other != last) {
         return None;
     }
-    let (known_fields, extra_fields) = first.split_at_checked(TRACEPARENT_LEN)?;
+    let (known_fields, extra_fields) = last.split_at_checked(TRACEPARENT_LEN)?;
     let known_fields = std::str::from_utf8(known_fields).ok()?;
     let mut parts = known_fields.split('-');
     let mut part =

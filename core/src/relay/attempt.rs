@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tracing::field::{Empty, display};
 use tracing::{Instrument, error_span};
 
 use super::window::WindowEntry;
@@ -27,8 +28,19 @@ pub(super) async fn deliver(
         id = %taken.id,
         attempt = taken.history.failures.saturating_add(1),
         traceparent = message.traceparent(),
+        otel.kind = Empty,
+        "messaging.operation.type" = Empty,
+        messaging.operation.name = Empty,
+        messaging.destination.name = Empty,
+        messaging.message.id = Empty,
     );
     if let Some(hook) = context.on_span.as_ref().filter(|_| !span.is_disabled()) {
+        // The fields of OpenTelemetry's conventions repeat the others, so only a program that exports spans gets them.
+        span.record("otel.kind", "producer")
+            .record("messaging.operation.type", "send")
+            .record("messaging.operation.name", "send")
+            .record("messaging.destination.name", target.queue.as_str())
+            .record("messaging.message.id", display(taken.id));
         caught(|| hook(&span, &message));
     }
     let limit = target.policy.time_limit;

@@ -5,6 +5,7 @@ use std::fmt;
 
 use async_trait::async_trait;
 
+use crate::config::PostgresConfigBuilder;
 use crate::error::describe_server_error;
 
 /// A connection pool of any PostgreSQL client, for an [`Inbox`](crate::Inbox). This crate implements it for sqlx and
@@ -40,6 +41,12 @@ pub trait TxPool: Send + Sync + 'static {
     ///
     /// By default it sends neither, which is right for a client that can't tell when its transaction is used.
     fn pause_until_next_use(_tx: &mut Self::Tx, _pause: &'static str, _resume: &'static str) {}
+
+    /// Returns the configuration of a store in the pool's database, with the pool's login, for
+    /// [`inbox`](fn@crate::inbox). By default it returns `None`, for a client that does not reveal them.
+    fn store_config(&self) -> Option<PostgresConfigBuilder> {
+        None
+    }
 }
 
 /// A client's error, as classified by [`TxPool::explain`].

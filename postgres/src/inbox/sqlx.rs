@@ -1,8 +1,41 @@
 //! The [`TxPool`] implementation for sqlx. It is a macro, because each sqlx version has its own types.
 
+use std::collections::HashMap;
+
 use async_trait::async_trait;
+use einmal::Tls;
+use percent_encoding::percent_decode_str;
 
 use super::{ClientError, TxPool};
+use crate::config::{PostgresConfig, PostgresConfigBuilder};
+
+/// Builds a store's configuration from a pool's `location`, and the password and query of the URL that sqlx formats.
+fn store_config(
+    location: &[(&str, Option<&str>)],
+    password: Option<&str>,
+    query: &HashMap<String, String>,
+) -> PostgresConfigBuilder {
+    let password = password.map(|password| percent_decode_str(password).decode_utf8_lossy());
+    let value = |name: &str| query.get(name).map(String::as_str);
+    // sqlx formats a certificate either as `file: <path>` or as its PEM text.
+    let file = |name: &'static str| (name, value(name).and_then(|value| value.strip_prefix("file: ")));
+    let inline = |name: &str| value(name).filter(|value| !value.starts_with("file: "));
+    let mut tls = inline("sslrootcert").into_iter().fold(Tls::default(), Tls::trust_only);
+    if let (Some(certificate), Some(key)) = (inline("sslcert"), inline("sslkey")) {
+        tls = tls.identity(certificate, key);
+    }
+    let login = [
+        ("password", password.as_deref()),
+        ("sslmode", value("sslmode")),
+        file("sslrootcert"),
+        file("sslcert"),
+        file("sslkey"),
+    ];
+    let parameters = location.iter().chain(&login).filter_map(|(name, value)| {
+        Some(format!("{name}='{}' ", (*value)?.replace('\\', "\\\\").replace('\'', "\\'")))
+    });
+    PostgresConfig::builder(parameters.collect::<String>()).tls(tls)
+}
 
 macro_rules! pool {
     ($sqlx:ident, $trusted:path) => {
@@ -26,6 +59,24 @@ macro_rules! pool {
 
             async fn clear_statement_cache(tx: &mut Self::Tx) -> Result<(), Self::Error> {
                 $sqlx::Connection::clear_cached_statements(&mut **tx).await
+            }
+
+            fn store_config(&self) -> Option<PostgresConfigBuilder> {
+                let options = self.connect_options();
+                // Only the URL reveals the password and the certificates. sqlx panics when it formats some hosts and
+                // users, such as an IPv6 address, so they are replaced.
+                let plain = (*options).clone().host("localhost").username("user");
+                let url = $sqlx::ConnectOptions::to_url_lossy(&plain);
+                let socket = options.get_socket().map(|folder| folder.to_string_lossy());
+                let port = options.get_port().to_string();
+                let location = [
+                    ("host", Some(socket.as_deref().unwrap_or(options.get_host().trim_matches(['[', ']'])))),
+                    ("port", Some(&port)),
+                    ("user", Some(options.get_username())),
+                    ("dbname", options.get_database()),
+                    ("options", options.get_options()),
+                ];
+                Some(store_config(&location, url.password(), &url.query_pairs().into_owned().collect()))
             }
 
             fn explain(error: &Self::Error) -> ClientError {

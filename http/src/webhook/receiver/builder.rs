@@ -8,13 +8,14 @@ use einmal::jobs::{JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
 use einmal::worker::WorkerConfig;
 use einmal::{
-    Backoff, Clock, Context, DeadLetters, DedupStore, Failure, FingerprintPolicy, Handler, IdSource,
-    Idempotent, Identify, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings,
+    Backoff, Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler,
+    IdSource, Idempotent, Identify, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings,
     SystemClock, TransactionalStore, TxHandler,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use tracing::Span;
 
 use super::{
     Admission, EventId, ProcessEvent, ReceiverMode, ReceiverState, WebhookReceiver, with_json_from_form,
@@ -36,6 +37,7 @@ impl WebhookReceiver {
             fingerprint: FingerprintPolicy::Unchecked,
             outbox: None,
             recover: None,
+            on_span: None,
             policy: None,
             dead_letters: None,
             mode: None,
@@ -74,6 +76,16 @@ impl fmt::Debug for Recover {
     }
 }
 
+type OnSpanFn = dyn Fn(&Span, &Delivery) + Send + Sync;
+
+struct OnSpan(Box<OnSpanFn>);
+
+impl fmt::Debug for OnSpan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OnSpan")
+    }
+}
+
 /// Builds a [`WebhookReceiver`].
 #[derive(Debug)]
 #[must_use]
@@ -83,6 +95,7 @@ pub struct WebhookReceiverBuilder {
     fingerprint: FingerprintPolicy,
     outbox: Option<Outbox>,
     recover: Option<Recover>,
+    on_span: Option<OnSpan>,
     /// `None` selects the default policy of the mode.
     policy: Option<Policy>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
@@ -139,6 +152,12 @@ impl WebhookReceiverBuilder {
         Fut: Future<Output = Result<Recovered, Failure>> + Send + 'static,
     {
         self.recover = Some(Recover(Box::new(move |context| Box::pin(recover(context)))));
+        self
+    }
+
+    /// Passes each span of an event to `hook`, which can continue the sender's trace. See [`Settings::on_span`].
+    pub fn on_span(mut self, hook: impl Fn(&Span, &Delivery) + Send + Sync + 'static) -> Self {
+        self.on_span = Some(OnSpan(Box::new(hook)));
         self
     }
 
@@ -252,6 +271,30 @@ impl WebhookReceiverBuilder {
         self.accepting(Arc::new(store.clone()), |worker| worker.build_in_tx(store, handler))
     }
 
+    /// For `einmal-app`: like [`build`](Self::build), for any kind of handler.
+    #[doc(hidden)]
+    pub fn build_run<S: DedupStore, H: einmal::Run>(
+        self,
+        store: S,
+        handler: H,
+    ) -> Result<WebhookReceiver, InvalidSetting> {
+        self.build_waiting(store.capabilities().max_value, |settings| {
+            Idempotent::from_run(store, handler, settings)
+        })
+    }
+
+    /// For `einmal-app`: like [`build_accepting`](Self::build_accepting), for any kind of handler. `configure` changes
+    /// the worker's builder.
+    #[doc(hidden)]
+    pub fn build_accepting_run<S: DedupStore + Clone, H: einmal::Run>(
+        self,
+        store: S,
+        handler: H,
+        configure: impl FnOnce(JobWorkerBuilder) -> JobWorkerBuilder,
+    ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
+        self.accepting(Arc::new(store.clone()), |worker| configure(worker).build_run(store, handler))
+    }
+
     fn build_waiting<S: DedupStore, H: einmal::Run>(
         mut self,
         max_result: usize,
@@ -271,6 +314,8 @@ impl WebhookReceiverBuilder {
             .take()
             .into_iter()
             .fold(settings, |settings, Recover(recover)| settings.recover(recover));
+        let settings =
+            self.on_span.take().into_iter().fold(settings, |settings, OnSpan(hook)| settings.on_span(hook));
         let idempotent = idempotent(match self.dead_letters.clone() {
             Some(dead_letters) => settings.dead_letters(dead_letters),
             None => settings.retry_rejected(),
@@ -309,6 +354,8 @@ impl WebhookReceiverBuilder {
         let worker = self.outbox.take().into_iter().fold(worker, JobWorkerBuilder::outbox);
         let worker =
             self.recover.take().into_iter().fold(worker, |worker, Recover(recover)| worker.recover(recover));
+        let worker =
+            self.on_span.take().into_iter().fold(worker, |worker, OnSpan(hook)| worker.on_span(hook));
         let admission = Admission {
             jobs,
             scope: scope.clone(),

@@ -1,0 +1,236 @@
+//! [`Consumer`], the settings of one worker of a service, for every kind of source.
+
+use std::fmt;
+use std::time::Duration;
+
+use einmal::worker::{CircuitBreaker, Lanes, Limits, PauseSwitch, RateLimit, WorkerBuilder, WorkerConfig};
+use einmal::{DedupStore, FingerprintPolicy, IdSource, Identify, InvalidSetting, ModeSwitch, Policy, Scope};
+
+use crate::handler::IntoHandler;
+use crate::service::wiring::Wiring;
+use crate::source::Source;
+
+type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
+
+/// What a [`Service`](crate::Service) consumes, and how. Get one from `Kafka::topic`, `RabbitMq::queue` or
+/// [`Consumer::jobs`], and pass it to [`Service::consume`](crate::Service::consume).
+///
+/// # Defaults
+/// | setting | Kafka | RabbitMQ | jobs |
+/// |---|---|---|---|
+/// | [order](Self::lanes) | by partition | none | none |
+/// | [scope](Self::scope) | the group | the queue | the queue |
+/// | [message ID](Self::id_at) | [well-known headers](Identify::default) | the same, or `message_id` | the job's ID |
+/// | [retention](Self::policy) of outcomes | 8 days | 1 day | 1 day |
+///
+/// Up to 64 handlers run concurrently, a message gets five attempts, and the
+/// [circuit breaker](Self::circuit_breaker) is on.
+///
+/// Dead letters are stored in the store, with their payloads, where the admin page and the `einmal` command can
+/// redrive them. To publish them to the broker as well, see `dead_letter_topic` and `dead_letter_queue`.
+#[must_use = "a consumer does nothing until it is passed to `Service::consume`"]
+pub struct Consumer<K: Source> {
+    pub(crate) source: K,
+    /// The broker's destination for dead letters, in addition to the store.
+    pub(crate) dead_letters: Option<K::Letters>,
+    scope: Option<String>,
+    id_sources: Vec<IdSource>,
+    drain: Option<Duration>,
+    changes: Vec<Change<K>>,
+}
+
+impl<K: Source> fmt::Debug for Consumer<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Consumer").field("source", &self.source.describe()).finish_non_exhaustive()
+    }
+}
+
+impl<K: Source> Consumer<K> {
+    pub(crate) fn new(source: K) -> Self {
+        Self {
+            source,
+            dead_letters: None,
+            scope: None,
+            id_sources: Vec::new(),
+            drain: None,
+            changes: Vec::new(),
+        }
+    }
+
+    /// Reads the message ID from the JSON payload, at a JSON pointer such as `/id` or `/order/number`.
+    ///
+    /// This and [`id_header`](Self::id_header) replace the default sources. If you call them several times, the first
+    /// source that has an ID is used. A message without an ID is dead-lettered.
+    pub fn id_at(mut self, pointer: &str) -> Self {
+        self.id_sources.push(IdSource::json_pointer(pointer));
+        self
+    }
+
+    /// Reads the message ID from the header `name`. See [`id_at`](Self::id_at).
+    pub fn id_header(mut self, name: &str) -> Self {
+        self.id_sources.push(IdSource::header(name));
+        self
+    }
+
+    /// Sets any other way to find message IDs, overriding [`id_at`](Self::id_at) and [`id_header`](Self::id_header).
+    ///
+    /// `identify` is used as it is, whereas the other ID settings of a consumer are [strict](Identify::strict_json).
+    /// A program that moves to `Service` therefore keeps its IDs if it passes its previous value here.
+    pub fn identify(self, identify: Identify) -> Self {
+        self.configure(|builder| builder.identify(identify))
+    }
+
+    /// Sets the scope within which a message ID is handled once.
+    ///
+    /// Consumers of one service must have different scopes, because dead letters are redriven to the consumer of
+    /// their scope. Changing the scope later makes all earlier messages new again. It has no effect on jobs.
+    pub fn scope(mut self, scope: impl Into<String>) -> Self {
+        self.scope = Some(scope.into());
+        self
+    }
+
+    /// Sets which messages are handled in order: those of a partition, those with the same key, or none. Jobs are
+    /// never ordered.
+    #[doc(alias("order", "ordering"))]
+    pub fn lanes(self, lanes: Lanes) -> Self {
+        self.configure(move |builder| builder.lanes(lanes))
+    }
+
+    /// Sets the maximum number of concurrent handlers, from 1 to 100,000. The default is 64. Each
+    /// [lane](Self::lanes) runs one handler at a time.
+    pub fn concurrency(self, handlers: usize) -> Self {
+        self.configure(move |builder| builder.concurrency(handlers))
+    }
+
+    /// Sets all limits on what is in flight, including the [concurrency](Self::concurrency).
+    pub fn limits(self, limits: Limits) -> Self {
+        self.configure(move |builder| builder.limits(limits))
+    }
+
+    /// Sets the handler's time limit, attempts, backoff and batch size, and the retention of its outcomes. If the
+    /// policy sets no retention, the [default](Self#defaults) of the source applies.
+    #[doc(alias("retries", "retention", "timeout"))]
+    pub fn policy(self, policy: Policy) -> Self {
+        self.configure(move |builder| builder.policy(policy))
+    }
+
+    /// Sets which parts of a message must match for it to count as a duplicate.
+    pub fn fingerprint(self, fingerprint: FingerprintPolicy) -> Self {
+        self.configure(|builder| builder.fingerprint(fingerprint))
+    }
+
+    /// Sets whether deduplication is enforced, only observed, or off.
+    pub fn mode(self, mode: impl Into<ModeSwitch>) -> Self {
+        let mode = mode.into();
+        self.configure(|builder| builder.mode(mode))
+    }
+
+    /// Replaces the default circuit breaker, or turns it off with `None`.
+    ///
+    /// When several different messages fail in a row, the breaker stops the consumer from taking work and from
+    /// counting attempts, until a probe succeeds.
+    pub fn circuit_breaker(self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
+        let breaker = breaker.into();
+        self.configure(move |builder| builder.circuit_breaker(breaker))
+    }
+
+    /// Limits how often this process starts the handler. Duplicates do not count against the limit.
+    pub fn rate_limit(self, limit: RateLimit) -> Self {
+        self.configure(move |builder| builder.rate_limit(limit))
+    }
+
+    /// Lets your code pause and resume the consumer, through a clone of `switch`.
+    pub fn pause_switch(self, switch: PauseSwitch) -> Self {
+        self.configure(|builder| builder.pause_switch(switch))
+    }
+
+    /// Shortens the time for which running handlers may continue at shutdown. The default and the maximum is 60 % of
+    /// the service's [`shutdown_timeout`](crate::Service::shutdown_timeout).
+    pub const fn drain(mut self, drain: Duration) -> Self {
+        self.drain = Some(drain);
+        self
+    }
+
+    /// Gives access to all settings of the worker's builder, after the service has applied its defaults.
+    ///
+    /// ```
+    /// # use einmal_app::{Consumer, Source, einmal::Tombstones};
+    /// # fn example<K: Source>(consumer: Consumer<K>) -> Consumer<K> {
+    /// consumer.configure(|builder| builder.tombstones(Tombstones::PassOver))
+    /// # }
+    /// ```
+    pub fn configure(
+        mut self,
+        change: impl FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send + 'static,
+    ) -> Self {
+        self.changes.push(Box::new(change));
+        self
+    }
+
+    /// Builds the worker, and adds it to the service.
+    pub(crate) fn build<S: DedupStore + Clone>(
+        self,
+        wiring: &mut Wiring<S>,
+        handler: impl IntoHandler<S>,
+    ) -> anyhow::Result<()> {
+        let Self { source, dead_letters, scope, id_sources, drain, changes } = self;
+        source.check()?;
+        let (name, is_jobs, hook) = (source.describe(), source.job_queue().is_some(), source.span_fields());
+        let scope = scope.filter(|_| !is_jobs);
+        reserve_scope(&mut wiring.scopes, scope.as_deref().unwrap_or(source.scope()))?;
+        let drain = drain.unwrap_or(wiring.drain);
+        if drain > wiring.drain {
+            let problem =
+                format!("must be at most {:?}, not {drain:?}: raise `shutdown_timeout`", wiring.drain);
+            return Err(InvalidSetting::new("drain", problem).into());
+        }
+
+        let config = WorkerConfig { lanes: K::LANES, ..WorkerConfig::default() };
+        let mut builder = wiring.with_defaults(WorkerBuilder::new(source, config)).drain(drain);
+        if let Some(scope) = scope {
+            let scope = Scope::new(&scope)
+                .map_err(|error| InvalidSetting::new("scope", format!("is invalid: {error}")));
+            builder = builder.scope(scope?);
+        }
+        if !is_jobs {
+            let identify =
+                if id_sources.is_empty() { Identify::default() } else { Identify::new(id_sources) };
+            builder = builder.identify(identify.strict_json());
+            // A store without a queue can't hold dead letters, so they need the broker's destination.
+            builder = match wiring.store.queue() {
+                Some(_) => builder.dead_letters(dead_letters).store_dead_letters(),
+                None => builder.dead_letters(Some(dead_letters.unwrap_or_default())),
+            };
+        }
+        if let Some(traces) = wiring.traces {
+            builder = builder.on_span(move |span, delivery| {
+                hook(span, delivery);
+                (traces.on_delivery)(span, delivery);
+            });
+        }
+        let builder = changes.into_iter().fold(builder, |builder, change| change(builder));
+        let worker =
+            builder.build_run(wiring.store.clone(), handler.into_run(&wiring.store)).map_err(K::explain)?;
+
+        if !is_jobs && !wiring.store.capabilities().shared {
+            tracing::info!(
+                "{name} records its outcomes in this process only: run one replica, or use a shared store such as PostgreSQL"
+            );
+        }
+        let (health, run) = K::start(worker, wiring.stop.clone());
+        wiring.add_worker(name, health, run);
+        Ok(())
+    }
+}
+
+fn reserve_scope(scopes: &mut Vec<String>, scope: &str) -> Result<(), InvalidSetting> {
+    if scopes.iter().any(|other| other == scope) {
+        let problem = format!(
+            "{scope:?} is used by two consumers, so a redriven dead letter could reach the wrong handler: give each its \
+             own `scope`, or use one consumer with a router"
+        );
+        return Err(InvalidSetting::new("scope", problem));
+    }
+    scopes.push(scope.to_owned());
+    Ok(())
+}

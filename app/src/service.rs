@@ -1,0 +1,265 @@
+//! [`Service`], which collects the parts of a program and builds them when it starts.
+
+// - `runner` runs the parts and shuts them down in order, and `signals` tells it when.
+// - `wiring` is what the service passes to each part when it is built.
+// - `http`, `ops`, `metrics` and `webhook` are the HTTP servers, and `traces` and `logs` the telemetry.
+#[cfg(feature = "http")]
+pub(crate) mod http;
+#[cfg(feature = "logs")]
+mod logs;
+#[cfg(feature = "ops")]
+mod metrics;
+#[cfg(feature = "ops")]
+mod ops;
+mod runner;
+mod signals;
+#[cfg(feature = "opentelemetry")]
+mod traces;
+#[cfg(feature = "webhook")]
+mod webhook;
+pub(crate) mod wiring;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use einmal::outbox::Outbox;
+use einmal::relay::{Destination, Relay};
+use einmal::worker::HealthCell;
+use einmal::{DedupStore, InvalidSetting};
+use tokio_util::sync::CancellationToken;
+
+use self::runner::{Deadline, Parts};
+use self::wiring::{TraceHooks, Wiring};
+use crate::consumer::Consumer;
+use crate::handler::IntoHandler;
+use crate::source::Source;
+
+type BuildPart<S> = Box<dyn FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send>;
+
+/// Runs consumers, job workers, the outbox relay and HTTP servers on one store, and shuts them down gracefully.
+///
+/// The methods only collect the parts, in any order. [`run`](Self::run) validates and builds all of them before it
+/// starts any. See the [crate's front page](crate) for a complete program.
+///
+/// # Graceful shutdown
+/// A shutdown starts on SIGTERM or Ctrl-C, or when a part fails. All steps share one
+/// [deadline](Self::shutdown_timeout), which is 25 s by default:
+///
+/// | step | ends after at most |
+/// |---|---|
+/// | `/ready` fails. Consumers and HTTP servers take no new work, and running handlers finish. | 15 s (60 %) |
+/// | Handlers that still run are cancelled. Consumers settle their messages and disconnect. | 20 s (80 %) |
+/// | The relay gets up to 2 s to empty the outbox, and finishes its deliveries in flight. | 23 s (92 %) |
+/// | The store is closed. | 25 s |
+///
+/// No step loses a message if it is cut short. The broker redelivers what was not settled, and the outbox is durable.
+#[must_use = "a service does nothing until `run` is awaited"]
+pub struct Service<S> {
+    store: S,
+    parts: Vec<BuildPart<S>>,
+    destinations: Vec<(String, Arc<dyn Destination>)>,
+    /// The job queues that have a worker here. Handlers may send to them.
+    job_queues: Vec<String>,
+    outbox_changes: Vec<Box<dyn FnOnce(Outbox) -> Outbox + Send>>,
+    shutdown_timeout: Duration,
+    traces: Option<TraceHooks>,
+    #[cfg(feature = "http")]
+    servers: Vec<(http::Listen, axum::Router)>,
+    #[cfg(feature = "ops")]
+    ops: ops::Ops,
+}
+
+impl<S: fmt::Debug> fmt::Debug for Service<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut debug = f.debug_struct("Service");
+        debug.field("store", &self.store).field("shutdown_timeout", &self.shutdown_timeout);
+        debug.finish_non_exhaustive()
+    }
+}
+
+impl<S: DedupStore + Clone> Service<S> {
+    /// Creates a service that records its outcomes in `store`. The module [`store`](crate::store) opens the usual
+    /// stores in one call.
+    pub fn new(store: S) -> Self {
+        Self {
+            store,
+            parts: Vec::new(),
+            destinations: Vec::new(),
+            job_queues: Vec::new(),
+            outbox_changes: Vec::new(),
+            shutdown_timeout: Duration::from_secs(25),
+            traces: None,
+            #[cfg(feature = "http")]
+            servers: Vec::new(),
+            #[cfg(feature = "ops")]
+            ops: ops::Ops::default(),
+        }
+    }
+
+    /// Runs `handler` once for each message ID of a Kafka topic, a RabbitMQ queue or a job queue.
+    ///
+    /// Pass a [`Consumer`], or a [`Jobs`](einmal::jobs::Jobs) queue to run it with the defaults. Each consumer of a
+    /// service needs a [scope](Consumer::scope) of its own.
+    pub fn consume<K: Source>(
+        mut self,
+        consumer: impl Into<Consumer<K>>,
+        handler: impl IntoHandler<S>,
+    ) -> Self {
+        let consumer = consumer.into();
+        self.job_queues.extend(consumer.source.job_queue().map(str::to_owned));
+        self.add(move |wiring| {
+            let name = consumer.source.describe();
+            consumer.build(wiring, handler).with_context(|| format!("{name} can't start"))
+        })
+    }
+
+    /// Adds a destination for the messages that handlers send [to](einmal::outbox::Message::to) `name`.
+    ///
+    /// Every handler of the service may send to it. The messages are stored with the handler's outcome, and the
+    /// service runs a [relay](einmal::relay) that delivers them.
+    pub fn destination(mut self, name: impl Into<String>, destination: impl Destination) -> Self {
+        self.destinations.push((name.into(), Arc::new(destination)));
+        self
+    }
+
+    /// Changes the outbox, which starts with the service's [destinations](Self::destination) and job queues. Use it
+    /// to set limits, or to add a destination whose relay or job worker runs in another process.
+    pub fn outbox(mut self, change: impl FnOnce(Outbox) -> Outbox + Send + 'static) -> Self {
+        self.outbox_changes.push(Box::new(change));
+        self
+    }
+
+    /// Runs a task of your own, such as a worker that you built yourself.
+    ///
+    /// The task must end when its token is cancelled, which happens when the consumers stop. If it fails or panics,
+    /// the service shuts down. If it returns `Ok`, the other parts continue.
+    pub fn task<F, Fut>(self, name: impl Into<String>, task: F) -> Self
+    where
+        F: FnOnce(CancellationToken) -> Fut + Send + 'static,
+        Fut: Future<Output = anyhow::Result<()>> + Send + 'static,
+    {
+        let name = format!("the task {:?}", name.into());
+        self.add(move |wiring| {
+            let stop = wiring.stop.clone();
+            wiring.add_part(name, async move { task(stop).await });
+            Ok(())
+        })
+    }
+
+    /// Includes `health` in `/live` and `/ready`, for a [task](Self::task) or a dependency of your own.
+    pub fn health(self, name: impl Into<String>, health: HealthCell) -> Self {
+        let name = name.into();
+        self.add(move |wiring| {
+            wiring.health.push((name, health));
+            Ok(())
+        })
+    }
+
+    /// Sets the deadline of the whole [shutdown](Self#graceful-shutdown), from 1 s to 1 h.
+    ///
+    /// The default is 25 s, which fits within the 30 s that Kubernetes waits before it kills a pod.
+    #[doc(alias("grace_period", "drain"))]
+    pub const fn shutdown_timeout(mut self, timeout: Duration) -> Self {
+        self.shutdown_timeout = timeout;
+        self
+    }
+
+    /// Runs the service until SIGTERM or Ctrl-C, and then [shuts it down](Self#graceful-shutdown). A second signal
+    /// exits the process immediately, with the code 130.
+    ///
+    /// Return the result from `main`, so that the process exits with a failure code and prints the cause.
+    ///
+    /// # Errors
+    /// Fails before anything has started if a setting is invalid, or an address can't be bound. Otherwise it returns
+    /// the first error of a part, after the other parts have drained. That includes a consumer or task that misses
+    /// the shutdown deadline. The error names the part, and `downcast_ref` finds the part's own error.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops all parts without a drain. No message is lost, but claims last until their leases
+    /// expire. Use [`run_until`](Self::run_until) instead.
+    pub async fn run(self) -> anyhow::Result<()> {
+        let signalled = signals::watch().context("the signal handlers could not be installed")?;
+        self.run_until(signalled.cancelled_owned()).await
+    }
+
+    /// Like [`run`](Self::run), but shuts down when `shutdown` completes, and does not handle signals. Use it in
+    /// tests, or in a program that handles signals itself.
+    ///
+    /// # Errors
+    /// The same as for [`run`](Self::run).
+    pub async fn run_until(self, shutdown: impl Future) -> anyhow::Result<()> {
+        #[cfg(feature = "logs")]
+        logs::install_default();
+        let store = self.store.clone();
+        match self.build() {
+            Ok(parts) => Box::pin(parts.run(store, shutdown)).await,
+            Err(error) => {
+                // The cause of the failed start matters more than an error from closing.
+                let _ = crate::store::close(&store).await;
+                Err(error)
+            }
+        }
+    }
+
+    fn add(mut self, build: impl FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send + 'static) -> Self {
+        self.parts.push(Box::new(build));
+        self
+    }
+
+    fn build(mut self) -> anyhow::Result<Parts> {
+        let deadline = Deadline::new(self.shutdown_timeout)?;
+        // The recorder comes first, because a part registers some of its metrics when it is built.
+        #[cfg(feature = "ops")]
+        let ops = std::mem::take(&mut self.ops).bind()?;
+        let outbox = self.build_outbox();
+        let mut wiring = Wiring::new(self.store, outbox, deadline.drain(), self.traces);
+        self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
+        #[cfg(feature = "http")]
+        http::add_servers(self.servers, &mut wiring)?;
+        let relay = build_relay(self.destinations, &mut wiring).context("the relay can't start")?;
+        if wiring.parts.is_empty() && relay.is_none() {
+            let problem = "has nothing to run: call `consume`, `destination`, `serve` or `task`";
+            return Err(InvalidSetting::new("service", problem).into());
+        }
+        #[cfg(feature = "ops")]
+        let ops = ops.map(|ops| ops.server(&wiring));
+        #[cfg(not(feature = "ops"))]
+        let ops = None;
+        Ok(Parts { intake: wiring.parts, stop_intake: wiring.stop, relay, ops, deadline })
+    }
+
+    /// Returns `None` if nothing can be sent, so that such a service needs no queue in its store.
+    fn build_outbox(&mut self) -> Option<Outbox> {
+        let names: Vec<_> = self.destinations.iter().map(|(name, _)| name).chain(&self.job_queues).collect();
+        if names.is_empty() && self.outbox_changes.is_empty() {
+            return None;
+        }
+        let mut outbox = Outbox::new(names);
+        if let Some(traces) = self.traces {
+            outbox = outbox.trace(traces.headers);
+        }
+        Some(self.outbox_changes.drain(..).fold(outbox, |outbox, change| change(outbox)))
+    }
+}
+
+fn build_relay<S: DedupStore + Clone>(
+    destinations: Vec<(String, Arc<dyn Destination>)>,
+    wiring: &mut Wiring<S>,
+) -> Result<Option<(Relay, Vec<String>)>, InvalidSetting> {
+    if destinations.is_empty() {
+        return Ok(None);
+    }
+    let (mut relay, mut names) = (Relay::builder(wiring.store.clone()), Vec::new());
+    for (name, destination) in destinations {
+        relay = relay.destination(&name, destination);
+        names.push(name);
+    }
+    if let Some(traces) = wiring.traces {
+        relay = relay.on_span(traces.on_outgoing);
+    }
+    let relay = relay.build()?;
+    wiring.health.push((runner::RELAY.to_owned(), relay.health().clone()));
+    Ok(Some((relay, names)))
+}

@@ -1,0 +1,109 @@
+//! Serves the user's axum routers as parts of a service, and drains them at shutdown.
+
+use std::net::SocketAddr;
+
+use anyhow::Context as _;
+use axum::Router;
+use einmal::DedupStore;
+use tokio::net::TcpListener;
+use tokio::time::{Instant, timeout_at};
+
+use super::Service;
+use super::wiring::Wiring;
+
+/// Where an HTTP server listens. It is created from an address such as `"0.0.0.0:8080"`, from a [`SocketAddr`], or
+/// from a [`std::net::TcpListener`], whose port a test can read beforehand.
+#[derive(Debug)]
+pub struct Listen(Target);
+
+#[derive(Debug)]
+enum Target {
+    Address(String),
+    Bound(std::net::TcpListener),
+}
+
+impl From<&str> for Listen {
+    fn from(address: &str) -> Self {
+        address.to_owned().into()
+    }
+}
+
+impl From<String> for Listen {
+    fn from(address: String) -> Self {
+        Self(Target::Address(address))
+    }
+}
+
+impl From<SocketAddr> for Listen {
+    fn from(address: SocketAddr) -> Self {
+        address.to_string().into()
+    }
+}
+
+impl From<std::net::TcpListener> for Listen {
+    fn from(listener: std::net::TcpListener) -> Self {
+        Self(Target::Bound(listener))
+    }
+}
+
+impl Listen {
+    /// Binds the address. `setting` is the method that received it.
+    pub(super) fn bind(self, setting: &str) -> anyhow::Result<(TcpListener, SocketAddr)> {
+        let listener = match self.0 {
+            Target::Bound(listener) => listener,
+            Target::Address(address) => std::net::TcpListener::bind(&address).with_context(|| {
+                format!(
+                    "`{setting}` can't listen on {address:?}: pass a free address in the form `host:port`"
+                )
+            })?,
+        };
+        listener.set_nonblocking(true)?;
+        let address = listener.local_addr()?;
+        Ok((TcpListener::from_std(listener)?, address))
+    }
+}
+
+impl<S: DedupStore + Clone> Service<S> {
+    /// Serves an axum router. Requests have [`ConnectInfo<SocketAddr>`](axum::extract::ConnectInfo).
+    ///
+    /// At shutdown the server stops accepting connections, and requests in flight get the same drain period as
+    /// handlers. Call this once for each address. Webhook receivers are mounted on the first.
+    pub fn serve(mut self, address: impl Into<Listen>, router: Router) -> Self {
+        self.servers.push((address.into(), router));
+        self
+    }
+}
+
+pub(super) fn add_servers<S: DedupStore>(
+    servers: Vec<(Listen, Router)>,
+    wiring: &mut Wiring<S>,
+) -> anyhow::Result<()> {
+    #[cfg(feature = "webhook")]
+    super::webhook::require_server(!servers.is_empty(), wiring)?;
+    for (listen, router) in servers {
+        #[cfg(feature = "webhook")]
+        let (router, receivers) = super::webhook::mount(router, wiring);
+        let (listener, address) = listen.bind("serve")?;
+        let (stop, drain) = (wiring.stop.clone(), wiring.drain);
+        wiring.add_part(format!("the HTTP server on {address}"), async move {
+            tracing::info!("serving http://{address}");
+            let server = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
+            let mut server = std::pin::pin!(server.with_graceful_shutdown(stop.clone().cancelled_owned()).into_future());
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                ended = &mut server => return Ok(ended?),
+            }
+            let deadline = Instant::now() + drain;
+            // A response that streams for ever must not fail the shutdown.
+            timeout_at(deadline, server).await.unwrap_or_else(|_| {
+                tracing::warn!(%address, "the drain period has ended, and some HTTP requests are still in flight");
+                Ok(())
+            })?;
+            #[cfg(feature = "webhook")]
+            super::webhook::drain(&receivers, deadline).await;
+            Ok(())
+        });
+    }
+    Ok(())
+}

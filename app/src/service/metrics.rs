@@ -1,0 +1,134 @@
+//! Installs the Prometheus recorder, with the buckets and descriptions of Einmal's metrics.
+
+use std::convert::Infallible;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use einmal::names;
+use metrics::{describe_counter, describe_gauge, describe_histogram};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+
+/// Histogram buckets in seconds, from a quick look-up to the default `time_limit` of a handler.
+const BUCKETS: [f64; 15] =
+    [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 300.0];
+/// How often the recorder's upkeep runs. Until then, the recorder retains every histogram sample in memory.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns the recorder that all services of this process share, or `None` if the program has installed its own.
+pub(super) fn recorder() -> Option<&'static PrometheusHandle> {
+    static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
+    let install = || {
+        let builder =
+            PrometheusBuilder::new().set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &BUCKETS);
+        let recorder = builder.and_then(PrometheusBuilder::install_recorder).ok();
+        if recorder.is_none() {
+            tracing::info!(
+                "/metrics is not served, because the program has installed its own metrics recorder"
+            );
+        }
+        describe_all();
+        recorder
+    };
+    RECORDER.get_or_init(install).as_ref()
+}
+
+pub(super) async fn run_upkeep(recorder: Option<&PrometheusHandle>) -> Infallible {
+    loop {
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        recorder.into_iter().for_each(PrometheusHandle::run_upkeep);
+    }
+}
+
+fn describe_all() {
+    describe_histogram!(names::HANDLER_SECONDS, "Duration of a handler run");
+    describe_histogram!(names::SETTLE_SECONDS, "Time from receiving a delivery to settling it");
+    describe_histogram!(names::RELAY_SECONDS, "Time from storing an outgoing message to its confirmation");
+    describe(CORE);
+    #[cfg(feature = "kafka")]
+    describe(KAFKA);
+    #[cfg(feature = "amqp")]
+    describe(AMQP);
+    #[cfg(feature = "webhook")]
+    describe(&[
+        (einmal_http::names::REQUESTS, "Requests whose method requires an idempotency key, by result"),
+        (einmal_http::names::WEBHOOKS_LOST, "Refused webhooks that their sender does not redeliver"),
+    ]);
+}
+
+/// Describes counters and gauges. By Prometheus's convention, the name of a counter ends with `_total`.
+fn describe(metrics: &[(&'static str, &'static str)]) {
+    for &(name, description) in metrics {
+        if name.ends_with("_total") {
+            describe_counter!(name, description);
+        } else {
+            describe_gauge!(name, description);
+        }
+    }
+}
+
+const CORE: &[(&str, &str)] = &[
+    (names::RECEIVED, "Deliveries received"),
+    (names::ANSWERED, "Deliveries that reached a final result, by result"),
+    (names::IN_FLIGHT, "Deliveries that were received and have no final result yet"),
+    (names::IN_FLIGHT_BYTES, "Size of the deliveries in flight"),
+    (names::WAITING, "Deliveries that wait for their backoff or for a running duplicate"),
+    (names::RUNS, "Handler runs started"),
+    (names::TAKEN_OVER, "Claims taken over after another owner's lease expired"),
+    (names::LEASE_LOST, "Leases lost while the handler ran or its outcome was stored"),
+    (names::WAIT_TIMED_OUT, "Duplicates that reached the maximum waiting time"),
+    (names::LATE, "Messages that were older than the retention"),
+    (names::DEAD_LETTERED, "Dead letters published, by reason"),
+    (names::DEAD_LETTER_ERRORS, "Dead letters that were not confirmed"),
+    (names::STORE_ERRORS, "Store calls that failed, by kind"),
+    (names::REFUSED, "Writes that the store refused"),
+    (names::TX_CONFLICTS, "Transactions retried because data that they read had changed"),
+    (names::OBSERVED, "Events in Observe mode, by what Enforce would have done"),
+    (names::MODE, "The mode of a worker: 0 is Off, 1 is Observe, 2 is Enforce"),
+    (names::BREAKER_OPEN_SINCE, "Unix time at which a circuit breaker opened, or 0 while it is closed"),
+    (names::PAUSED, "1 while a worker is paused"),
+    (names::HEALTH_ISSUE, "1 while a health issue is reported"),
+    (names::LIVE_KEYS, "Records in the store"),
+    (names::BYTES_ON_DISK, "Size of the store on disk"),
+    (names::PURGED, "Expired records deleted"),
+    (names::PURGE_ERRORS, "Purges of expired records that failed"),
+    (names::RELAY_SENT, "Relay deliveries that a destination confirmed"),
+    (names::RELAY_FAILED, "Relay deliveries that were not confirmed, by error class"),
+    (names::RELAY_BURIED, "Messages that a relay dead-lettered, by reason"),
+    (names::QUEUE_WAITING, "Messages waiting in a queue of the store"),
+    (names::QUEUE_BYTES, "Size of the messages waiting in a queue of the store"),
+    (names::QUEUE_OLDEST, "Age of the oldest message waiting in a queue of the store"),
+    (names::QUEUE_DEAD, "Dead letters in a queue of the store"),
+    (names::QUEUE_FILLED, "Used fraction of the capacity of a queue of accepted work"),
+];
+
+#[cfg(feature = "kafka")]
+const KAFKA: &[(&str, &str)] = {
+    use einmal_kafka::names;
+    &[
+        (names::ASSIGNED, "Partitions currently assigned"),
+        (names::LAG, "Offsets from a partition's first unsettled message to the end of its log"),
+        (names::CLIENT_RESTARTS, "Replacements of the consumer's client, by reason"),
+        (names::COMMITS, "Offset commits, by result"),
+        (names::REBALANCES, "Rebalances, by kind"),
+        (names::CLIENT_ERRORS, "Non-fatal errors that the client reported"),
+        (names::OFFSET_RESETS, "Offset resets, because a log did not contain the group's offset"),
+        (names::UNREADABLE, "Attempts to read a batch that is corrupt or has an unsupported codec"),
+        (names::STALE_SETTLES, "Messages settled after their partition was revoked"),
+        (names::UNOWNED, "Messages that the client returned after their partition was revoked"),
+    ]
+};
+
+#[cfg(feature = "amqp")]
+const AMQP: &[(&str, &str)] = {
+    use einmal_amqp::names;
+    &[
+        (names::CONSUMING, "1 while the consumer is subscribed to its queue"),
+        (names::RECONNECTS, "Reconnects after the consumer lost its channel or connection"),
+        (names::ACKS, "Acks written, by result"),
+        (names::STALE_SETTLES, "Messages settled after their channel had ended"),
+        (names::READY, "Messages in the queue that have not been delivered to any consumer"),
+        (names::REPLIES, "Replies, by result"),
+        (names::RETURNS, "Messages republished to a delay queue or to the end of their queue, by result"),
+        (names::UNREADABLE, "Messages that could not be parsed, and were dead-lettered unchanged"),
+    ]
+};

@@ -1,0 +1,175 @@
+//! Runs the parts of a service, and shuts them down in order within one deadline.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use einmal::relay::Relay;
+use einmal::{DedupStore, InvalidSetting};
+use tokio::task::{Id, JoinSet};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::wiring::Part;
+
+pub(super) const RELAY: &str = "the relay";
+/// How long the relay may work on the outbox after the last handler has finished. The wait must be bounded, because
+/// other processes can keep filling the outbox of a shared store.
+const MAX_FLUSH: Duration = Duration::from_secs(2);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The shutdown timeout, and the share of it after which each step must have ended.
+#[derive(Clone, Copy)]
+pub(super) struct Deadline(Duration);
+
+impl Deadline {
+    pub(super) fn new(timeout: Duration) -> Result<Self, InvalidSetting> {
+        let range = Duration::from_secs(1)..=Duration::from_secs(3600);
+        InvalidSetting::unless_within("shutdown_timeout", &timeout, range).map(|()| Self(timeout))
+    }
+
+    pub(super) fn drain(self) -> Duration {
+        self.0 * 60 / 100
+    }
+
+    fn intake(self) -> Duration {
+        self.0 * 80 / 100
+    }
+
+    fn relay(self) -> Duration {
+        self.0 * 92 / 100
+    }
+}
+
+/// The parts of a service, built but not yet started.
+pub(super) struct Parts {
+    /// The parts that take in work: consumers, HTTP servers and the user's tasks.
+    pub(super) intake: Vec<Part>,
+    pub(super) stop_intake: CancellationToken,
+    /// The relay, and the names of its destinations.
+    pub(super) relay: Option<(Relay, Vec<String>)>,
+    /// The server of the probes. It responds until the very end.
+    pub(super) ops: Option<Part>,
+    pub(super) deadline: Deadline,
+}
+
+impl Parts {
+    pub(super) async fn run(self, store: impl DedupStore, shutdown: impl Future) -> anyhow::Result<()> {
+        let Self { intake, stop_intake, relay, ops, deadline } = self;
+        let (stop_relay, mut errors) = (CancellationToken::new(), FirstError::default());
+        // A task may have passed its token on, so cancel it even if this future is dropped.
+        let _stop_on_drop = stop_intake.drop_guard_ref();
+        let (relay, destinations) = relay.unzip();
+        let relay = relay.map(|relay| -> Part {
+            let stop = stop_relay.clone();
+            (RELAY.to_owned(), Box::pin(async move { Ok(relay.run(stop).await.map(drop)?) }))
+        });
+        let (mut intake, mut relay, mut ops) = (Group::start(intake), Group::start(relay), Group::start(ops));
+        tracing::info!("the service has started");
+
+        let failure = tokio::select! {
+            _ = shutdown => None,
+            error = intake.first_failure() => Some(error),
+            error = relay.first_failure() => Some(error),
+            error = ops.first_failure() => Some(error),
+        };
+        let started = Instant::now();
+        failure.into_iter().for_each(|error| errors.report(error));
+        tracing::info!(timeout = ?deadline.0, "shutting down: running handlers may finish");
+
+        stop_intake.cancel();
+        for name in intake.finish(started + deadline.intake(), &mut errors).await {
+            errors.report(anyhow!(
+                "{name} did not stop within {:?}, and was interrupted; if it needs longer, raise `shutdown_timeout`",
+                deadline.intake()
+            ));
+        }
+
+        let relay_deadline = started + deadline.relay();
+        if let Some(destinations) = destinations.filter(|_| !relay.tasks.is_empty()) {
+            // Half of the remaining time is left for the deliveries that are then in flight.
+            let limit = MAX_FLUSH.min(relay_deadline.saturating_duration_since(Instant::now()) / 2);
+            let _ = tokio::time::timeout(limit, outbox_emptied(&store, &destinations)).await;
+        }
+        stop_relay.cancel();
+        if !relay.finish(relay_deadline, &mut errors).await.is_empty() {
+            // This is no failure of the service: the destination is slow, and the messages are still in the store.
+            tracing::warn!(
+                "the relay was interrupted; the next relay delivers its unconfirmed messages again"
+            );
+        }
+
+        let closed = timeout_at(started + deadline.0, crate::store::close(&store)).await;
+        let closed = closed.context("`shutdown_timeout` has passed").and_then(|closed| Ok(closed?));
+        if let Err(error) = closed {
+            errors.report(error.context("the store could not be closed"));
+        }
+        // Wait for the abort, so that the address is free when this returns.
+        ops.tasks.shutdown().await;
+        tracing::info!("the service has stopped");
+        errors.0.map_or(Ok(()), Err)
+    }
+}
+
+/// Completes when no message waits for one of `destinations`, or when the store can't tell.
+async fn outbox_emptied(store: &impl DedupStore, destinations: &[String]) {
+    let Some(queue) = store.queue() else { return };
+    let is_ours = |queue: &str| destinations.iter().any(|name| name == queue);
+    while let Ok(queues) = queue.look().await
+        && queues.iter().any(|counts| counts.waiting > 0 && is_ours(counts.queue.as_str()))
+    {
+        sleep(FLUSH_POLL_INTERVAL).await;
+    }
+}
+
+/// Logs every error, and retains the first, which is usually the cause of the others.
+#[derive(Default)]
+struct FirstError(Option<anyhow::Error>);
+
+impl FirstError {
+    fn report(&mut self, error: anyhow::Error) {
+        tracing::error!("{error:#}");
+        self.0.get_or_insert(error);
+    }
+}
+
+/// The running parts that stop in the same step. Dropping the group aborts them.
+struct Group {
+    tasks: JoinSet<anyhow::Result<()>>,
+    names: HashMap<Id, String>,
+}
+
+impl Group {
+    fn start(parts: impl IntoIterator<Item = Part>) -> Self {
+        let mut tasks = JoinSet::new();
+        let names = parts.into_iter().map(|(name, run)| (tasks.spawn(run).id(), name)).collect();
+        Self { tasks, names }
+    }
+
+    /// Returns the result of the next part that ends, or `None` if none is running.
+    async fn next(&mut self) -> Option<anyhow::Result<()>> {
+        let (id, result) = match self.tasks.join_next_with_id().await? {
+            Ok(ended) => ended,
+            Err(panic) => (panic.id(), Err(panic.into())),
+        };
+        let name = self.names.remove(&id).unwrap_or_default();
+        Some(result.with_context(|| format!("{name} failed")))
+    }
+
+    async fn first_failure(&mut self) -> anyhow::Error {
+        while let Some(result) = self.next().await {
+            if let Err(error) = result {
+                return error;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Waits for all parts until `deadline`. Aborts those that still run, and returns their names.
+    async fn finish(mut self, deadline: Instant, errors: &mut FirstError) -> Vec<String> {
+        while let Ok(Some(result)) = timeout_at(deadline, self.next()).await {
+            result.unwrap_or_else(|error| errors.report(error));
+        }
+        self.names.into_values().collect()
+    }
+}

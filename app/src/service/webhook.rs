@@ -1,0 +1,125 @@
+//! Mounts webhook receivers on a service's HTTP server, and drains their handlers at shutdown.
+
+use anyhow::Context as _;
+use axum::Router;
+use einmal::{DedupStore, InvalidSetting};
+use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::Service;
+use super::wiring::Wiring;
+use crate::handler::IntoHandler;
+
+impl<S: DedupStore + Clone> Service<S> {
+    /// Receives webhooks at `path` on the first address that the service [serves](Self::serve), and runs `handler`
+    /// once for each event while the sender waits.
+    ///
+    /// The receiver uses the service's outbox. Layers of your router do not apply to `path`, and your router must
+    /// not have that path itself, because axum panics on overlapping routes.
+    ///
+    /// ```no_run
+    /// use einmal_app::webhook::{Provider, WebhookReceiver};
+    /// use einmal_app::{Service, axum::Router, handler, store};
+    ///
+    /// async fn on_event() -> anyhow::Result<()> {
+    ///     Ok(())
+    /// }
+    ///
+    /// # async fn example() -> anyhow::Result<()> {
+    /// let stripe = Provider::stripe([std::env::var("STRIPE_WEBHOOK_SECRET")?])?;
+    /// Service::new(store::sled("data").await?)
+    ///     .webhook("/hooks/stripe", WebhookReceiver::builder(stripe, "billing"), handler(on_event))
+    ///     .serve("0.0.0.0:8080", Router::new())
+    ///     .run()
+    ///     .await
+    /// # }
+    /// ```
+    pub fn webhook(
+        self,
+        path: impl Into<String>,
+        receiver: WebhookReceiverBuilder,
+        handler: impl IntoHandler<S>,
+    ) -> Self {
+        self.add_webhook(path.into(), receiver, move |receiver, wiring, _| {
+            receiver.build_run(wiring.store.clone(), handler.into_run(&wiring.store))
+        })
+    }
+
+    /// Like [`webhook`](Self::webhook), but in [`accept` mode](WebhookReceiverBuilder::build_accepting): the sender
+    /// gets its response as soon as the event is stored, and a worker runs `handler` afterwards.
+    ///
+    /// That worker has the service's circuit breaker and drain period.
+    pub fn accept_webhook(
+        self,
+        path: impl Into<String>,
+        receiver: WebhookReceiverBuilder,
+        handler: impl IntoHandler<S>,
+    ) -> Self {
+        self.add_webhook(path.into(), receiver, move |receiver, wiring, path| {
+            let (store, run) = (wiring.store.clone(), handler.into_run(&wiring.store));
+            let (receiver, worker) =
+                receiver.build_accepting_run(store, run, |worker| wiring.with_defaults(worker))?;
+            let (health, stop) = (worker.health().clone(), wiring.stop.clone());
+            let run = async move { Ok(Box::pin(worker.run(stop)).await?) };
+            wiring.add_worker(format!("the worker of the webhook {path}"), health, run);
+            Ok(receiver)
+        })
+    }
+
+    fn add_webhook<B>(self, path: String, mut receiver: WebhookReceiverBuilder, build: B) -> Self
+    where
+        B: FnOnce(WebhookReceiverBuilder, &mut Wiring<S>, &str) -> Result<WebhookReceiver, InvalidSetting>,
+        B: Send + 'static,
+    {
+        self.add(move |wiring| {
+            receiver = wiring.outbox.clone().into_iter().fold(receiver, WebhookReceiverBuilder::outbox);
+            if let Some(traces) = wiring.traces {
+                receiver = receiver.on_span(traces.on_delivery);
+            }
+            let built = check_path(&path, wiring).and_then(|()| build(receiver, wiring, &path));
+            let receiver = built.with_context(|| format!("the webhook {path} can't start"))?;
+            wiring.webhooks.push((path, receiver));
+            Ok(())
+        })
+    }
+}
+
+fn check_path<S>(path: &str, wiring: &Wiring<S>) -> Result<(), InvalidSetting> {
+    if !path.starts_with('/') {
+        return Err(InvalidSetting::new("path", "must start with `/`"));
+    }
+    if wiring.webhooks.iter().any(|(other, _)| other == path) {
+        return Err(InvalidSetting::new("path", "is used twice: give each webhook its own path"));
+    }
+    Ok(())
+}
+
+pub(super) fn require_server<S>(has_server: bool, wiring: &Wiring<S>) -> Result<(), InvalidSetting> {
+    if has_server || wiring.webhooks.is_empty() {
+        return Ok(());
+    }
+    Err(InvalidSetting::new(
+        "serve",
+        "must be called to receive webhooks, as in `serve(\"0.0.0.0:8080\", Router::new())`",
+    ))
+}
+
+/// Adds the receivers that are not mounted yet to `router`, and returns them too.
+pub(super) fn mount<S>(router: Router, wiring: &mut Wiring<S>) -> (Router, Vec<WebhookReceiver>) {
+    let route = |router: Router, (path, receiver): &(String, WebhookReceiver)| {
+        router.route_service(path, receiver.clone())
+    };
+    let router = wiring.webhooks.iter().fold(router, route);
+    (router, wiring.webhooks.drain(..).map(|(_, receiver)| receiver).collect())
+}
+
+/// Waits for the handlers whose senders have disconnected, which the HTTP server no longer knows about.
+pub(super) async fn drain(receivers: &[WebhookReceiver], deadline: Instant) {
+    let time_left = deadline.saturating_duration_since(Instant::now());
+    let running: usize =
+        join_all(receivers.iter().map(|receiver| receiver.drain(time_left))).await.iter().sum();
+    if running > 0 {
+        tracing::warn!(running, "the drain period has ended, and some webhook handlers are still running");
+    }
+}

@@ -1,0 +1,92 @@
+//! [`Wiring`]: what a service provides to each part that is built, and what it collects from them.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use einmal::outbox::Outbox;
+use einmal::relay::Outgoing;
+use einmal::worker::{Adapter, CircuitBreaker, HealthCell, Summary, WorkerBuilder};
+use einmal::{DedupStore, Delivery};
+use futures_util::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+use tracing::Span;
+
+/// The name under which the health of the store is reported.
+pub(super) const STORE: &str = "the store";
+
+/// A long-running part of a service, with the name by which errors and logs refer to it.
+pub(crate) type Part = (String, BoxFuture<'static, anyhow::Result<()>>);
+
+/// The functions that connect Einmal's spans to OpenTelemetry.
+#[derive(Clone, Copy)]
+pub(crate) struct TraceHooks {
+    pub(crate) on_delivery: fn(&Span, &Delivery),
+    pub(crate) on_outgoing: fn(&Span, &Outgoing),
+    /// Returns the trace headers of a message that the current handler sends.
+    pub(crate) headers: fn() -> HashMap<String, String>,
+}
+
+pub(crate) struct Wiring<S> {
+    pub(crate) store: S,
+    pub(crate) outbox: Option<Outbox>,
+    /// How long running handlers may continue after `stop`.
+    pub(crate) drain: Duration,
+    pub(crate) traces: Option<TraceHooks>,
+    /// Cancelled when the shutdown starts.
+    pub(crate) stop: CancellationToken,
+    pub(crate) parts: Vec<Part>,
+    pub(crate) health: Vec<(String, HealthCell)>,
+    /// The scopes of the consumers so far.
+    pub(crate) scopes: Vec<String>,
+    #[cfg(feature = "webhook")]
+    pub(crate) webhooks: Vec<(String, einmal_http::webhook::WebhookReceiver)>,
+}
+
+impl<S: DedupStore> Wiring<S> {
+    pub(super) fn new(store: S, outbox: Option<Outbox>, drain: Duration, traces: Option<TraceHooks>) -> Self {
+        let health = store.local_state().map(|state| (STORE.to_owned(), state.health().clone()));
+        Self {
+            store,
+            outbox,
+            drain,
+            traces,
+            stop: CancellationToken::new(),
+            parts: Vec::new(),
+            health: health.into_iter().collect(),
+            scopes: Vec::new(),
+            #[cfg(feature = "webhook")]
+            webhooks: Vec::new(),
+        }
+    }
+
+    /// Applies the defaults that every worker of a service has.
+    pub(crate) fn with_defaults<A: Adapter>(&self, builder: WorkerBuilder<A>) -> WorkerBuilder<A> {
+        let builder = builder.drain(self.drain).circuit_breaker(CircuitBreaker::default());
+        self.outbox.clone().into_iter().fold(builder, WorkerBuilder::outbox)
+    }
+
+    pub(crate) fn add_part(
+        &mut self,
+        name: String,
+        run: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        self.parts.push((name, Box::pin(run)));
+    }
+
+    /// Adds a worker, which must run until the shutdown.
+    pub(crate) fn add_worker(
+        &mut self,
+        name: String,
+        health: HealthCell,
+        run: impl Future<Output = anyhow::Result<Summary>> + Send + 'static,
+    ) {
+        self.health.push((name.clone(), health));
+        let stop = self.stop.clone();
+        self.add_part(name.clone(), async move {
+            let Summary { received, ran_ok, duplicate, .. } = run.await?;
+            anyhow::ensure!(stop.is_cancelled(), "its source of messages has ended");
+            tracing::info!(received, succeeded = ran_ok, duplicates = duplicate, "{name} has stopped");
+            Ok(())
+        });
+    }
+}

@@ -1,0 +1,66 @@
+//! [`Source`], the trait that lets one [`Consumer`](crate::Consumer) type serve Kafka, RabbitMQ and job queues.
+
+#[cfg(any(feature = "kafka", feature = "amqp"))]
+mod environment;
+mod jobs;
+#[cfg(feature = "kafka")]
+pub(crate) mod kafka;
+#[cfg(feature = "kafka")]
+mod kafka_environment;
+#[cfg(feature = "amqp")]
+pub(crate) mod rabbitmq;
+
+use einmal::worker::{Adapter, HealthCell, Lanes, Summary};
+use einmal::{Delivery, InvalidSetting};
+use futures_util::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+use tracing::Span;
+
+/// A worker's health, and the future that runs it.
+pub(crate) type Started = (HealthCell, BoxFuture<'static, anyhow::Result<Summary>>);
+pub(crate) type SpanFields = Box<dyn Fn(&Span, &Delivery) + Send + Sync>;
+
+/// Where the messages of a [`Consumer`](crate::Consumer) come from: Kafka topics, a RabbitMQ queue or a job queue.
+///
+/// Use it as a bound, for a function that configures any consumer. Its methods are not public API. To run a worker
+/// of another adapter, use [`Service::task`](crate::Service::task).
+pub trait Source: Adapter<Letters: Send> + Send + 'static {
+    /// The default ordering.
+    #[doc(hidden)]
+    const LANES: Lanes;
+
+    /// Returns the consumer's name in errors, logs and probes.
+    #[doc(hidden)]
+    fn describe(&self) -> String;
+
+    /// Returns the name of the queue in the store, if the source is one.
+    #[doc(hidden)]
+    fn job_queue(&self) -> Option<&str> {
+        None
+    }
+
+    /// Checks the settings that the default scope depends on.
+    #[doc(hidden)]
+    fn check(&self) -> Result<(), InvalidSetting> {
+        Ok(())
+    }
+
+    /// Returns a hook that records the span fields of OpenTelemetry's conventions that depend on the broker.
+    #[doc(hidden)]
+    fn span_fields(&self) -> SpanFields;
+
+    /// Converts a build error, so that an [`InvalidSetting`] can be found by `downcast_ref`.
+    #[doc(hidden)]
+    fn explain(error: Self::Error) -> anyhow::Error;
+
+    /// Prepares `worker` to run until `shutdown` is cancelled.
+    #[doc(hidden)]
+    fn start(worker: Self::Worker, shutdown: CancellationToken) -> Started;
+}
+
+/// Returns a hook that records only `messaging.system`.
+fn system_field(system: &'static str) -> SpanFields {
+    Box::new(move |span, _| {
+        span.record("messaging.system", system);
+    })
+}

@@ -1,0 +1,81 @@
+//! Opens the usual stores in one call.
+//!
+//! | function | feature | store | replicas |
+//! |---|---|---|---|
+//! | `sled(path)` | `sled` | a directory; it needs no server | one |
+//! | `fjall(path)` | `fjall` | a directory; it is faster and smaller than sled | one |
+//! | `postgres(url)` | `postgres` | PostgreSQL; handlers write through a `PostgresTx` | any number |
+//! | `inbox(pool)` | `sqlx` | PostgreSQL; handlers write through a transaction of your sqlx pool | any number |
+//!
+//! For other settings, or for another store such as Redis, open the store yourself and pass it to
+//! [`Service::new`](crate::Service::new).
+
+use einmal::{DedupStore, StoreError};
+#[cfg(feature = "sqlx")]
+pub use einmal_postgres::inbox;
+
+/// The key limit of an embedded store. It is ten times the store's own default, because a Kafka consumer of a service
+/// retains its outcomes for eight days instead of one. It fits within the default size limit of 16 GiB.
+#[cfg(any(feature = "sled", feature = "fjall"))]
+const MAX_KEYS: usize = 10_000_000;
+
+/// Opens the sled store in the directory `path`, and creates it if it does not exist.
+///
+/// Only one process can have the store open. It holds up to ten million outcomes, of about 520 bytes each. When it
+/// is full, consumers wait until outcomes expire, so choose a [retention](einmal::PolicyBuilder::retention) that fits
+/// your message rate.
+///
+/// # Errors
+/// Fails if the directory is open in another process, is damaged, or can't be written.
+#[cfg(feature = "sled")]
+pub async fn sled(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::SledStore> {
+    let config = einmal::SledConfig::builder(path).max_keys(MAX_KEYS).max_keys_per_scope(MAX_KEYS).build()?;
+    Ok(einmal::SledStore::open(config).await?)
+}
+
+/// Opens the fjall store in the directory `path`, and creates it if it does not exist.
+///
+/// Only one process can have the store open. It holds up to ten million outcomes, of about 210 bytes each.
+///
+/// # Errors
+/// Fails if the directory is open in another process, is damaged, or can't be written.
+#[cfg(feature = "fjall")]
+pub async fn fjall(path: impl AsRef<std::path::Path>) -> anyhow::Result<einmal::FjallStore> {
+    let config =
+        einmal::FjallConfig::builder(path).max_keys(MAX_KEYS).max_keys_per_scope(MAX_KEYS).build()?;
+    Ok(einmal::FjallStore::open(config).await?)
+}
+
+/// Connects to the PostgreSQL database at `url`, and creates or updates the schema `einmal` if the role may do so.
+///
+/// # Errors
+/// Fails if the address is invalid, the server is unreachable, or the schema is missing and can't be created.
+#[cfg(feature = "postgres")]
+pub async fn postgres(url: impl Into<String>) -> anyhow::Result<einmal_postgres::PostgresStore> {
+    Ok(einmal_postgres::PostgresStore::migrate_and_connect(einmal_postgres::PostgresConfig::new(url)?)
+        .await?)
+}
+
+/// Finishes the pending writes of a store that this crate knows. `DedupStore` has no such method, and requiring a
+/// trait for it would keep other stores out of a service.
+pub(crate) async fn close(store: &impl DedupStore) -> Result<(), StoreError> {
+    #[allow(unused_variables, reason = "every kind of store is optional")]
+    let store: &(dyn std::any::Any + Send + Sync) = store;
+    #[cfg(feature = "sled")]
+    if let Some(store) = store.downcast_ref::<einmal::SledStore>() {
+        store.close().await?;
+    }
+    #[cfg(feature = "fjall")]
+    if let Some(store) = store.downcast_ref::<einmal::FjallStore>() {
+        store.close().await?;
+    }
+    #[cfg(feature = "postgres")]
+    if let Some(store) = store.downcast_ref::<einmal_postgres::PostgresStore>() {
+        store.rest().await;
+    }
+    #[cfg(feature = "sqlx")]
+    if let Some(inbox) = store.downcast_ref::<einmal_postgres::Inbox<sqlx::PgPool>>() {
+        inbox.store().rest().await;
+    }
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! A first run with all defaults against each broker: duplicates, dead letters, and no warning.
+
+use std::sync::{Arc, Mutex};
+
+use einmal::outbox::Message;
+use einmal::relay::Destination;
+use einmal::{Context, DedupStore, Failure, SledStore};
+use einmal_app::kafka::rdkafka::ClientConfig;
+use einmal_app::kafka::rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use einmal_app::{Consumer, Kafka, Plain, RabbitMq, Service, Source, amqp, store};
+use einmal_services::wait::until_async;
+use einmal_services::{Service as Server, address_or_skip};
+
+use crate::common::{Collect, Running, TIMEOUT, forward, jobs_with};
+
+/// Collects the warnings and errors of all threads. Each test runs in its own process.
+#[derive(Clone, Default)]
+struct Warnings(Arc<Mutex<Vec<u8>>>);
+
+impl std::io::Write for Warnings {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0.lock().unwrap().write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+async fn dead_letters(store: &SledStore) -> u64 {
+    let queues = store.queue().unwrap().look().await.unwrap();
+    queues.iter().flat_map(|counts| counts.dead.values()).sum()
+}
+
+/// Sends two payments, a duplicate and a message without an ID through the broker, and consumes them in the same
+/// service.
+async fn first_run<K: Source>(consumer: Consumer<K>, broker: impl Destination) {
+    let warnings = Warnings::default();
+    let writer = warnings.clone();
+    let subscriber =
+        tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(move || writer.clone());
+    let _ = subscriber.with_ansi(false).try_init();
+    let (folder, sent) = (tempfile::tempdir().unwrap(), Collect::default());
+    let store = store::sled(folder.path()).await.unwrap();
+    let produce = async |context: Context| {
+        for payload in [r#"{"id":"a"}"#, r#"{"id":"a"}"#, r#"{"id":"b"}"#, "{}"] {
+            context.send(Message::to("broker").payload(payload))?;
+        }
+        Ok::<_, Failure>(())
+    };
+    let service = Service::new(store.clone())
+        .consume(jobs_with(&store, &["produce"]).await, Plain(produce))
+        .destination("broker", broker)
+        .consume(consumer.id_at("/id"), Plain(forward))
+        .destination("out", sent.clone());
+    let running = Running::start(service);
+    until_async("the results", TIMEOUT, async || {
+        sent.messages().len() >= 2 && dead_letters(&store).await == 1
+    })
+    .await;
+    running.stop().await.unwrap();
+    assert_eq!(sent.messages().len(), 2);
+    let log = String::from_utf8(warnings.0.lock().unwrap().clone()).unwrap();
+    println!("{log}");
+    assert!(
+        log.lines().all(|line| line.contains("einmal.dead_letter")),
+        "only the dead letter may be logged"
+    );
+}
+
+fn unique_name() -> String {
+    format!("service-{:08x}", rand::random::<u32>())
+}
+
+#[tokio::test]
+async fn first_run_on_kafka_stores_its_dead_letter_and_logs_no_other_warning() {
+    let Some(brokers) = address_or_skip(Server::Kafka, "first_run_on_kafka") else { return };
+    let (name, options) = (unique_name(), AdminOptions::new());
+    let admin: AdminClient<_> = ClientConfig::new().set("bootstrap.servers", &brokers).create().unwrap();
+    // Kafka's default retention, whatever the test broker's is.
+    let topic = NewTopic::new(&name, 1, TopicReplication::Fixed(1)).set("retention.ms", "604800000");
+    admin.create_topics([&topic], &options).await.unwrap()[0].as_ref().unwrap();
+    let kafka = Kafka::from_vars([("KAFKA_BROKERS", &brokers), ("KAFKA_GROUP_ID", &name)]).unwrap();
+    first_run(kafka.topic(&name), kafka.destination(&name).unwrap()).await;
+    admin.delete_topics(&[&name], &options).await.unwrap();
+}
+
+async fn first_run_on_rabbitmq(declares: bool) {
+    let Some(url) = address_or_skip(Server::RabbitMq, "first_run_on_rabbitmq") else { return };
+    let (name, rabbitmq) = (unique_name(), RabbitMq::from_vars([("AMQP_URL", &url)]).unwrap());
+    // The queue must exist before the relay publishes to it.
+    let config = amqp::AmqpConfig::builder(&url, &name).declare(amqp::Queues::quorum()).build().unwrap();
+    config.declare_queues(Some(&amqp::DeadLetterQueue::default())).await.unwrap();
+    let consumer = if declares { rabbitmq.queue(&name).declare() } else { rabbitmq.queue(&name) };
+    first_run(consumer, rabbitmq.destination(&name).unwrap()).await;
+}
+
+#[tokio::test]
+async fn first_run_on_an_existing_queue_stores_its_dead_letter_and_logs_no_other_warning() {
+    first_run_on_rabbitmq(false).await;
+}
+
+#[tokio::test]
+async fn first_run_on_a_declared_queue_stores_its_dead_letter_and_logs_no_other_warning() {
+    first_run_on_rabbitmq(true).await;
+}

@@ -1,0 +1,16 @@
+//! Tests of `Service`: its runner, its HTTP servers, its settings, and its first run against each broker.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "tests report failures by panicking"
+)]
+
+mod brokers;
+mod common;
+mod environment;
+mod http;
+mod postgres;
+mod runner;
+mod traces;

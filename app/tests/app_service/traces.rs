@@ -1,0 +1,53 @@
+//! Continuing the producer's trace.
+
+use bytes::Bytes;
+use einmal::{Delivery, MemoryStore, Position};
+use einmal_app::{Job, Plain, Service};
+use opentelemetry::trace::{SpanKind, TracerProvider};
+use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
+use tracing_subscriber::layer::SubscriberExt;
+
+use crate::common::{Collect, Running, forward, jobs_with, until};
+
+const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+const PRODUCER_SPAN: &str = "00f067aa0ba902b7";
+
+#[tokio::test]
+async fn trace_leads_from_the_producer_through_the_handler_to_the_relay() {
+    let exporter = InMemorySpanExporter::default();
+    let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
+    let (store, sent) = (MemoryStore::default(), Collect::default());
+    let jobs = jobs_with(&store, &[]).await;
+    jobs.enqueue(Job::new("a", "1").header("traceparent", format!("00-{TRACE}-{PRODUCER_SPAN}-01")))
+        .await
+        .unwrap();
+    let service = Service::new(store).consume(jobs, Plain(forward)).destination("out", sent.clone());
+    let running = Running::start(service.continue_traces());
+    until("the message", || sent.messages().len() == 1).await;
+    running.stop().await.unwrap();
+
+    let spans = exporter.get_finished_spans().unwrap();
+    let [attempt, deliver] =
+        ["einmal.attempt", "einmal.deliver"].map(|name| spans.iter().find(|span| span.name == name).unwrap());
+    assert_eq!(attempt.parent_span_id.to_string(), PRODUCER_SPAN);
+    assert_eq!(deliver.parent_span_id, attempt.span_context.span_id());
+    assert_eq!(deliver.span_context.trace_id().to_string(), TRACE);
+    assert_eq!([&attempt.span_kind, &deliver.span_kind], [&SpanKind::Consumer, &SpanKind::Producer]);
+    let attributes: Vec<_> =
+        attempt.attributes.iter().map(|pair| format!("{}={}", pair.key, pair.value)).collect();
+    for expected in ["system=einmal", "operation.type=process", "destination.name=jobs:work", "message.id=a"]
+    {
+        assert!(attributes.contains(&format!("messaging.{expected}")), "{attributes:?}");
+    }
+}
+
+#[test]
+fn last_traceparent_counts_only_on_a_kafka_record() {
+    let values = [PRODUCER_SPAN, "11f067aa0ba902b7"].map(|span| format!("00-{TRACE}-{span}-01"));
+    let headers = values.clone().map(|value| ("traceparent".into(), Some(Bytes::from(value))));
+    let delivery = |position| Delivery::new(position, None).with_headers(headers.to_vec());
+    assert_eq!(delivery(Position::in_log("t", 0, 0)).traceparent(), Some(&*values[1]));
+    assert_eq!(delivery(Position::in_queue("q")).traceparent(), None);
+}
