@@ -3,10 +3,12 @@
 use std::io::{IsTerminal, stderr};
 
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::LevelFilter;
 
 pub(super) fn install_default() {
-    let filter = EnvFilter::builder().with_default_directive(LevelFilter::INFO.into()).from_env_lossy();
+    let chosen = std::env::var("RUST_LOG").ok().filter(|chosen| !chosen.trim().is_empty());
+    // RabbitMQ reveals a queue's arguments only in its refusals of other arguments, and lapin logs each refusal as an
+    // error. The adapter reports real errors itself. A later directive for lapin replaces this one.
+    let filter = EnvFilter::new(format!("lapin=off,{}", chosen.as_deref().unwrap_or("info")));
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(stderr)

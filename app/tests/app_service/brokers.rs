@@ -1,6 +1,6 @@
 //! A first run with all defaults against each broker: duplicates, dead letters, and no warning.
 
-use std::sync::{Arc, Mutex};
+use std::process::Command;
 
 use einmal::outbox::Message;
 use einmal::relay::Destination;
@@ -13,18 +13,24 @@ use einmal_services::{Service as Server, address_or_skip};
 
 use crate::common::{Collect, Running, TIMEOUT, forward, jobs_with};
 
-/// Collects the warnings and errors of all threads. Each test runs in its own process.
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<Vec<u8>>>);
+const IS_CHILD: &str = "EINMAL_TEST_FIRST_RUN";
 
-impl std::io::Write for Warnings {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
+/// Runs the current test again in a child process, to read what the service's own subscriber logs. Returns `false`
+/// in that child.
+fn checked_in_child() -> bool {
+    if std::env::var_os(IS_CHILD).is_some() {
+        return false;
     }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", std::thread::current().name().unwrap()]).env(IS_CHILD, "1").env_remove("RUST_LOG");
+    let output = child.output().unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{log}{}", String::from_utf8_lossy(&output.stdout));
+    let warnings: Vec<_> =
+        log.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR ")).collect();
+    let is_expected = |line: &&str| line.contains("no usable ID") || line.contains("dead letter published");
+    assert!(!warnings.is_empty() && warnings.iter().all(is_expected), "{log}");
+    true
 }
 
 async fn dead_letters(store: &SledStore) -> u64 {
@@ -35,11 +41,6 @@ async fn dead_letters(store: &SledStore) -> u64 {
 /// Sends two payments, a duplicate and a message without an ID through the broker, and consumes them in the same
 /// service.
 async fn first_run<K: Source>(consumer: Consumer<K>, broker: impl Destination) {
-    let warnings = Warnings::default();
-    let writer = warnings.clone();
-    let subscriber =
-        tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(move || writer.clone());
-    let _ = subscriber.with_ansi(false).try_init();
     let (folder, sent) = (tempfile::tempdir().unwrap(), Collect::default());
     let store = store::sled(folder.path()).await.unwrap();
     let produce = async |context: Context| {
@@ -60,12 +61,6 @@ async fn first_run<K: Source>(consumer: Consumer<K>, broker: impl Destination) {
     .await;
     running.stop().await.unwrap();
     assert_eq!(sent.messages().len(), 2);
-    let log = String::from_utf8(warnings.0.lock().unwrap().clone()).unwrap();
-    println!("{log}");
-    assert!(
-        log.lines().all(|line| line.contains("einmal.dead_letter")),
-        "only the dead letter may be logged"
-    );
 }
 
 fn unique_name() -> String {
@@ -75,6 +70,9 @@ fn unique_name() -> String {
 #[tokio::test]
 async fn first_run_on_kafka_stores_its_dead_letter_and_logs_no_other_warning() {
     let Some(brokers) = address_or_skip(Server::Kafka, "first_run_on_kafka") else { return };
+    if checked_in_child() {
+        return;
+    }
     let (name, options) = (unique_name(), AdminOptions::new());
     let admin: AdminClient<_> = ClientConfig::new().set("bootstrap.servers", &brokers).create().unwrap();
     // Kafka's default retention, whatever the test broker's is.
@@ -87,6 +85,9 @@ async fn first_run_on_kafka_stores_its_dead_letter_and_logs_no_other_warning() {
 
 async fn first_run_on_rabbitmq(declares: bool) {
     let Some(url) = address_or_skip(Server::RabbitMq, "first_run_on_rabbitmq") else { return };
+    if checked_in_child() {
+        return;
+    }
     let (name, rabbitmq) = (unique_name(), RabbitMq::from_vars([("AMQP_URL", &url)]).unwrap());
     // The queue must exist before the relay publishes to it.
     let config = amqp::AmqpConfig::builder(&url, &name).declare(amqp::Queues::quorum()).build().unwrap();

@@ -63,9 +63,10 @@ async fn admin_page_is_mounted_behind_its_token() {
     let (ops, address) = listener();
     let service = Service::new(MemoryStore::default()).destination("out", Collect::default());
     let running = Running::start(service.serve_ops(ops).admin("the shop", |admin| admin.token(TOKEN)));
-    assert_ne!(get(address, "/admin/").await.0, 200);
+    assert_ne!(get(address, "/admin/overview").await.0, 200);
     let (status, page) =
-        response(send(address, "GET /admin/", &format!("Authorization: Bearer {TOKEN}\r\n")).await).await;
+        response(send(address, "GET /admin/overview", &format!("Authorization: Bearer {TOKEN}\r\n")).await)
+            .await;
     assert!(status == 200 && page.contains("the shop"), "{page}");
     running.stop().await.unwrap();
 }
