@@ -1,7 +1,12 @@
 //! Einmal's application layer: handlers as async functions with extractors, and a runner for them.
 
 // Handlers
+mod error;
+pub mod extract;
 mod handler;
+pub mod middleware;
+mod route;
+pub mod testing;
 
 // The runner
 mod consumer;
@@ -9,8 +14,14 @@ mod service;
 mod source;
 pub mod store;
 
+pub use bytes::Bytes;
 pub use einmal;
-pub use handler::{IntoHandler, Plain};
+pub use einmal::outbox::{Message, Sender};
+pub use einmal::{Context, Failure, MessageId, Reply};
+pub use error::{HandlerError, ResultExt};
+pub use extract::{Attempt, FromContext, Headers, Json, Prepared, State};
+pub use handler::{HandlerFn, IntoHandler, IntoReply, Plain, handler};
+pub use route::{Router, Unknown};
 
 pub use consumer::Consumer;
 pub use einmal::Policy;

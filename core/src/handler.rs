@@ -1,5 +1,6 @@
 //! The handler traits that users implement, with their result ([`Reply`]) and error ([`Failure`]) types.
 
+pub mod adapt;
 mod batch;
 mod context;
 mod effect;

@@ -70,11 +70,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Idempotent<S, InTx<S, H>> {
     /// When a setting is invalid, or the store does not support it.
     pub fn in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let store = Arc::new(store);
-        let this = Self::from_parts(Arc::clone(&store), InTx { store, handler }, settings)?;
-        if this.flow.policy.shared_tx() > 1 {
-            check_commits_many(this.store(), "shared_tx")?;
-        }
-        Ok(this)
+        Self::checked(Arc::clone(&store), InTx { store, handler }, settings)
     }
 }
 
@@ -95,16 +91,9 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Idempotent<S, BatchedInTx<S, H
     /// # Errors
     /// When a setting is invalid, or the store does not support it.
     pub fn batch_in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        check_commits_many(&store, "batch")?;
         let store = Arc::new(store);
-        Self::from_parts(Arc::clone(&store), BatchedInTx(InTx { store, handler }), settings)
+        Self::checked(Arc::clone(&store), BatchedInTx(InTx { store, handler }), settings)
     }
-}
-
-fn check_commits_many(store: &impl TransactionalStore, field: &'static str) -> Result<(), InvalidSetting> {
-    let problem =
-        format!("needs a store with `commit_many`, and this one ({}) has none", store.capabilities().name);
-    if store.commits_many() { Ok(()) } else { Err(InvalidSetting::new(field, problem)) }
 }
 
 impl<S: DedupStore, H> Idempotent<S, H> {
@@ -127,10 +116,16 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 }
 
 impl<S: DedupStore, H: Run> Idempotent<S, H> {
+    fn checked(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
+        let this = Self::from_parts(store, handler, settings)?;
+        this.handler.check(&this.flow.policy)?;
+        Ok(this)
+    }
+
     /// For adapters that have their own kind of handler.
     #[doc(hidden)]
     pub fn from_run(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        Self::from_parts(Arc::new(store), handler, settings)
+        Self::checked(Arc::new(store), handler, settings)
     }
 
     /// Processes one delivery, and returns whether to settle it with the broker.

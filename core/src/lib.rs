@@ -135,6 +135,9 @@ pub mod json {
     pub use crate::message::payload::{has_mark, hidden_json, read, without_mark};
 }
 
+#[doc(hidden)]
+pub use handler::adapt;
+
 pub use clock::{Clock, SystemClock, Timestamp};
 pub use connect::{Password, Tls};
 pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use super::run::Running;
 use super::{AttemptTimer, Batch, Context, Effect, Effects, Failure, InTx, Reply, Run};
 use crate::claim::Claim;
+use crate::error::InvalidSetting;
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 
@@ -63,6 +64,14 @@ pub trait BatchTxHandler<S: TransactionalStore>: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct Batched<H>(pub(crate) H);
 
+impl<H> Batched<H> {
+    /// Wraps `handler`.
+    #[doc(hidden)]
+    pub const fn new(handler: H) -> Self {
+        Self(handler)
+    }
+}
+
 #[async_trait]
 impl<H: BatchHandler> Run for Batched<H> {
     async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
@@ -82,6 +91,14 @@ impl<H: BatchHandler> Run for Batched<H> {
 /// Adapts a [`BatchTxHandler`] and its store to [`Run`].
 #[derive(Debug)]
 pub struct BatchedInTx<S, H>(pub(crate) InTx<S, H>);
+
+impl<S, H> BatchedInTx<S, H> {
+    /// Binds `handler` to the store of its worker.
+    #[doc(hidden)]
+    pub const fn new(store: Arc<S>, handler: H) -> Self {
+        Self(InTx { store, handler })
+    }
+}
 
 #[async_trait]
 impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
@@ -124,6 +141,10 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
             true => self.0.effects(results, tx),
             false => Effects { is_rolled_back: true, ..Effects::new(results) },
         })
+    }
+
+    fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {
+        self.0.check_commits_many("batch")
     }
 }
 

@@ -111,7 +111,7 @@ impl Context {
     ///
     /// # Errors
     /// Returns a rejection if the payload is not JSON of this type, because a retry would not help. The reason names
-    /// the problem and its location, but none of the content.
+    /// the problem, its location and the field's path, but none of the content.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         let read = crate::message::payload::json(self.0.delivery.json().map(AsRef::as_ref));
         read.map_err(|error| Failure::reject(format!("the payload can't be read: {error}")))
@@ -171,9 +171,21 @@ impl Context {
     /// When the destination is not [declared](crate::Settings::outbox), the message's name was already used in this
     /// run, or the handler has ended.
     pub fn send(&self, message: Message) -> Result<EntryId, SendError> {
+        self.open_sender()?.send(message)
+    }
+
+    /// Returns the sender that [`send`](Context::send) uses, for code that needs nothing else of the context.
+    ///
+    /// # Errors
+    /// When the handler has ended.
+    pub fn sender(&self) -> Result<Sender, SendError> {
+        self.open_sender().cloned()
+    }
+
+    fn open_sender(&self) -> Result<&Sender, SendError> {
         let Inner { delivery, held, outbox, mode, sender, .. } = &*self.0;
         let new = || Some(Sender::from_claim(outbox.clone(), &held.claim, *mode).continuing(delivery));
-        sender.get_or_init(new).as_ref().ok_or(SendError::Closed)?.send(message)
+        sender.get_or_init(new).as_ref().ok_or(SendError::Closed)
     }
 
     /// Spawns `future` once the outcome is durable, for example to send a notification or invalidate a cache.

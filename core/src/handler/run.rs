@@ -12,14 +12,15 @@ use super::effect::{Commit, OpenTransaction};
 use super::{Answers, AttemptTimer, Context, Effect, Failure, Handler, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
-use crate::error::{ErrorChain, StoreError, StoreErrorKind};
+use crate::error::{ErrorChain, InvalidSetting, StoreError, StoreErrorKind};
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 
 /// A shared transaction takes no more messages after this time, because it holds the locks of all of them.
 const MAX_SHARED_TX_TIME: Duration = Duration::from_millis(100);
 
-pub(super) type Running<'a> = BoxFuture<'a, Result<Effect, Failure>>;
+/// The future of one run.
+pub type Running<'a> = BoxFuture<'a, Result<Effect, Failure>>;
 
 /// Any kind of handler, in the form that Einmal runs. It is implemented for you; implement [`Handler`] or
 /// [`TxHandler`] instead.
@@ -54,6 +55,12 @@ pub trait Run: Send + Sync + 'static {
     fn commits_on_server(&self) -> bool {
         false
     }
+
+    /// Checks that the handler can run with its store under this policy.
+    #[doc(hidden)]
+    fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {
+        Ok(())
+    }
 }
 
 /// A batch of at least two messages.
@@ -66,6 +73,14 @@ pub struct Batch<'a> {
     pub(crate) in_order: bool,
     pub(crate) clock: &'a dyn Clock,
     pub(crate) time_limit: &'a AttemptTimer<'a>,
+}
+
+impl<'a> Batch<'a> {
+    /// Returns the contexts of the batch's messages.
+    #[must_use]
+    pub const fn contexts(&self) -> &'a [Context] {
+        self.contexts
+    }
 }
 
 /// The output of one run of a batch.
@@ -99,6 +114,24 @@ pub struct InTx<S, H> {
 }
 
 impl<S: TransactionalStore, H> InTx<S, H> {
+    /// Binds `handler` to the store of its worker.
+    #[doc(hidden)]
+    pub const fn new(store: Arc<S>, handler: H) -> Self {
+        Self { store, handler }
+    }
+
+    /// Checks that the store can commit several outcomes in one transaction, as the setting `field` requires.
+    pub(super) fn check_commits_many(&self, field: &'static str) -> Result<(), InvalidSetting> {
+        if self.store.commits_many() {
+            return Ok(());
+        }
+        let name = self.store.capabilities().name;
+        Err(InvalidSetting::new(
+            field,
+            format!("needs a store with `commit_many`, and this one ({name}) has none"),
+        ))
+    }
+
     /// Begins the batch's transaction. If that fails, every message gets the error, because bisecting the batch would
     /// not help.
     pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<S::Tx, Effects> {
@@ -191,5 +224,9 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
 
     fn commits_on_server(&self) -> bool {
         self.store.commits_many() && self.store.capabilities().shared
+    }
+
+    fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {
+        if policy.shared_tx() > 1 { self.check_commits_many("shared_tx") } else { Ok(()) }
     }
 }

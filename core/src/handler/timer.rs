@@ -9,8 +9,8 @@ use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, timeout_error};
 use crate::store::transactional::TransactionalStore;
 
-/// The timer of one run. It restarts when the handler gets its transaction, because waiting for a connection is not
-/// the message's fault.
+/// The timer of one run. It pauses while the handler waits for its transaction, because waiting for a connection
+/// is not the message's fault.
 #[derive(Debug)]
 pub struct AttemptTimer<'a> {
     clock: &'a dyn Clock,
@@ -32,7 +32,8 @@ impl<'a> AttemptTimer<'a> {
     }
 
     /// Returns a timer that never expires.
-    pub(super) const fn none() -> Self {
+    #[must_use]
+    pub const fn none() -> Self {
         Self::new(&SystemClock, Duration::MAX, Duration::ZERO)
     }
 
@@ -45,17 +46,18 @@ impl<'a> AttemptTimer<'a> {
         }
     }
 
-    /// Begins a transaction for `claim`, and restarts the timer afterwards.
+    /// Begins a transaction for `claim`, and pauses the timer meanwhile.
     pub(super) async fn begin<S: TransactionalStore>(
         &self,
         store: &S,
         claim: &Claim,
     ) -> Result<S::Tx, StoreError> {
-        *self.started_at() = None;
+        let started_at = self.started_at().take();
+        let elapsed = started_at.map_or(Duration::ZERO, |at| self.clock.monotonic().saturating_sub(at));
         let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
         let deadline = self.limit.max(claim.rules.lease);
         let begun = timeout(self.clock, deadline, store.begin_for(claim, self.limit)).await;
-        *self.started_at() = Some(self.clock.monotonic());
+        *self.started_at() = Some(self.clock.monotonic().saturating_sub(elapsed));
         begun.unwrap_or_else(|| Err(timeout_error(deadline)))
     }
 

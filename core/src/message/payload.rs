@@ -1,6 +1,8 @@
 //! Parses payloads as JSON, and diagnoses payloads that are not JSON. The diagnoses never include the payload's
 //! content.
 
+mod path;
+
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
@@ -40,7 +42,10 @@ pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, Str
         Some(encoding) => format!("it {encoding}"),
         None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
         None => {
-            format!("{}, at line {} column {}", describe_error(payload, &error), error.line(), error.column())
+            let (problem, line, column) = (describe_error(payload, &error), error.line(), error.column());
+            let path = error.is_data().then(|| path::find::<T>(payload, &error)).flatten();
+            let path = path.map(|path| format!(", in `{path}`")).unwrap_or_default();
+            format!("{problem}, at line {line} column {column}{path}")
         }
     })
 }

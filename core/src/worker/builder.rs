@@ -272,7 +272,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// For adapters that have their own kind of handler.
     #[doc(hidden)]
     pub fn build_run<S: DedupStore, H: Run>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
-        self.join(|settings| Idempotent::from_parts(std::sync::Arc::new(store), handler, settings))
+        self.join(|settings| Idempotent::from_run(store, handler, settings))
     }
 
     fn join<S: DedupStore, H: Run>(

@@ -1,0 +1,161 @@
+//! Extractors, the arguments of a [handler function](crate::handler).
+//!
+//! | argument | provides |
+//! |---|---|
+//! | [`Json<T>`] | The payload, deserialized. |
+//! | [`Bytes`] | The raw payload, which is empty for a tombstone. |
+//! | [`State<T>`] | A clone of the value passed to [`with_state`](crate::HandlerFn::with_state). |
+//! | [`MessageId`] | The ID by which duplicates are recognized. |
+//! | [`Headers`] | The message's headers. |
+//! | [`Attempt`] | The number of this attempt. |
+//! | [`Sender`] | The outbox. |
+//! | [`Context`] | All of the above, and more. |
+//!
+//! Implement [`FromContext`] to write your own.
+
+use bytes::Bytes;
+use einmal::outbox::Sender;
+use einmal::{Context, Delivery, Failure, Header, MessageId};
+use serde::de::DeserializeOwned;
+
+/// An extractor: a value that is taken from the message, or from the handler's state of type `S`.
+///
+/// Extractors are synchronous, because they can run while a transaction is open. Make slow calls in a
+/// [step before the transaction](crate::HandlerFn::prepare).
+///
+/// ```
+/// use einmal_app::{Context, Failure, FromContext, Headers};
+///
+/// struct Tenant(String);
+///
+/// impl<S> FromContext<S> for Tenant {
+///     fn from_context(context: &Context, state: &S) -> Result<Self, Failure> {
+///         let headers = Headers::from_context(context, state)?;
+///         let tenant = headers.get("tenant").ok_or_else(|| Failure::reject("the header `tenant` is missing"))?;
+///         Ok(Self(tenant.to_owned()))
+///     }
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an extractor",
+    note = "use `Json<T>` for the payload and `State<T>` for shared state, or implement `FromContext`"
+)]
+pub trait FromContext<S>: Sized + Send + 'static {
+    /// Extracts the value.
+    ///
+    /// # Errors
+    /// The failure ends the attempt, and the handler is not called. Return [`Failure::reject`] if a retry would not
+    /// help.
+    fn from_context(context: &Context, state: &S) -> Result<Self, Failure>;
+}
+
+/// The payload, deserialized from JSON. As a handler's result, the value is stored as JSON for duplicates.
+///
+/// A payload that is not JSON of type `T` is dead-lettered immediately. The reason has the path of the faulty field,
+/// but none of the content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Json<T>(pub T);
+
+impl<S, T: DeserializeOwned + Send + 'static> FromContext<S> for Json<T> {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        context.json().map(Self)
+    }
+}
+
+/// The value passed to [`with_state`](crate::HandlerFn::with_state). It is cloned for every message, so put large
+/// state in an `Arc`.
+#[derive(Clone, Copy, Debug)]
+pub struct State<T>(pub T);
+
+impl<T: Clone + Send + 'static> FromContext<T> for State<T> {
+    fn from_context(_: &Context, state: &T) -> Result<Self, Failure> {
+        Ok(Self(state.clone()))
+    }
+}
+
+/// The result of the [step before the transaction](crate::HandlerFn::prepare). It must be the first argument.
+#[derive(Clone, Copy, Debug)]
+pub struct Prepared<T>(pub T);
+
+/// The number of this attempt, starting at 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Attempt(pub u32);
+
+impl<S> FromContext<S> for Attempt {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        Ok(Self(context.attempt()))
+    }
+}
+
+/// The message's headers. Names are case-insensitive, and if a name occurs several times, the last one counts.
+#[derive(Clone, Debug)]
+pub struct Headers(Delivery);
+
+impl Headers {
+    /// Returns the value of the header `name`, or `None` if it is missing or not UTF-8.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&str> {
+        std::str::from_utf8(self.bytes(name)?).ok()
+    }
+
+    /// Returns the raw value of the header `name`.
+    #[must_use]
+    pub fn bytes(&self, name: &str) -> Option<&Bytes> {
+        last_header(&self.0, name)
+    }
+
+    /// Returns all headers, in order.
+    #[must_use]
+    pub fn all(&self) -> &[Header] {
+        self.0.headers()
+    }
+}
+
+pub(crate) fn last_header<'a>(delivery: &'a Delivery, name: &str) -> Option<&'a Bytes> {
+    delivery.headers().iter().rfind(|(other, _)| other.eq_ignore_ascii_case(name))?.1.as_ref()
+}
+
+impl<S> FromContext<S> for Headers {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        Ok(Self(context.delivery().clone()))
+    }
+}
+
+impl<S> FromContext<S> for Bytes {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        Ok(context.delivery().payload().cloned().unwrap_or_default())
+    }
+}
+
+impl<S> FromContext<S> for MessageId {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        Ok(context.key().id().clone())
+    }
+}
+
+impl<S> FromContext<S> for Sender {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        Ok(context.sender()?)
+    }
+}
+
+impl<S> FromContext<S> for Context {
+    fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
+        Ok(context.clone())
+    }
+}
+
+macro_rules! tuple {
+    ($($name:ident)*) => {
+        /// Combines extractors, for example for the elements of a batch.
+        impl<S, $($name: FromContext<S>),*> FromContext<S> for ($($name,)*) {
+            fn from_context(context: &Context, state: &S) -> Result<Self, Failure> {
+                Ok(($($name::from_context(context, state)?,)*))
+            }
+        }
+    };
+}
+
+tuple!(A B);
+tuple!(A B C);
+tuple!(A B C D);

@@ -1,0 +1,328 @@
+//! [`Router`], which chooses a handler by the type of each message.
+
+mod selector;
+
+use std::error::Error;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use einmal::adapt::{AttemptTimer, Running};
+use einmal::claim::Claim;
+use einmal::{
+    Context, DedupStore, Effect, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore,
+    TxHandler,
+};
+
+use self::selector::Selector;
+use crate::error::Classifier;
+use crate::handler::{Classify, IntoHandler};
+use crate::middleware::{Layered, Next};
+
+/// Chooses a handler by the type of each message: its topic, a header, its CloudEvents type, or a JSON field.
+///
+/// A router must end with [`unknown`](Router::unknown) or [`fallback`](Router::fallback), which decide about messages
+/// whose type is missing or has no route.
+///
+/// ```
+/// use einmal_app::{Json, Router, Unknown, handler};
+///
+/// async fn placed(Json(order): Json<serde_json::Value>) {}
+/// async fn cancelled(Json(order): Json<serde_json::Value>) {}
+///
+/// let orders = Router::by_json_field("/type")
+///     .route("order.placed", handler(placed))
+///     .route("order.cancelled", handler(cancelled))
+///     .unknown(Unknown::Skip);
+/// # einmal_app::testing::Harness::new(orders);
+/// ```
+///
+/// Each route has its own state. Plain and transactional routes can be mixed, and in a `Service` only the
+/// transactional routes begin a transaction. Messages are routed one at a time, so a router forms no batches and
+/// shares no transactions. All routes share the worker's scope, so message IDs must be unique across types.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
+    selector: Selector,
+    /// The types of the routes, in the order in which they were added.
+    types: Vec<String>,
+    routes: Routes,
+    fallback: Fallback,
+}
+
+/// What happens to a message whose type is missing or has no route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Unknown {
+    /// Settles the message without storing an outcome.
+    Skip,
+    /// Retries the message, because a newer version of the program may know its type. Each try counts as an attempt,
+    /// and the message is dead-lettered after the last one.
+    Retry,
+    /// Dead-letters the message immediately.
+    DeadLetter,
+}
+
+/// The start of a list of routes.
+#[derive(Clone, Debug)]
+pub struct NoRoutes;
+
+/// A list of routes: the earlier ones, and the handler of the route with this index. The list is a nested type, so
+/// that a router implements exactly the handler traits that all of its routes implement.
+#[derive(Clone, Debug)]
+pub struct Route<Earlier, H>(Earlier, usize, H);
+
+/// The fallback of a router that is not complete yet. Its name appears in the compiler's error.
+#[derive(Clone, Debug)]
+pub struct NeedsUnknownOrFallback;
+
+/// The fallback that [`Router::unknown`] sets.
+#[derive(Clone, Debug)]
+pub struct OnUnknown(Unknown, Selector);
+
+impl Router {
+    const fn new(selector: Selector) -> Self {
+        Self { selector, types: Vec::new(), routes: NoRoutes, fallback: NeedsUnknownOrFallback }
+    }
+
+    /// Routes by the name of the Kafka topic, or of the queue.
+    pub const fn by_topic() -> Self {
+        Self::new(Selector::Topic)
+    }
+
+    /// Routes by the last header with this name, which is case-insensitive.
+    pub fn by_header(name: impl Into<String>) -> Self {
+        Self::new(Selector::Header(name.into()))
+    }
+
+    /// Routes by the CloudEvents attribute `type`, in binary or structured mode. In structured mode, a route's
+    /// payload is the whole event.
+    pub const fn by_cloud_event_type() -> Self {
+        Self::new(Selector::CloudEventType)
+    }
+
+    /// Routes by a string, number or boolean in the JSON payload. `field` is a JSON pointer such as `/event/type`, or
+    /// the name of a top-level field. A payload that is not JSON is dead-lettered.
+    pub fn by_json_field(field: impl Into<String>) -> Self {
+        Self::new(Selector::JsonField(field.into()))
+    }
+}
+
+impl<Routes> Router<Routes> {
+    /// Sends messages of this type to `handler`. A `Service` refuses to start if a type has two routes.
+    pub fn route<H>(self, message_type: impl Into<String>, handler: H) -> Router<Route<Routes, H>> {
+        let Self { selector, mut types, routes, fallback } = self;
+        let routes = Route(routes, types.len(), handler);
+        types.push(message_type.into());
+        Router { selector, types, routes, fallback }
+    }
+
+    /// Sends all other messages to `handler`, which can be another router.
+    pub fn fallback<H>(self, handler: H) -> Router<Routes, H> {
+        Router { selector: self.selector, types: self.types, routes: self.routes, fallback: handler }
+    }
+
+    /// Skips, retries or dead-letters all other messages.
+    pub fn unknown(self, unknown: Unknown) -> Router<Routes, OnUnknown> {
+        let fallback = OnUnknown(unknown, self.selector.clone());
+        self.fallback(fallback)
+    }
+}
+
+impl<Routes, Fallback> Router<Routes, Fallback> {
+    /// Adds a [classifier](crate::HandlerFn::classify) to every route and the fallback, after their own. Call this
+    /// when the router is complete.
+    pub fn classify(
+        mut self,
+        classifier: impl Fn(&(dyn Error + 'static)) -> Option<Failure> + Send + Sync + 'static,
+    ) -> Self
+    where
+        Self: Classify,
+    {
+        self.add_classifier(&(Arc::new(classifier) as Classifier));
+        self
+    }
+
+    /// Wraps the complete router in a `tower` layer. See [`middleware`](crate::middleware).
+    pub fn layer<L: tower_layer::Layer<Next>>(self, layer: L) -> Layered<Self, L::Service> {
+        Layered::new(self, &layer)
+    }
+
+    /// Returns the index of the message's route.
+    fn select(&self, context: &Context) -> Result<Option<usize>, Failure> {
+        let message_type = self.selector.read(context)?;
+        Ok(message_type.and_then(|found| self.types.iter().position(|known| *known == found)))
+    }
+}
+
+#[async_trait]
+impl Handler for OnUnknown {
+    async fn handle(&self, _: Context) -> Result<Reply, Failure> {
+        // The type itself is not shown, because it is part of the message's content.
+        let reason = || format!("no route matches {}: add a route or a fallback", self.1);
+        Err(match self.0 {
+            Unknown::Skip => Failure::ignore(),
+            Unknown::Retry => Failure::retry(reason()),
+            Unknown::DeadLetter => Failure::reject(reason()),
+        })
+    }
+}
+
+#[async_trait]
+impl<S: TransactionalStore> TxHandler<S> for OnUnknown {
+    async fn handle(&self, context: Context, _: &mut S::Tx) -> Result<Reply, Failure> {
+        Handler::handle(self, context).await
+    }
+}
+
+impl<S: DedupStore> IntoHandler<S> for OnUnknown {
+    type Run = Self;
+
+    fn into_run(self, _: &S) -> Self {
+        self
+    }
+}
+
+impl Classify for OnUnknown {
+    fn add_classifier(&mut self, _: &Classifier) {}
+}
+
+impl Classify for NoRoutes {
+    fn add_classifier(&mut self, _: &Classifier) {}
+}
+
+impl<Earlier: Classify, H: Classify> Classify for Route<Earlier, H> {
+    fn add_classifier(&mut self, classifier: &Classifier) {
+        self.0.add_classifier(classifier);
+        self.2.add_classifier(classifier);
+    }
+}
+
+impl<Routes: Classify, Fallback: Classify> Classify for Router<Routes, Fallback> {
+    fn add_classifier(&mut self, classifier: &Classifier) {
+        self.routes.add_classifier(classifier);
+        self.fallback.add_classifier(classifier);
+    }
+}
+
+/// A list of routes that are all plain handlers.
+pub trait PlainRoutes: Send + Sync + 'static {
+    /// Returns the route with this index.
+    fn get(&self, index: usize) -> Option<&dyn Handler>;
+}
+
+impl PlainRoutes for NoRoutes {
+    fn get(&self, _: usize) -> Option<&dyn Handler> {
+        None
+    }
+}
+
+impl<Earlier: PlainRoutes, H: Handler> PlainRoutes for Route<Earlier, H> {
+    fn get(&self, index: usize) -> Option<&dyn Handler> {
+        if index == self.1 { Some(&self.2) } else { self.0.get(index) }
+    }
+}
+
+#[async_trait]
+impl<Routes: PlainRoutes, Fallback: Handler> Handler for Router<Routes, Fallback> {
+    async fn handle(&self, context: Context) -> Result<Reply, Failure> {
+        let route = self.select(&context)?.and_then(|index| self.routes.get(index));
+        route.unwrap_or(&self.fallback).handle(context).await
+    }
+}
+
+/// A list of routes that can all run in a transaction of `S`.
+pub trait TxRoutes<S: TransactionalStore>: Send + Sync + 'static {
+    /// Returns the route with this index.
+    fn get(&self, index: usize) -> Option<&dyn TxHandler<S>>;
+}
+
+impl<S: TransactionalStore> TxRoutes<S> for NoRoutes {
+    fn get(&self, _: usize) -> Option<&dyn TxHandler<S>> {
+        None
+    }
+}
+
+impl<S: TransactionalStore, Earlier: TxRoutes<S>, H: TxHandler<S>> TxRoutes<S> for Route<Earlier, H> {
+    fn get(&self, index: usize) -> Option<&dyn TxHandler<S>> {
+        if index == self.1 { Some(&self.2) } else { self.0.get(index) }
+    }
+}
+
+#[async_trait]
+impl<S: TransactionalStore, Routes: TxRoutes<S>, Fallback: TxHandler<S>> TxHandler<S>
+    for Router<Routes, Fallback>
+{
+    async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure> {
+        let route = self.select(&context)?.and_then(|index| self.routes.get(index));
+        route.unwrap_or(&self.fallback).handle(context, tx).await
+    }
+}
+
+/// A list of routes of any kind that can run on `S`.
+pub trait IntoRoutes<S>: Send + 'static {
+    /// Binds every route to `store`, and returns them in the order of their indexes.
+    fn into_runs(self, store: &S) -> Vec<Box<dyn Run>>;
+}
+
+impl<S> IntoRoutes<S> for NoRoutes {
+    fn into_runs(self, _: &S) -> Vec<Box<dyn Run>> {
+        Vec::new()
+    }
+}
+
+impl<S: DedupStore, Earlier: IntoRoutes<S>, H: IntoHandler<S>> IntoRoutes<S> for Route<Earlier, H> {
+    fn into_runs(self, store: &S) -> Vec<Box<dyn Run>> {
+        let mut runs = self.0.into_runs(store);
+        runs.push(Box::new(self.2.into_run(store)));
+        runs
+    }
+}
+
+impl<S: DedupStore, Routes: IntoRoutes<S>, Fallback: IntoHandler<S>> IntoHandler<S>
+    for Router<Routes, Fallback>
+{
+    type Run = RouterRun;
+
+    fn into_run(self, store: &S) -> RouterRun {
+        let (routes, fallback) = (self.routes.into_runs(store), Box::new(self.fallback.into_run(store)));
+        RouterRun(Router { selector: self.selector, types: self.types, routes, fallback })
+    }
+}
+
+/// Adapts a [`Router`] to [`Run`].
+#[allow(missing_debug_implementations, reason = "nobody outside can name it")]
+pub struct RouterRun(Router<Vec<Box<dyn Run>>, Box<dyn Run>>);
+
+#[async_trait]
+impl Run for RouterRun {
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
+        self.run_within(context, claim, &AttemptTimer::none()).await
+    }
+
+    fn run_within<'a>(
+        &'a self,
+        context: Context,
+        claim: &'a Claim,
+        timer: &'a AttemptTimer<'a>,
+    ) -> Running<'a> {
+        Box::pin(async move {
+            let route = self.0.select(&context)?.and_then(|index| self.0.routes.get(index));
+            route.unwrap_or(&self.0.fallback).run_within(context, claim, timer).await
+        })
+    }
+
+    fn commits_on_server(&self) -> bool {
+        !self.0.routes.is_empty() && self.0.routes.iter().all(|route| route.commits_on_server())
+    }
+
+    fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {
+        let mut seen = std::collections::BTreeSet::new();
+        if let Some(twice) = self.0.types.iter().find(|&message_type| !seen.insert(message_type)) {
+            return Err(InvalidSetting::new(
+                "route",
+                format!("is set twice for {twice:?}: remove one of them"),
+            ));
+        }
+        self.0.routes.iter().chain([&self.0.fallback]).try_for_each(|route| route.check(policy))
+    }
+}

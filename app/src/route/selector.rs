@@ -1,0 +1,64 @@
+//! Reads the type of a message, by which it is routed.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use einmal::{Context, Failure};
+use serde_json::Value;
+
+use crate::extract::last_header;
+
+/// The attribute `type` in the Kafka, HTTP and AMQP bindings of CloudEvents.
+const TYPE_HEADERS: [&str; 4] = ["ce_type", "ce-type", "cloudEvents:type", "cloudEvents_type"];
+const STRUCTURED_MODE: &str = "application/cloudevents";
+
+/// Where the type of a message is found.
+#[derive(Clone, Debug)]
+pub(super) enum Selector {
+    Topic,
+    Header(String),
+    CloudEventType,
+    JsonField(String),
+}
+
+impl Selector {
+    /// Returns the message's type, or `None` if it has none.
+    pub(super) fn read<'a>(&self, context: &'a Context) -> Result<Option<Cow<'a, str>>, Failure> {
+        let header = |name: &str| std::str::from_utf8(last_header(context.delivery(), name)?).ok();
+        let is_structured = || {
+            let start =
+                header("content-type").and_then(|value| value.trim_start().get(..STRUCTURED_MODE.len()));
+            start.is_some_and(|start| start.eq_ignore_ascii_case(STRUCTURED_MODE))
+        };
+        Ok(match self {
+            Self::Topic => Some(Cow::Borrowed(context.delivery().position().source())),
+            Self::Header(name) => header(name).map(Cow::Borrowed),
+            Self::CloudEventType if is_structured() => json_field(context, "type")?.map(Cow::Owned),
+            Self::CloudEventType => TYPE_HEADERS.into_iter().find_map(header).map(Cow::Borrowed),
+            Self::JsonField(field) => json_field(context, field)?.map(Cow::Owned),
+        })
+    }
+}
+
+fn json_field(context: &Context, field: &str) -> Result<Option<String>, Failure> {
+    if context.delivery().payload().is_none() {
+        return Ok(None);
+    }
+    let payload: Value = context.json()?;
+    Ok(match if field.starts_with('/') { payload.pointer(field) } else { payload.get(field) } {
+        Some(Value::String(text)) => Some(text.clone()),
+        Some(value @ (Value::Number(_) | Value::Bool(_))) => Some(value.to_string()),
+        _ => None,
+    })
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Topic => f.write_str("the message's topic or queue"),
+            Self::Header(name) => write!(f, "the header `{name}`"),
+            Self::CloudEventType => f.write_str("the CloudEvents type"),
+            Self::JsonField(field) => write!(f, "the JSON field `{field}`"),
+        }
+    }
+}

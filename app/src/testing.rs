@@ -1,0 +1,201 @@
+//! [`Harness`], which tests a handler without a broker.
+//!
+//! ```
+//! use einmal_app::testing::{Harness, Outcome};
+//! use einmal_app::{Json, Message, Sender, handler};
+//!
+//! async fn charge(Json(cents): Json<i64>, out: Sender) -> anyhow::Result<()> {
+//!     out.send(Message::to("receipts").json(&cents)?)?;
+//!     Ok(())
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() {
+//! let test = Harness::new(handler(charge)).destination("receipts");
+//! assert_eq!(test.deliver("p1", &100).await, Outcome::Handled);
+//! assert_eq!(test.deliver("p1", &100).await, Outcome::Duplicate);
+//! assert_eq!(test.sent::<i64>("receipts").await, [100]);
+//! # }
+//! ```
+#![allow(clippy::panic, reason = "a test fails by panicking")]
+
+use std::fmt;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::outbox::Outbox;
+use einmal::relay::Outgoing;
+use einmal::store::queue::{ListKind, QueueName};
+use einmal::{
+    Backoff, DeadLetter, DeadLetterError, DeadLetters, DedupStore, Delivery, Disposition, Idempotent, Later,
+    MemoryStore, Policy, Position, Run, Scope, Settings, Settled,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio_util::sync::CancellationToken;
+
+use crate::handler::IntoHandler;
+
+const BACKOFF: Duration = Duration::from_millis(1);
+
+/// What became of one delivery.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Outcome {
+    /// The handler succeeded, and its outcome is stored.
+    Handled,
+    /// The handler did not run, because the message was handled or dead-lettered before.
+    Duplicate,
+    /// The message was skipped without an outcome.
+    Skipped,
+    /// The handler failed, and an attempt was counted. Deliver the message again for the next attempt.
+    Retry,
+    /// The message has to wait, and no attempt was counted: it snoozed, a dependency is unavailable, or its retry is
+    /// not due yet.
+    Postponed,
+    /// The message was dead-lettered. [`Harness::dead_letters`] has the reason.
+    DeadLettered,
+    /// The store failed with this error, and no attempt was counted.
+    Unsettled(String),
+}
+
+/// Delivers messages to a handler through the same claims, retries, transactions and outbox as a worker.
+///
+/// There is no backoff between attempts. A batch handler receives one message at a time. Every method panics if the
+/// settings are invalid or the store can't be read.
+#[must_use]
+pub struct Harness<S, R> {
+    store: S,
+    settings: Settings,
+    destinations: Vec<String>,
+    dead_letters: Recorded,
+    /// The handler, until the first delivery has fixed the settings.
+    handler: Mutex<Option<R>>,
+    idempotent: OnceLock<Idempotent<S, R>>,
+}
+
+impl<R: Run> Harness<MemoryStore, R> {
+    /// Runs a handler that needs no transaction on a new in-memory store.
+    pub fn new(handler: impl IntoHandler<MemoryStore, Run = R>) -> Self {
+        Self::with_store(MemoryStore::default(), handler)
+    }
+}
+
+impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
+    /// Runs a handler on `store`, in the scope `test`. Use an empty store, such as sled in a temporary directory.
+    pub fn with_store(store: S, handler: impl IntoHandler<S, Run = R>) -> Self {
+        let backoff = Backoff { initial: BACKOFF, factor: 1.0, max: BACKOFF };
+        let policy = or_panic(Policy::builder().backoff(backoff).build());
+        Self {
+            handler: Mutex::new(Some(handler.into_run(&store))),
+            store,
+            settings: Settings::new(or_panic(Scope::new("test"))).policy(policy),
+            destinations: Vec::new(),
+            dead_letters: Recorded::default(),
+            idempotent: OnceLock::new(),
+        }
+    }
+
+    /// Declares a destination that the handler sends to. Call this before the first delivery.
+    pub fn destination(mut self, name: impl Into<String>) -> Self {
+        self.destinations.push(name.into());
+        self
+    }
+
+    /// Changes the settings, such as the policy or the source of message IDs. Call this before the first delivery.
+    pub fn settings(mut self, change: impl FnOnce(Settings) -> Settings) -> Self {
+        self.settings = change(self.settings);
+        self
+    }
+
+    /// Returns the store, for reading what a transactional handler wrote.
+    #[must_use]
+    pub fn store(&self) -> &S {
+        &self.store
+    }
+
+    /// Delivers `payload` as JSON from the queue `test`, with `id` in the header `message-id`.
+    pub async fn deliver(&self, id: &str, payload: &(impl Serialize + ?Sized)) -> Outcome {
+        let payload = or_panic(serde_json::to_vec(payload));
+        let delivery = Delivery::new(Position::in_queue("test"), Some(payload.into()));
+        self.process(&delivery.with_headers(vec![("message-id".into(), Some(id.to_owned().into()))])).await
+    }
+
+    /// Delivers a message with any topic, headers and payload.
+    pub async fn process(&self, delivery: &Delivery) -> Outcome {
+        match self.idempotent().process(delivery, &CancellationToken::new()).await {
+            Disposition::Settle(Settled::Duplicate(_) | Settled::FailedBefore(_)) => Outcome::Duplicate,
+            Disposition::Settle(Settled::DeadLettered { .. }) => Outcome::DeadLettered,
+            Disposition::Settle(Settled::Ignored) => Outcome::Skipped,
+            Disposition::Settle(_) => Outcome::Handled,
+            Disposition::Later { why: Later::Failed, .. } => {
+                // Stores count in whole milliseconds, so the next attempt is due after twice the backoff.
+                tokio::time::sleep(2 * BACKOFF).await;
+                Outcome::Retry
+            }
+            Disposition::Later { .. } => Outcome::Postponed,
+            Disposition::Unsettled(cause) => Outcome::Unsettled(cause.to_string()),
+        }
+    }
+
+    /// Returns the JSON payloads that are stored for `destination`.
+    pub async fn sent<T: DeserializeOwned>(&self, destination: &str) -> Vec<T> {
+        let parse = |message: &Outgoing| serde_json::from_slice(message.payload().map_or(&[], |bytes| bytes));
+        self.sent_messages(destination).await.iter().map(parse).map(or_panic).collect()
+    }
+
+    /// Returns the messages that are stored for `destination`, with their keys and headers.
+    pub async fn sent_messages(&self, destination: &str) -> Vec<Outgoing> {
+        let queue = or_panic(self.store.queue().ok_or("the store has no outbox"));
+        let (name, mut entries, mut after) = (or_panic(QueueName::new(destination)), Vec::new(), None);
+        loop {
+            let page = or_panic(queue.list(&name, ListKind::Waiting, after, 100).await);
+            entries.extend(page.entries);
+            after = page.next;
+            if after.is_none() {
+                entries.sort_by_key(|entry| entry.number);
+                return entries.iter().filter_map(Outgoing::from_listed).collect();
+            }
+        }
+    }
+
+    /// Returns the dead letters so far, each with its reason and the handler's last error.
+    #[must_use]
+    pub fn dead_letters(&self) -> Vec<DeadLetter> {
+        self.dead_letters.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn idempotent(&self) -> &Idempotent<S, R> {
+        self.idempotent.get_or_init(|| {
+            let mut settings = self.settings.clone().dead_letters(self.dead_letters.clone());
+            if !self.destinations.is_empty() {
+                settings = settings.outbox(Outbox::new(&self.destinations));
+            }
+            let handler = self.handler.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let handler = or_panic(handler.ok_or("its settings are invalid"));
+            or_panic(Idempotent::from_run(self.store.clone(), handler, settings))
+        })
+    }
+}
+
+impl<S, R> fmt::Debug for Harness<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Harness").field("destinations", &self.destinations).finish_non_exhaustive()
+    }
+}
+
+fn or_panic<T>(result: Result<T, impl fmt::Display>) -> T {
+    result.unwrap_or_else(|error| panic!("the test harness failed: {error}"))
+}
+
+#[derive(Clone, Debug, Default)]
+struct Recorded(Arc<Mutex<Vec<DeadLetter>>>);
+
+#[async_trait]
+impl DeadLetters for Recorded {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(dead_letter);
+        Ok(())
+    }
+}

@@ -1,0 +1,42 @@
+//! For `einmal-app`: what is needed to build other kinds of handlers on top of [`Run`](super::Run).
+
+use std::error::Error;
+
+use super::Failure;
+pub use super::run::{Batch, Effects, Running};
+pub use super::timer::AttemptTimer;
+
+/// An error that a handler function can return. This trait lives here because only the crate that defines
+/// [`Failure`] can rely on it not being an `Error`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` can't be the error of a handler",
+    note = "use `anyhow::Error`, `Box<dyn Error + Send + Sync>`, `Failure`, or any `Error + Send + Sync`"
+)]
+pub trait AnyError: 'static {
+    /// Converts the error into a failure that is retried, unless it is a failure already.
+    fn into_failure(self) -> Failure;
+}
+
+#[diagnostic::do_not_recommend]
+impl<E: Into<Box<dyn Error + Send + Sync>> + 'static> AnyError for E {
+    fn into_failure(self) -> Failure {
+        Failure::retry(self)
+    }
+}
+
+impl AnyError for Failure {
+    fn into_failure(self) -> Failure {
+        self
+    }
+}
+
+/// Returns a failure that has the same effect on the message as `failure`, but no error.
+#[must_use]
+pub fn without_error(failure: &Failure) -> Failure {
+    Failure::from_kind(failure.kind.clone())
+}
+
+/// Removes the error from `failure` and returns it.
+pub fn take_error(failure: &mut Failure) -> Option<Box<dyn Error + Send + Sync>> {
+    failure.source.take()
+}
