@@ -301,7 +301,8 @@ impl PolicyBuilder {
     /// [unavailable](crate::Failure::unavailable) dependency, from 1 s to 10 years. The default is 24 h. If an older
     /// message fails in one of these ways, it is dead-lettered with the reason `parked`.
     ///
-    /// The age counts from the message's first claim in the store, so it survives restarts.
+    /// The age counts from the message's first claim in the store, so it survives restarts. A job's age counts from the
+    /// time at which it became due. In [`Observe` and `Off`](crate::Mode), nothing is dead-lettered.
     pub const fn max_age(mut self, max_age: Duration) -> Self {
         self.0.max_age = max_age;
         self

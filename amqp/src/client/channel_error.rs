@@ -23,7 +23,7 @@ pub(crate) enum ChannelError {
     UnexpectedTag,
     #[error("the prefetch can be increased again")]
     PrefetchIncreased,
-    #[error("the store is unavailable")]
+    #[error("the store is unavailable, or the worker is paused")]
     Paused,
     #[error("the channel was closed while it had no consumer")]
     Closed,

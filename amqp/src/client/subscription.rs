@@ -1,6 +1,6 @@
-//! Subscribes to the queue only while the store is available. A quorum queue counts every delivery against its
-//! delivery limit, even if no handler can run. The exceptions are queues that lose messages without a consumer: see
-//! [`SubscriptionRule`].
+//! Subscribes to the queue only while the store is available and the worker is not paused. A quorum queue counts every
+//! delivery against its delivery limit, even if no handler can run. The exceptions are queues that lose messages
+//! without a consumer: see [`SubscriptionRule`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +11,7 @@ use lapin::options::{BasicCancelOptions, BasicConsumeOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Consumer};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::client::channel::{CONSUMER_ISSUE, ConsumerState};
 use crate::client::channel_error::{ChannelError, PRIORITY_ARGUMENT};
@@ -92,13 +92,16 @@ impl ConsumerState {
         let (queue, mut was_unavailable) = (self.config.queue(), false);
         // The queue was inspected when the channel was opened, but may be replaced while it has no consumer.
         let mut is_inspected = true;
+        let mut paused_since = None;
         loop {
             let outage = self.store_outage().await;
+            paused_since = self.is_worker_paused().then(|| paused_since.unwrap_or_else(Instant::now));
             let step = match (&outage, subscription.tag()) {
                 _ if self.stopping.intake.is_cancelled() => Ok(()),
+                _ if self.must_return_deliveries(subscription, paused_since) => Err(ChannelError::Paused),
                 // Each consumer has its own prefetch, so this check limits how many messages repeated outages can
                 // accumulate.
-                (None, None) if subscription.has_capacity() => {
+                (None, None) if subscription.has_capacity() && paused_since.is_none() => {
                     if !is_inspected && let Err(channel_error) = Box::pin(self.inspect(channel)).await {
                         return channel_error;
                     }
@@ -128,8 +131,23 @@ impl ConsumerState {
                 None => self.health.clear(CONSUMER_ISSUE),
             }
             was_unavailable = outage.is_some();
-            sleep(if is_subscribed { POLL_INTERVAL } else { STORE_CHECK_INTERVAL }).await;
+            let interval = POLL_INTERVAL.min(self.ack_context.window.timeout() / 8).max(STORE_CHECK_INTERVAL);
+            sleep(if is_subscribed { interval } else { STORE_CHECK_INTERVAL }).await;
         }
+    }
+
+    /// Returns `false` if the queue must be consumed regardless of a pause.
+    fn is_worker_paused(&self) -> bool {
+        self.worker.as_ref().is_some_and(|worker| worker.is_paused())
+            && self.subscription_rule() != SubscriptionRule::AlwaysConsume
+    }
+
+    /// Returns whether a pause has lasted so long that the channel must end before the consumer timeout expires. That
+    /// returns each delivery once, in order, however long the pause goes on. A shorter pause returns none.
+    fn must_return_deliveries(&self, subscription: &Subscription, paused_since: Option<Instant>) -> bool {
+        paused_since.is_some_and(|since| since.elapsed() >= self.ack_context.window.timeout() / 4)
+            && subscription.unsettled() > 0
+            && self.subscription_rule() == SubscriptionRule::MayCancel
     }
 
     /// Returns the store's error if it is unavailable. Returns `None` if the queue must be consumed regardless.

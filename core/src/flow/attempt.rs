@@ -131,7 +131,7 @@ pub(super) async fn run(
             std::mem::forget(abort_guard);
             return Ok((effect, context));
         }
-        Some(Ok(Err(failure))) => classify_failure(flow, claim, failure),
+        Some(Ok(Err(failure))) => classify_failure(flow, lease, failure),
         Some(Err(panic)) => {
             tracing::error!(panic = panic_text(&*panic), "the handler panicked");
             let error = format!("the handler panicked: {}", panic_text(&*panic));
@@ -187,7 +187,8 @@ pub(super) fn stop_reason(lease: &Lease, stop: Stop<'_>) -> Option<AttemptError>
 
 /// Converts the handler's `failure` into an [`AttemptError`], and logs it. A store outage does not count as an
 /// attempt.
-pub(super) fn classify_failure(flow: &Flow, claim: &Claim, failure: Failure) -> AttemptError {
+pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> AttemptError {
+    let claim = lease.claim();
     if let Some(error) = failure.store_error() {
         flow.client.count_error(error);
         return AttemptError::Stopped(Unsettled::Store(error.clone()));
@@ -199,10 +200,10 @@ pub(super) fn classify_failure(flow: &Flow, claim: &Claim, failure: Failure) -> 
     let reason = match failure.kind {
         FailureKind::Ignore => return AttemptError::Ignored,
         FailureKind::Postpone(delay) => return AttemptError::Postponed(delay),
-        FailureKind::Snooze(delay) => return deferral::snooze(flow, claim, delay, error),
+        FailureKind::Snooze(delay) => return deferral::snooze(flow, lease, delay, error),
         FailureKind::Unavailable => {
             tracing::warn!(cause, "a dependency of the handler is unavailable");
-            return deferral::unavailable(flow, claim, error);
+            return deferral::unavailable(flow, lease, error);
         }
         FailureKind::Retry(delay) => {
             tracing::warn!(cause, "the handler failed");

@@ -311,7 +311,7 @@ async fn record_results(
                 BatchRole::Ran(Box::new(Ok((reply, context))))
             }
             Err(failure) => {
-                let mut attempt_error = span.in_scope(|| classify_failure(flow, lease.claim(), failure));
+                let mut attempt_error = span.in_scope(|| classify_failure(flow, lease, failure));
                 flow.control.iter().for_each(|control| control.record_error(lease, &mut attempt_error));
                 // In a shared transaction, the failure counts only if the other messages' writes are committed.
                 if tx.is_none() {

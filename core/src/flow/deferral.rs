@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::attempt::retry_error;
-use super::{AttemptError, Flow};
+use super::{AttemptError, Flow, Lease};
 use crate::claim::{Claim, Failing};
 use crate::clock::jittered;
 use crate::outcome::FailReason;
@@ -39,9 +39,15 @@ impl Outage {
     }
 }
 
+/// Returns the time since the first claim. A job's record is created when it is enqueued, so its delay is left out.
+fn age(flow: &Flow, lease: &Lease) -> Duration {
+    let age = flow.clock.wall().since(lease.claim().first_at);
+    lease.held.queued.as_ref().map_or(age, |entry| age.min(entry.age()))
+}
+
 /// The delay follows from the message's age, because a record has no counter for these tries.
-pub(super) fn unavailable(flow: &Flow, claim: &Claim, error: Option<String>) -> AttemptError {
-    let age = flow.clock.wall().since(claim.first_at);
+pub(super) fn unavailable(flow: &Flow, lease: &Lease, error: Option<String>) -> AttemptError {
+    let (claim, age) = (lease.claim(), age(flow, lease));
     if age >= flow.policy.max_age() {
         return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
     }
@@ -51,8 +57,8 @@ pub(super) fn unavailable(flow: &Flow, claim: &Claim, error: Option<String>) -> 
     AttemptError::Unavailable { delay, error }
 }
 
-pub(super) fn snooze(flow: &Flow, claim: &Claim, delay: Duration, error: Option<String>) -> AttemptError {
-    let left = flow.policy.max_age().saturating_sub(flow.clock.wall().since(claim.first_at));
+pub(super) fn snooze(flow: &Flow, lease: &Lease, delay: Duration, error: Option<String>) -> AttemptError {
+    let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(flow, lease)));
     if left.is_zero() {
         return too_old(flow, claim, "snoozed for longer than `max_age`", error);
     }

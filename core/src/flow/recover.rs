@@ -141,7 +141,7 @@ async fn call_recover(
             }
             return Ok(recovered.map(|reply| (reply, context.clone())));
         }
-        Some(Ok(Err(failure))) => classify_failure(flow, claim, failure),
+        Some(Ok(Err(failure))) => classify_failure(flow, lease, failure),
         other => {
             let problem = match &other {
                 Some(Err(panic)) => format!("`recover` panicked: {}", panic_text(&**panic)),

@@ -23,9 +23,17 @@ pub(crate) struct QueuedEntry {
     pub(crate) place: EntryLocation,
     /// The retention of the outcome, which starts when the outcome is stored.
     pub(crate) retention: Duration,
+    /// The monotonic time at which the entry was taken, and for how long it had been due by then.
+    pub(crate) taken: (Duration, Duration),
 }
 
 impl QueuedEntry {
+    /// Returns the time since the entry became due.
+    pub(crate) fn age(&self) -> Duration {
+        let (taken_at, age) = self.taken;
+        age.saturating_add(self.store.clock.monotonic().saturating_sub(taken_at))
+    }
+
     pub(crate) async fn report_progress(&self, note: Bytes) -> Result<(), StoreError> {
         self.store.call(self.store.queue_store()?.note(self.id, NoteRequest::Write(note))).await.map(drop)
     }

@@ -224,7 +224,7 @@ impl<'a> QueueSource<'a> {
     }
 
     /// Turns an entry into a delivery. An unreadable entry is dead-lettered instead.
-    fn decode(&self, Taken { place, id, body, history, .. }: Taken) -> Option<ErasedIncoming> {
+    fn decode(&self, Taken { place, id, body, age, history }: Taken) -> Option<ErasedIncoming> {
         let InFlightEntries { store, queue, numbers, .. } = &*self.in_flight;
         lock(numbers).insert(place.number);
         let ack = QueueAck { in_flight: Arc::clone(&self.in_flight), location: place, history };
@@ -240,7 +240,8 @@ impl<'a> QueueSource<'a> {
         };
         let (identity, retention) =
             (Identity { key, fingerprint, content: None }, self.flow.policy.rules().retention);
-        let entry = QueuedEntry { store: store.clone(), queue: queue.clone(), id, place, retention };
+        let taken = (store.clock.monotonic(), age);
+        let entry = QueuedEntry { store: store.clone(), queue: queue.clone(), id, place, retention, taken };
         let message = Message::from_queue((self.prepare)(delivery), identity, entry);
         Some(ErasedIncoming { message, assignment: Assignment::default(), ack: Box::new(ack) })
     }

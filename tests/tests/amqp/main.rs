@@ -16,6 +16,7 @@ mod delivery_limits;
 mod end_to_end;
 mod existing_queues;
 mod faults;
+mod flow_control;
 mod kill;
 mod logging;
 mod login;

@@ -15,6 +15,7 @@ mod crash_loop;
 mod dead_letters;
 mod fairness;
 mod faults;
+mod flow_control;
 mod group;
 mod identity;
 mod kill;

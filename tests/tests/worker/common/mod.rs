@@ -16,6 +16,7 @@
     reason = "each test program uses only some fixtures, and tests may panic"
 )]
 
+pub mod controlled;
 pub mod fixture;
 pub mod inbox;
 pub mod outbox;
