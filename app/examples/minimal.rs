@@ -1,2 +1,28 @@
-//! Books each payment once and sends its receipt. Set `DATABASE_URL` and `KAFKA_BROKERS`.
-fn main() {}
+//! Books each payment once and sends its receipt. It needs no server but the broker: set `KAFKA_BROKERS`.
+
+use einmal_app::einmal::SledTx;
+use einmal_app::{Json, Kafka, Message, Sender, Service, handler, store};
+
+#[derive(serde::Deserialize)]
+struct Payment {
+    id: String,
+    account: i64,
+    cents: i64,
+}
+
+async fn record(Json(payment): Json<Payment>, out: Sender, tx: &mut SledTx) -> anyhow::Result<()> {
+    tx.append("ledger", format!("{} {}", payment.account, payment.cents))?;
+    out.send(Message::to("receipts").json(&payment.id)?)?;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let kafka = Kafka::from_env()?;
+    Service::new(store::sled("ledger-store").await?)
+        .consume(kafka.topic("payments").group("ledger").id_at("/id"), handler(record))
+        .destination("receipts", kafka.destination("receipts")?)
+        .serve_ops("0.0.0.0:9464")
+        .run()
+        .await
+}

@@ -116,6 +116,9 @@ impl RabbitMq {
 
     /// Creates a consumer of a queue. Unless you [`declare`](Consumer::declare) the queue, the consumer waits until
     /// it exists.
+    ///
+    /// A message whose properties the client library can't parse can't be stored as a dead letter. It needs a
+    /// [dead-letter queue](Consumer::dead_letter_queue), and stays in its queue without one.
     pub fn queue(&self, queue: impl Into<String>) -> Consumer<RabbitMqQueue> {
         let queue = queue.into();
         let config = AmqpConfig::builder(&self.url, &queue).tls(self.tls.clone());

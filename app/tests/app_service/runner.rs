@@ -1,12 +1,15 @@
 //! The order and deadline of a shutdown, failures of parts, and the settings that a service refuses.
 
 use std::future::pending;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use einmal::{Context, DedupStore, Failure, InvalidSetting, MemoryStore, StoreErrorKind};
 use einmal_app::{CancellationToken, Consumer, Job, Jobs, Kafka, Plain, Service, store};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
 use crate::common::{Collect, Running, forward, jobs_with, refusal, until};
@@ -169,4 +172,27 @@ async fn invalid_setting_is_named_with_its_part_before_anything_starts() {
         assert!(format!("{error:#}").contains(expected), "{error:#}");
         assert!(error.downcast_ref::<InvalidSetting>().is_some(), "{error:#}");
     }
+}
+
+#[test]
+fn second_signal_exits_immediately() {
+    const IS_CHILD: &str = "EINMAL_TEST_SIGNALS";
+    if std::env::var_os(IS_CHILD).is_some() {
+        let service = Service::new(MemoryStore::default()).task("deaf", |_| pending());
+        return tokio::runtime::Runtime::new().unwrap().block_on(service.run()).unwrap();
+    }
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child
+        .args(["--exact", "runner::second_signal_exits_immediately"])
+        .env(IS_CHILD, "1")
+        .env_remove("RUST_LOG");
+    let mut child = child.stderr(Stdio::piped()).spawn().unwrap();
+    let mut log = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    for (expected, signal) in
+        [("the service has started", Signal::TERM), ("send another signal", Signal::INT)]
+    {
+        assert!(log.any(|line| line.contains(expected)), "{expected}");
+        kill_process(Pid::from_child(&child), signal).unwrap();
+    }
+    assert_eq!(child.wait().unwrap().code(), Some(130));
 }
