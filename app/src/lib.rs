@@ -1,4 +1,140 @@
-//! Einmal's application layer: handlers as async functions with extractors, and a runner for them.
+//! Einmal's application layer: a production message consumer in about thirty lines.
+//!
+//! Brokers deliver a message more than once. You write an async function, and a [`Service`] runs it once for each
+//! message ID. It also retries, stores dead letters, delivers the messages that you send, serves probes and metrics,
+//! and shuts down gracefully.
+//!
+//! # A complete service
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! einmal-app = { version = "0.1", features = ["kafka", "ops"] }
+//! serde = { version = "1", features = ["derive"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
+//!
+//! ```no_run
+//! use einmal_app::einmal::SledTx;
+//! use einmal_app::{Json, Kafka, Message, Sender, Service, handler, store};
+//!
+//! #[derive(serde::Deserialize)]
+//! struct Payment {
+//!     id: String,
+//!     account: i64,
+//!     cents: i64,
+//! }
+//!
+//! async fn record(Json(payment): Json<Payment>, out: Sender, tx: &mut SledTx) -> anyhow::Result<()> {
+//!     tx.append("ledger", format!("{} {}", payment.account, payment.cents))?;
+//!     out.send(Message::to("receipts").json(&payment.id)?)?;
+//!     Ok(())
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     let kafka = Kafka::from_env()?;
+//!     Service::new(store::sled("ledger-store").await?)
+//!         .consume(kafka.topic("payments").group("ledger").id_at("/id"), handler(record))
+//!         .destination("receipts", kafka.destination("receipts")?)
+//!         .serve_ops("0.0.0.0:9464")
+//!         .run()
+//!         .await
+//! }
+//! ```
+//!
+//! Create the topics `payments` and `receipts`, and run it with `KAFKA_BROKERS=localhost:9092 cargo run`. The ledger
+//! entry, the receipt and the record that the payment was handled are committed together, so no crash or redelivery
+//! can lose or duplicate a booking. An effect outside the store, such as an HTTP call, can repeat after a crash: pass
+//! [`Context::downstream_key`] to the callee as its idempotency key.
+//!
+//! # The four choices
+//!
+//! **The [store]** records which IDs were handled. An embedded store needs no server, and supports one
+//! replica. For several replicas use PostgreSQL: with the feature `sqlx`, pass `store::inbox(pool).await?`, and let
+//! the handler take `tx: &mut sqlx::PgTransaction<'static>`.
+//!
+//! **The [`Consumer`]** says where messages come from, where their ID is, and which of them are ordered:
+//!
+//! | source | consumer | destination for [`Service::destination`] |
+//! |---|---|---|
+//! | Kafka | `Kafka::from_env()?.topic("payments").group("ledger")` | `kafka.destination("receipts")?` |
+//! | RabbitMQ | `RabbitMq::from_env()?.queue("payments").declare()` | `rabbitmq.destination("receipts")?` |
+//! | jobs in the store | `Consumer::jobs(&jobs)` | none; send [`Jobs::message`] |
+//! | webhooks | none; call `Service::webhook` | |
+//!
+//! **The [`handler()`]** is an async function whose arguments are [extractors](extract), optionally followed by the
+//! store's transaction. A [`Router`] chooses among several handlers by message type, [`middleware`] wraps them, and
+//! the [`testing`] harness runs one without a broker.
+//!
+//! **The [`Service`]** runs any number of consumers, and your own axum router or [tasks](Service::task) next to them.
+//!
+//! # When a handler fails
+//!
+//! | the handler | the message |
+//! |---|---|
+//! | returns an error, panics or times out | is retried with a backoff, and dead-lettered after five [attempts](Consumer::policy) |
+//! | fails for several messages in a row | waits while the [circuit breaker](Consumer::circuit_breaker) is open |
+//! | marks its error as [`unavailable`](ResultExt::unavailable) | is retried without counting an attempt |
+//! | marks its error as [`permanent`](ResultExt::permanent) | is dead-lettered immediately |
+//! | can't be called, because the ID is missing or the JSON does not fit | is dead-lettered immediately |
+//!
+//! Dead letters are in the store. Inspect and redrive them with the `einmal` command, or on the admin page.
+//!
+//! # Jobs and your own HTTP routes
+//!
+//! ```no_run
+//! use einmal_app::axum::{Router, http::StatusCode, routing::post};
+//! use einmal_app::{Consumer, Job, Jobs, Json, RateLimit, Service, handler, store};
+//!
+//! async fn welcome(Json(address): Json<String>) -> anyhow::Result<()> {
+//!     println!("sending mail to {address}");
+//!     Ok(())
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     let store = store::sled("mail-store").await?;
+//!     let jobs = Jobs::builder(store.clone(), "welcome").build()?;
+//!     let mails = Consumer::jobs(&jobs).concurrency(8).rate_limit(RateLimit::per_second(10));
+//!     let sign_up = async move |address: String| {
+//!         // The address is also the job's ID, so a repeated request sends no second mail.
+//!         let job = Job::json(&address, &address).map_err(|_| StatusCode::BAD_REQUEST)?;
+//!         jobs.enqueue(job).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+//!         Ok::<_, StatusCode>(StatusCode::ACCEPTED)
+//!     };
+//!     Service::new(store)
+//!         .consume(mails, handler(welcome))
+//!         .serve("0.0.0.0:8080", Router::new().route("/sign-up", post(sign_up)))
+//!         .run()
+//!         .await
+//! }
+//! ```
+//!
+//! # Logs
+//!
+//! If the program has no `tracing` subscriber when the service starts, a plain one is installed. It writes to
+//! standard error at the level `info`, or as `RUST_LOG` says. With your own subscriber and RabbitMQ, add the filter
+//! `lapin=off`: that library logs an error for each queue argument that Einmal probes.
+//!
+//! # Features
+//!
+//! | feature | provides |
+//! |---|---|
+//! | `sled` (default), `fjall` | the embedded stores |
+//! | `postgres`, `postgres-tls` | the PostgreSQL store |
+//! | `sqlx` | `store::inbox`, for a pool of sqlx 0.8 |
+//! | `kafka`, `kafka-tls`, `kafka-zstd` | `Kafka`; it builds librdkafka, which needs a C compiler, and OpenSSL for TLS or SCRAM |
+//! | `amqp`, `amqp-tls` | `RabbitMq` |
+//! | `http` | `Service::serve`, for your axum router |
+//! | `webhook` | `Service::webhook` and `Service::accept_webhook` |
+//! | `ops` | `Service::serve_ops`: `/live`, `/ready` and `/metrics` |
+//! | `admin` | `Service::admin`, the admin page |
+//! | `opentelemetry` | `Service::continue_traces` |
+//! | `logs` (default) | the plain `tracing` subscriber |
+//!
+//! The underlying crates are re-exported as [`einmal`], `kafka`, `amqp`, `postgres`, `webhook` and `admin`, so your
+//! `Cargo.toml` needs none of them.
 
 // Handlers
 mod error;
