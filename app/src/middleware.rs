@@ -200,14 +200,14 @@ impl<H: Classify, M> Classify for Layered<H, M> {
 #[async_trait]
 impl<H: Handler, M: for<'a> Middleware<'a>> Handler for Layered<H, M> {
     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
-        self.around(&[context.clone()], self.inner.handle(context)).await
+        self.around(std::slice::from_ref(&context), self.inner.handle(context.clone())).await
     }
 }
 
 #[async_trait]
 impl<S: TransactionalStore, H: TxHandler<S>, M: for<'a> Middleware<'a>> TxHandler<S> for Layered<H, M> {
     async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure> {
-        self.around(&[context.clone()], self.inner.handle(context, tx)).await
+        self.around(std::slice::from_ref(&context), self.inner.handle(context.clone(), tx)).await
     }
 }
 
@@ -253,7 +253,12 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
         timer: &'a AttemptTimer<'a>,
     ) -> Running<'a> {
         Box::pin(async move {
-            self.0.around(&[context.clone()], self.0.inner.run_within(context, claim, timer)).await
+            self.0
+                .around(
+                    std::slice::from_ref(&context),
+                    self.0.inner.run_within(context.clone(), claim, timer),
+                )
+                .await
         })
     }
 

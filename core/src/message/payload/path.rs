@@ -70,6 +70,10 @@ fn open_steps(json: &[u8]) -> Vec<Step> {
 /// Returns whether `T` defines the name at `key`. If it does, then under another name the faulty value is skipped, or
 /// the name is refused before the value is read. A map reads the value under any name, or refuses the key's format.
 fn is_field<T: DeserializeOwned>(payload: &[u8], key: Range<usize>, error_at: usize) -> bool {
+    // If the key itself was refused, another name proves nothing.
+    if error_at <= key.end + 1 {
+        return false;
+    }
     let mut renamed = payload.to_vec();
     renamed.get_mut(key).unwrap_or_default().fill(b'#');
     let Err(error) = serde_json::from_slice::<T>(&renamed) else { return true };

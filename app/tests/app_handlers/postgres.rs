@@ -1,0 +1,129 @@
+//! Transactional handlers with sqlx and tokio-postgres, on a real server.
+
+use anyhow::Context as _;
+use einmal_app::postgres::{Inbox, PostgresConfig, PostgresStore, PostgresTx};
+use einmal_app::testing::{Harness, Outcome};
+use einmal_app::{Attempt, Failure, Json, Message, Prepared, ResultExt, Sender, State, handler};
+use einmal_services::{Service, address_or_skip};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Executor, PgPool, PgTransaction};
+
+use crate::common::dead_letter;
+
+const DEADLOCK: &str = "DO $$ BEGIN RAISE EXCEPTION 'deadlock detected' USING ERRCODE = '40P01'; END $$";
+
+/// A schema of its own with a store, and a pool of one connection.
+struct Database {
+    schema: String,
+    store: PostgresStore,
+    pool: PgPool,
+}
+
+impl Database {
+    async fn new(test: &str) -> Option<Self> {
+        let address = address_or_skip(Service::Postgres, test)?;
+        let schema = format!("handlers_{:x}", rand::random::<u64>());
+        let pool = PgPoolOptions::new().max_connections(1).connect(&address).await.unwrap();
+        let tables = format!(
+            "CREATE SCHEMA {schema}; SET search_path = {schema}; CREATE TABLE accounts (id int8 PRIMARY KEY);
+             INSERT INTO accounts VALUES (1); CREATE TABLE ledger (account int8 REFERENCES accounts)"
+        );
+        pool.execute(tables.as_str()).await.unwrap();
+        let config = PostgresConfig::builder(address).schema(&schema).build().unwrap();
+        Some(Self { schema, store: PostgresStore::migrate_and_connect(config).await.unwrap(), pool })
+    }
+
+    async fn inbox(&self) -> Inbox<PgPool> {
+        Inbox::new(self.store.clone(), self.pool.clone()).await.unwrap()
+    }
+
+    async fn remove(self) {
+        self.pool.execute(format!("DROP SCHEMA {} CASCADE", self.schema).as_str()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn wrapped_sqlx_deadlock_counts_no_attempt() {
+    async fn deadlock(
+        Json(wrapping): Json<String>,
+        Attempt(attempt): Attempt,
+        tx: &mut PgTransaction<'static>,
+    ) -> anyhow::Result<()> {
+        assert_eq!(attempt, 1);
+        let result = sqlx::query(DEADLOCK).execute(&mut **tx).await.map(drop);
+        match wrapping.as_str() {
+            "none" => Ok(result?),
+            "context" => result.context("booking"),
+            "boxed" => result.map_err(|error| anyhow::Error::from_boxed(error.into())).context("booking"),
+            _ => Ok(result.map_err(anyhow::Error::from).permanent()?),
+        }
+    }
+    let Some(database) = Database::new("wrapped_sqlx_deadlock_counts_no_attempt").await else { return };
+    let test = Harness::with_store(database.inbox().await, handler(deadlock));
+    for wrapping in ["none", "context", "boxed", "marked"] {
+        let outcome = test.deliver(wrapping, wrapping).await;
+        assert!(
+            matches!(&outcome, Outcome::Unsettled(error) if error.contains("deadlock")),
+            "{wrapping}: {outcome:?}"
+        );
+    }
+    database.remove().await;
+}
+
+#[tokio::test]
+async fn classified_foreign_key_violation_is_not_retried() {
+    async fn record(
+        Json(account): Json<i64>,
+        out: Sender,
+        tx: &mut PgTransaction<'static>,
+    ) -> anyhow::Result<()> {
+        sqlx::query("INSERT INTO ledger VALUES ($1)").bind(account).execute(&mut **tx).await?;
+        out.send(Message::to("receipts").json(&account)?)?;
+        Ok(())
+    }
+    let Some(database) = Database::new("classified_foreign_key_violation_is_not_retried").await else {
+        return;
+    };
+    let record = handler(record).classify(|error| {
+        let error = error.downcast_ref::<sqlx::Error>()?.as_database_error()?;
+        error.is_foreign_key_violation().then(|| Failure::reject("no account"))
+    });
+    let test = Harness::with_store(database.inbox().await, record).destination("receipts");
+    assert_eq!(test.deliver("a", &1).await, Outcome::Handled);
+    assert_eq!(test.deliver("a", &1).await, Outcome::Duplicate);
+    assert_eq!(test.deliver("b", &4711).await, Outcome::DeadLettered);
+    let (reason, error) = dead_letter(&test);
+    assert!(reason == "no account" && error.contains("foreign key") && !error.contains("4711"), "{error}");
+    assert_eq!(test.sent::<i64>("receipts").await, [1]);
+    database.remove().await;
+}
+
+#[tokio::test]
+async fn step_holds_no_connection() {
+    // The pool has one connection, so this query would wait for an open transaction.
+    async fn step(State(pool): State<PgPool>) -> sqlx::Result<i64> {
+        sqlx::query_scalar("SELECT id FROM accounts").fetch_one(&pool).await
+    }
+    async fn record(Prepared(account): Prepared<i64>, tx: &mut PgTransaction<'static>) -> sqlx::Result<()> {
+        sqlx::query("INSERT INTO ledger VALUES ($1)").bind(account).execute(&mut **tx).await.map(drop)
+    }
+    let Some(database) = Database::new("step_holds_no_connection").await else { return };
+    let record = handler(record).with_state(database.pool.clone()).prepare(step);
+    assert_eq!(Harness::with_store(database.inbox().await, record).deliver("a", &1).await, Outcome::Handled);
+    database.remove().await;
+}
+
+#[tokio::test]
+async fn wrapped_tokio_postgres_deadlock_counts_no_attempt() {
+    async fn run(Json(sql): Json<String>, tx: &mut PostgresTx) -> anyhow::Result<()> {
+        tx.execute(&sql, &[]).await.map(drop).context("booking")
+    }
+    let Some(database) = Database::new("wrapped_tokio_postgres_deadlock_counts_no_attempt").await else {
+        return;
+    };
+    let test = Harness::with_store(database.store.clone(), handler(run));
+    assert!(matches!(test.deliver("a", DEADLOCK).await, Outcome::Unsettled(_)));
+    assert_eq!(test.deliver("b", "SELECT 1 / 0").await, Outcome::Retry);
+    assert_eq!(test.deliver("c", "SELECT 1").await, Outcome::Handled);
+    database.remove().await;
+}
