@@ -29,6 +29,7 @@ groups:
         expr: >-
           einmal_in_flight > 0 unless on (instance, scope)
           rate(einmal_answered_total{answer!~"unsettled|in_progress|not_yet"}[5m]) > 0
+          unless on (instance, scope) einmal_paused == 1
         for: 15m
         labels: {severity: critical}
         annotations:

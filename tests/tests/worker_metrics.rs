@@ -18,8 +18,8 @@ use bytes::Bytes;
 use common::trace_capture::TraceCapture;
 use common::*;
 use einmal::relay::Undelivered;
-use einmal::worker::{Lanes, Limits, WorkerConfig};
-use einmal::{Context, Delivery, Position, names};
+use einmal::worker::{CircuitBreaker, Lanes, Limits, PauseSwitch, WorkerConfig};
+use einmal::{Clock, Context, Delivery, Position, names};
 use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
@@ -191,4 +191,33 @@ async fn missing_relay_is_logged_after_a_single_run_sending_call() {
     let _ = idempotent.run_sending(&key("a"), None, work).await.unwrap();
     outbox::run_for(&clock, 16 * SECOND).await;
     assert!(format!("{:?}", capture.events.lock().unwrap()).contains("no relay is running for them"));
+}
+
+#[tokio::test]
+async fn gauges_show_a_pause_and_when_the_breaker_opened() {
+    let recorder = DebuggingRecorder::new();
+    let _metrics = metrics::set_default_local_recorder(&recorder);
+    let gauges = || {
+        let snapshot = recorder.snapshotter().snapshot().into_vec();
+        [names::BREAKER_OPEN_SINCE, names::PAUSED].map(|name| {
+            let (.., value) = snapshot.iter().find(|(key, ..)| key.key().name() == name).unwrap();
+            let DebugValue::Gauge(value) = value else { panic!("{name} is not a gauge") };
+            value.0 as u64
+        })
+    };
+    let (rig, switch) = (controlled::Rig::default(), PauseSwitch::default());
+    let builder = rig.builder(Lanes::None).circuit_breaker(CircuitBreaker::default());
+    let mut running = rig.start(builder.pause_switch(switch.clone()), controlled::plain_error);
+    let opened_at = rig.clock.wall().as_micros() / 1_000_000;
+    rig.set_down(true);
+    let handles = controlled::push_many(&mut running, "m", 10, 1);
+    run_until_idle().await;
+    switch.pause();
+    rig.wait(10 * SECOND).await;
+    assert_eq!(gauges(), [opened_at, 1]);
+    rig.set_down(false);
+    switch.resume();
+    rig.settle(&running, &handles).await;
+    rig.wait(2 * SECOND).await;
+    assert_eq!(gauges(), [0, 0]);
 }

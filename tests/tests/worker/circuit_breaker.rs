@@ -112,6 +112,20 @@ async fn open_breaker_does_not_delay_shutdown() {
     }
 }
 
+#[tokio::test]
+async fn open_breaker_does_not_delay_a_revocation() {
+    for lanes in ALL_LANES {
+        let rig = Rig::default();
+        let mut running = rig.start(with_breaker(&rig, lanes), plain_error);
+        rig.set_down(true);
+        let _handles = push_many(&mut running, "m", 30, 3);
+        rig.wait(30 * SECOND).await;
+        running.source.close();
+        // The clock does not advance.
+        yield_until(|| running.worker.summary().unsettled == 30).await;
+    }
+}
+
 #[test]
 fn breaker_setting_out_of_range_names_its_field() {
     let rig = Rig::default();
