@@ -17,7 +17,7 @@ const MAX_DEPTH: usize = 32;
 ///
 /// The mark is found anywhere in the error's chain, so context can be added before or after it. The outermost mark
 /// wins. If the store's transaction failed through no fault of the message, as in a deadlock, the message is retried
-/// whatever the mark says. Only functions that are wrapped in [`handler`](crate::handler) are searched for marks.
+/// whatever the mark says. Only functions that are wrapped in [`handler`](crate::handler()) are searched for marks.
 ///
 /// ```
 /// use einmal_app::{Json, ResultExt};

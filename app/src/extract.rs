@@ -1,4 +1,4 @@
-//! Extractors, the arguments of a [handler function](crate::handler).
+//! Extractors, the arguments of a [handler function](crate::handler()).
 //!
 //! | argument | provides |
 //! |---|---|

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use einmal::{DedupStore, Failure, Handler, Run};
 
 pub use self::output::IntoReply;
-use self::signature::{Arguments, Call, Function, Order};
+use self::signature::{Arguments, Function, Order};
 use crate::error::{Classifier, classify};
 use crate::middleware::{Layered, Next};
 
@@ -24,7 +24,8 @@ use crate::middleware::{Layered, Next};
     message = "this is not a handler for the store `{S}`",
     label = "not a handler for this store",
     note = "wrap an async function in `handler(..)`, and an `einmal::Handler` in `Plain(..)`",
-    note = "a function that takes `Prepared<T>` needs `.prepare(step)`"
+    note = "a function that takes `Prepared<T>` needs `.prepare(step)`",
+    note = "a router must end with `.unknown(..)` or `.fallback(..)`"
 )]
 pub trait IntoHandler<S: DedupStore>: Send + 'static {
     /// The form in which Einmal runs the handler.
@@ -84,10 +85,9 @@ impl<S: DedupStore, H: Handler> IntoHandler<S> for Plain<H> {
 /// the function never sees it. See [`BatchHandler`](einmal::BatchHandler) for the details.
 pub fn handler<F, Args, Roles, Kind, St>(function: F) -> HandlerFn<F, Args, Kind, St>
 where
-    F: Function<Args> + Call<Args, Kind, St>,
+    F: Function<Args>,
     Args: Arguments<Roles, St>,
     Roles: Order<Kind = Kind>,
-    Kind: signature::Kind,
 {
     HandlerFn { function, state: (), classifiers: Vec::new(), signature: PhantomData }
 }

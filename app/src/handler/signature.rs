@@ -148,6 +148,10 @@ impl<Tx: Send + 'static> SameTx<Tx> for Tx {
 }
 
 /// Calls a function with its extractors. The future is not boxed.
+#[diagnostic::on_unimplemented(
+    message = "this function can't be called as a handler",
+    note = "it must be an async function that takes extractors, returns a `Result`, and has a `Send` future"
+)]
 pub trait Call<Args, K: Kind, St>: Send + Sync + 'static {
     /// The function's value on success.
     type Value;
