@@ -31,11 +31,12 @@ struct Args {
 }
 
 /// Each row has a label, the name of a figure or a ratio `a/b` of two figures, and the number of decimal places.
-const ROWS: [(&str, &str, usize); 22] = [
+const ROWS: [(&str, &str, usize); 23] = [
     ("memory store alone, messages per second", "rate memory alone", 0),
     ("bare loop ÷ that", "rate memory loop/rate memory alone", 2),
     ("ordered worker ÷ that", "rate memory ordered/rate memory alone", 2),
     ("unordered worker ÷ that", "rate memory unordered/rate memory alone", 2),
+    ("time per message, handler with extractors ÷ plain handler", "rate memory plain/rate memory extractors", 2),
     ("fjall alone, messages per second", "rate fjall alone", 0),
     ("bare loop ÷ that", "rate fjall loop/rate fjall alone", 2),
     ("ordered worker ÷ that", "rate fjall ordered/rate fjall alone", 2),
@@ -56,13 +57,16 @@ const ROWS: [(&str, &str, usize); 22] = [
     ("bytes per message in flight, unordered", "bytes memory unordered", 0),
 ];
 
-/// Returns the command lines of one round.
-fn commands(shrink: u32) -> Vec<String> {
+/// Returns the command lines of one round. Another build may be too old for some of them.
+fn commands(shrink: u32, is_this_build: bool) -> Vec<String> {
     let load = |command: &str, messages: u32| format!("{command} --messages {}", messages / shrink);
     let mut all = Vec::new();
     for store in ["memory", "fjall"] {
         let subjects = ["alone", "loop", "ordered", "unordered"];
         all.extend(subjects.map(|subject| load(&format!("worker rate {store} {subject}"), 200_000)));
+    }
+    if is_this_build {
+        all.extend(["plain", "extractors"].map(|subject| load(&format!("worker rate memory {subject}"), 600_000)));
     }
     for subject in ["ordered", "unordered"] {
         all.push(load(&format!("worker latency fjall {subject}"), 2_000));
@@ -89,13 +93,16 @@ fn main() -> Result<()> {
     for number in 1..=args.rounds {
         eprintln!("round {number} of {}", args.rounds);
         for (folder, rounds) in &mut builds {
-            rounds.push(round(&args, folder)?);
+            rounds.push(round(&args, folder, **folder == this)?);
         }
     }
     let other = if args.against.is_some() { " the other build |" } else { "" };
     println!("| |{other} median [lowest to highest] |\n|---|{}", "---|".repeat(builds.len()));
     for (label, figure, digits) in ROWS {
-        let cell = |(_, rounds): &(_, Vec<Round>)| Some(format_spread(values(rounds, figure)?, digits));
+        let cell = |(folder, rounds): &(&PathBuf, Vec<Round>)| match values(rounds, figure) {
+            Some(values) => Some(format_spread(values, digits)),
+            None => (**folder != this).then(|| "not measured".to_owned()),
+        };
         let cells: Option<Vec<_>> = builds.iter().map(cell).collect();
         println!(
             "| {label} | {} |",
@@ -105,9 +112,9 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn round(args: &Args, folder: &Path) -> Result<Round> {
+fn round(args: &Args, folder: &Path, is_this_build: bool) -> Result<Round> {
     let file = tempfile::NamedTempFile::new()?;
-    for line in commands(args.shrink) {
+    for line in commands(args.shrink, is_this_build) {
         let mut words = line.split(' ');
         let program = folder.join(words.next().unwrap_or_default());
         let output = Command::new(&program)

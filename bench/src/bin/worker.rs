@@ -1,7 +1,7 @@
 //! Takes one measurement of the worker with an in-memory source, or of its store without a worker. The `quick`
 //! benchmark runs this program several times, and compares the measurements.
 //!
-//! The handler does nothing. Messages have 100 bytes and come from six partitions. The measured time includes
+//! The handler does nothing, except in the two subjects that compare handler styles. Messages have 100 bytes and come from six partitions. The measured time includes
 //! creating them.
 
 use std::path::PathBuf;
@@ -16,8 +16,9 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Toke
 use einmal::worker::{Ack, Assignment, Incoming, Lanes, Limits, Worker, WorkerConfig};
 use einmal::{
     Context, DedupKey, DedupStore, Delivery, Failure, Fingerprint, FjallConfig, FjallStore, Handler,
-    IdSource, Idempotent, Identify, MemoryStore, MessageId, Policy, Position, Scope, Settings,
+    IdSource, Idempotent, Identify, MemoryStore, MessageId, Policy, Position, Reply, Scope, Settings,
 };
+use einmal_app::{Json, State, handler};
 use einmal_bench::process::{cpu_seconds, resident_kib};
 use einmal_bench::tracker::ID_HEADER;
 use einmal_bench::{Spread, figures, micros_per_message, now, rate};
@@ -64,6 +65,34 @@ enum Subject {
     Ordered,
     /// A worker without lanes.
     Unordered,
+    /// An ordered worker whose handler takes a `Context`, decodes JSON and reads shared state.
+    Plain,
+    /// The same handler, written with extractors.
+    Extractors,
+}
+
+const OPAQUE_PAYLOAD: &[u8] = &[b'x'; 100];
+const JSON_PAYLOAD: &[u8] =
+    br#"{"account":4711,"cents":1250,"currency":"EUR","reference":"invoice 2026-000123 of the 1st of March"}"#;
+
+#[derive(serde::Deserialize)]
+struct Payment {
+    cents: u64,
+}
+
+async fn add_with_extractors(Json(payment): Json<Payment>, State(total): State<Arc<AtomicU64>>) -> Result<()> {
+    total.fetch_add(payment.cents, Ordering::Relaxed);
+    Ok(())
+}
+
+struct Add(Arc<AtomicU64>);
+
+#[async_trait::async_trait]
+impl Handler for Add {
+    async fn handle(&self, context: Context) -> Result<Reply, Failure> {
+        self.0.fetch_add(context.json::<Payment>()?.cents, Ordering::Relaxed);
+        Ok(Reply::none())
+    }
 }
 
 #[tokio::main]
@@ -89,14 +118,23 @@ async fn main() -> Result<()> {
 }
 
 async fn measure(args: &Args, store: impl DedupStore) -> Result<f64> {
-    let lanes = if args.subject == Subject::Ordered { Lanes::Partition } else { Lanes::None };
+    let lanes = if args.subject == Subject::Unordered { Lanes::None } else { Lanes::Partition };
     let (config, count) = (WorkerConfig { lanes, ..WorkerConfig::default() }, args.messages);
     let no_op = |_: Context| async { Ok::<(), Failure>(()) };
     match (args.figure, args.subject) {
         (Figure::Rate, Subject::Alone) => store_rate(&store, count).await,
         (Figure::Rate, Subject::Loop) => loop_rate(Arc::new(store), count).await,
-        (Figure::Rate, _) => worker_rate(&worker(store, no_op, config)?, count).await,
-        (_, Subject::Alone | Subject::Loop) => bail!("this figure can only be measured for a worker"),
+        (Figure::Rate, Subject::Plain) => {
+            worker_rate(&worker(store, Add(Arc::default()), config)?, count, JSON_PAYLOAD).await
+        }
+        (Figure::Rate, Subject::Extractors) => {
+            let add = handler(add_with_extractors).with_state(Arc::<AtomicU64>::default());
+            worker_rate(&worker(store, add, config)?, count, JSON_PAYLOAD).await
+        }
+        (Figure::Rate, _) => worker_rate(&worker(store, no_op, config)?, count, OPAQUE_PAYLOAD).await,
+        (_, Subject::Alone | Subject::Loop | Subject::Plain | Subject::Extractors) => {
+            bail!("only the rate can be measured for this subject")
+        }
         (Figure::Latency, _) => latency(worker(store, no_op, config)?, count).await,
         (Figure::Bytes, _) => {
             let limits = Limits { deliveries: usize::try_from(count)?, ..Limits::default() };
@@ -169,18 +207,18 @@ impl Ack for NotifyingAck {
     }
 }
 
-fn message(number: u64, ack: NotifyingAck) -> Incoming<NotifyingAck> {
+fn message(number: u64, payload: &'static [u8], ack: NotifyingAck) -> Incoming<NotifyingAck> {
     let position = Position::in_log("t", (number % 6) as i32, number.cast_signed());
-    let delivery = Delivery::new(position, Some(Bytes::from_static(&[b'x'; 100])))
+    let delivery = Delivery::new(position, Some(Bytes::from_static(payload)))
         .with_headers(vec![(ID_HEADER.into(), Some(format!("m-{number}").into()))]);
     Incoming { delivery, assignment: Assignment::default(), ack }
 }
 
-fn source(count: u64) -> mpsc::Receiver<Incoming<NotifyingAck>> {
+fn source(count: u64, payload: &'static [u8]) -> mpsc::Receiver<Incoming<NotifyingAck>> {
     let (sender, source) = mpsc::channel(4096);
     tokio::spawn(async move {
         for number in 0..count {
-            let _ = sender.send(message(number, NotifyingAck(None))).await;
+            let _ = sender.send(message(number, payload, NotifyingAck(None))).await;
         }
     });
     source
@@ -188,7 +226,7 @@ fn source(count: u64) -> mpsc::Receiver<Incoming<NotifyingAck>> {
 
 /// Measures [`Subject::Loop`]. Eight tasks with batches of up to 128 have as many messages in flight as a worker has.
 async fn loop_rate(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
-    let (source, began) = (Arc::new(Mutex::new(source(count))), now());
+    let (source, began) = (Arc::new(Mutex::new(source(count, OPAQUE_PAYLOAD))), now());
     let mut tasks = JoinSet::new();
     for _ in 0..8 {
         let (store, source, scope) = (Arc::clone(&store), Arc::clone(&source), Scope::new("loop")?);
@@ -212,9 +250,9 @@ async fn loop_rate(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
     Ok(rate(count, began.elapsed().as_secs_f64()))
 }
 
-async fn worker_rate(worker: &Worker, count: u64) -> Result<f64> {
+async fn worker_rate(worker: &Worker, count: u64, payload: &'static [u8]) -> Result<f64> {
     let began = now();
-    let summary = worker.run(source(count), CancellationToken::new()).await?;
+    let summary = worker.run(source(count, payload), CancellationToken::new()).await?;
     ensure!(summary.ran_ok == count, "{summary:?}");
     Ok(rate(count, began.elapsed().as_secs_f64()))
 }
@@ -225,7 +263,7 @@ async fn latency(worker: Worker, count: u64) -> Result<f64> {
     let mut times = Vec::new();
     for number in 0..count {
         let (began, (notify, settled)) = (now(), oneshot::channel());
-        let _ = sender.send(message(number, NotifyingAck(Some(notify)))).await;
+        let _ = sender.send(message(number, OPAQUE_PAYLOAD, NotifyingAck(Some(notify)))).await;
         settled.await.context("a message was not settled")?;
         times.push(began.elapsed().as_secs_f64() * 1e6);
     }
@@ -237,7 +275,7 @@ async fn bytes(worker: Worker, count: u64) -> Result<f64> {
     let resident = || resident_kib().context("this system does not report a process's memory usage");
     let (before, worker) = (resident()?, Arc::new(worker));
     let running = Arc::clone(&worker);
-    tokio::spawn(async move { running.run(source(count), CancellationToken::new()).await });
+    tokio::spawn(async move { running.run(source(count, OPAQUE_PAYLOAD), CancellationToken::new()).await });
     while worker.summary().in_flight < count {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
