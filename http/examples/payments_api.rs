@@ -138,14 +138,20 @@ async fn serve(builder: IdempotencyLayerBuilder, port: u16, paid: u64) -> Result
     print_commands(address);
 
     let stop = CancellationToken::new();
-    let ctrl_c = stop.clone();
+    let stopped = stop.clone();
     let server = axum::serve(listener, app).with_graceful_shutdown(async move {
         // If the signal handler cannot be installed, Ctrl-C terminates the process by default.
-        let _ = tokio::signal::ctrl_c().await;
-        ctrl_c.cancel();
+        stopped.run_until_cancelled(tokio::signal::ctrl_c()).await;
+        stopped.cancel();
     });
     // Jobs that the worker does not finish stay in the store for the next start.
-    tokio::try_join!(async { anyhow::Ok(server.await?) }, async { Ok(worker.run(stop).await?) })?;
+    let (served, worked) = tokio::join!(server.into_future(), async {
+        // If the worker fails, the server shuts down gracefully too.
+        let _stop_server = stop.drop_guard_ref();
+        worker.run(stop.clone()).await
+    });
+    served?;
+    worked?;
     // The server has waited for its connections, but handlers whose clients disconnected may still be running.
     let left = idempotency.drain(Duration::from_secs(30)).await;
     println!("{left} handlers were interrupted");

@@ -67,13 +67,19 @@ async fn receive() -> Result<()> {
     print_commands()?;
 
     let stop = CancellationToken::new();
-    let ctrl_c = stop.clone();
+    let stopped = stop.clone();
     let server = axum::serve(listener, app).with_graceful_shutdown(async move {
-        let _ = tokio::signal::ctrl_c().await;
-        ctrl_c.cancel();
+        stopped.run_until_cancelled(tokio::signal::ctrl_c()).await;
+        stopped.cancel();
     });
     // Events that the worker does not finish stay in the store for the next start.
-    tokio::try_join!(async { anyhow::Ok(server.await?) }, async { Ok(worker.run(stop).await?) })?;
+    let (served, worked) = tokio::join!(server.into_future(), async {
+        // If the worker fails, the server shuts down gracefully too.
+        let _stop_server = stop.drop_guard_ref();
+        worker.run(stop.clone()).await
+    });
+    served?;
+    worked?;
     let timeout = Duration::from_secs(30);
     println!("{} events were interrupted", standard.drain(timeout).await + github.drain(timeout).await);
     store.close().await?;

@@ -36,7 +36,11 @@ const ROWS: [(&str, &str, usize); 23] = [
     ("bare loop ÷ that", "rate memory loop/rate memory alone", 2),
     ("ordered worker ÷ that", "rate memory ordered/rate memory alone", 2),
     ("unordered worker ÷ that", "rate memory unordered/rate memory alone", 2),
-    ("time per message, handler with extractors ÷ plain handler", "rate memory plain/rate memory extractors", 2),
+    (
+        "time per message, handler with extractors ÷ plain handler",
+        "rate memory plain/rate memory extractors",
+        2,
+    ),
     ("fjall alone, messages per second", "rate fjall alone", 0),
     ("bare loop ÷ that", "rate fjall loop/rate fjall alone", 2),
     ("ordered worker ÷ that", "rate fjall ordered/rate fjall alone", 2),
@@ -66,7 +70,9 @@ fn commands(shrink: u32, is_this_build: bool) -> Vec<String> {
         all.extend(subjects.map(|subject| load(&format!("worker rate {store} {subject}"), 200_000)));
     }
     if is_this_build {
-        all.extend(["plain", "extractors"].map(|subject| load(&format!("worker rate memory {subject}"), 600_000)));
+        all.extend(
+            ["plain", "extractors"].map(|subject| load(&format!("worker rate memory {subject}"), 600_000)),
+        );
     }
     for subject in ["ordered", "unordered"] {
         all.push(load(&format!("worker latency fjall {subject}"), 2_000));

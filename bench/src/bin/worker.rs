@@ -80,7 +80,10 @@ struct Payment {
     cents: u64,
 }
 
-async fn add_with_extractors(Json(payment): Json<Payment>, State(total): State<Arc<AtomicU64>>) -> Result<()> {
+async fn add_with_extractors(
+    Json(payment): Json<Payment>,
+    State(total): State<Arc<AtomicU64>>,
+) -> Result<()> {
     total.fetch_add(payment.cents, Ordering::Relaxed);
     Ok(())
 }

@@ -16,7 +16,7 @@
 //! cargo run -p einmal-orders -- verify
 //! ```
 //!
-//! The module `handlers` has the business logic, `workers` builds the workers and relays, and `verify` audits the
+//! The module `handlers` has the business logic, `workers` runs the services, and `verify` audits the
 //! tables.
 
 mod handlers;
@@ -81,7 +81,10 @@ enum Command {
 #[tokio::main]
 async fn main() -> ExitCode {
     tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn")))
+        .with_env_filter(
+            EnvFilter::try_from_default_env()
+                .unwrap_or_else(|_| EnvFilter::new("warn,lapin=off,einmal_app=info")),
+        )
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .init();

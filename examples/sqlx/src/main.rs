@@ -8,12 +8,8 @@
 //! ```
 
 use anyhow::{Context as _, Result};
-use einmal::{Context, Failure, IdSource, Identify, Reply, TxHandler};
-use einmal_kafka::{KafkaConfig, KafkaWorker};
-use einmal_postgres::{Inbox, PostgresConfig, PostgresStore, migrate};
-use rdkafka::ClientConfig;
+use einmal_app::{Json, Kafka, Service, handler, store};
 use sqlx::{PgPool, PgTransaction};
-use tokio_util::sync::CancellationToken;
 
 const CREATE_TABLE: &str =
     "CREATE TABLE IF NOT EXISTS public.balances (account int8 PRIMARY KEY, cents int8, payments int8)";
@@ -26,40 +22,18 @@ struct Payment {
     cents: i64,
 }
 
-struct Add;
-
-#[async_trait::async_trait]
-impl TxHandler<Inbox<PgPool>> for Add {
-    async fn handle(&self, context: Context, tx: &mut PgTransaction<'static>) -> Result<Reply, Failure> {
-        let payment: Payment = context.json()?;
-        sqlx::query(ADD_PAYMENT).bind(payment.account).bind(payment.cents).execute(&mut **tx).await?;
-        Ok(Reply::none())
-    }
+async fn add(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -> Result<()> {
+    sqlx::query(ADD_PAYMENT).bind(payment.account).bind(payment.cents).execute(&mut **tx).await?;
+    Ok(())
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    tracing_subscriber::fmt().init();
-    let setting = |name| std::env::var(name).with_context(|| format!("{name} is not set"));
-    let (database, brokers) = (setting("EINMAL_POSTGRES_URL")?, setting("EINMAL_KAFKA_BROKERS")?);
+    let database = std::env::var("EINMAL_POSTGRES_URL").context("EINMAL_POSTGRES_URL is not set")?;
     let topic = std::env::args().nth(1).unwrap_or_else(|| "payments".to_owned());
-
-    let config = PostgresConfig::new(&database)?;
-    migrate(&config).await?;
     let pool = PgPool::connect(&database).await?;
     sqlx::query(CREATE_TABLE).execute(&pool).await?;
-    let inbox = Inbox::new(PostgresStore::connect(config).await?, pool).await?;
 
-    let mut client = ClientConfig::new();
-    client.set("bootstrap.servers", brokers).set("group.id", format!("balances-of-{topic}"));
-    let worker = KafkaWorker::builder(KafkaConfig::builder(client).topics([topic]).build()?)
-        .identify(Identify::new([IdSource::json_pointer("/id")]))
-        .build_in_tx(inbox, Add)?;
-
-    let shutdown = CancellationToken::new();
-    let stop = shutdown.clone();
-    tokio::spawn(async move { tokio::signal::ctrl_c().await.map(|()| stop.cancel()) });
-    let summary = worker.run(shutdown).await?;
-    println!("{} added, {} duplicates", summary.ran_ok, summary.duplicate);
-    Ok(())
+    let payments = Kafka::from_env()?.topic(&topic).group(format!("balances-of-{topic}")).id_at("/id");
+    Service::new(store::inbox(pool).await?).consume(payments, handler(add)).run().await
 }
