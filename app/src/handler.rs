@@ -121,11 +121,15 @@ impl<F, Args, Kind, St, Given> HandlerFn<F, Args, Kind, St, Given> {
     /// failure ends the attempt, with the whole error as its cause. Errors of the commit itself, such as a deferred
     /// constraint, are not classified.
     ///
-    /// ```ignore
-    /// handler(record).classify(|error| {
+    /// ```
+    /// # use einmal_app::{Failure, handler};
+    /// # async fn record(tx: &mut sqlx::PgTransaction<'static>) -> anyhow::Result<()> { Ok(()) }
+    /// let record = handler(record).classify(|error| {
     ///     let error = error.downcast_ref::<sqlx::Error>()?.as_database_error()?;
     ///     error.is_foreign_key_violation().then(|| Failure::reject("the account does not exist"))
-    /// })
+    /// });
+    /// # fn check(_: impl einmal_app::IntoHandler<einmal_app::postgres::Inbox<sqlx::PgPool>>) {}
+    /// # check(record);
     /// ```
     pub fn classify(
         mut self,

@@ -1,7 +1,15 @@
 //! Middleware around handlers, as `tower` layers.
 //!
-//! ```ignore
-//! handler(record).with_state(fees).layer(tower::timeout::TimeoutLayer::new(Duration::from_secs(5)))
+//! ```
+//! use std::time::Duration;
+//!
+//! use einmal_app::{Json, handler};
+//! use tower::timeout::TimeoutLayer;
+//!
+//! async fn record(Json(cents): Json<i64>) {}
+//!
+//! let record = handler(record).layer(TimeoutLayer::new(Duration::from_secs(5)));
+//! # einmal_app::testing::Harness::new(record);
 //! ```
 //!
 //! Middleware runs for each attempt, after the claim, so it does not see duplicates. In a `Service` it surrounds the

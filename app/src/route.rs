@@ -55,8 +55,9 @@ pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
 pub enum Unknown {
     /// Settles the message without storing an outcome.
     Skip,
-    /// Retries the message, because a newer version of the program may know its type. Each try counts as an attempt,
-    /// and the message is dead-lettered after the last one.
+    /// Retries the message, because a newer version of the program may know its type. As for an
+    /// [unavailable](Failure::unavailable) dependency, no attempt is counted, and the consumer's health is degraded.
+    /// The message blocks its ordered lane until it has a route, or is dead-lettered at the policy's `max_age`.
     Retry,
     /// Dead-letters the message immediately.
     DeadLetter,
@@ -161,7 +162,8 @@ impl Handler for OnUnknown {
         let reason = || format!("no route matches {}: add a route or a fallback", self.1);
         Err(match self.0 {
             Unknown::Skip => Failure::ignore(),
-            Unknown::Retry => Failure::retry(reason()),
+            // Five attempts would end within seconds, long before a rolling update does.
+            Unknown::Retry => Failure::unavailable(reason()),
             Unknown::DeadLetter => Failure::reject(reason()),
         })
     }

@@ -34,7 +34,7 @@ const STEPS: &[Step] = &[
     ("build profiles", profiles::run),
     ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
-    ("core, PostgreSQL and Redis without features", lints_without_features),
+    ("core, app, PostgreSQL and Redis without features", lints_without_features),
     ("core with only fjall", lints_with_only_fjall),
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
@@ -65,9 +65,9 @@ fn format(root: &Path) -> Result<()> {
 /// Lints the crates with no features, so without an embedded database or TLS. A plain build would not fail on
 /// code that this leaves unused.
 fn lints_without_features(root: &Path) -> Result<()> {
-    let arguments =
-        ["clippy", "-p", "einmal", "-p", "einmal-postgres", "-p", "einmal-redis", "--no-default-features"];
-    run_command(cargo(root).args(arguments).args(["--", "-D", "warnings"]))
+    let packages = ["einmal", "einmal-app", "einmal-postgres", "einmal-redis"].map(|name| ["-p", name]);
+    let lints = ["--no-default-features", "--", "-D", "warnings"];
+    run_command(cargo(root).arg("clippy").args(packages.as_flattened()).args(lints))
 }
 
 /// Lints `core` and its tests with fjall but without sled. The workspace's lints enable both.

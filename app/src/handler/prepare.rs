@@ -30,7 +30,16 @@ impl<F, Args, T, Tx, St, Given> HandlerFn<F, Args, NeedsStep<T, Tx>, St, Given> 
     ///
     /// Such a handler runs in a `Service`. It is not a [`TxHandler`], whose transaction has already begun.
     ///
-    /// ```ignore
+    /// ```
+    /// # use einmal_app::{Json, Prepared, ResultExt, State, einmal::SledTx, handler};
+    /// # #[derive(serde::Deserialize)]
+    /// # struct Order { currency: String, cents: i64 }
+    /// # struct Rate;
+    /// # impl Rate { fn convert(&self, cents: i64) -> i64 { cents } }
+    /// # #[derive(Clone)]
+    /// # struct Bank;
+    /// # impl Bank { async fn rate(&self, _: &str) -> std::io::Result<Rate> { Ok(Rate) } }
+    /// # let bank = Bank;
     /// async fn fetch_rate(Json(order): Json<Order>, State(bank): State<Bank>) -> anyhow::Result<Rate> {
     ///     Ok(bank.rate(&order.currency).await.unavailable()?)
     /// }
@@ -39,7 +48,9 @@ impl<F, Args, T, Tx, St, Given> HandlerFn<F, Args, NeedsStep<T, Tx>, St, Given> 
     ///     Ok(tx.append("ledger", rate.convert(order.cents).to_string())?)
     /// }
     ///
-    /// handler(book).prepare(fetch_rate).with_state(bank)
+    /// let book = handler(book).prepare(fetch_rate).with_state(bank);
+    /// # fn check(_: impl einmal_app::IntoHandler<einmal_app::einmal::SledStore>) {}
+    /// # check(book);
     /// ```
     pub fn prepare<G, StepArgs>(self, step: G) -> Steps<G, F, StepArgs, Args, T, Tx, St, Given>
     where

@@ -47,7 +47,7 @@ async fn each_selector_finds_its_route_or_the_fallback() {
 async fn unknown_type_is_skipped_retried_or_dead_lettered() {
     for (unknown, expected) in [
         (Unknown::Skip, Outcome::Skipped),
-        (Unknown::Retry, Outcome::Retry),
+        (Unknown::Retry, Outcome::Postponed),
         (Unknown::DeadLetter, Outcome::DeadLettered),
     ] {
         let test =

@@ -142,11 +142,14 @@ impl Control {
     pub(super) fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
         let (key, now, mut state) = (&lease.claim().key, self.clock.monotonic(), self.state());
         let Some(breaker) = &mut state.breaker else { return };
+        let is_open = breaker.is_open();
         let mut counts = |error: &Option<String>| {
             breaker.record_failure(key, error.as_deref().unwrap_or("not given"), now)
         };
         match attempt_error {
-            AttemptError::Unavailable { error, .. } => _ = counts(error),
+            // Such a message backs off by itself. Opening the breaker would only hold up the messages that don't
+            // need its dependency.
+            AttemptError::Unavailable { error, .. } if is_open => _ = counts(error),
             AttemptError::Failed { failing: Failing::Retry { .. }, requested_delay, error } => {
                 let is_counted = counts(error);
                 if !is_counted && lease.is_enforced() {

@@ -51,6 +51,19 @@ async fn outage_with_unavailable_loses_no_message() {
 }
 
 #[tokio::test]
+async fn messages_that_wait_for_an_unavailable_dependency_do_not_hold_up_others() {
+    let rig = Rig::default();
+    let mut running = rig.start(with_breaker(&rig, Lanes::None), unavailable);
+    rig.set_down(true);
+    let _waiting = push_many(&mut running, "m", 50, 1);
+    rig.wait(MINUTE).await;
+    assert!(!running.worker.health().has_issue("circuit breaker"));
+    let _others = push_many(&mut running, "independent", 10, 1);
+    // The clock does not advance.
+    yield_until(|| running.worker.summary().ran_ok == 10).await;
+}
+
+#[tokio::test]
 async fn open_breaker_probes_different_messages_with_backoff_and_resumes_gradually() {
     for mode in [Mode::Enforce, Mode::Observe, Mode::Off] {
         let rig = Rig::default();

@@ -20,9 +20,9 @@ const RESUME_STEPS: u32 = 10;
 /// something that its handler depends on is unavailable. The handler only needs to return its errors with `?`.
 ///
 /// The breaker opens after [several failures](Self::failures) in a row, of at least two different messages. Errors,
-/// panics, timeouts and [`Failure::unavailable`](crate::Failure::unavailable) are failures. A message that is
-/// rejected, parked, ignored or snoozed is neither a failure nor a success. A single poison message never opens the
-/// breaker, and is dead-lettered as usual.
+/// panics and timeouts are failures. A message that is rejected, parked, ignored, snoozed or waiting for an
+/// [unavailable](crate::Failure::unavailable) dependency is neither a failure nor a success. A single poison message
+/// never opens the breaker, and is dead-lettered as usual.
 ///
 /// While the breaker is open, no attempt is counted, and only one message at a time is started as a probe. The
 /// waiting messages take turns, as far as their order allows. After the first success, the worker returns to its full

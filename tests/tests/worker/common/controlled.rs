@@ -61,14 +61,15 @@ impl Rig {
         self.is_down.store(is_down, Ordering::Relaxed);
     }
 
-    /// Fails with `failure` while the dependency is down. An ID that starts with "poison" always fails.
+    /// Fails with `failure` while the dependency is down. An ID that starts with "poison" always fails, and one that
+    /// starts with "independent" never does.
     fn call(&self, context: &Context, failure: fn() -> Failure) -> Result<Reply, Failure> {
         let id = context.key().id().as_str();
         self.calls.append(id);
         match self.is_down.load(Ordering::Relaxed) {
             _ if id.starts_with("poison") => Err(Failure::retry("poison")),
-            true => Err(failure()),
-            false => Ok(Reply::none()),
+            true if !id.starts_with("independent") => Err(failure()),
+            _ => Ok(Reply::none()),
         }
     }
 
