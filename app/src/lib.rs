@@ -80,6 +80,7 @@
 //! | can't be called, because the ID is missing or the JSON does not fit | is dead-lettered immediately |
 //!
 //! Dead letters are in the store. Inspect and redrive them with the `einmal` command, or on the admin page.
+//! `Service::webhook` leaves retries to the sender instead, and responds with 500 to an event that fails.
 //!
 //! # Jobs and your own HTTP routes
 //!

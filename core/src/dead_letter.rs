@@ -42,6 +42,19 @@ pub enum DeadLetterReason {
 }
 
 impl DeadLetterReason {
+    /// Every value of [`code`](Self::code).
+    pub(crate) const CODES: [&str; 9] = [
+        "attempts",
+        "crash_loop",
+        "rejected",
+        "parked",
+        "conflict",
+        "bad_id",
+        "undecodable",
+        "unreadable",
+        "tombstone",
+    ];
+
     /// Returns the code that identifies the reason in metrics and headers.
     #[must_use]
     pub const fn code(&self) -> &'static str {

@@ -15,6 +15,9 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Receives webhooks at `path` on the first address that the service [serves](Self::serve), and runs `handler`
     /// once for each event while the sender waits.
     ///
+    /// An event that fails or is rejected gets a 500, so that its sender retries it. For retries and dead letters in
+    /// the store, use [`accept_webhook`](Self::accept_webhook).
+    ///
     /// The receiver uses the service's outbox. Layers of your router do not apply to `path`, and your router must
     /// not have that path itself, because axum panics on overlapping routes.
     ///

@@ -51,6 +51,7 @@ async fn metrics_have_descriptions_and_buckets() {
     until("the message", || sent.messages().len() == 1).await;
     let (_, page) = get(address, "/metrics").await;
     assert!(page.contains("einmal_handler_seconds_bucket{scope=\"jobs:work\",le=\"0.005\"}"), "{page}");
+    assert!(page.contains("einmal_dead_lettered_total{scope=\"jobs:work\",reason=\"attempts\"} 0"), "{page}");
     for name in page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
         assert!(page.contains(&format!("# HELP {name} ")), "{name} has no description");
     }

@@ -195,14 +195,19 @@ pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> 
     }
     let chain = failure.chain();
     let error = chain.as_ref().map(ErrorChain::shortened);
-    let cause = chain.map_or_else(|| "not given".to_owned(), |chain| chain.to_string());
+    let cause = chain.map(|chain| chain.to_string());
     drop_caught(failure.source);
     let reason = match failure.kind {
         FailureKind::Ignore => return AttemptError::Ignored,
         FailureKind::Postpone(delay) => return AttemptError::Postponed(delay),
         FailureKind::Snooze(delay) => return deferral::snooze(flow, lease, delay, error),
         FailureKind::Unavailable => {
-            tracing::warn!(cause, "a dependency of the handler is unavailable");
+            const EVENT: &str = "the message can't be handled yet, and waits without using up attempts";
+            if flow.outage.may_warn(flow.clock.monotonic()) {
+                tracing::warn!(cause, "{EVENT}");
+            } else {
+                tracing::debug!(cause, "{EVENT}");
+            }
             return deferral::unavailable(flow, lease, error);
         }
         FailureKind::Retry(delay) => {

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use self::breaker::{Breaker, MIN_PROBE_INTERVAL, OpenBreaker};
 use self::rate::Limiter;
-use super::{AttemptError, Flow, Lease};
+use super::{AttemptError, Flow, Lease, deferral};
 use crate::claim::Failing;
 use crate::clock::{Clock, timeout};
 use crate::error::InvalidSetting;
@@ -46,6 +46,7 @@ impl ControlSettings {
             pause,
             state: Mutex::new(State { breaker: breaker.map(Breaker::new), limiter: rate.map(Limiter::new) }),
             turn: tokio::sync::Mutex::default(),
+            suspects_turn: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             has_waiters: AtomicBool::new(false),
         })))
@@ -59,6 +60,8 @@ pub(crate) struct Control {
     state: Mutex<State>,
     /// Waiters queue up here, so that they take turns and only the first needs a timer.
     turn: tokio::sync::Mutex<()>,
+    /// See [`Admission::suspects_turn`].
+    suspects_turn: tokio::sync::Mutex<()>,
     /// Wakes the first waiter when it may be admitted earlier than it had expected.
     changed: Notify,
     has_waiters: AtomicBool,
@@ -142,9 +145,9 @@ impl Control {
     pub(super) fn record_error(&self, lease: &Lease, attempt_error: &mut AttemptError) {
         let (key, now, mut state) = (&lease.claim().key, self.clock.monotonic(), self.state());
         let Some(breaker) = &mut state.breaker else { return };
-        let is_open = breaker.is_open();
+        let (is_open, age) = (breaker.is_open(), deferral::age(&*self.clock, lease));
         let mut counts = |error: &Option<String>| {
-            breaker.record_failure(key, error.as_deref().unwrap_or("not given"), now)
+            breaker.record_failure(key, age, error.as_deref().unwrap_or("not given"), now)
         };
         match attempt_error {
             // Such a message backs off by itself. Opening the breaker would only hold up the messages that don't
@@ -187,6 +190,25 @@ impl Admission {
             }
         };
         Self { control: Some(Arc::clone(control)), is_probe }
+    }
+
+    /// While the breaker limits the worker, lets only one suspect lane queue up for admission, so that a new message
+    /// does not wait behind a whole run of poison messages. A lane is suspect if its head has been tried, or arrived
+    /// before the breaker's last transition. The caller holds the guard until it is admitted.
+    pub(crate) async fn suspects_turn(
+        flow: &Flow,
+        is_retry: bool,
+        received_at: Duration,
+    ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        let control = flow.control.as_ref()?;
+        let limits_since = || control.state().breaker.as_ref()?.limits_since(|| control.clock.monotonic());
+        limits_since().filter(|since| is_retry || received_at <= *since)?;
+        let turn = Box::pin(control.suspects_turn.lock()).await;
+        limits_since().map(|_| turn)
+    }
+
+    pub(crate) const fn is_probe(&self) -> bool {
+        self.is_probe
     }
 
     /// Extends the admission from one message to at most `max`, without waiting. Returns the new number.

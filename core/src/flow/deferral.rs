@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::attempt::retry_error;
 use super::{AttemptError, Flow, Lease};
 use crate::claim::{Claim, Failing};
-use crate::clock::jittered;
+use crate::clock::{Clock, jittered};
 use crate::outcome::FailReason;
 
 const MIN_SNOOZE: Duration = Duration::from_millis(50);
@@ -15,17 +15,21 @@ const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 /// How long an outage is still reported after the last retry was due, which gives that retry time to fail again.
 const REPORT_MARGIN: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The last error of an unavailable dependency, and the time until which it is reported.
 ///
 /// The report ends by time, because the retry may run in another process, and because the success of another message
 /// says nothing about this dependency.
 #[derive(Debug, Default)]
-pub(crate) struct Outage(Mutex<Option<(Duration, String)>>);
+pub(crate) struct Outage {
+    last: Mutex<Option<(Duration, String)>>,
+    next_warning_at: Mutex<Duration>,
+}
 
 impl Outage {
     fn lock(&self) -> MutexGuard<'_, Option<(Duration, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn record(&self, until: Duration, error: &str) {
@@ -34,20 +38,30 @@ impl Outage {
         *last = Some((until, error.to_owned()));
     }
 
+    /// Limits the warnings, because every waiting message reports the same outage again and again.
+    pub(super) fn may_warn(&self, now: Duration) -> bool {
+        let mut next = self.next_warning_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = *next <= now;
+        if is_due {
+            *next = now + WARNING_INTERVAL;
+        }
+        is_due
+    }
+
     pub(crate) fn last_error(&self, now: Duration) -> Option<String> {
         self.lock().as_ref().filter(|(until, _)| now < *until).map(|(_, error)| error.clone())
     }
 }
 
 /// Returns the time since the first claim. A job's record is created when it is enqueued, so its delay is left out.
-fn age(flow: &Flow, lease: &Lease) -> Duration {
-    let age = flow.clock.wall().since(lease.claim().first_at);
+pub(super) fn age(clock: &dyn Clock, lease: &Lease) -> Duration {
+    let age = clock.wall().since(lease.claim().first_at);
     lease.held.queued.as_ref().map_or(age, |entry| age.min(entry.age()))
 }
 
 /// The delay follows from the message's age, because a record has no counter for these tries.
 pub(super) fn unavailable(flow: &Flow, lease: &Lease, error: Option<String>) -> AttemptError {
-    let (claim, age) = (lease.claim(), age(flow, lease));
+    let (claim, age) = (lease.claim(), age(&*flow.clock, lease));
     if age >= flow.policy.max_age() {
         return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
     }
@@ -58,7 +72,7 @@ pub(super) fn unavailable(flow: &Flow, lease: &Lease, error: Option<String>) -> 
 }
 
 pub(super) fn snooze(flow: &Flow, lease: &Lease, delay: Duration, error: Option<String>) -> AttemptError {
-    let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(flow, lease)));
+    let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(&*flow.clock, lease)));
     if left.is_zero() {
         return too_old(flow, claim, "snoozed for longer than `max_age`", error);
     }
@@ -72,4 +86,16 @@ fn too_old(flow: &Flow, claim: &Claim, detail: &str, error: Option<String>) -> A
     }
     let failing = Failing::ForGood(FailReason::Parked(detail.to_owned()));
     AttemptError::Failed { failing, requested_delay: None, error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_is_logged_once_per_interval() {
+        let outage = Outage::default();
+        let warned: Vec<_> = (0..25).filter(|second| outage.may_warn(Duration::from_secs(*second))).collect();
+        assert_eq!(warned, [0, 10, 20]);
+    }
 }

@@ -26,9 +26,13 @@ pub(super) fn update(shared: &Shared) -> bool {
     let paused = "the worker is paused, and starts no handler until `PauseSwitch::resume` is called";
     health.set_degraded(PAUSED_ISSUE, is_paused.then(|| paused.to_owned()));
     let reason = open.map(|open| {
-        let attempts = match open.counts_attempts {
-            true => "`max_open` has passed, so failed probes count as attempts",
-            false => "no attempts are counted",
+        let attempts = match open.counts_in.is_zero() {
+            true => "`max_open` has passed, so failed probes count as attempts".to_owned(),
+            false => format!(
+                "no attempts are counted for another {} s (if the messages themselves are at fault, the handler \
+                 should mark the error as permanent)",
+                open.counts_in.as_secs()
+            ),
         };
         format!(
             "the circuit breaker has been open for {} s, because different messages failed in a row; {attempts}; \

@@ -27,7 +27,7 @@ pub(super) struct InFlight {
     assignment: Assignment,
     ack: Option<Box<dyn AnyAck>>,
     shared: Arc<Shared>,
-    received_at: Duration,
+    pub(super) received_at: Duration,
     pub(super) budget_index: usize,
 }
 
@@ -85,6 +85,11 @@ impl InFlight {
     /// Returns the signal that no more work may start for this delivery.
     pub(super) fn closing(&self) -> Stop<'_> {
         Stop(&self.assignment.closing, Some(&self.shared.closing))
+    }
+
+    /// Returns whether this worker has tried the delivery before.
+    pub(super) const fn is_retry(&self) -> bool {
+        self.wait_state.is_some()
     }
 
     pub(super) fn is_closing(&self) -> bool {

@@ -106,10 +106,12 @@ impl Lane<'_> {
         if let Some(wait_reason) = self.identify().await {
             return Some(wait_reason);
         }
-        let closing = self.window.front().filter(|_| !self.pipeline.has_failed_write())?.closing();
+        let head = self.window.front().filter(|_| !self.pipeline.has_failed_write())?;
+        let (closing, is_retry, received_at) = (head.closing(), head.is_retry(), head.received_at);
         let (slot, admission, permit) = tokio::select! {
             biased;
             acquired = async {
+                let _turn = Admission::suspects_turn(flow, is_retry, received_at).await;
                 (slots.acquire().await, Admission::acquire(flow).await, RunPermit::shared().await)
             } => acquired,
             () = closing.requested() => return None,

@@ -114,6 +114,11 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn new(scope: &Arc<str>) -> Self {
+        // Prometheus's `increase` misses the first dead letter unless its series starts at zero.
+        for reason in crate::dead_letter::DeadLetterReason::CODES {
+            metrics::counter!(names::DEAD_LETTERED, "scope" => Arc::clone(scope), "reason" => reason)
+                .increment(0);
+        }
         let result = |(kind, label)| {
             (kind, AtomicU64::new(0), Metric::new(names::ANSWERED, scope).with("answer", label))
         };

@@ -116,6 +116,12 @@ impl Unordered {
             else {
                 if self.ready.remove_if_empty(&queue) { return } else { continue }
             };
+            // After a run of poison messages, the newest untried message is the most likely to succeed.
+            if admission.is_probe()
+                && let Some(untried) = ready.iter().rposition(|item| !item.is_retry())
+            {
+                ready.swap(0, untried);
+            }
             if let Some((max, _)) = self.shared.batch(self.shared.flow.mode.get()) {
                 let items = ready.drain(..admission.extend_to(max.min(ready.len()), true)).collect();
                 self.tasks.spawn(Arc::clone(&self).run_as_batch(items, slots, admission, permit));

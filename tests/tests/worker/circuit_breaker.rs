@@ -112,6 +112,37 @@ async fn run_of_poison_messages_is_dead_lettered_after_max_open() {
 }
 
 #[tokio::test]
+async fn good_messages_overtake_poison_messages_and_do_not_keep_them_alive() {
+    for lanes in [Lanes::None, Lanes::Partition] {
+        let rig = Rig::default();
+        let breaker = CircuitBreaker::default().max_open(2 * MINUTE);
+        let mut running = rig.start(rig.builder(lanes).circuit_breaker(breaker), plain_error);
+        let mut handles = push_many(&mut running, "poison", 20, 20);
+        for round in 1..=5 {
+            rig.wait(35 * SECOND).await;
+            handles.push(running.source.push(delivery_from(99, round, &format!("good{round}"))));
+            rig.wait(25 * SECOND).await;
+            assert_eq!(running.worker.summary().ran_ok, round as u64, "{lanes:?}");
+        }
+        assert_eq!(rig.dead_ids().len(), 20, "{lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn second_outage_gets_the_whole_of_max_open() {
+    let rig = Rig::default();
+    let mut running = rig.start(with_breaker(&rig, Lanes::None), plain_error);
+    for prefix in ["first", "second"] {
+        rig.set_down(true);
+        let handles = push_many(&mut running, prefix, 10, 1);
+        rig.wait(4 * MINUTE).await;
+        rig.set_down(false);
+        rig.settle(&running, &handles).await;
+    }
+    assert_eq!(running.worker.summary().ran_ok, 20);
+}
+
+#[tokio::test]
 async fn open_breaker_does_not_delay_shutdown() {
     for lanes in ALL_LANES {
         let rig = Rig::default();

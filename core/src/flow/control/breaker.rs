@@ -24,9 +24,9 @@ const RESUME_STEPS: u32 = 10;
 /// [unavailable](crate::Failure::unavailable) dependency is neither a failure nor a success. A single poison message
 /// never opens the breaker, and is dead-lettered as usual.
 ///
-/// While the breaker is open, no attempt is counted, and only one message at a time is started as a probe. The
-/// waiting messages take turns, as far as their order allows. After the first success, the worker returns to its full
-/// speed within five seconds.
+/// While the breaker is open, no attempt is counted, and only one message at a time is started as a probe.
+/// Messages that have not failed yet go first, as far as their order allows. After the first success, the worker
+/// returns to its full speed within five seconds.
 ///
 /// An open breaker degrades the worker's health, with the time and the last error. It does not fail readiness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +64,8 @@ impl CircuitBreaker {
     /// worker probes once a second and counts each failure, until a handler succeeds. Poison messages then reach the
     /// dead-letter queue, and a longer outage dead-letters good messages only at that slow rate. To lose none, return
     /// [`Failure::unavailable`](crate::Failure::unavailable).
+    ///
+    /// If the breaker closes and the same messages open it again, the open times add up.
     pub const fn max_open(mut self, max_open: Duration) -> Self {
         self.max_open = max_open;
         self
@@ -80,8 +82,17 @@ impl CircuitBreaker {
 #[derive(Debug)]
 enum State {
     Closed,
-    Open { since: Duration, next_probe: Duration, interval: Duration, last_error: String },
-    Resuming { since: Duration, started: usize },
+    Open {
+        since: Duration,
+        counts_from: Duration,
+        next_probe: Duration,
+        interval: Duration,
+        last_error: String,
+    },
+    Resuming {
+        since: Duration,
+        started: usize,
+    },
 }
 
 /// The failures since the last success.
@@ -89,6 +100,8 @@ enum State {
 struct Streak {
     first: DedupKey,
     has_other_messages: bool,
+    /// Whether one of the messages was already failing before the breaker last closed.
+    has_old_message: bool,
     failures: u32,
 }
 
@@ -96,7 +109,8 @@ struct Streak {
 #[derive(Debug)]
 pub(crate) struct OpenBreaker {
     pub(crate) open_for: Duration,
-    pub(crate) counts_attempts: bool,
+    /// The time until failed probes count as attempts.
+    pub(crate) counts_in: Duration,
     pub(crate) last_error: String,
 }
 
@@ -105,22 +119,33 @@ pub(super) struct Breaker {
     settings: CircuitBreaker,
     state: State,
     streak: Option<Streak>,
+    /// When the breaker last closed, and how much of `max_open` was left. Without this, an occasional good message
+    /// would keep a run of poison messages from ever being dead-lettered.
+    last_close: Option<(Duration, Duration)>,
 }
 
 impl Breaker {
     pub(super) const fn new(settings: CircuitBreaker) -> Self {
-        Self { settings, state: State::Closed, streak: None }
+        Self { settings, state: State::Closed, streak: None, last_close: None }
     }
 
     pub(super) const fn is_open(&self) -> bool {
         matches!(self.state, State::Open { .. })
     }
 
+    /// Returns when the breaker opened or began to resume, unless the worker is back at its full speed.
+    pub(super) fn limits_since(&self, now: impl FnOnce() -> Duration) -> Option<Duration> {
+        match self.state {
+            State::Closed => None,
+            State::Open { since, .. } => Some(since),
+            State::Resuming { since, .. } => (now() < since + RESUME_STEP * RESUME_STEPS).then_some(since),
+        }
+    }
+
     pub(super) fn describe_open(&self, now: Duration) -> Option<OpenBreaker> {
-        let State::Open { since, last_error, .. } = &self.state else { return None };
-        let open_for = now.saturating_sub(*since);
-        let counts_attempts = open_for >= self.settings.max_open;
-        Some(OpenBreaker { open_for, counts_attempts, last_error: last_error.clone() })
+        let State::Open { since, counts_from, last_error, .. } = &self.state else { return None };
+        let (open_for, counts_in) = (now.saturating_sub(*since), counts_from.saturating_sub(now));
+        Some(OpenBreaker { open_for, counts_in, last_error: last_error.clone() })
     }
 
     /// Returns how many messages may start now, or else how long to wait for one.
@@ -147,10 +172,9 @@ impl Breaker {
     pub(super) fn take(&mut self, count: usize, now: Duration) {
         match &mut self.state {
             State::Closed => {}
-            State::Open { since, next_probe, interval, .. } => {
+            State::Open { counts_from, next_probe, interval, .. } => {
                 *interval = (*interval * 2).min(self.settings.max_probe_interval);
-                let counts_from = *since + self.settings.max_open;
-                *next_probe = (now + *interval).min(counts_from).max(now + MIN_PROBE_INTERVAL);
+                *next_probe = (now + *interval).min(*counts_from).max(now + MIN_PROBE_INTERVAL);
             }
             State::Resuming { started, .. } => *started = started.saturating_add(count),
         }
@@ -169,26 +193,38 @@ impl Breaker {
     /// Returns whether this success has closed the breaker.
     pub(super) fn record_success(&mut self, now: impl FnOnce() -> Duration) -> bool {
         self.streak = None;
-        let was_open = self.is_open();
-        if was_open {
-            self.state = State::Resuming { since: now(), started: 0 };
-        }
-        was_open
+        let State::Open { counts_from, .. } = self.state else { return false };
+        let now = now();
+        self.last_close = Some((now, counts_from.saturating_sub(now)));
+        self.state = State::Resuming { since: now, started: 0 };
+        true
     }
 
-    /// Returns whether this failure counts as an attempt.
-    pub(super) fn record_failure(&mut self, key: &DedupKey, error: &str, now: Duration) -> bool {
-        if let State::Open { since, last_error, .. } = &mut self.state {
+    /// Returns whether this failure counts as an attempt. `age` is the time since the message was first claimed.
+    pub(super) fn record_failure(
+        &mut self,
+        key: &DedupKey,
+        age: Duration,
+        error: &str,
+        now: Duration,
+    ) -> bool {
+        if let State::Open { counts_from, last_error, .. } = &mut self.state {
             error.clone_into(last_error);
-            return now.saturating_sub(*since) >= self.settings.max_open;
+            return now >= *counts_from;
         }
-        let new_streak = || Streak { first: key.clone(), has_other_messages: false, failures: 0 };
+        let new_streak =
+            || Streak { first: key.clone(), has_other_messages: false, has_old_message: false, failures: 0 };
         let streak = self.streak.get_or_insert_with(new_streak);
         streak.failures = streak.failures.saturating_add(1);
         streak.has_other_messages |= streak.first != *key;
+        let (closed_at, left) = self.last_close.unwrap_or((Duration::ZERO, self.settings.max_open));
+        let closed_for = now.saturating_sub(closed_at);
+        streak.has_old_message |= closed_for < age.min(self.settings.max_open);
         if streak.has_other_messages && streak.failures >= self.settings.failures {
             let (interval, last_error) = (MIN_PROBE_INTERVAL, error.to_owned());
-            self.state = State::Open { since: now, next_probe: now + interval, interval, last_error };
+            let counts_from = now + if streak.has_old_message { left } else { self.settings.max_open };
+            self.state =
+                State::Open { since: now, counts_from, next_probe: now + interval, interval, last_error };
         }
         !self.is_open()
     }
