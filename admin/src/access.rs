@@ -12,6 +12,16 @@ pub enum Role {
 
 /// The authenticated user of a request. [Your middleware](crate::Admin::behind_middleware) inserts this into the
 /// request's extensions.
+///
+/// ```
+/// use axum::extract::Request;
+/// use einmal_admin::{Access, Role};
+///
+/// fn grant(request: &mut Request, user: String, is_on_call: bool) {
+///     let role = if is_on_call { Role::Operate } else { Role::ReadOnly };
+///     request.extensions_mut().insert(Access { who: user, role, payloads: false });
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
     /// The user's name in the audit log.

@@ -12,6 +12,19 @@ use crate::tokens::{Token, Tokens};
 pub const MIN_TOKEN_LEN: usize = 20;
 
 /// Builds the admin router. It needs exactly one kind of authentication: tokens, or your own middleware.
+///
+/// ```no_run
+/// use einmal::operator::Operator;
+/// use einmal_admin::{Admin, Role};
+///
+/// # let store = einmal::MemoryStore::default();
+/// let router = Admin::new(Operator::new(store), "orders, production")
+///     .token(std::env::var("OPERATOR_TOKEN")?)
+///     .read_only_token(std::env::var("SUPPORT_TOKEN")?)
+///     .show_payloads_to(Role::Operate)
+///     .router()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Admin {

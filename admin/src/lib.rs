@@ -9,17 +9,18 @@
 //! use einmal::operator::Operator;
 //! use einmal_admin::Admin;
 //!
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let store = MemoryStore::default();
-//! let admin = Admin::new(Operator::new(store.clone()), "orders, production")
-//!     .token(std::env::var("EINMAL_ADMIN_TOKEN")?)
-//!     .router()?;
-//! let app = axum::Router::new().nest_service("/admin", admin);
-//! let listener = tokio::net::TcpListener::bind("127.0.0.1:7411").await?;
-//! axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).await?;
-//! # Ok(())
-//! # }
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     // In your service, use a clone of the workers' store.
+//!     let store = MemoryStore::default();
+//!     let admin = Admin::new(Operator::new(store), "orders, production")
+//!         .token(std::env::var("EINMAL_ADMIN_TOKEN")?)
+//!         .router()?;
+//!     let app = axum::Router::new().nest_service("/admin", admin);
+//!     let listener = tokio::net::TcpListener::bind("127.0.0.1:7411").await?;
+//!     axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).await?;
+//!     Ok(())
+//! }
 //! ```
 //!
 //! `nest` also works, but axum then routes `/admin/`, with the trailing slash, to the outer router.
@@ -31,6 +32,8 @@
 //! them](Admin::show_payloads_to). A `GET` never changes a message, and a `POST` must come from the same origin.
 //!
 //! The router does not provide TLS. To serve it beyond loopback, put it behind a proxy that does.
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // The main modules:
 //

@@ -47,6 +47,21 @@ pub enum CollectError {
 
 /// Moves dead letters from a queue into the store, up to the number that the queue had when it was
 /// [opened](Self::open).
+///
+/// ```no_run
+/// use einmal::operator::Operator;
+/// use einmal_amqp::{AmqpCollector, AmqpConfig};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let store = einmal::MemoryStore::default();
+/// let config = AmqpConfig::builder("amqp://localhost", "orders.dead-letter").build()?;
+/// let collector = AmqpCollector::open(config).await?;
+/// let moved = collector.collect(&Operator::new(store), None, |error| eprintln!("{error}")).await?;
+/// println!("stored {} dead letters", moved.stored);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct AmqpCollector {
     config: AmqpConfig,

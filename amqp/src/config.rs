@@ -20,6 +20,18 @@ const MAX_QUEUE_NAME_BYTES: usize = 220;
 /// The settings of a consumer, created with [`AmqpConfig::builder`].
 ///
 /// `Debug` shows the address without its password.
+///
+/// ```
+/// use einmal_amqp::AmqpConfig;
+///
+/// # let password = String::from("secret");
+/// let config = AmqpConfig::builder("amqp://localhost", "orders")
+///     .user("billing")
+///     .password(password)
+///     .prefetch(100)
+///     .build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct AmqpConfig {
@@ -56,6 +68,16 @@ pub(crate) struct Limits {
 
 /// The source of a message's ordering key, for a worker that preserves order by key ([`Lanes::Key`]).
 ///
+/// ```
+/// use einmal::worker::Lanes;
+/// use einmal_amqp::{AmqpConfig, AmqpWorker, OrderKey};
+///
+/// let by_account = OrderKey::Header("account".into());
+/// let config = AmqpConfig::builder("amqp://localhost", "payments").order_key(by_account).build()?;
+/// let builder = AmqpWorker::builder(config).lanes(Lanes::Key);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
 /// [`Lanes::Key`]: einmal::worker::Lanes::Key
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -74,6 +96,8 @@ impl AmqpConfig {
     /// For the virtual host `/`, write `%2f` or omit the path. The query can set `heartbeat` (in seconds, 30 by
     /// default), `frame_max`, `channel_max`, `auth_mechanism`, `cacertfile`, `certfile` and `keyfile`. Several hosts,
     /// as in `amqp://one,two:5673/vhost`, or several comma-separated addresses are tried in turn.
+    ///
+    /// Semicolons can also separate addresses. Other query parameters cause a warning.
     pub fn builder(address: impl Into<String>, queue: impl Into<String>) -> AmqpConfigBuilder {
         let limits = Limits {
             prefetch: 256,
@@ -212,6 +236,8 @@ impl AmqpConfigBuilder {
     ///
     /// The default is the broker's default of 30 min, and the range is 1 s to 365 days. A handler's `time_limit` must
     /// stay below it.
+    ///
+    /// At run time, the queue's `x-consumer-timeout` overrides this value.
     pub const fn consumer_timeout(mut self, timeout: Duration) -> Self {
         self.limits.consumer_timeout = timeout;
         self
@@ -245,6 +271,9 @@ impl AmqpConfigBuilder {
     /// The handler's result is published to the queue in `reply_to`, with the request's `correlation_id`, before the
     /// request is acknowledged. A duplicate request gets the stored result. No reply is sent if the handler returns
     /// no result or fails permanently.
+    ///
+    /// A reply is dropped after a full queue has rejected it five times, and the client can then repeat its request. A
+    /// redriven request keeps its exchange, routing key and properties, but gets no reply.
     pub const fn replies(mut self, replies: bool) -> Self {
         self.replies = replies;
         self

@@ -13,6 +13,15 @@ use crate::message::{ORDER_HEADER, republish_properties};
 
 /// The queue that receives the dead letters of a consumed queue. Create it yourself, or let Einmal
 /// [declare](crate::AmqpConfigBuilder::declare) it.
+///
+/// ```
+/// use einmal_amqp::{AmqpConfig, AmqpWorker, DeadLetterQueue};
+///
+/// let config = AmqpConfig::builder("amqp://localhost", "orders").build()?;
+/// // The dead letters of `orders` go to `orders.dlq`.
+/// let builder = AmqpWorker::builder(config).dead_letters(Some(DeadLetterQueue::Suffix(".dlq".into())));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterQueue {
@@ -58,6 +67,14 @@ impl DeadLetterQueue {
 /// Einmal adds the headers of [`DeadLetter::headers`]. `einmal-exchange` and `einmal-routing-key` record how the
 /// message was first published, and `einmal-order-header` names an [`OrderKey::Header`]. If the message was
 /// dead-lettered before, its old `einmal-` headers are replaced.
+///
+/// ```no_run
+/// use einmal_amqp::{AmqpConfig, AmqpDeadLetters, DeadLetterQueue};
+///
+/// let config = AmqpConfig::builder("amqp://localhost", "orders").build()?;
+/// let dead_letters = AmqpDeadLetters::new(&config, DeadLetterQueue::Fixed("billing.dlq".into()))?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct AmqpDeadLetters {
     publisher: Arc<Publisher>,
     queue: DeadLetterQueue,

@@ -45,6 +45,13 @@ const PRECONDITION_FAILED: u16 = 406;
 /// A message has [failed](Undelivered::failed) if the broker rejects its size or its headers. It is
 /// [postponed](Undelivered::postponed) if it has its own [address](Outgoing::address) and no queue accepts it. Any
 /// other error marks the destination as unavailable ([`Undelivered::down`]).
+///
+/// In particular, a message fails if it exceeds `max_message_size`, if its headers exceed a frame, or if it has a
+/// `CC` or `BCC` header.
+///
+/// Each destination has its own connection, with up to 128 channels. If the broker's `channel_max` is lower, set the
+/// policy's `at_once` below it. A message that is already in the socket when the broker blocks the connection arrives
+/// when the broker resumes, even after the time limit. Its duplicate has the same ID.
 pub struct AmqpDestination {
     publisher: Publisher,
     exchange: String,

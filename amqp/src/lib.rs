@@ -4,7 +4,7 @@
 //! [`AmqpWorker`] consumes a queue and runs a handler once for each message ID:
 //!
 //! ```no_run
-//! use einmal::{Context, Failure, MemoryStore};
+//! use einmal::{Context, Failure, SledConfig, SledStore};
 //! use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
 //! use tokio_util::sync::CancellationToken;
 //!
@@ -13,13 +13,25 @@
 //!     Ok(())
 //! }
 //!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let config = AmqpConfig::builder("amqp://localhost", "orders").declare(Queues::quorum()).build()?;
-//! let worker = AmqpWorker::builder(config).build(MemoryStore::default(), handle)?;
-//! worker.run(CancellationToken::new()).await?;
-//! # Ok(())
-//! # }
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let store = SledStore::open(SledConfig::new("billing-store")?).await?;
+//!     let config = AmqpConfig::builder("amqp://localhost", "orders").declare(Queues::quorum()).build()?;
+//!     let worker = AmqpWorker::builder(config).build(store, handle)?;
+//!
+//!     let shutdown = CancellationToken::new();
+//!     let on_signal = shutdown.clone();
+//!     tokio::spawn(async move {
+//!         if tokio::signal::ctrl_c().await.is_ok() {
+//!             on_signal.cancel();
+//!         }
+//!     });
+//!     worker.run(shutdown).await?;
+//!     Ok(())
+//! }
 //! ```
+//!
+//! Most programs use this crate through `einmal-app`, whose `Service` also handles signals, probes and the outbox.
 //!
 //! # Writing your own consumer loop
 //! [`AmqpConsumer::start`] returns an [`AmqpSource`] of deliveries, each with an [`AmqpAck`]. You can settle them in
@@ -63,6 +75,8 @@
 //! # Redeliveries
 //! If an ack is lost, the message is redelivered and recognized as a duplicate by its stored outcome. An embedded
 //! store is private to its process, so such a message runs again if it is redelivered to another process.
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod acks;
 mod client;

@@ -30,6 +30,57 @@ pub enum AmqpWorkerError {
 }
 
 /// Consumes a queue, and runs a handler once for each message ID.
+///
+/// ```no_run
+/// use einmal::SledStore;
+/// use einmal_amqp::{AmqpConfig, AmqpWorker};
+/// use tokio_util::sync::CancellationToken;
+///
+/// # async fn handle(_: einmal::Context) -> Result<(), einmal::Failure> { Ok(()) }
+/// async fn consume(config: AmqpConfig, store: SledStore, shutdown: CancellationToken) -> anyhow::Result<()> {
+///     let worker = AmqpWorker::builder(config).store_dead_letters().build(store, handle)?;
+///     worker.run(shutdown).await?;
+///     Ok(())
+/// }
+/// ```
+///
+/// # Messages near the delivery limit
+/// On a quorum queue that it did not declare, the worker protects a repeatedly redelivered message in three steps,
+/// and is degraded while it holds such a message:
+///
+/// 1. After 3 redeliveries, or half of a smaller limit, it saves a backup among the store's dead letters and
+///    processes the message as usual. The backup is removed when the message is settled. If the broker drops the
+///    message first, the backup remains for a redrive, and a running worker logs a warning once the queue is empty.
+/// 2. It republishes the message to the end of the queue, which resets the count. An unordered message is republished
+///    at half the limit, or after 3 redeliveries if the limit is unknown, and an ordered one at three quarters.
+///    Messages that were delivered together keep their order, but later messages overtake them.
+/// 3. It moves the message to the dead-letter queue if republishing fails, and either the backup has failed or three
+///    quarters of the limit are used. Republishing fails on a full `reject-publish` queue, and without write
+///    permission on `amq.default`.
+///
+/// If the store fails or has no queue, an unordered message is republished instead of backed up. An ordered message
+/// is then backed up in the dead-letter queue, from which the backup is not removed. All these dead letters have the
+/// reason `foreign`, and their error names the delivery limit. Your own loop around
+/// [`AmqpConsumer`](crate::AmqpConsumer) only republishes.
+///
+/// The limit is read from `x-delivery-limit` at each subscription. That fails if the queue's name, the virtual host
+/// and an argument's value together exceed about 100 characters. The worker then uses the last limit that it read,
+/// or assumes 20 on RabbitMQ 4 and no limit on earlier versions.
+///
+/// # Store outages
+/// The worker checks its store every 5 s. While the store is unavailable, it cancels its subscription and holds the
+/// messages that it has received. It stays subscribed if the queue is auto-delete, if the queue's arguments can't be
+/// read, or if a standby consumer could overtake ordered messages. A queue with `x-expires` always has a consumer.
+///
+/// It also stays subscribed to a queue with `x-message-ttl` and no dead-letter exchange, because messages don't
+/// expire while a consumer holds them. Messages beyond the prefetch still expire. A worker that starts during the
+/// outage subscribes to such a classic queue, but not to a quorum queue, because of the delivery limit.
+///
+/// # Connections
+/// The worker waits at most 5 s between attempts to reconnect, and does not use lapin's recovery. After a consumer
+/// timeout, it reconnects with a prefetch that it can process in half that time. An ordered worker warns at startup
+/// if the backoffs of one message can exceed the timeout. If dead-letter queues are turned off, a message that lapin
+/// can't parse is retried every 5 minutes.
 #[derive(Debug)]
 pub struct AmqpWorker {
     config: AmqpConfig,
@@ -96,6 +147,8 @@ impl AmqpWorker {
 /// By default, messages are processed in no particular order ([`Lanes::None`]), because a queue with several
 /// consumers has no order to preserve. To preserve the queue's order, use [`Lanes::Partition`] with one consumer or
 /// with a [single active consumer](crate::Queues::single_active_consumer).
+///
+/// If you pass your own `WorkerConfig`, set its `lanes`, because its default is [`Lanes::Partition`].
 pub type AmqpWorkerBuilder = WorkerBuilder<AmqpConfig>;
 
 impl Adapter for AmqpConfig {

@@ -15,6 +15,18 @@ type Change<K> = Box<dyn FnOnce(WorkerBuilder<K>) -> WorkerBuilder<K> + Send>;
 /// What a [`Service`](crate::Service) consumes, and how. Get one from `Kafka::topic`, `RabbitMq::queue` or
 /// [`Consumer::jobs`], and pass it to [`Service::consume`](crate::Service::consume).
 ///
+/// ```
+/// use einmal_app::{Kafka, Lanes, RateLimit};
+///
+/// let payments = Kafka::new("localhost:9092")
+///     .topic("payments")
+///     .group("ledger")
+///     .id_at("/payment/id")
+///     .lanes(Lanes::Key)
+///     .concurrency(16)
+///     .rate_limit(RateLimit::per_second(200));
+/// ```
+///
 /// # Defaults
 /// | setting | Kafka | RabbitMQ | jobs |
 /// |---|---|---|---|

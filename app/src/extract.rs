@@ -53,6 +53,22 @@ pub trait FromContext<S>: Sized + Send + 'static {
 ///
 /// A payload that is not JSON of type `T` is dead-lettered immediately. The reason has the path of the faulty field,
 /// but none of the content.
+///
+/// ```
+/// use einmal_app::{Json, handler};
+///
+/// #[derive(serde::Deserialize)]
+/// struct Order {
+///     prices: Vec<i64>,
+/// }
+///
+/// async fn total(Json(order): Json<Order>) -> anyhow::Result<Json<i64>> {
+///     Ok(Json(order.prices.iter().sum()))
+/// }
+///
+/// let total = handler(total);
+/// # einmal_app::testing::Harness::new(total);
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Json<T>(pub T);
 
@@ -64,6 +80,23 @@ impl<S, T: DeserializeOwned + Send + 'static> FromContext<S> for Json<T> {
 
 /// The value passed to [`with_state`](crate::HandlerFn::with_state). It is cloned for every message, so put large
 /// state in an `Arc`.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use einmal_app::{Json, State, handler};
+///
+/// struct Pricing {
+///     fee: i64,
+/// }
+///
+/// async fn charge(Json(cents): Json<i64>, State(pricing): State<Arc<Pricing>>) {
+///     println!("charging {} cents", cents + pricing.fee);
+/// }
+///
+/// let charge = handler(charge).with_state(Arc::new(Pricing { fee: 30 }));
+/// # einmal_app::testing::Harness::new(charge);
+/// ```
 #[derive(Clone, Copy, Debug)]
 pub struct State<T>(pub T);
 
@@ -78,6 +111,18 @@ impl<T: Clone + Send + 'static> FromContext<T> for State<T> {
 pub struct Prepared<T>(pub T);
 
 /// The number of this attempt, starting at 1.
+///
+/// ```
+/// use einmal_app::{Attempt, handler};
+///
+/// async fn notify(Attempt(attempt): Attempt) {
+///     let gateway = if attempt < 3 { "primary" } else { "backup" };
+///     println!("sending through the {gateway} gateway");
+/// }
+///
+/// let notify = handler(notify);
+/// # einmal_app::testing::Harness::new(notify);
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt(pub u32);
 
@@ -88,6 +133,17 @@ impl<S> FromContext<S> for Attempt {
 }
 
 /// The message's headers. Names are case-insensitive, and if a name occurs several times, the last one counts.
+///
+/// ```
+/// use einmal_app::{Failure, Headers};
+///
+/// async fn import(headers: Headers) -> Result<(), Failure> {
+///     let tenant = headers.get("tenant").ok_or_else(|| Failure::reject("the tenant header is missing"))?;
+///     println!("importing for {tenant}");
+///     Ok(())
+/// }
+/// # einmal_app::testing::Harness::new(einmal_app::handler(import));
+/// ```
 #[derive(Clone, Debug)]
 pub struct Headers(Delivery);
 

@@ -38,6 +38,19 @@ pub trait IntoHandler<S: DedupStore>: Send + 'static {
 }
 
 /// Adapts an [`einmal::Handler`].
+///
+/// ```
+/// use einmal_app::{Context, Failure, Kafka, Plain, Service};
+///
+/// async fn record(context: Context) -> Result<(), Failure> {
+///     println!("{} bytes", context.payload().len());
+///     Ok(())
+/// }
+///
+/// # let store = einmal::MemoryStore::default();
+/// let payments = Kafka::new("localhost:9092").topic("payments").group("ledger");
+/// let service = Service::new(store).consume(payments, Plain(record));
+/// ```
 #[derive(Clone, Debug)]
 pub struct Plain<H>(pub H);
 

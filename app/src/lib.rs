@@ -9,7 +9,7 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { version = "0.1", features = ["kafka", "ops"] }
+//! einmal-app = { path = "../einmal/app", features = ["kafka", "ops"] }
 //! serde = { version = "1", features = ["derive"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
@@ -136,6 +136,8 @@
 //!
 //! The underlying crates are re-exported as [`einmal`], `kafka`, `amqp`, `postgres`, `webhook` and `admin`, so your
 //! `Cargo.toml` needs none of them.
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // Handlers
 mod error;

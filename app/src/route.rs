@@ -50,6 +50,16 @@ pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
 }
 
 /// What happens to a message whose type is missing or has no route.
+///
+/// ```
+/// use einmal_app::{Json, Router, Unknown, handler};
+///
+/// async fn placed(Json(order): Json<serde_json::Value>) {}
+///
+/// // The topic also has events that are meant for other consumers.
+/// let orders = Router::by_header("type").route("order.placed", handler(placed)).unknown(Unknown::Skip);
+/// # einmal_app::testing::Harness::new(orders);
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Unknown {

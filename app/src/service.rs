@@ -43,6 +43,24 @@ type BuildPart<S> = Box<dyn FnOnce(&mut Wiring<S>) -> anyhow::Result<()> + Send>
 /// The methods only collect the parts, in any order. [`run`](Self::run) validates and builds all of them before it
 /// starts any. See the [crate's front page](crate) for a complete program.
 ///
+/// ```no_run
+/// use einmal_app::{Json, RabbitMq, Service, handler, store};
+///
+/// async fn ship(Json(order): Json<serde_json::Value>) {
+///     println!("shipping order {}", order["id"]);
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// Service::new(store::sled("shipping-store").await?)
+///     .consume(RabbitMq::from_env()?.queue("orders").declare().id_at("/id"), handler(ship))
+///     .serve_ops("0.0.0.0:9464")
+///     .run()
+///     .await?;
+/// # Ok(())
+/// # }
+/// ```
+///
 /// # Graceful shutdown
 /// A shutdown starts on SIGTERM or Ctrl-C, or when a part fails. All steps share one
 /// [deadline](Self::shutdown_timeout), which is 25 s by default:

@@ -64,6 +64,22 @@ pub enum Outcome {
 ///
 /// There is no backoff between attempts. A batch handler receives one message at a time. Every method panics if the
 /// settings are invalid or the store can't be read.
+///
+/// ```
+/// use einmal_app::testing::{Harness, Outcome};
+/// use einmal_app::{Json, handler};
+///
+/// async fn charge(Json(cents): Json<i64>) {}
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let test = Harness::new(handler(charge));
+/// assert_eq!(test.deliver("p1", &100).await, Outcome::Handled);
+/// assert_eq!(test.deliver("p2", "not a number").await, Outcome::DeadLettered);
+/// assert_eq!(test.dead_letters().len(), 1);
+/// # Ok(())
+/// # }
+/// ```
 #[must_use]
 pub struct Harness<S, R> {
     store: S,

@@ -1,5 +1,13 @@
 //! The `einmal` command, which inspects a store, manages its dead letters, and maintains embedded stores.
 //!
+//! ```text
+//! export EINMAL_STORE=postgres://app@db/shop    # or redis://…, or an embedded store's directory
+//! einmal stats
+//! einmal dead-letters
+//! einmal redrive --scope ledger --dry-run
+//! einmal redrive --scope ledger --why "the bug is fixed"
+//! ```
+//!
 //! `args` defines the command line. Most commands connect through `store` and call an
 //! [`Operator`](einmal::operator::Operator), so they work while workers are running. The commands in `offline` need
 //! exclusive access to an embedded store.

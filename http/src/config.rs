@@ -141,6 +141,8 @@ impl IdempotencyLayerBuilder {
 
     /// Sets how long a response is replayed to duplicates. After that, a duplicate runs the handler again. At least
     /// the lease and at most 10 years, default 24 h.
+    ///
+    /// The layer purges expired keys itself.
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.0.retention = retention;
         self
@@ -168,6 +170,8 @@ impl IdempotencyLayerBuilder {
 
     /// Accepts only keys that are Structured Field strings, such as `"8e03978e"`. By default the unquoted `8e03978e`
     /// is accepted as the same key.
+    ///
+    /// A key that contains a comma or a double quote must always be quoted.
     pub const fn strict_header(mut self, strict: bool) -> Self {
         self.0.strict = strict;
         self
@@ -259,6 +263,8 @@ impl IdempotencyLayerBuilder {
     ///
     /// A larger response still reaches the client in full. A duplicate does not run again, and gets 410 with the code
     /// `response-not-kept`. The same applies to event streams, which have no end, and to responses with trailers.
+    ///
+    /// The store's `max_value` is 256 KiB by default, and can be raised to 1 MiB.
     pub const fn max_response_body(mut self, bytes: usize) -> Self {
         self.0.max_response = Some(bytes);
         self

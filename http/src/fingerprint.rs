@@ -11,6 +11,16 @@ use sha2::{Digest, Sha256};
 ///
 /// Most clients choose a new boundary for a `multipart/form-data` body on every attempt. Use
 /// [`without_boundary`](Fingerprints::without_boundary) to ignore it.
+///
+/// ```
+/// use einmal_http::{Fingerprints, IdempotencyLayer};
+///
+/// # let store = einmal::MemoryStore::default();
+/// // A retry still matches if the client has serialized the JSON members in a different order.
+/// let fingerprint = Fingerprints::default().canonical_json();
+/// let layer = IdempotencyLayer::builder(store).unscoped().fingerprint(fingerprint).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Fingerprints {

@@ -16,6 +16,17 @@ use crate::service::IdempotencyService;
 /// duplicate gets the stored response.
 ///
 /// Clones share the same state.
+///
+/// ```
+/// use axum::{Router, routing::post};
+/// use einmal_http::IdempotencyLayer;
+///
+/// # let store = einmal::MemoryStore::default();
+/// // `unscoped` is for an API with a single caller. With several callers, use `scope`.
+/// let layer = IdempotencyLayer::builder(store).unscoped().build()?;
+/// let app: Router = Router::new().route("/payments", post(async || "paid")).route_layer(layer);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 pub struct IdempotencyLayer(pub(crate) Arc<Route>);
 

@@ -3,10 +3,10 @@
 //! [`IdempotencyLayer`] is a tower layer for the `Idempotency-Key` header. It works with axum, and with any other
 //! tower service that uses the `http` types.
 //!
-//! ```
+//! ```no_run
 //! use axum::{Extension, Router, routing::post};
-//! use einmal::MemoryStore;
-//! use einmal_http::{IdempotencyLayer, NoScope, Operation};
+//! use einmal::{SledConfig, SledStore};
+//! use einmal_http::{IdempotencyLayer, Operation};
 //!
 //! async fn pay(Extension(operation): Extension<Operation>, order: String) -> String {
 //!     // This key is the same on every attempt. Pass it to the bank as its idempotency key.
@@ -14,21 +14,19 @@
 //!     format!("paid {order} under {key}")
 //! }
 //!
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let layer = IdempotencyLayer::builder(MemoryStore::default())
-//!     .scope(|request| {
-//!         // An authentication layer outside this one has inserted the tenant.
-//!         let tenant = request.extensions.get::<Tenant>().cloned();
-//!         async move { tenant.map(|Tenant(name)| name).ok_or(NoScope::Unauthorized) }
-//!     })
-//!     .build()?;
-//! let app: Router = Router::new().route("/payments", post(pay)).layer(layer);
-//! # drop(app);
-//! # Ok(())
-//! # }
-//! #[derive(Clone)]
-//! struct Tenant(String);
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let store = SledStore::open(SledConfig::new("api-store")?).await?;
+//!     let layer = IdempotencyLayer::builder(store).unscoped().build()?;
+//!     let app = Router::new().route("/payments", post(pay)).route_layer(layer);
+//!     axum::serve(tokio::net::TcpListener::bind("127.0.0.1:8080").await?, app).await?;
+//!     Ok(())
+//! }
 //! ```
+//!
+//! `unscoped` is only for an API with a single caller. With several callers, give each its own
+//! [`scope`](IdempotencyLayerBuilder::scope), so that no caller can get another's response. [`NoScope`] has an
+//! example.
 //!
 //! # What a client sees
 //!
@@ -119,7 +117,7 @@
 //!
 //! ```text
 //! .layer(idempotency).layer(auth).layer(timeout)   // right: timeout, auth, idempotency, handler
-//! .layer(auth).layer(timeout).layer(idempotency)   // wrong: replays skip authentication, and a slow handler is cancelled
+//! .layer(auth).layer(timeout).layer(idempotency)   // wrong: replays skip auth, and a slow handler is cancelled
 //! ```
 //!
 //! # Webhooks
@@ -154,6 +152,8 @@
 //!
 //! `webhook::WebhookDestination` (feature `webhook-destination`) is the sending side: a [relay](einmal::relay) uses
 //! it to deliver messages as signed webhooks.
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod accept;
 mod attempt;

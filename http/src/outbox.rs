@@ -23,10 +23,12 @@ impl IdempotencyLayerBuilder {
     ///
     /// Messages are stored in one write with the response and any [`Inbox`](crate::Inbox) writes. They are discarded
     /// if the [response policy](crate::ResponsePolicy) does not select the response, the handler panics, or the
-    /// handler has to run again.
+    /// handler has to run again. That run's `Sender` is then closed.
     ///
-    /// A request that runs without a claim has no stored response. Its messages are still stored before the response
-    /// is sent, and the client gets 503 if that fails.
+    /// A request runs without a claim under `Observe`, `Off`, `MissingKey::Pass` or `OnStoreError::Run`, and then has
+    /// no stored response. If the policy selects its response, its messages are still stored before the response is
+    /// sent, and the client gets 503 if that fails. A duplicate sends them again, and they have new IDs in `Off` mode
+    /// or without a key.
     ///
     /// While the outbox is full, no handler starts. New requests get 503 regardless of
     /// [`on_store_error`](Self::on_store_error), but stored responses are still replayed.

@@ -17,6 +17,15 @@ use http::{StatusCode, response};
 /// A panic in the handler gives a 500, which is treated like any other 500, because the effect may have happened.
 ///
 /// 1xx responses are never stored.
+///
+/// ```
+/// use einmal_http::{IdempotencyLayer, ResponsePolicy};
+///
+/// # let store = einmal::MemoryStore::default();
+/// // A 500 may follow a successful charge, so replay it instead of charging again.
+/// let layer = IdempotencyLayer::builder(store).unscoped().responses(ResponsePolicy::Everything).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum ResponsePolicy {
@@ -87,6 +96,16 @@ impl fmt::Debug for ResponsePolicy {
 /// A response extension that prevents the response from being stored, regardless of the policy, and releases its key.
 ///
 /// With axum, return `(Extension(DoNotKeep), …)` from the handler.
+///
+/// ```
+/// use axum::{Extension, http::StatusCode, response::IntoResponse};
+/// use einmal_http::DoNotKeep;
+///
+/// // Nothing was charged, so the client may retry with the same key.
+/// fn bank_unavailable() -> impl IntoResponse {
+///     (StatusCode::SERVICE_UNAVAILABLE, Extension(DoNotKeep), "try again later")
+/// }
+/// ```
 #[doc(alias = "DoNotStore")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DoNotKeep;

@@ -22,6 +22,17 @@ use crate::client::topic_ids::DEBUG_CONTEXT;
 /// The settings of a consumer, created with [`KafkaConfig::builder`].
 ///
 /// `Debug` shows the client's settings without passwords, keys and tokens.
+///
+/// ```
+/// use einmal_kafka::KafkaConfig;
+/// use einmal_kafka::rdkafka::ClientConfig;
+///
+/// let mut client = ClientConfig::new();
+/// client.set("bootstrap.servers", "localhost:9092").set("group.id", "billing");
+/// let config = KafkaConfig::builder(client).topics(["orders", "refunds"]).build()?;
+/// assert_eq!(config.group(), "billing");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct KafkaConfig {

@@ -30,6 +30,15 @@ const GRACE: Duration = Duration::from_secs(5);
 ///
 /// Create it yourself, because Einmal does not. A broker with `auto.create.topics.enable` creates it with default
 /// settings, even if its name is mistyped.
+///
+/// ```no_run
+/// use einmal_kafka::{DeadLetterTopic, KafkaWorker};
+///
+/// # fn example(config: einmal_kafka::KafkaConfig) {
+/// // The dead letters of `orders` go to `orders.dlq`.
+/// let builder = KafkaWorker::builder(config).dead_letters(Some(DeadLetterTopic::Suffix(".dlq".into())));
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterTopic {
@@ -108,6 +117,16 @@ impl DeadLetterTopic {
 ///
 /// If the message was dead-lettered before, its old `einmal-` headers are replaced. A header whose name is not UTF-8
 /// is not copied, because the client can't read it.
+///
+/// ```no_run
+/// use einmal_kafka::rdkafka::ClientConfig;
+/// use einmal_kafka::{DeadLetterTopic, KafkaDeadLetters};
+///
+/// let mut client = ClientConfig::new();
+/// client.set("bootstrap.servers", "localhost:9092");
+/// let dead_letters = KafkaDeadLetters::new(&client, DeadLetterTopic::Fixed("billing.dlq".into()))?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct KafkaDeadLetters {
     topic: DeadLetterTopic,
     /// The topics that are subscribed by name. `None` if the subscription has no pattern.

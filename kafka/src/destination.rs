@@ -54,6 +54,14 @@ const LINGER_SETTINGS: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
 /// A message has [failed](Undelivered::failed) if the broker rejects its size or format, or if it names a partition
 /// that does not exist. It is [postponed](Undelivered::postponed) while the producer's queue is full. Any other error
 /// marks the destination as unavailable ([`Undelivered::down`]).
+///
+/// # Throughput
+/// A broker rejects a whole batch because of one bad record. The batch's records are then sent individually, so that
+/// an attempt is counted only for that record. If the topic's `max.message.bytes` is below 1 MB, set `batch.size`
+/// below it, or every full batch takes this slow path.
+///
+/// Each ordering key has one record in flight, which waits `linger.ms` (5 ms) for its batch. Lower that setting if
+/// one key needs more than about 100 messages a second.
 pub struct KafkaDestination {
     topic: String,
     policy: DeliveryPolicy,
@@ -154,6 +162,10 @@ impl KafkaDestination {
     ///
     /// These defaults apply unless you set them: `partitioner` is `murmur2_random` (as in the Java client),
     /// `allow.auto.create.topics` is false, and `topic.metadata.propagation.max.ms` is 0.
+    ///
+    /// `transactional.id`, `delivery.report.only.error` and `enable.gapless.guarantee` are rejected. New partitions
+    /// are discovered after `topic.metadata.refresh.interval.ms`, which defaults to 30 s. A producer that fails
+    /// permanently is replaced.
     pub fn builder(client: ClientConfig, topic: impl Into<String>) -> KafkaDestinationBuilder {
         let (tls, policy) = (Tls::default(), DeliveryPolicy::default());
         KafkaDestinationBuilder { client, topic: topic.into(), tls, password: None, policy }

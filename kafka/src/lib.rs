@@ -4,7 +4,7 @@
 //! [`KafkaWorker`] joins a consumer group and runs a handler once for each message ID:
 //!
 //! ```no_run
-//! use einmal::{Context, Failure, MemoryStore};
+//! use einmal::{Context, Failure, SledConfig, SledStore};
 //! use einmal_kafka::rdkafka::ClientConfig;
 //! use einmal_kafka::{KafkaConfig, KafkaWorker};
 //! use tokio_util::sync::CancellationToken;
@@ -14,15 +14,27 @@
 //!     Ok(())
 //! }
 //!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let mut client = ClientConfig::new();
-//! client.set("bootstrap.servers", "localhost:9092").set("group.id", "billing");
-//! let config = KafkaConfig::builder(client).topics(["orders"]).build()?;
-//! let worker = KafkaWorker::builder(config).build(MemoryStore::default(), handle)?;
-//! worker.run(CancellationToken::new()).await?;
-//! # Ok(())
-//! # }
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let store = SledStore::open(SledConfig::new("billing-store")?).await?;
+//!     let mut client = ClientConfig::new();
+//!     client.set("bootstrap.servers", "localhost:9092").set("group.id", "billing");
+//!     let config = KafkaConfig::builder(client).topics(["orders"]).build()?;
+//!     let worker = KafkaWorker::builder(config).build(store, handle)?;
+//!
+//!     let shutdown = CancellationToken::new();
+//!     let on_signal = shutdown.clone();
+//!     tokio::spawn(async move {
+//!         if tokio::signal::ctrl_c().await.is_ok() {
+//!             on_signal.cancel();
+//!         }
+//!     });
+//!     worker.run(shutdown).await?;
+//!     Ok(())
+//! }
 //! ```
+//!
+//! Most programs use this crate through `einmal-app`, whose `Service` also handles signals, probes and the outbox.
 //!
 //! By default, the message ID is read from the headers and fields that producers commonly use
 //! ([`einmal::Identify::default`]), and never from the record's key.
@@ -66,6 +78,8 @@
 //! commits, for example during a rebalance. Messages that were settled but not committed are redelivered, and
 //! recognized as duplicates by their stored outcome. An embedded store is private to its process, so such a message
 //! runs again if its partition moves to another process.
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod client;
 mod collect;

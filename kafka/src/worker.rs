@@ -40,6 +40,29 @@ pub enum KafkaWorkerError {
 }
 
 /// Consumes topics, and runs a handler once for each message ID.
+///
+/// ```no_run
+/// use einmal::SledStore;
+/// use einmal::worker::Lanes;
+/// use einmal_kafka::{KafkaConfig, KafkaWorker};
+/// use tokio_util::sync::CancellationToken;
+///
+/// # async fn handle(_: einmal::Context) -> Result<(), einmal::Failure> { Ok(()) }
+/// async fn consume(config: KafkaConfig, store: SledStore, shutdown: CancellationToken) -> anyhow::Result<()> {
+///     let worker = KafkaWorker::builder(config).lanes(Lanes::Key).store_dead_letters().build(store, handle)?;
+///     worker.run(shutdown).await?;
+///     Ok(())
+/// }
+/// ```
+///
+/// # Recreated topics
+/// Each commit has the IDs of the cluster and the topic as its metadata. The worker ignores an offset that belongs to
+/// a deleted topic, and reads the new topic from its start. With `auto.offset.reset=error`, it reports the partition
+/// instead. Offsets that a tool has set or a mirror has copied remain valid.
+///
+/// # Lag
+/// A second client reads the end offsets every 5 s, which needs one more connection to each leader. With
+/// `read_committed`, the lag is measured up to the first open transaction.
 #[derive(Debug)]
 pub struct KafkaWorker {
     config: KafkaConfig,

@@ -16,6 +16,18 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The configuration of a [`PostgresStore`](crate::PostgresStore). Create it with [`PostgresConfig::builder`].
 ///
 /// The `Debug` output does not include the password.
+///
+/// ```
+/// use einmal_postgres::PostgresConfig;
+///
+/// # let password = String::from("secret");
+/// let config = PostgresConfig::builder("postgres://app@localhost/shop")
+///     .password(password)
+///     .schema("billing_einmal")
+///     .tx_connections(20)
+///     .build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct PostgresConfig {
@@ -70,6 +82,20 @@ impl PostgresConfig {
     /// user=app dbname=app`.
     ///
     /// If the address lists several hosts, the store uses the one that accepts writes, also after a failover.
+    ///
+    /// | address parameter | effect |
+    /// |---|---|
+    /// | `sslmode=require`, `sslmode=verify-full`, `ssl=true` | uses TLS, and verifies certificate and hostname |
+    /// | `sslmode=verify-ca` | skips the hostname check if only your own root is trusted |
+    /// | `sslmode=prefer`, or no mode | uses no TLS, unless the address names a certificate |
+    /// | `sslrootcert` | names a file with the only roots to trust, or `system` |
+    /// | `sslcert`, `sslkey` | name the client certificate and its key |
+    /// | `pgbouncer=true` | turns `pooler` on |
+    /// | `schema`, `currentSchema`, `search_path` | locate your handlers' tables, but not Einmal's |
+    /// | `connection_limit`, `pool_timeout` and similar | are ignored, because they configure other clients |
+    ///
+    /// `options`, `channel_binding`, `application_name` and the other parameters of tokio-postgres work too. Any other
+    /// parameter is rejected by name.
     pub fn builder(address: impl Into<String>) -> PostgresConfigBuilder {
         PostgresConfigBuilder {
             address: address.into(),
@@ -227,6 +253,8 @@ impl PostgresConfigBuilder {
     /// times `wal_writer_delay`, usually 0.6 s). The handlers of those claims may still be running. Their completions
     /// are refused and their messages run again, possibly in another process before the first run has finished.
     /// Writes in the inbox still happen only once.
+    ///
+    /// If the server's clock also goes back, the second run can have the lower fencing token.
     pub const fn durable_claims(mut self, durable: bool) -> Self {
         self.durable_claims = durable;
         self

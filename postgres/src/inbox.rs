@@ -61,6 +61,23 @@ const SETTLE: &str = "SELECT 1 FROM @@settle(
 ///
 /// A connection is closed, so that the pool replaces it, if it is read-only, leads to a different server than the
 /// store, or has stale prepared statements that cannot be cleared.
+///
+/// ```no_run
+/// use einmal_postgres::{Inbox, PostgresConfig, PostgresStore};
+///
+/// # #[cfg(feature = "sqlx-0_8")]
+/// async fn connect(url: &str) -> anyhow::Result<Inbox<sqlx::PgPool>> {
+///     let store = PostgresStore::migrate_and_connect(PostgresConfig::new(url)?).await?;
+///     let pool = sqlx::PgPool::connect(url).await?;
+///     Ok(Inbox::new(store, pool).await?)
+/// }
+/// ```
+///
+/// After a schema change, the first message that hits a stale prepared statement runs again without counting an
+/// attempt. The statement caches of sqlx's connections are then cleared, and other clients' connections are replaced.
+///
+/// The pool's role needs at least `USAGE` on Einmal's schema, and `SELECT` and `UPDATE` on `records`. To send
+/// messages, it needs the same privileges on the queue's tables and sequence as the store.
 pub struct Inbox<P> {
     store: PostgresStore,
     pool: Arc<P>,

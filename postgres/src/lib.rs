@@ -6,21 +6,30 @@
 //! administrator run the SQL from [`migrations`].
 //!
 //! ```no_run
-//! use einmal::{Context, Failure, Idempotent, Scope, Settings};
+//! use einmal::{Context, Delivery, Failure, Idempotent, Position, Scope, Settings};
 //! use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+//! use tokio_util::sync::CancellationToken;
 //!
-//! async fn book(context: Context) -> Result<(), Failure> {
+//! async fn handle(context: Context) -> Result<(), Failure> {
 //!     println!("{} bytes, attempt {}", context.payload().len(), context.attempt());
 //!     Ok(())
 //! }
 //!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let config = PostgresConfig::new("postgres://app@localhost/shop")?;
-//! migrate(&config).await?;
-//! let store = PostgresStore::connect(config).await?;
-//! let idempotent = Idempotent::new(store, book, Settings::new(Scope::new("ledger")?))?;
-//! # Ok(())
-//! # }
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let config = PostgresConfig::new("postgres://app@localhost/shop")?;
+//!     migrate(&config).await?;
+//!     let store = PostgresStore::connect(config).await?;
+//!     let idempotent = Idempotent::new(store, handle, Settings::new(Scope::new("ledger")?))?;
+//!
+//!     // The second delivery is a duplicate, so the handler does not run again.
+//!     let delivery = Delivery::new(Position::in_queue("payments"), Some("100".into()))
+//!         .with_headers(vec![("message-id".into(), Some("payment-1".into()))]);
+//!     for _ in 0..2 {
+//!         println!("{:?}", idempotent.process(&delivery, &CancellationToken::new()).await);
+//!     }
+//!     Ok(())
+//! }
 //! ```
 //!
 //! # The inbox: exactly once in this database
@@ -53,6 +62,11 @@
 //! any process can take them. [`migrate`] also creates these tables, and [`queue_migrations`] returns their SQL. A
 //! program that only produces messages adds them to its own transaction with [`PostgresStore::push_in`].
 //!
+//! Each destination has 16 shards, by ordering key, so more than 16 relays add no throughput. A relay on a clone of
+//! the sender's store is woken immediately. Other relays poll every 5 ms under load, and once a second when idle.
+//! `LISTEN` and `NOTIFY` are not used. Relays have no cursor, so messages that commit late are still delivered, and an
+//! open transaction delays no other writer.
+//!
 //! # Guarantees
 //! - All times come from the server's clock. The workers' clocks do not matter.
 //! - Outcomes are committed with `synchronous_commit = on`, or `remote_apply` if you have set that. So are claims,
@@ -74,6 +88,8 @@
 //! | `tls` | addresses with `sslmode=require`, through rustls; off by default |
 //! | `sqlx-0_8`, `sqlx-0_9` | an [`Inbox`] on a `sqlx::PgPool` of that version |
 //! | `diesel-async` | an [`Inbox`] on a diesel-async 0.10 pool |
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod address;
 mod batch;

@@ -157,6 +157,24 @@ impl PostgresStore {
     /// disk even if `synchronous_commit` was off, and `remote_apply` is preserved. With sqlx or diesel, call
     /// [`attach`](einmal::TransactionalStore::attach) on an [`Inbox`](crate::Inbox) instead.
     ///
+    /// With sqlx, the call is `inbox.attach(&mut tx, sender.close().into())`, on any transaction of the pool. With
+    /// diesel, begin and commit the transaction through [`TxPool`](crate::TxPool). An idle relay finds the messages
+    /// within about a second.
+    ///
+    /// ```no_run
+    /// use einmal::outbox::{Message, Sender};
+    /// use einmal_postgres::{PostgresStore, tokio_postgres::Client};
+    ///
+    /// // `sender` comes from `Idempotent::sender_of`.
+    /// async fn order(store: &PostgresStore, client: &mut Client, sender: Sender) -> anyhow::Result<()> {
+    ///     let tx = client.transaction().await?;
+    ///     tx.execute("INSERT INTO orders (cents) VALUES (250)", &[]).await?;
+    ///     sender.send(Message::to("orders").json(&250)?)?;
+    ///     store.push_in(&tx, sender.close()).await?;
+    ///     Ok(tx.commit().await?)
+    /// }
+    /// ```
+    ///
     /// # Errors
     /// Fails if the queue's tables or the privileges on them are missing, or if the server fails. Roll the
     /// transaction back in that case.

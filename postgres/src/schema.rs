@@ -67,6 +67,17 @@ pub fn migrations(config: &PostgresConfig) -> Vec<Migration> {
 
 /// Returns the migrations of the queue's tables, which are versioned separately. Run them after [`migrations`], and
 /// grant the same privileges. A store that sends no messages works without them.
+///
+/// | table | contents |
+/// |---|---|
+/// | `queue_ready`, `queue_delayed` | messages that are due, and not yet due |
+/// | `queue_aside`, `queue_waits` | messages whose ordering key is blocked by a failure, and until when |
+/// | `queue_dead` | dead letters |
+/// | `queue_notes` | progress and cancellation of accepted work |
+/// | `queue_shards`, `queue_holders` | the relays' leases |
+/// | `queue_counts` | partial counts, of which only the sums are meaningful |
+///
+/// The message tables request an autovacuum after every 10,000 deleted rows.
 #[must_use]
 pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
     let sql = |parts: &[&str]| {

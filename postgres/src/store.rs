@@ -39,6 +39,22 @@ use crate::{begin, list, schema};
 /// A PostgreSQL store that any number of processes can share.
 ///
 /// Clones share the same connection pools.
+///
+/// ```no_run
+/// use einmal_postgres::{PostgresConfig, PostgresStore};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let config = PostgresConfig::new(std::env::var("DATABASE_URL")?)?;
+/// let store = PostgresStore::migrate_and_connect(config).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Detecting data loss
+/// Each process rereads its most recently completed IDs, and reports `postgres_data_loss` if one is missing. Expiry,
+/// `forget` and `force` are not reported. A process that started after the loss cannot detect it, and a loss can go
+/// unnoticed if a newer record is forgotten or purged before the check.
 #[derive(Clone, Debug)]
 pub struct PostgresStore {
     pub(crate) inner: Arc<StoreInner>,

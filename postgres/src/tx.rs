@@ -43,6 +43,19 @@ use crate::store::{PostgresStore, StoreInner};
 /// the first statement, or set a longer lease. Until the first statement, or the first call of
 /// [`client`](PostgresTx::client), only `time_limit` applies.
 ///
+/// # Timeouts
+/// `time_limit` starts when the handler has its transaction. Waiting for a connection does not count as an attempt.
+/// A statement may run for the lease or `time_limit` (at least a second), whichever is shorter. It waits for a lock
+/// for nine tenths of the lease or half of `time_limit`, whichever is shorter. After a lock timeout the handler runs
+/// again, any number of times, without counting an attempt.
+///
+/// Your own `lock_timeout` stays in force, and so does a stricter `statement_timeout` or
+/// `idle_in_transaction_session_timeout`. They are read when a connection is opened. PostgreSQL 17's
+/// `transaction_timeout` applies from the first statement.
+///
+/// Cancelling a handler also cancels its statement. Behind a pooler, or with an [`Inbox`](crate::Inbox), the statement
+/// instead holds its locks until the server ends it.
+///
 /// # Errors
 /// Return the errors of these methods with `?`. If the server or another transaction is at fault, as with a deadlock
 /// or a lost connection, the handler runs again and no attempt is counted. Any other error is a failed attempt. If

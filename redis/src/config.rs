@@ -9,17 +9,39 @@ use crate::address::Address;
 use crate::client::stream::Connector;
 
 /// How a store's keys are distributed in a Cluster. This cannot be changed after the store is created.
+///
+/// ```
+/// use einmal_redis::{Placement, RedisConfig};
+///
+/// // The handlers use the outbox, so the store must be on one node of the Cluster.
+/// let config = RedisConfig::builder("redis://node-1:6379,node-2:6379").placement(Placement::OneNode).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
     /// Records are spread over all nodes by their IDs. Such a store has no queue, because an outcome and its messages
     /// could not be written atomically. This is the default on a Cluster.
+    ///
+    /// Braces in a scope or an ID act as a hash tag, and choose the record's slot.
     ById,
     /// All keys are in one slot, and therefore on one node. The outbox and accepted work require this. To spread the
     /// load, give each scope a store with its own prefix. This is the default outside a Cluster.
+    ///
+    /// While the slot migrates to another node, calls with several keys fail and are retried.
     OneNode,
 }
 
 /// The configuration of a [`RedisStore`](crate::RedisStore). The `Debug` output does not include passwords.
+///
+/// ```
+/// use einmal_redis::RedisConfig;
+///
+/// let config = RedisConfig::builder("redis://sentinel-1:26379,sentinel-2:26379?master=shop")
+///     .prefix("billing")
+///     .wait_for_replicas(1)
+///     .build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct RedisConfig {
     pub(crate) address: Address,
@@ -65,6 +87,8 @@ impl RedisConfig {
     ///
     /// Separate several hosts with commas. They can be Cluster nodes, Sentinels, or servers of which one is the
     /// primary, and the store detects which. If the Sentinels monitor more than one primary, add `?master=name`.
+    ///
+    /// Outside a Cluster, the store refuses an address in which two hosts are primaries.
     pub fn builder(address: impl AsRef<str>) -> RedisConfigBuilder {
         let config = Self {
             address: Address::default(),
@@ -144,6 +168,8 @@ impl RedisConfigBuilder {
 
     /// Sets the timeout for connecting, for a reply, and for the disk sync. It ranges from 100 ms to 1 min, and the
     /// default is 5 s.
+    ///
+    /// A call to a frozen server can take twice this long.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.config.timeout = timeout;
         self

@@ -26,6 +26,36 @@ use crate::{list, record};
 /// A Redis or Valkey store that any number of processes can share.
 ///
 /// Clones share the same connections, of which there are two per primary.
+///
+/// ```no_run
+/// use einmal_redis::{RedisConfig, RedisStore};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let store = RedisStore::connect(RedisConfig::new(std::env::var("REDIS_URL")?)?).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Keys
+/// The record of the ID `42` in the scope `orders` is the string `{einmal}:6:orders:42`, where 6 is the scope's length
+/// in bytes. If another program overwrites it, claims of that ID fail as `Undecodable` until you `DEL` the key.
+///
+/// A call whose connection breaks is resent, and takes effect once. For that purpose `forget`, `force`, and messages
+/// that are stored or resent without an outcome leave a small key. It expires after 100 times the `timeout`, and no
+/// sooner than after a minute.
+///
+/// The store does not count its own keys, so the conformance suites skip their cases for limits, counts and purges.
+///
+/// # Data loss
+/// `capabilities()` reports `durable` and `durable_in_failover` as they were at startup. After a server restart or
+/// failover, a process rereads the last outcome that it stored, so a process that has stored nothing cannot detect
+/// older data. IDs can run again in the second before a check. If all data is gone, every call fails until the process
+/// restarts. With `wait_for_disk(false)` and no replicas to wait for, the store logs an error and continues instead.
+///
+/// # Clock changes
+/// If the server's clock steps back, a duplicate can skip its wait for a recent outcome to become durable. A key's
+/// fencing tokens still increase, unless the key was lost or had expired before the step.
 #[derive(Clone, Debug)]
 pub struct RedisStore {
     pub(crate) client: Arc<Client>,

@@ -48,6 +48,21 @@ pub(crate) const BACKOFF: Backoff =
 /// The handle of a running consumer, used to stop it.
 ///
 /// Dropping the handle drops the connection, and the broker redelivers the unacknowledged messages.
+///
+/// ```no_run
+/// use einmal::worker::Worker;
+/// use einmal_amqp::{AmqpConfig, AmqpConsumer};
+/// use tokio_util::sync::CancellationToken;
+///
+/// async fn consume(config: &AmqpConfig, worker: Worker, shutdown: CancellationToken) -> anyhow::Result<()> {
+///     let (source, consumer) = AmqpConsumer::start(config, worker.health().clone());
+///     let result = worker.run(source, shutdown).await;
+///     // Acknowledge the settled deliveries even if the worker has failed.
+///     consumer.close().await?;
+///     result?;
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug)]
 pub struct AmqpConsumer {
     stopping: StopTokens,

@@ -20,6 +20,14 @@ const DELIVERY_LIMIT: i64 = 1_000_000;
 /// The durable queues to declare if they don't exist.
 ///
 /// Messages that the broker itself drops, because of a RabbitMQ policy or a limit, go to the dead-letter queue.
+///
+/// ```
+/// use einmal_amqp::{AmqpConfig, Queues};
+///
+/// let queues = Queues::quorum().single_active_consumer();
+/// let config = AmqpConfig::builder("amqp://localhost", "orders").declare(queues).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Queues {
@@ -194,6 +202,21 @@ fn is_mismatch(error: &lapin::Error) -> bool {
 /// A classic delay queue loses its expired messages if the main queue is full and rejects them (`x-overflow` is
 /// `reject-publish`). A quorum queue with `x-dead-letter-strategy` set to `at-least-once` retains them. The quorum
 /// queues that Einmal declares have that setting.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal_amqp::{AmqpConfig, Delays, Queues};
+///
+/// // The consumer will declare `orders.delay-1000` and `orders.delay-30000`.
+/// let config = AmqpConfig::builder("amqp://localhost", "orders")
+///     .declare(Queues::quorum())
+///     .delays(Delays::new([1, 30].map(Duration::from_secs)))
+///     .build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// While the main queue rejects them, a quorum delay queue does not show its retained messages as ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Delays {
@@ -228,6 +251,8 @@ impl Delays {
     ///
     /// **This has not been tested on a real RabbitMQ 4.3 yet.** The tests cover only that an older broker is
     /// detected, and the order in which requeues and acks are sent.
+    ///
+    /// A failed attempt is requeued with `reject`, which the broker counts as a delivery. Other delays use `nack`.
     #[doc(alias = "delayed_retry")]
     pub const fn by_the_broker(shortest: Duration, longest: Duration) -> Self {
         Self { durations: Vec::new(), by_the_broker: Some((shortest, longest)) }

@@ -13,6 +13,17 @@ use super::wiring::Wiring;
 
 /// Where an HTTP server listens. It is created from an address such as `"0.0.0.0:8080"`, from a [`SocketAddr`], or
 /// from a [`std::net::TcpListener`], whose port a test can read beforehand.
+///
+/// ```no_run
+/// use einmal_app::Service;
+///
+/// # let store = einmal::MemoryStore::default();
+/// // With port 0, the operating system chooses a free port.
+/// let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+/// let ready_url = format!("http://{}/ready", listener.local_addr()?);
+/// let service = Service::new(store).serve_ops(listener);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug)]
 pub struct Listen(Target);
 

@@ -32,6 +32,19 @@ const HOUR: Duration = Duration::from_secs(3600);
 const RECOVER_ATTEMPTS: u32 = 9;
 
 /// When to respond to a request that has no `Prefer` header.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal_http::{Accept, Respond};
+///
+/// // Only an export that takes longer than two seconds makes the client poll.
+/// let accept = Accept::new("exports", "/operations").respond(Respond::Within(Duration::from_secs(2)));
+/// ```
+///
+/// A client overrides this with `Prefer: respond-async`, or with `Prefer: wait` for at most 600 s.
+/// `Preference-Applied` names the preference that was honored. Under `WhenDone`, a client gets 409 and must retry if
+/// the worker stops or `max_waiting` is reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Respond {
     /// Respond when the handler has finished. The client never gets a 202. This is the default.
@@ -49,6 +62,26 @@ type Recover =
 
 /// Settings for routes that store requests and run them later. See
 /// [`build_accepting`](IdempotencyLayerBuilder::build_accepting).
+///
+/// ```no_run
+/// use axum::{Router, routing::post};
+/// use einmal_http::{Accept, Accepting, IdempotencyLayer, Respond};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let store = einmal::MemoryStore::default();
+/// # let shutdown = tokio_util::sync::CancellationToken::new();
+/// # async fn export() {}
+/// let accept = Accept::new("exports", "/operations").respond(Respond::AtOnce);
+/// let Accepting { routes, operations, worker, .. } = IdempotencyLayer::builder(store)
+///     .unscoped()
+///     .build_accepting(accept, |layer| Router::new().route("/exports", post(export)).route_layer(layer))?;
+/// let app: Router = routes.nest_service("/operations", operations);
+/// // The worker runs the stored requests. At shutdown, await this task before you close the store.
+/// let worker = tokio::spawn(async move { worker.run(shutdown).await });
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct Accept {
@@ -166,6 +199,10 @@ impl Accept {
     /// Runs the handler up to `attempts` times (1 to 1,000), until it returns a response that the [response
     /// policy](crate::ResponsePolicy) selects. The last attempt's response is final in any case. The default is one
     /// attempt.
+    ///
+    /// If the policy does not select a response and the handler's inbox had lost its connection to the store, the
+    /// handler runs again even without this setting, unless the route has `recover` or `OnUnknown::Park`. With sqlx
+    /// and diesel, this is detected only when the transaction begins.
     pub const fn retries(mut self, attempts: u32, backoff: Backoff) -> Self {
         (self.attempts, self.backoff) = (attempts, backoff);
         self
@@ -232,6 +269,9 @@ impl IdempotencyLayerBuilder {
     /// The response of the last attempt is always stored as the operation's result, even if the [response
     /// policy](Self::responses) does not select it. The policy still decides whether the handler's inbox writes and
     /// outbox messages are committed with it.
+    ///
+    /// `max_request_body` can be at most 31 MiB. In `Observe` and `Off` mode, and for a request that passes without a
+    /// key, the request is not stored and the client waits for the handler.
     ///
     /// # Errors
     /// Fails in the same cases as [`build`](Self::build), if the store has no queue, or if the retention is shorter

@@ -36,6 +36,11 @@ type OperationResponse = Response<Body<Empty<Bytes>>>;
 /// | another caller's operation, or an expired one | 404 |
 ///
 /// `GET` requests support `Prefer: wait`.
+///
+/// Both URLs work in every process as soon as the 202 is sent. They cannot be guessed, but the idempotency key can be
+/// read from them. Azure's pollers need an absolute URL in [`Accept::new`](crate::Accept::new).
+///
+/// In the status, `response` has the response's status and headers, and `error` has problem details.
 #[derive(Clone)]
 pub struct Operations(Arc<Route>, Arc<Acceptor>);
 

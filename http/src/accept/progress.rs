@@ -39,6 +39,20 @@ impl Progress {
 /// A response extension that ends the operation as `canceled` and discards the handler's writes and messages.
 ///
 /// With axum, return `Extension(Cancelled)` from the handler.
+///
+/// ```
+/// use axum::Extension;
+/// use einmal_http::{Cancelled, Progress};
+///
+/// # async fn render_report() -> String { String::new() }
+/// async fn export(Extension(progress): Extension<Progress>) -> Result<String, Extension<Cancelled>> {
+///     tokio::select! {
+///         report = render_report() => Ok(report),
+///         () = progress.cancel_requested() => Err(Extension(Cancelled)),
+///     }
+/// }
+/// # let _: axum::routing::MethodRouter = axum::routing::post(export);
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cancelled;
 

@@ -14,6 +14,16 @@ const MAX_LEN: usize = 255;
 ///
 /// Attach it to a request as an extension. `Debug` hides the value, because anyone who knows the key may be able to
 /// read the response.
+///
+/// ```no_run
+/// use einmal_http::client::OperationKey;
+/// use reqwest_middleware::ClientWithMiddleware;
+///
+/// async fn pay(client: &ClientWithMiddleware, order: u64) -> anyhow::Result<reqwest::Response> {
+///     let key = OperationKey::new(format!("order-{order}-payment"))?;
+///     Ok(client.post("https://bank.example/payments").with_extension(key).send().await?)
+/// }
+/// ```
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct OperationKey(String);

@@ -18,6 +18,18 @@ use super::retryable::{is_permanent, is_replayed, is_transient};
 /// A reqwest middleware that adds an idempotency key to each request, and retries with that key until it gets a final
 /// response.
 ///
+/// ```no_run
+/// use einmal_http::client::SameKey;
+/// use reqwest_middleware::ClientBuilder;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = ClientBuilder::new(reqwest::Client::new()).with(SameKey::default().attempts(3)?).build();
+/// let response = client.post("https://bank.example/payments").body("100 EUR").send().await?;
+/// # Ok(())
+/// # }
+/// ```
+///
 /// | result of an attempt | action |
 /// |---|---|
 /// | no response: connection error, timeout or truncated response head | retried after a backoff |

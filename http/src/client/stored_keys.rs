@@ -14,6 +14,24 @@ use super::OperationKey;
 ///
 /// A key is deleted when its operation is [confirmed](Self::confirmed), or when the retention in the [`Settings`]
 /// expires. Choose a retention that is longer than the time for which you retry.
+///
+/// ```
+/// use einmal::{MessageId, Scope, Settings};
+/// use einmal_http::client::KeptKeys;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let store = einmal::MemoryStore::default();
+/// let scope = Scope::new("bank-keys")?;
+/// let keys = KeptKeys::new(store, scope.clone(), Settings::new(scope))?;
+/// let payout = MessageId::new("payout-7")?;
+/// let key = keys.key_of(payout.clone()).await?;
+/// assert_eq!(keys.key_of(payout.clone()).await?.as_str(), key.as_str());
+/// // Send the request with `key`, record its result, and only then delete the key.
+/// keys.confirmed(payout).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[doc(alias = "StoredKeys")]
 #[derive(Debug)]
 pub struct KeptKeys<S> {

@@ -54,6 +54,10 @@ const MAX_NAME: usize = 255;
 /// | any other | the attempt fails, and the message is retried | the attempt fails, and the message is retried |
 ///
 /// `Retry-After` is honored for up to a day. Proxies are not used, and response bodies are ignored.
+///
+/// `Retry-After` may be a number of seconds or a date. At most 16 KiB of a response body is read. Logs and dead
+/// letters show only the URL's scheme, host and port, and the response's status. Credentials in the URL replace the
+/// message's own `authorization` header.
 pub struct WebhookDestination {
     to: Target,
     transport: Transport,

@@ -14,6 +14,19 @@ use serde_json::{Number, Value};
 use super::verify::{Refused, Verified, Webhook};
 
 /// One event of a webhook that contains several.
+///
+/// ```
+/// use einmal_http::webhook::{Event, Verified};
+///
+/// // Each line of the verified body is an event of the form `id,data`.
+/// fn split(body: &str) -> Verified {
+///     let events = body.lines().map(|line| {
+///         let id = line.split_once(',').map(|(id, _)| id.to_owned());
+///         Event::new(id, line.to_owned())
+///     });
+///     Verified::Events(events.collect())
+/// }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Event {
     pub(super) id: Option<String>,

@@ -34,6 +34,15 @@ pub type FetchError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Downloads the certificates and public keys that verify PayPal, SNS and Pub/Sub webhooks. Use `HttpsFetcher`
 /// (feature `webhook-fetch`), or implement this trait to use a proxy or in tests.
+///
+/// # Trust and caching
+/// Keys are fetched only over HTTPS, and only from PayPal's API hosts, SNS in the topic's region, and
+/// `www.googleapis.com`. A certificate is trusted during its validity period because of the host that served it. Its
+/// chain is not checked.
+///
+/// A provider fetches one key at a time, of at most 64 KiB, and caches 32. A key is refreshed after an hour. While
+/// that fails, the cached key is used until it is a day old. Without a key the sender gets 503, and the URL is tried
+/// again after 5 s.
 #[async_trait]
 pub trait Fetch: Send + Sync + 'static {
     /// Sends a GET and returns the response body. `url` begins with `https://` and names one of the provider's hosts.

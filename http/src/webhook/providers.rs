@@ -77,6 +77,14 @@ type Handshake = dyn Fn(&Webhook<'_>) -> Result<Answer, Refused> + Send + Sync;
 ///
 /// Every preset accepts several secrets to allow rotation, and a webhook is valid if any of them matches. Whitespace
 /// and quotes around a secret are ignored. `Debug` does not show secrets.
+///
+/// ```no_run
+/// use einmal_http::webhook::{Provider, WebhookReceiver};
+///
+/// let stripe = Provider::stripe([std::env::var("STRIPE_WEBHOOK_SECRET")?])?;
+/// let builder = WebhookReceiver::builder(stripe, "payments");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 pub struct Provider {
     pub(super) name: Arc<str>,
@@ -172,6 +180,8 @@ impl Provider {
     ///
     /// Commands and interactions have no ID: see [`or_body_as_id`](Provider::or_body_as_id). They use the handler's
     /// result, whereas events do not: see [`not_reading`](Provider::not_reading).
+    ///
+    /// [`Context::json`](einmal::Context::json) also reads Slack's form-encoded `payload` field.
     ///
     /// # Errors
     /// Fails if there is no secret, or a secret is empty.

@@ -42,6 +42,24 @@ use crate::tasks::Tasks;
 ///
 /// It is an infallible tower service. With axum, pass it to `Router::route_service`. Clones share the same state.
 ///
+/// ```no_run
+/// use axum::Router;
+/// use einmal::{Context, Failure};
+/// use einmal_http::webhook::{Provider, WebhookReceiver};
+///
+/// async fn start_build(event: Context) -> Result<(), Failure> {
+///     let push: serde_json::Value = event.json()?;
+///     println!("building {}", push["after"]);
+///     Ok(())
+/// }
+///
+/// # let store = einmal::MemoryStore::default();
+/// let github = Provider::github([std::env::var("GITHUB_WEBHOOK_SECRET")?])?;
+/// let receiver = WebhookReceiver::builder(github, "builds").build(store, start_build)?;
+/// let app: Router = Router::new().route_service("/hooks/github", receiver);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
 /// | situation | response |
 /// |---|---|
 /// | the event is done, now or earlier | 200 or the provider's [acknowledgement](Provider::received); the stored result if the sender [reads](Provider::reading) it |

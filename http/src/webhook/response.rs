@@ -9,6 +9,15 @@ use crate::body::Body;
 
 /// A fixed HTTP response to a webhook sender: the response to a [handshake](super::Verified::Handshake), or the
 /// acknowledgement that a webhook was [received](super::Provider::received).
+///
+/// ```
+/// use einmal_http::webhook::{Answer, Provider};
+///
+/// # fn verify(_: &Webhook<'_>) -> Result<Verified, Refused> { Err(Refused::Signature) }
+/// # use einmal_http::webhook::{Refused, Verified, Webhook};
+/// // This sender retries until the response body is `OK`.
+/// let provider = Provider::custom("carrier", verify).received(Answer::text("OK"));
+/// ```
 #[doc(alias = "Response")]
 #[derive(Clone, PartialEq, Eq)]
 #[must_use]

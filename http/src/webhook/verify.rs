@@ -40,6 +40,19 @@ impl fmt::Debug for Webhook<'_> {
 }
 
 /// The content of a webhook that passed verification.
+///
+/// ```
+/// use einmal_http::webhook::{Provider, Refused, Verified, Webhook};
+///
+/// # let token = String::from("secret");
+/// let provider = Provider::custom("carrier", move |webhook| {
+///     if !Webhook::is_equal(token.as_bytes(), webhook.header("x-token")?.as_bytes()) {
+///         return Err(Refused::Unexpected("token"));
+///     }
+///     Ok(Verified::Event(webhook.id_at("/event/id")))
+/// })
+/// .secret_header("x-token");
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verified {

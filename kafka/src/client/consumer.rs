@@ -31,6 +31,21 @@ const GRACE: Duration = Duration::from_secs(1);
 /// The handle of a running consumer group member, used to stop it.
 ///
 /// The member runs on its own thread. Dropping the handle starts closing the member, without waiting for it.
+///
+/// ```no_run
+/// use einmal::worker::Worker;
+/// use einmal_kafka::{KafkaConfig, KafkaConsumer};
+/// use tokio_util::sync::CancellationToken;
+///
+/// async fn consume(config: &KafkaConfig, worker: Worker, shutdown: CancellationToken) -> anyhow::Result<()> {
+///     let (source, consumer) = KafkaConsumer::start(config, worker.health().clone())?;
+///     let result = worker.run(source, shutdown).await;
+///     // Commit the settled offsets even if the worker has failed.
+///     consumer.close().await?;
+///     result?;
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug)]
 pub struct KafkaConsumer {
     commands: Sender<Command>,

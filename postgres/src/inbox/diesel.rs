@@ -20,6 +20,17 @@ use super::{ClientError, TxPool};
 type Connection = Box<dyn DerefMut<Target = AsyncPgConnection> + Send>;
 
 /// A diesel-async connection pool for an [`Inbox`](crate::Inbox).
+///
+/// ```no_run
+/// use diesel_async::AsyncPgConnection;
+/// use diesel_async::pooled_connection::deadpool::Pool;
+/// use einmal_postgres::{DieselPool, Inbox, PostgresStore};
+///
+/// async fn connect(store: PostgresStore, pool: Pool<AsyncPgConnection>) -> anyhow::Result<Inbox<DieselPool>> {
+///     let pool = DieselPool::new(pool, async |pool| pool.get().await);
+///     Ok(Inbox::new(store, pool).await?)
+/// }
+/// ```
 pub struct DieselPool(Box<dyn Fn() -> BoxFuture<'static, Result<Connection, String>> + Send + Sync>);
 
 impl DieselPool {
@@ -50,6 +61,8 @@ impl fmt::Debug for DieselPool {
 
 /// A diesel-async connection inside the transaction that stores the outcome. Calling `transaction` on it creates a
 /// savepoint.
+///
+/// In a handler, `&mut **tx` is the connection.
 pub struct DieselTx {
     connection: ScopeGuard<Connection, fn(Connection)>,
     before_next_use: Cell<Option<&'static str>>,

@@ -79,6 +79,8 @@ impl Step {
 ///
 /// They change neither schema version, so workers of earlier releases keep running. Running a step again is harmless,
 /// and the store works without them.
+///
+/// An applied step leaves a marker function, `step_<name>()`. The store logs the missing steps at startup.
 #[must_use]
 pub fn additive_migrations(config: &PostgresConfig) -> Vec<AdditiveMigration> {
     STEPS

@@ -66,6 +66,10 @@ impl WebhookDestinationBuilder {
 
     /// Sets the maximum number of concurrent requests to one customer endpoint. It must be less than the delivery
     /// policy's concurrency (`at_once`), and defaults to an eighth of that.
+    ///
+    /// A message that gets no permit within a second is postponed, which does not count as an attempt. Postponed
+    /// messages return at half the rate at which the endpoint has been responding. Each relay tracks permits,
+    /// `Retry-After` and 410 responses separately, for at most 20,000 endpoints.
     pub const fn per_endpoint(mut self, requests: usize) -> Self {
         self.per_endpoint = Some(requests);
         self

@@ -19,6 +19,16 @@ use crate::webhook::providers::{MAX_SIGNATURES, signing_keys};
 const MAX_URL: usize = 8 * 1024;
 
 /// A webhook URL and the secrets that sign requests to it. `Debug` shows only the scheme, host and port.
+///
+/// ```no_run
+/// use einmal_http::webhook::{Endpoint, WebhookDestination};
+///
+/// // Sign with both secrets until the receiver has switched to the new one.
+/// let secrets = [std::env::var("NEW_SECRET")?, std::env::var("OLD_SECRET")?];
+/// let endpoint = Endpoint::new("https://billing.example/hooks", secrets)?;
+/// let destination = WebhookDestination::to(endpoint).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 pub struct Endpoint {
     pub(super) url: Url,

@@ -14,6 +14,13 @@ use crate::webhook::{Fetch, FetchError};
 
 /// A [`Fetch`] implementation for HTTPS that uses rustls with ring. It does not follow redirects or use a proxy.
 /// Clones share the same state.
+///
+/// ```no_run
+/// use einmal_http::webhook::{HttpsFetcher, Provider};
+///
+/// let paypal = Provider::paypal([std::env::var("PAYPAL_WEBHOOK_ID")?], HttpsFetcher::new()?)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 pub struct HttpsFetcher(Arc<Transport>);
 

@@ -49,6 +49,19 @@ impl From<RefusedUrl> for InvalidSetting {
 /// The host is resolved once per connection, and only the resolved addresses are connected to. The connection is
 /// refused if any of them is loopback, private, link-local, carrier-grade NAT, unique-local, multicast, unspecified
 /// or reserved. This includes IPv4 addresses embedded in IPv6.
+///
+/// ```no_run
+/// use einmal_http::webhook::AddressGuard;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let guard = AddressGuard::default().https_only(true);
+/// if let Err(reason) = guard.check("https://customer.example/hooks").await {
+///     println!("This URL can't be used: {reason}");
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Default)]
 #[must_use]
 pub struct AddressGuard {

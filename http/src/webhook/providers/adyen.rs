@@ -29,6 +29,8 @@ impl Provider {
     /// `hmacsignature` header (platforms, management, tokens) are signed as a whole, and are identified by their
     /// content.
     ///
+    /// The acknowledgement has the body `[accepted]`.
+    ///
     /// # Errors
     /// Fails if there is no key, or a key is not hex.
     pub fn adyen<T: AsRef<str>>(keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {

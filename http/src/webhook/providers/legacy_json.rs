@@ -31,6 +31,9 @@ impl Provider {
     ///
     /// Without this setting, such an event keeps its fallback ID, and a warning is logged. With it, an event that was
     /// already handled under the fallback ID runs again if it is redelivered.
+    ///
+    /// To detect a fallback ID, the provider's check is called twice for a body with a byte order mark, unless this
+    /// is set.
     #[must_use]
     pub const fn strict_json(mut self) -> Self {
         self.strict_json = true;

@@ -12,6 +12,8 @@ impl Provider {
     /// Secrets are `whsec_…`, or `whpk_…` for Ed25519 signatures. Some senders, such as Polar, sign with the literal
     /// text of a secret instead of its decoded bytes. Both forms are accepted.
     ///
+    /// Supabase's `v1,whsec_…` form is accepted too.
+    ///
     /// # Errors
     /// Fails if there is no secret, or a secret's prefix is not followed by base64.
     pub fn standard_webhooks<T: AsRef<str>>(

@@ -113,6 +113,9 @@ impl WebhookReceiverBuilder {
     ///
     /// Without one, an event that has no ID, cannot be read or conflicts gets a 4xx with the reason. An event that
     /// the handler fails or rejects gets 500, and runs again on every redelivery.
+    ///
+    /// With a dead-letter queue, a body that lacks the expected list of events, or has more than 10,000 events, is
+    /// dead-lettered as a whole and acknowledged.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
         self.dead_letters = Some(Arc::new(dead_letters));
         self
@@ -200,6 +203,8 @@ impl WebhookReceiverBuilder {
     ///
     /// Without this setting, Einmal warns when verified webhooks for one endpoint name arrive on two paths: they may
     /// come from two senders that number their events independently.
+    ///
+    /// The path is compared without the prefix of axum's `nest`.
     pub const fn shared_across_origins(mut self) -> Self {
         self.is_shared_across_origins = true;
         self
