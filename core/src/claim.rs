@@ -127,6 +127,24 @@ pub enum Stage {
 }
 
 /// A request to claim a key.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
+/// use einmal::{DedupKey, DedupStore, MemoryStore, MessageId, Policy, Scope};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let key = DedupKey::new(Scope::new("billing")?, MessageId::new("invoice-4711")?);
+/// let rules = Policy::default().rules();
+/// let request =
+///     ClaimRequest { key, token: Token::random(), fingerprint: None, rules, started: true, group: None };
+/// let responses = MemoryStore::default().claim_many(vec![request]).await;
+/// assert!(matches!(responses[..], [Ok(ClaimAnswer::Acquired(_))]));
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRequest {
     /// The key to claim.
@@ -137,9 +155,9 @@ pub struct ClaimRequest {
     pub fingerprint: Option<Fingerprint>,
     /// The durations and limits that apply to the claim.
     pub rules: Rules,
-    /// Whether the handler starts as soon as the claim is acquired, which saves a separate [`Transition::Started`]. A claim
-    /// that must run [in isolation](Claim::alone) still needs that transition, because it first waits for the other
-    /// handlers.
+    /// Whether the handler starts as soon as the claim is acquired, which saves a separate [`Transition::Started`]. A
+    /// claim that must run [in isolation](Claim::alone) still needs that transition, because it first waits for the
+    /// other handlers.
     pub started: bool,
     /// The request's group. Requests of one batch that have the same group number are processed in order. Once one of
     /// them has to wait, fails, or acquires a pending dead letter, the rest get [`ClaimAnswer::Behind`].
@@ -214,6 +232,16 @@ pub enum ClaimAnswer {
 
 /// A request to apply a state transition to a claimed key. This is a write to the store, and does not settle a
 /// message with the broker.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::claim::{Claim, SettleRequest, Transition};
+///
+/// fn complete(claim: Claim, receipt: String) -> SettleRequest {
+///     SettleRequest { claim, verb: Transition::Complete { result: Some(receipt.into()) }, group: None }
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleRequest {
     /// The caller's claim.

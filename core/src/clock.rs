@@ -11,6 +11,18 @@ use serde::{Deserialize, Serialize};
 /// A point in time, in microseconds since 1970-01-01T00:00:00Z.
 ///
 /// Arithmetic saturates, so a broken clock can cause a wrong time but never a panic.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::Timestamp;
+///
+/// let sent_at = Timestamp::from_micros(1_700_000_000_000_000);
+/// let deadline = sent_at.after(Duration::from_secs(30));
+/// assert_eq!(deadline.since(sent_at), Duration::from_secs(30));
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timestamp(u64);
 
@@ -78,6 +90,16 @@ pub(crate) fn jittered(clock: &dyn Clock, duration: Duration, factor: Range<f64>
 }
 
 /// The system clock. It sleeps on Tokio's timer.
+///
+/// # Examples
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use einmal::{MemoryConfig, MemoryStore, SystemClock};
+///
+/// let store = MemoryStore::new(MemoryConfig::default(), Arc::new(SystemClock));
+/// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 

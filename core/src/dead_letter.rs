@@ -80,6 +80,17 @@ impl DeadLetterReason {
 }
 
 /// A message for the dead-letter queue, with the information that is needed to investigate and redrive it.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{DeadLetter, DeadLetterReason, Delivery, Position, Timestamp};
+///
+/// // Einmal creates dead letters itself. Build one to test a dead-letter destination.
+/// let delivery = Delivery::new(Position::in_log("orders", 0, 7), None);
+/// let dead_letter = DeadLetter::from_message(delivery, DeadLetterReason::Tombstone, Timestamp::MIN);
+/// assert!(dead_letter.headers().iter().all(|(name, _)| name.starts_with("einmal-")));
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DeadLetter {
@@ -233,6 +244,16 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 }
 
 /// A dead letter could not be published, or its publication was not confirmed.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::DeadLetterError;
+///
+/// fn publish_error(cause: std::io::Error) -> DeadLetterError {
+///     DeadLetterError::new("could not publish to orders.dlq").with_source(cause)
+/// }
+/// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the dead letter was not confirmed: {message}; its message stays unsettled")]
 pub struct DeadLetterError {

@@ -36,6 +36,16 @@ pub enum StoreErrorKind {
 }
 
 /// An error from a store. It never means success or a duplicate, so the message must stay unsettled.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{StoreError, StoreErrorKind};
+///
+/// let cause = std::io::Error::other("connection reset");
+/// let error = StoreError::new(StoreErrorKind::Unavailable, "the query failed").with_source(cause);
+/// assert!(error.is_retryable());
+/// ```
 #[derive(Clone)]
 pub struct StoreError {
     kind: StoreErrorKind,
@@ -152,6 +162,15 @@ pub(crate) fn timeout_error(limit: Duration) -> StoreError {
 }
 
 /// An invalid setting. It is reported when the component is built, before any message is processed.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::InvalidSetting;
+///
+/// let error = InvalidSetting::unless_within("prefetch", &0, 1..=1000).unwrap_err();
+/// assert_eq!(error.field(), "prefetch");
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} {problem}")]
 pub struct InvalidSetting {

@@ -42,6 +42,24 @@ pub(crate) use timer::AttemptTimer;
 /// The future is dropped when the lease is lost, the time limit is exceeded, the partition is revoked, or the
 /// worker's drain period ends. Whatever it has done by then may be done again. Work in other tasks continues unless
 /// it watches [`Context::cancelled`].
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Context, Failure, Handler, Reply};
+///
+/// struct Quote {
+///     unit_price: u64,
+/// }
+///
+/// #[async_trait::async_trait]
+/// impl Handler for Quote {
+///     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
+///         let quantity: u64 = context.json()?;
+///         Reply::json(&quantity.saturating_mul(self.unit_price))
+///     }
+/// }
+/// ```
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
     /// Handles one message.
@@ -78,6 +96,18 @@ pub trait TxHandler<S: TransactionalStore>: Send + Sync + 'static {
 }
 
 /// The result of a handler, which is stored and replayed to duplicates.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Context, Failure, Reply};
+///
+/// async fn total(context: Context) -> Result<Reply, Failure> {
+///     let prices: Vec<u64> = context.json()?;
+///     // The total is stored with the outcome, and replayed to duplicates.
+///     Reply::json(&prices.iter().sum::<u64>())
+/// }
+/// ```
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Reply(pub(crate) Option<Bytes>);
 
@@ -132,6 +162,24 @@ impl fmt::Debug for Reply {
 /// Any error converts into a `Failure` that is retried, so `?` works. For that reason, `Failure` does not implement
 /// `Error` itself. Its text and [all its causes](ErrorChain) go into logs and dead letters, so keep payloads and
 /// secrets out of your errors.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::Failure;
+///
+/// fn check_response(status: u16) -> Result<(), Failure> {
+///     match status {
+///         200..=299 => Ok(()),
+///         // Dead-letter the message without a retry.
+///         422 => Err(Failure::reject("the order is invalid")),
+///         // Wait for the dependency. This does not count as an attempt.
+///         503 => Err(Failure::unavailable("the warehouse is unavailable")),
+///         // Retry with backoff, as `?` does.
+///         _ => Err(Failure::retry(format!("unexpected status {status}"))),
+///     }
+/// }
+/// ```
 #[derive(Debug)]
 pub struct Failure {
     pub(crate) kind: FailureKind,
@@ -182,8 +230,8 @@ impl Failure {
     /// Retries the message without counting an attempt, because something that the handler depends on is unavailable.
     ///
     /// The delay between tries grows from 1 s to 30 s, and the worker's health is degraded meanwhile. A
-    /// [circuit breaker](crate::worker::CircuitBreaker) sees this as a failure. If the message is older than the
-    /// policy's [`max_age`](crate::PolicyBuilder::max_age), it is dead-lettered with `source` as its last error.
+    /// [circuit breaker](crate::worker::CircuitBreaker) is not opened by this failure. If the message is older than
+    /// the policy's [`max_age`](crate::PolicyBuilder::max_age), it is dead-lettered with `source` as its last error.
     pub fn unavailable(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { kind: FailureKind::Unavailable, source: Some(source.into()) }
     }
@@ -191,8 +239,8 @@ impl Failure {
     /// Runs the message or job again after `delay`, without counting an attempt or reporting a failure. Use it for
     /// work that can't be done yet. In an ordered lane, the messages behind it wait too.
     ///
-    /// The delay is at least 50 ms, and at most half the retention. It ends early when the message reaches the policy's
-    /// [`max_age`](crate::PolicyBuilder::max_age). A message that snoozes again after that is dead-lettered.
+    /// The delay is at least 50 ms, and at most half the retention. It ends early when the message reaches the
+    /// policy's [`max_age`](crate::PolicyBuilder::max_age). A message that snoozes again after that is dead-lettered.
     #[must_use]
     pub const fn snooze(delay: Duration) -> Self {
         Self::from_kind(FailureKind::Snooze(delay))

@@ -13,8 +13,8 @@ pub struct Health {
     pub live: bool,
     /// When false, this process can't process messages at the moment. Use it for a readiness probe.
     pub ready: bool,
-    /// One sentence for each issue, the most severe first. It also lists the issues of a [degraded](Health::is_degraded)
-    /// component.
+    /// One sentence for each issue, the most severe first. It also lists the issues of a
+    /// [degraded](Health::is_degraded) component.
     pub reasons: Vec<String>,
 }
 
@@ -51,6 +51,19 @@ struct Issue {
 }
 
 /// Where a worker, its adapter and its store report health issues. Clones share the same state.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::HealthCell;
+///
+/// let health = HealthCell::default();
+/// health.fail_readiness("prices", "the price list is still loading");
+/// assert!(!health.read().ready);
+///
+/// health.clear("prices");
+/// assert!(!health.has_issue("prices"));
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct HealthCell(Arc<Mutex<HealthState>>);
 
@@ -79,7 +92,8 @@ impl HealthCell {
         self.with_state(|state| state.issues.insert(name.into(), issue));
     }
 
-    /// Reports an issue that needs attention but does not fail readiness, until `name` is [cleared](HealthCell::clear).
+    /// Reports an issue that needs attention but does not fail readiness, until `name` is
+    /// [cleared](HealthCell::clear).
     ///
     /// The first report logs a warning, and later ones only update the reason. `name` becomes a metric label.
     pub fn degrade(&self, name: impl Into<String>, reason: impl Into<String>) {

@@ -29,6 +29,27 @@ pub use run::{Answer, RunError};
 /// deliveries concurrently.
 ///
 /// For code that has no message, use [`run`](Idempotent::run).
+///
+/// Once a handler without a transaction has finished, the write of its outcome or rejection is retried until the
+/// store accepts or refuses it, even if the caller drops the future of `process` or `run`.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Answer, DedupKey, Idempotent, MemoryStore, MessageId, Scope, Settings};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let scope = Scope::new("billing")?;
+/// let once = Idempotent::without_handler(MemoryStore::default(), Settings::new(scope.clone()))?;
+/// let key = DedupKey::new(scope, MessageId::new("invoice-4711")?);
+///
+/// let charge = || async { Ok::<u32, std::io::Error>(100) };
+/// assert_eq!(once.run(&key, None, charge).await?, Answer::Ran(100));
+/// assert_eq!(once.run(&key, None, charge).await?, Answer::Replayed(100));
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Idempotent<S, H = ()> {
     pub(crate) flow: Arc<Flow>,
@@ -137,9 +158,9 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
     /// lives.
     ///
     /// # Cancel safety
-    /// Dropping the future stops a running handler. Its key can be claimed again when the lease has ended, and the next
-    /// attempt is told about the interruption. The outcome of a finished handler is still stored in the background, unless
-    /// it is part of a transaction, which is rolled back.
+    /// Dropping the future stops a running handler. Its key can be claimed again when the lease has ended, and the
+    /// next attempt is told about the interruption. The outcome of a finished handler is still stored in the
+    /// background, unless it is part of a transaction, which is rolled back.
     pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
         let (flow, mode, stop) = (&self.flow, self.flow.mode.get(), Stop(cancel, None));
         let mut message = Message::new(delivery.clone());

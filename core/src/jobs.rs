@@ -88,6 +88,22 @@ pub enum Enqueued {
 }
 
 /// A handle to a job queue in a store. Clones refer to the same queue.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MemoryStore;
+/// use einmal::jobs::{Enqueued, Job, Jobs};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let jobs = Jobs::builder(MemoryStore::default(), "emails").build()?;
+/// let job = || Job::new("welcome-42", "ada@example.com");
+/// assert!(matches!(jobs.enqueue(job()).await?, Enqueued::New));
+/// assert!(matches!(jobs.enqueue(job()).await?, Enqueued::Known(_)));
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Jobs {
     shared: Arc<Shared>,

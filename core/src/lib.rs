@@ -3,13 +3,14 @@
 //!
 //! # Where to start
 //!
-//! - **To consume from a broker**, use its adapter, such as `einmal-kafka` or `einmal-amqp`. It connects the broker
+//! - **To write a service**, start with `einmal-app`. It runs consumers, jobs and the outbox on top of this crate.
+//! - **To run a single worker**, use an adapter, such as `einmal-kafka` or `einmal-amqp`. It connects the broker
 //!   to this crate's [`Worker`](worker::Worker).
 //! - **In your own consumer loop**, pass each delivery to [`Idempotent::process`], and settle it only if the result
 //!   is [`Disposition::Settle`].
 //! - **For code that must not run twice**, call [`Idempotent::run`].
 //!
-//! Most programs need only these items:
+//! The main items of this crate are:
 //!
 //! | item | purpose |
 //! |---|---|
@@ -86,6 +87,8 @@
 //! |---|---|---|
 //! | `sled` | yes | the embedded store on sled |
 //! | `fjall` | no | the embedded store on fjall |
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // The modules by layer, lowest first. A module may only use its own layer and those before it; see ARCHITECTURE.md.
 

@@ -19,6 +19,16 @@ use std::sync::atomic::{AtomicU8, Ordering};
 /// Einmal. The lane stays blocked until the handler ignores the message or the mode is switched to `Enforce`.
 ///
 /// For a run without a claim, the [`Context`](crate::Context) reports attempt 1, no interruption and fencing token 0.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Mode, Scope, Settings};
+///
+/// // Count duplicates, but still run the handler for them.
+/// let settings = Settings::new(Scope::new("billing")?).mode(Mode::Observe);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Mode {
@@ -68,6 +78,19 @@ impl fmt::Display for Mode {
 ///
 /// Each attempt reads the mode once, when it starts. An attempt that was claimed under `Enforce` finishes under
 /// `Enforce`. A waiting message uses the new mode on its next attempt.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Mode, ModeSwitch, Scope, Settings};
+///
+/// let switch = ModeSwitch::new(Mode::Observe);
+/// let settings = Settings::new(Scope::new("billing")?).mode(switch.clone());
+///
+/// // Later, start to suppress duplicates without a restart.
+/// switch.set(Mode::Enforce);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct ModeSwitch(Arc<AtomicU8>);
 

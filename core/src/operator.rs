@@ -84,6 +84,22 @@ type Result<T, E = OperatorError> = std::result::Result<T, E>;
 /// The administration interface of a store. It is cheap to clone.
 ///
 /// A call fails if the store fails, or if one of its steps takes more than 30 seconds.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MemoryStore;
+/// use einmal::operator::{Filter, Operator};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let operator = Operator::new(MemoryStore::default());
+/// for group in operator.groups(&Filter::default()).await? {
+///     println!("{}: {} dead letters ({})", group.scope, group.count, group.reason);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Operator {
     pub(crate) store: TimedStore,

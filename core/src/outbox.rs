@@ -33,6 +33,18 @@ pub use sender::{SendError, Sender};
 
 /// A limit ("bound") on waiting messages. At the limit, no more handlers start. Running handlers still store their
 /// messages, which can exceed the limit.
+///
+/// The messages that other processes send within about a second can exceed the limit too.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::outbox::{Bound, Outbox};
+///
+/// // Apply backpressure when 10,000 emails or 64 MiB are waiting.
+/// let limit = Bound { messages: 10_000, bytes: 64 * 1024 * 1024 };
+/// let outbox = Outbox::new(["invoices"]).destination("emails", limit);
+/// ```
 #[doc(alias("Limit", "Capacity"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bound {
@@ -56,6 +68,17 @@ impl Default for Bound {
 type Trace = dyn Fn() -> Vec<(String, String)> + Send + Sync;
 
 /// Declares the destinations that handlers send to, and their limits.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::outbox::Outbox;
+/// use einmal::{Scope, Settings};
+///
+/// // Handlers may send to these two destinations, and to no others.
+/// let settings = Settings::new(Scope::new("orders")?).outbox(Outbox::new(["invoices", "emails"]));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct Outbox {

@@ -12,6 +12,18 @@ const HOUR: Duration = Duration::from_secs(3600);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Exponential backoff with full jitter, so that messages that failed together are not retried together.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::Backoff;
+///
+/// let backoff = Backoff { initial: Duration::from_secs(2), factor: 3.0, max: Duration::from_secs(60) };
+/// assert_eq!(backoff.ceiling(2), Duration::from_secs(6));
+/// assert_eq!(backoff.ceiling(10), Duration::from_secs(60));
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
     /// The maximum delay after the first failure.
@@ -46,6 +58,16 @@ impl Backoff {
 }
 
 /// What to do when a run was interrupted and it is unknown whether its effect has happened.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{OnUnknown, Policy};
+///
+/// // After a crash, let an operator check whether the effect happened.
+/// let policy = Policy::builder().on_unknown(OnUnknown::Park).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnUnknown {
     /// Run the handler again. This is the default.
@@ -58,6 +80,24 @@ pub enum OnUnknown {
 
 /// What to do with a late message, which was sent more than one retention period before its first claim. Such a
 /// message may have been handled already, and its outcome may have expired.
+///
+/// The age is measured from the message's timestamp to its first claim, so retries don't make a message late. On
+/// RabbitMQ, the producer must set the property `timestamp`, in seconds or milliseconds. A message is never late if
+/// its outcome is stored, if its timestamp is missing or before September 2001, if it is a job or a redrive, or in
+/// [`Observe` and `Off`](crate::Mode).
+///
+/// With `DeadLetter` and `Recover`, a late message joins no batch. To run a late dead letter, redrive it. After
+/// `force` or `forget`, a message with its old timestamp is late again.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{OnLate, Policy};
+///
+/// // Do not run old messages again if someone resets the consumer's offsets.
+/// let policy = Policy::builder().on_late(OnLate::DeadLetter).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnLate {
     /// Run the handler. This is the default.
@@ -70,6 +110,18 @@ pub enum OnLate {
 }
 
 /// The timeouts, retry rules and limits of an idempotent handler. Create it with [`Policy::builder`].
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::{Policy, Scope, Settings};
+///
+/// let policy = Policy::builder().max_attempts(10).time_limit(Duration::from_secs(60)).build()?;
+/// let settings = Settings::new(Scope::new("billing")?).policy(policy);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Policy {
     rules: Rules,
@@ -237,6 +289,20 @@ impl Policy {
 }
 
 /// Builds a [`Policy`]. All limits are checked by [`build`](PolicyBuilder::build).
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::Policy;
+///
+/// let policy = Policy::builder().retention(Duration::from_secs(30 * 24 * 3600)).build()?;
+///
+/// // The error names the setting that is out of range.
+/// assert_eq!(Policy::builder().max_attempts(0).build().unwrap_err().field(), "max_attempts");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub struct PolicyBuilder(Policy);
@@ -301,8 +367,8 @@ impl PolicyBuilder {
     /// [unavailable](crate::Failure::unavailable) dependency, from 1 s to 10 years. The default is 24 h. If an older
     /// message fails in one of these ways, it is dead-lettered with the reason `parked`.
     ///
-    /// The age counts from the message's first claim in the store, so it survives restarts. A job's age counts from the
-    /// time at which it became due. In [`Observe` and `Off`](crate::Mode), nothing is dead-lettered.
+    /// The age counts from the message's first claim in the store, so it survives restarts. A job's age counts from
+    /// the time at which it became due. In [`Observe` and `Off`](crate::Mode), nothing is dead-lettered.
     pub const fn max_age(mut self, max_age: Duration) -> Self {
         self.0.max_age = max_age;
         self
@@ -327,6 +393,10 @@ impl PolicyBuilder {
     ///
     /// Use it for a [`TxHandler`](crate::TxHandler) that returns within milliseconds. Effects outside the transaction
     /// can repeat for all of its messages. Locks and transaction settings carry over to the next message.
+    ///
+    /// A transaction takes no further messages after 100 ms. On PostgreSQL each handler has a savepoint, so a failure
+    /// rolls back only its own writes. The messages are bisected and run again after a panic, a deadlock or a refused
+    /// commit, and on an embedded store after any failure.
     pub const fn shared_tx(mut self, max: usize) -> Self {
         self.0.shared_tx = max;
         self

@@ -93,6 +93,18 @@ pub enum RelayError {
 }
 
 /// Builds a [`Relay`].
+///
+/// # Examples
+///
+/// ```
+/// use einmal::relay::{Destination, Relay};
+/// use einmal::{DedupStore, InvalidSetting};
+///
+/// // The relay must read the store that the handlers write to.
+/// fn relay(store: impl DedupStore, invoices: impl Destination) -> Result<Relay, InvalidSetting> {
+///     Relay::builder(store).destination("invoices", invoices).build()
+/// }
+/// ```
 #[must_use]
 pub struct RelayBuilder {
     store: Arc<dyn DedupStore>,
@@ -164,6 +176,39 @@ impl fmt::Debug for RelayBuilder {
 }
 
 /// Delivers the messages in the store's queues to their destinations.
+///
+/// While the store is unavailable, the relay starts no delivery that could outlast its lease. On an embedded store, a
+/// relay that restarts after a crash does not wait for the old lease.
+///
+/// A dead letter has the reason `attempts`, `rejected` or `too_old`. To manage dead letters from code, use `list`,
+/// `resend` and `discard` of the store's [queue](crate::DedupStore::queue), and decode each with
+/// [`Outgoing::from_listed`].
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MemoryStore;
+/// use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
+/// use tokio_util::sync::CancellationToken;
+///
+/// struct Print;
+///
+/// #[async_trait::async_trait]
+/// impl Destination for Print {
+///     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+///         println!("{}", message.id());
+///         Ok(())
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let (store, shutdown) = (MemoryStore::default(), CancellationToken::new());
+/// # shutdown.cancel();
+/// Relay::builder(store).destination("invoices", Print).build()?.run(shutdown).await?;
+/// # Ok(())
+/// # }
+/// ```
 pub struct Relay {
     context: Arc<RelayContext>,
     targets: Vec<Arc<Target>>,

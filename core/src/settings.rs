@@ -25,6 +25,18 @@ use crate::store::queue::QueueName;
 use crate::store::system_tables::consumer_queue;
 
 /// The configuration of an [`Idempotent`](crate::Idempotent) handler, apart from its store.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{IdSource, Identify, Policy, Scope, Settings};
+///
+/// let settings = Settings::new(Scope::new("billing")?)
+///     .identify(Identify::new([IdSource::json_pointer("/event_id")]))
+///     .policy(Policy::builder().max_attempts(10).build()?)
+///     .store_dead_letters();
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Settings {
@@ -150,6 +162,10 @@ impl Settings {
     ///
     /// This costs one more fsync per message, before the handler starts. In addition, a run that a shutdown cancels
     /// counts as an interruption, and its key stays claimed until the lease expires.
+    ///
+    /// The interruption is also detected after a power loss. A crash can mark a message whose handler was only about
+    /// to start. [`Recovered::Done`] stores the messages that this function sends, but not those of the interrupted
+    /// run.
     pub fn recover<F, Fut>(mut self, recover: F) -> Self
     where
         F: Fn(Context) -> Fut + Send + Sync + 'static,
@@ -180,13 +196,14 @@ impl Settings {
     /// of the handler, `einmal.duplicate` for a duplicate (with the field `answered_by_attempt`), and
     /// `einmal.dead_letter` for publishing a dead letter.
     ///
-    /// Use it to continue the producer's trace. With `tracing-opentelemetry`:
+    /// Use it to continue the producer's trace. With `tracing-opentelemetry`, pass the result of
+    /// `TraceContextPropagator::new().extract(&delivery.trace_context())` to `span.set_parent`, or add it as a link.
+    /// This hook only logs the producer's trace context:
     ///
-    /// ```ignore
-    /// .on_span(|span, delivery| {
-    ///     let producer = TraceContextPropagator::new().extract(&delivery.trace_context());
-    ///     let _ = span.set_parent(producer); // or span.add_link(…)
-    /// })
+    /// ```
+    /// let settings = einmal::Settings::default().on_span(|span, delivery| {
+    ///     tracing::debug!(parent: span, traceparent = delivery.traceparent(), "received");
+    /// });
     /// ```
     ///
     /// `span.metadata()` identifies the span. Disabled spans are not passed. If the hook panics, that is logged and

@@ -148,6 +148,8 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the store's queue, which holds the messages that handlers [send](crate::outbox), or `None` if the
     /// store has no queue. A wrapper returns the queue of the inner store, or wraps that queue too.
+    ///
+    /// If a wrapper returns the inner queue, outcomes that have outgoing messages bypass the wrapper's `settle_many`.
     fn queue(&self) -> Option<&dyn QueueStore> {
         None
     }

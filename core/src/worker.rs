@@ -71,6 +71,16 @@ pub use source::{Ack, Assignment, Incoming, Source};
 pub use summary::Summary;
 
 /// The concurrency and memory limits of a worker.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::{Limits, WorkerConfig};
+///
+/// // Run no more handlers than the database pool has connections.
+/// let limits = Limits { handlers: 16, ..Limits::default() };
+/// let config = WorkerConfig { limits, ..WorkerConfig::default() };
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum number of deliveries in flight, from 1 to 1,000,000. The default is 1,024.
@@ -94,6 +104,17 @@ impl Default for Limits {
 }
 
 /// The configuration of a [`Worker`].
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::worker::WorkerConfig;
+///
+/// // Give running handlers a minute to finish during a graceful shutdown.
+/// let config = WorkerConfig { drain: Duration::from_secs(60), ..WorkerConfig::default() };
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkerConfig {
     /// Which deliveries are processed in order.
@@ -131,6 +152,24 @@ pub enum WorkerError {
 }
 
 /// Processes the deliveries of a [`Source`] with an [`Idempotent`] handler.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::{Source, Summary, Worker, WorkerConfig};
+/// use einmal::{Handler, Idempotent, MemoryStore, Scope, Settings};
+/// use tokio_util::sync::CancellationToken;
+///
+/// async fn consume(
+///     source: impl Source,
+///     handler: impl Handler,
+///     shutdown: CancellationToken,
+/// ) -> Result<Summary, Box<dyn std::error::Error>> {
+///     let settings = Settings::new(Scope::new("billing")?).store_dead_letters();
+///     let idempotent = Idempotent::new(MemoryStore::default(), handler, settings)?;
+///     Ok(Worker::new(&idempotent, WorkerConfig::default())?.run(source, shutdown).await?)
+/// }
+/// ```
 pub struct Worker {
     shared: Arc<Shared>,
     config: WorkerConfig,
@@ -262,7 +301,8 @@ impl Worker {
     ///
     /// # Cancel safety
     /// Dropping the future stops all running handlers without releasing their claims, so cancel `shutdown` instead.
-    /// Nothing is settled that is not durable, and the outcomes of finished handlers are still stored in the background.
+    /// Nothing is settled that is not durable, and the outcomes of finished handlers are still stored in the
+    /// background.
     pub async fn run<S: Source>(
         &self,
         mut source: S,

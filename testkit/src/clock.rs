@@ -16,6 +16,26 @@ pub const START: Timestamp = Timestamp::from_micros(4_102_444_800_000_000);
 ///
 /// It starts at [`START`]. [`advance`](ManualClock::advance) moves both the wall time and the monotonic time.
 /// [`step_wall`](ManualClock::step_wall) moves only the wall time, as an administrator would.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::{DedupStore, MemoryConfig, MemoryStore};
+/// use einmal_testkit::ManualClock;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let clock = ManualClock::new();
+/// let store = MemoryStore::new(MemoryConfig::default(), clock.shared());
+/// let before = store.store_time().await?;
+///
+/// clock.advance(Duration::from_secs(3600));
+/// assert_eq!(store.store_time().await?.since(before), Duration::from_secs(3600));
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 pub struct ManualClock {
     state: Arc<Mutex<ClockState>>,

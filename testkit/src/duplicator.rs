@@ -15,6 +15,16 @@ use rand::{RngExt, SeedableRng};
 /// - *repeated*: many duplicates arrive in a row, as for a consumer that never acknowledges.
 ///
 /// First deliveries keep their order, and no message is lost.
+///
+/// # Examples
+///
+/// ```
+/// use einmal_testkit::Duplicator;
+///
+/// let redelivered = Duplicator::new(7).adjacent(0.2).far(0.1, 20).apply(0..100, |id| *id);
+/// assert_eq!(redelivered.distinct.len(), 100);
+/// assert!(redelivered.stream.len() > 100);
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Duplicator {
     seed: u64,

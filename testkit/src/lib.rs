@@ -7,6 +7,42 @@
 //! - For workers and handlers: [`FaultyStore`] injects store faults, [`manual_source`] creates a source that the test
 //!   controls, and [`Duplicator`] simulates at-least-once delivery.
 //! - For all tests: [`ManualClock`] replaces real time, and [`MemoryDeadLetters`] records dead letters.
+//!
+//! # Examples
+//!
+//! ```
+//! use einmal::worker::{Worker, WorkerConfig};
+//! use einmal::{Context, Delivery, Failure, Idempotent, MemoryStore, Position, Scope, Settings};
+//! use einmal_testkit::{MemoryDeadLetters, manual_source};
+//! use tokio_util::sync::CancellationToken;
+//!
+//! async fn book(context: Context) -> Result<(), Failure> {
+//!     let cents: u64 = context.json()?;
+//!     println!("booked {cents}");
+//!     Ok(())
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! // Deliver a payment, its duplicate and a poison message, without a broker.
+//! let (mut controller, source) = manual_source();
+//! for (offset, id, payload) in [(0, "p1", "100"), (1, "p1", "100"), (2, "p2", "not JSON")] {
+//!     let delivery = Delivery::new(Position::in_log("payments", 0, offset), Some(payload.into()));
+//!     controller.push(delivery.with_headers(vec![("message-id".into(), Some(id.into()))]));
+//! }
+//! controller.end();
+//!
+//! let settings = Settings::new(Scope::new("test")?).dead_letters(MemoryDeadLetters::default());
+//! let idempotent = Idempotent::new(MemoryStore::default(), book, settings)?;
+//! let worker = Worker::new(&idempotent, WorkerConfig::default())?;
+//! let summary = worker.run(source, CancellationToken::new()).await?;
+//! assert_eq!((summary.ran_ok, summary.duplicate), (1, 1));
+//! assert_eq!(controller.settled().len(), 3);
+//! # Ok(())
+//! # }
+//! ```
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod clock;
 pub mod conformance;

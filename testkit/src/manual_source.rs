@@ -74,6 +74,25 @@ impl Tracker {
 }
 
 /// The controller of a [`ManualSource`]. It pushes deliveries, simulates rebalances, and reports what the worker did.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::{Ack, Source};
+/// use einmal::{Delivery, Position};
+/// use einmal_testkit::{Settlement, manual_source};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let (mut controller, mut source) = manual_source();
+/// let handle = controller.push(Delivery::new(Position::in_queue("payments"), Some("100".into())));
+///
+/// // A worker normally receives and settles the delivery.
+/// source.next().await.unwrap().ack.settle();
+/// assert_eq!(handle.wait().await, Settlement::Settled);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct SourceController {
     push: Option<mpsc::UnboundedSender<Incoming<ManualAck>>>,

@@ -17,6 +17,22 @@ use crate::error::{ErrorChain, InvalidSetting};
 /// whitespace removed.
 ///
 /// `Debug` does not show the password.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::Password;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let fixed = Password::from("for-development");
+/// assert_eq!(fixed.get().await?, "for-development");
+///
+/// // Use a file for a secret that is rotated while the service runs.
+/// let rotated = Password::file("/run/secrets/database-password");
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Password(PasswordSource);
 

@@ -9,6 +9,20 @@ use crate::error::InvalidSetting;
 /// certificates are trusted and the client presents no certificate.
 ///
 /// `Debug` does not show the private key.
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::fs::read_to_string;
+///
+/// use einmal::Tls;
+///
+/// // Mutual TLS with a private certificate authority. The arguments are PEM text, not paths.
+/// let tls = Tls::default()
+///     .trust_only(read_to_string("ca.pem")?)
+///     .identity(read_to_string("client.pem")?, read_to_string("client.key")?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Default)]
 #[must_use]
 pub struct Tls {

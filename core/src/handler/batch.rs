@@ -24,8 +24,34 @@ pub type Answers = Vec<Result<Reply, Failure>>;
 /// dead letter. Every `Ok` result is stored, even after a failure, so stop at the first failure to preserve a lane's
 /// order.
 ///
+/// A wrong number of results or a refused commit bisects the batch, as an error does. If a half exceeds the time
+/// limit, each of its messages runs by itself, as does every retry. If the handler returns [`Failure::unavailable`]
+/// or [`Failure::snooze`], the whole batch waits. After a crash, all of its messages count as interrupted.
+///
+/// Without a worker, use `Idempotent::batch` or `Idempotent::batch_in_tx`. With `Idempotent::process`, and in
+/// [`Observe` and `Off`](crate::Mode), each batch has one message.
+///
 /// # Cancel safety
 /// The same as for a [`Handler`](crate::Handler). The future is dropped when any of its messages is cancelled.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::{Answers, Context, Failure, Idempotent, MemoryStore, Policy, Reply, Scope, Settings};
+///
+/// async fn index(batch: Vec<Context>) -> Result<Answers, Failure> {
+///     println!("indexing {} documents", batch.len());
+///     // Return one result per message, in order.
+///     Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
+/// }
+///
+/// let policy = Policy::builder().batch(100, Duration::from_millis(20)).build()?;
+/// let settings = Settings::new(Scope::new("search")?).policy(policy);
+/// let idempotent = Idempotent::batch(MemoryStore::default(), index, settings)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[async_trait]
 pub trait BatchHandler: Send + Sync + 'static {
     /// Handles a batch.

@@ -139,6 +139,9 @@ impl Context {
     /// Returns whether an earlier attempt was interrupted after it started, so that its effect may have happened. An
     /// embedded store can lose this information in a power failure, unless [`recover`](crate::Settings::recover) is
     /// set.
+    ///
+    /// A crash or an expired lease sets this flag. An attempt that a shutdown or a rebalance cancels sets it only with
+    /// `recover`.
     #[must_use]
     pub fn interrupted(&self) -> bool {
         self.0.held.claim.interrupted

@@ -8,6 +8,21 @@ use futures_util::future::BoxFuture;
 use super::{Context, Failure, Reply};
 
 /// The result of a [`recover`](crate::Settings::recover) function.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Context, Failure, Recovered, Reply, Scope, Settings};
+///
+/// async fn find_export(context: Context) -> Result<Recovered, Failure> {
+///     let name = context.downstream_key("export", 64)?;
+///     let exists = std::fs::exists(format!("exports/{name}.csv"))?;
+///     Ok(if exists { Recovered::Done(Reply::none()) } else { Recovered::NotDone })
+/// }
+///
+/// let settings = Settings::new(Scope::new("exports")?).recover(find_export);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Recovered<T = Reply> {
     /// The effect has happened. The value is stored as the result, and the handler does not run again.

@@ -17,6 +17,18 @@ use crate::store::queue::QueueName;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
 /// Builds [`Jobs`].
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MemoryStore;
+/// use einmal::jobs::Jobs;
+/// use einmal::outbox::Bound;
+///
+/// let limit = Bound { messages: 10_000, ..Bound::default() };
+/// let jobs = Jobs::builder(MemoryStore::default(), "emails").prefix("staging").bound(limit).build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug)]
 #[must_use]
 pub struct JobsBuilder {
@@ -56,6 +68,9 @@ impl JobsBuilder {
 
     /// Sets the limit ("bound") on what may wait in the queue. The default is a million jobs and 1 GiB. A warning is
     /// logged at half of the limit. At the limit, new jobs are refused, although calls in flight can exceed it.
+    ///
+    /// All queues of a store together, including their dead letters, are limited to ten million entries and 10 GiB,
+    /// or to twice this limit if that is more.
     #[doc(alias("limit", "capacity"))]
     pub const fn bound(mut self, bound: Bound) -> Self {
         self.bound = bound;

@@ -49,6 +49,9 @@ impl DeadLetters for Jobs {
 impl Jobs {
     /// Returns the oldest dead letters of this queue, across all scopes: at most `limit` of them, and about 16 MiB.
     ///
+    /// A crash can leave two dead letters for one job. The second is not redriven while the store retains the job's
+    /// ID.
+    ///
     /// # Errors
     /// When the store fails.
     pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadJob>, JobError> {
@@ -69,13 +72,14 @@ impl Jobs {
         }
     }
 
-    /// Enqueues a dead job again with a fresh set of attempts, and removes its dead letter. Returns whether the job will run.
+    /// Enqueues a dead job again with a fresh set of attempts, and removes its dead letter. Returns whether the job
+    /// will run.
     ///
-    /// This follows the rules of an [operator's redrive](Operator::redrive), without the rate limit. It writes an audit entry,
-    /// and the job gets the headers [`DeadLetter::REDRIVES`] and [`DeadLetter::FAILED_BEFORE`].
+    /// This follows the rules of an [operator's redrive](Operator::redrive), without the rate limit. It writes an
+    /// audit entry, and the job gets the headers [`DeadLetter::REDRIVES`] and [`DeadLetter::FAILED_BEFORE`].
     ///
-    /// If the job has been completed in the meantime, only the dead letter is removed. Nothing changes if the job is open, has
-    /// failed again since, or can't be read.
+    /// If the job has been completed in the meantime, only the dead letter is removed. Nothing changes if the job is
+    /// open, has failed again since, or can't be read.
     ///
     /// # Errors
     /// When the store fails or the queue is full.

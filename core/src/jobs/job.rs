@@ -21,6 +21,18 @@ use crate::store::queue::{Entry, QueueName};
 pub const MAX_JOB: usize = 32 << 20;
 
 /// A unit of work to run later. `Debug` shows only its ID and size.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::jobs::Job;
+///
+/// // Send one reminder for this invoice, in an hour.
+/// let job = Job::json("remind-invoice-4711", "ada@example.com")?.after(Duration::from_secs(3600));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct Job {

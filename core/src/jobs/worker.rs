@@ -32,6 +32,33 @@ pub enum JobLetters {
 
 /// Runs the jobs of a queue. On an embedded store, it runs in the process that has the store open. On a shared store,
 /// any number of workers in any process share the jobs.
+///
+/// A job that another process enqueued starts up to 250 ms later than a local job.
+///
+/// A job that was interrupted twice runs in isolation for its first second only, so that a long job does not block the
+/// queue. Long jobs that are repeatedly interrupted together are therefore all dead-lettered after the seventh crash.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::jobs::Jobs;
+/// use einmal::{Context, Failure, MemoryStore};
+/// use tokio_util::sync::CancellationToken;
+///
+/// async fn send_email(context: Context) -> Result<(), Failure> {
+///     println!("writing to {}", context.json::<String>()?);
+///     Ok(())
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let (store, shutdown) = (MemoryStore::default(), CancellationToken::new());
+/// # shutdown.cancel();
+/// let jobs = Jobs::builder(store.clone(), "emails").build()?;
+/// jobs.worker().build(store, send_email)?.run(shutdown).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 #[must_use = "jobs run only while `run` is awaited"]
 pub struct JobWorker {

@@ -12,6 +12,18 @@ use crate::message::origin::Origin;
 use crate::message::trace_context;
 
 /// The position of a delivery in its source: a queue, or a topic with partition and offset.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::Position;
+///
+/// let kafka = Position::in_log("orders", 3, 4711);
+/// assert_eq!((kafka.partition(), kafka.offset()), (Some(3), Some(4711)));
+///
+/// let rabbitmq = Position::in_queue("orders");
+/// assert_eq!(rabbitmq.offset(), None);
+/// ```
 #[derive(Clone, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 pub struct Position {
     source: Arc<str>,
@@ -70,6 +82,18 @@ pub type Header = (Arc<str>, Option<Bytes>);
 /// One delivery of a message. It is cheap to clone.
 ///
 /// `Debug` shows its position and size, but never its payload, key or header values.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Delivery, Identify, Position};
+///
+/// let delivery = Delivery::new(Position::in_queue("payments"), Some("100".into()))
+///     .with_key(Some("customer-42".into()))
+///     .with_headers(vec![("message-id".into(), Some("payment-1".into()))]);
+/// assert_eq!(Identify::default().identify(&delivery)?.as_str(), "payment-1");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 pub struct Delivery(Arc<Parts>);
 

@@ -29,6 +29,17 @@ use crate::unwind::caught_at;
 /// Fingerprints of different versions are not compared. After the rule changes, records written under the old rule
 /// still deduplicate, without a content check, until their retention ends. The only exception is described at
 /// [`conflicts_with`](Fingerprint::conflicts_with).
+///
+/// # Examples
+///
+/// ```
+/// use einmal::Fingerprint;
+///
+/// let fingerprint = |json: &str| Fingerprint::canonical_json(Some(json.as_bytes()), &[]);
+/// let first = fingerprint(r#"{"id": 1, "cents": 100}"#);
+/// assert!(!first.conflicts_with(&fingerprint(r#"{"cents": 100, "id": 1}"#)));
+/// assert!(first.conflicts_with(&fingerprint(r#"{"id": 1, "cents": 999}"#)));
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fingerprint {
     version: u8,
@@ -162,6 +173,8 @@ impl Fingerprint {
     /// There is one exception. A payload with a number that a double cannot represent gets a separate version. Its
     /// fingerprint still conflicts with an ordinary fingerprint of the same rule if the two payloads differ even with
     /// rounded numbers.
+    ///
+    /// Workers before version 0.1.2 do not check the content against a fingerprint of that separate version.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
         if self.version == other.version {
@@ -213,6 +226,18 @@ fn remove(value: &mut Value, pointer: &str) {
 }
 
 /// Selects the part of a delivery that must be equal for two messages with the same ID to be duplicates.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Delivery, FingerprintPolicy, Position};
+///
+/// // The producer changes `sent_at` on each retry, which must not count as a conflict.
+/// let policy = FingerprintPolicy::CanonicalJson { leave_out: vec!["/sent_at".into()] };
+/// let order = |json: &'static str| Delivery::new(Position::in_queue("orders"), Some(json.into()));
+/// let (first, retry) = (order(r#"{"id": 7, "sent_at": 1}"#), order(r#"{"id": 7, "sent_at": 2}"#));
+/// assert_eq!(policy.of(&first), policy.of(&retry));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FingerprintPolicy {
@@ -235,6 +260,8 @@ pub enum FingerprintPolicy {
     /// used, because `sentTime` and `host` change when a message is published again. Workers and
     /// [`Settings`](crate::Settings) use this policy by default, although `Default::default()` returns
     /// [`RawPayload`](Self::RawPayload).
+    ///
+    /// The content of an envelope is not compared with that of a message that has the same ID but no envelope.
     Message,
     /// The bytes that a user-defined function returns. See [`FingerprintPolicy::custom`].
     Custom(CustomFingerprint),

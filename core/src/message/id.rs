@@ -93,6 +93,16 @@ fn utf8<'a>(what: &'static str, bytes: &'a [u8], max: usize) -> Result<&'a str, 
 ///
 /// A scope is 1 to 255 bytes of UTF-8 without control characters. An adapter may add a prefix of up to 32 bytes. No
 /// scope ever sees the outcomes of another scope.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::Scope;
+///
+/// // A prefix separates environments that share a store.
+/// assert_ne!(Scope::with_prefix("staging", "billing")?, Scope::new("billing")?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Scope(Arc<str>);
 
@@ -136,6 +146,16 @@ impl Scope {
 /// The producer's identifier for an *operation*. It is the same on every delivery and every attempt.
 ///
 /// A message ID is 1 to 255 bytes of UTF-8 without control characters.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MessageId;
+///
+/// assert_eq!(MessageId::new("order-4711")?.as_str(), "order-4711");
+/// assert!(MessageId::new("").is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MessageId(Arc<str>);
 
@@ -172,6 +192,19 @@ impl MessageId {
 }
 
 /// The key of a record in a store, consisting of a scope and a message ID. Cloning is cheap.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{DedupKey, MessageId, Scope};
+///
+/// // Billing and shipping each handle the same message once.
+/// let id = MessageId::new("order-4711")?;
+/// let billing = DedupKey::new(Scope::new("billing")?, id.clone());
+/// let shipping = DedupKey::new(Scope::new("shipping")?, id);
+/// assert_ne!(billing, shipping);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 pub struct DedupKey {
     /// One `Arc` for both parts, so that cloning a key does not touch the scope's reference count. All keys of a

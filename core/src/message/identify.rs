@@ -26,6 +26,16 @@ use crate::message::fingerprint::{INVALID_POINTER, is_pointer};
 use crate::message::id::MessageId;
 
 /// The policy for tombstones: records without a value, which Kafka uses to delete a key.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Scope, Settings, Tombstones};
+///
+/// // This topic should never contain deletions.
+/// let settings = Settings::new(Scope::new("billing")?).tombstones(Tombstones::DeadLetter);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Tombstones {
@@ -42,6 +52,16 @@ pub enum Tombstones {
 }
 
 /// The policy for messages that have no ID.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Delivery, Identify, MissingIdPolicy, Position};
+///
+/// let identify = Identify::default().or(MissingIdPolicy::Position);
+/// let without_id = Delivery::new(Position::in_log("clicks", 0, 7), Some("{}".into()));
+/// assert!(identify.identify(&without_id).is_ok());
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MissingIdPolicy {
@@ -59,6 +79,18 @@ pub enum MissingIdPolicy {
 /// If a source contains an unusable ID, the search stops and the message has no ID. Falling back to the next source,
 /// or to a default that many messages share, could treat the message as a different operation. If the ID is present
 /// but empty, the [`MissingIdPolicy`] applies.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Delivery, IdSource, Identify, Position};
+///
+/// // Try a header first, and then a field of the payload.
+/// let identify = Identify::new([IdSource::header("event-id"), IdSource::json_pointer("/id")]);
+/// let delivery = Delivery::new(Position::in_queue("orders"), Some(r#"{"id": "evt-1"}"#.into()));
+/// assert_eq!(identify.identify(&delivery)?.as_str(), "evt-1");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Identify {
     sources: Vec<IdSource>,
@@ -86,6 +118,10 @@ pub struct Identify {
 /// producer resends. The header `idempotency-key` is not used, because services copy a request's key to every message
 /// that the request causes. A message without any of the IDs above is dead-lettered
 /// ([`MissingIdPolicy::DeadLetter`]).
+///
+/// If no source has an ID, a second pass also recognizes a CloudEvent without its content type (Dapr), header values
+/// with AMQP type bytes (Azure Event Hubs), and JSON after a byte order mark. There is no second pass with
+/// [`MissingIdPolicy::Position`].
 impl Default for Identify {
     fn default() -> Self {
         let defaults = Self::new([
@@ -148,6 +184,9 @@ impl Identify {
     ///
     /// Enabling this changes every ID that was not already in normal form. A message that was processed under such an
     /// ID runs again if it is redelivered.
+    ///
+    /// Quotes and whitespace are also removed from a CloudEvent's source. If the ID is in the payload, leave it out of
+    /// the fingerprint, or its different formats will conflict.
     #[must_use]
     pub const fn normalized(mut self) -> Self {
         self.normalized = true;
@@ -160,6 +199,13 @@ impl Identify {
     /// Without this setting, such a message gets its ID from the next source, as in earlier versions, and a warning
     /// is logged. Enabling the setting can change that ID, so a message that was already processed runs again if it
     /// is redelivered. Enable it in new programs.
+    ///
+    /// A [`decoded`](IdSource::decoded) source can still find the ID in a payload that is not JSON.
+    ///
+    /// The setting also matters if the ID is in a header and the payload has a byte order mark. Without it, the
+    /// redelivery count of a MassTransit envelope is missed, so a retry is treated as a duplicate, and the fingerprint
+    /// policies `CanonicalJson` and `CloudEvent` compare bytes. After you enable it, the redelivery of such a message
+    /// can be a conflict.
     #[must_use]
     pub const fn strict_json(mut self) -> Self {
         self.strict_json = true;

@@ -12,6 +12,17 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// adapters set it, and your own consumer loop can too. It is logged and stored, so keep secrets out of it. Cloning
 /// is cheap.
 ///
+/// Kafka origins are distinguished by topic and cluster ID, jobs by their queue, and webhooks by the request's path.
+/// RabbitMQ origins are distinguished by queue, vhost and cluster name. The nodes of a cluster without a
+/// `cluster_name` report different names, and count as one cluster if the workers have an address in common.
+/// Redrives, delayed requeues and dead letters consumed from their queue are not new origins. `Idempotent::run` and
+/// the HTTP layer have no origin.
+///
+/// Origins are recorded in the store's queue `einmal:origins` about every ten minutes while messages arrive, so they
+/// are compared across processes and restarts. If the store has no queue, they are compared only within the process.
+/// An origin is forgotten, and the health issue clears, when the retention of its last message ends. Workers before
+/// version 0.1.2 record no origins.
+///
 /// ```
 /// let origin = einmal::Origin::new("SQS queue", ["account 123456789012 in eu-west-1"]);
 /// # drop(origin);

@@ -20,6 +20,22 @@ pub(super) fn count_dead_letters(count: usize) -> String {
 }
 
 /// The person or program that requests a change, and their reason.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MemoryStore;
+/// use einmal::operator::{Actor, Operator};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let operator = Operator::new(MemoryStore::default());
+/// let actor = Actor::new("ada", "the customer cancelled the order");
+/// operator.record(&actor, "refund", "order 4711".into(), None).await?;
+/// assert_eq!(operator.audit(10).await?[0].actor.who, "ada");
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Actor {

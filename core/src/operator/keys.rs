@@ -130,6 +130,24 @@ pub struct KeyHistory {
 }
 
 /// A change that an operator can make to a key. No change is made while the key has a live claim.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::operator::{Actor, Decided, Decision, Operator};
+/// use einmal::{DedupKey, MemoryStore, MessageId, Scope};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let operator = Operator::new(MemoryStore::default());
+/// let key = DedupKey::new(Scope::new("billing")?, MessageId::new("invoice-4711")?);
+/// let actor = Actor::new("ada", "the invoice must be sent again");
+/// if let Decided::Refused(reason) = operator.decide(&key, Decision::Forget, &actor).await? {
+///     eprintln!("the key was not forgotten: {reason}");
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Decision {

@@ -29,6 +29,15 @@ use progress::Progress;
 pub use candidate::Preview;
 
 /// The options of a redrive.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::operator::RedriveOptions;
+///
+/// // Run at most ten dead letters per second, and halt if more than 5% fail again.
+/// let options = RedriveOptions { rate: 10, max_failed: 5, ..RedriveOptions::default() };
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedriveOptions {
     /// The maximum number of runs per second, from 1 to 10,000. The default is 100. At most 128 runs are in flight.
@@ -193,6 +202,9 @@ impl Operator {
     ///
     /// A redriven message is not ordered: it runs after the messages that originally followed it, and concurrently
     /// with new ones.
+    ///
+    /// Redrives of one scope run one after another, and dead letters that an earlier redrive has taken count as
+    /// `gone`. [`RedriveOptions`] describes the ramp-up and when a redrive halts.
     ///
     /// # Errors
     /// When the store fails, or the options are invalid for this selection.

@@ -18,6 +18,22 @@ use crate::store::queue::QueueName;
 pub const MAX_SELECTION: usize = 1_000_000;
 
 /// Conditions on dead letters. A dead letter must match all that are set.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MemoryStore;
+/// use einmal::operator::{Filter, Operator};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// // Select the dead letters of one consumer that ran out of attempts.
+/// let filter =
+///     Filter { scope: Some("billing".into()), reason: Some("attempts".into()), ..Filter::default() };
+/// let selection = Operator::new(MemoryStore::default()).select(&filter).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// Matches this [scope](DeadLetterInfo::scope).
@@ -128,7 +144,8 @@ impl Selection {
         self.len == 0
     }
 
-    /// Returns whether any of the selected dead letters is in `queue`, as named by [`Redrive::queue`](super::Redrive::queue).
+    /// Returns whether any of the selected dead letters is in `queue`, as named by
+    /// [`Redrive::queue`](super::Redrive::queue).
     #[must_use]
     pub fn includes_queue(&self, queue: &str) -> bool {
         self.parts.keys().any(|name| name.as_str() == queue)
@@ -160,6 +177,8 @@ impl Selection {
 
 impl Operator {
     /// Selects the dead letters that match `filter` now.
+    ///
+    /// A selection holds at most a million dead letters, and does not include those that arrive later.
     ///
     /// # Errors
     /// When the store fails, or more than [`MAX_SELECTION`] dead letters match.

@@ -10,6 +10,20 @@ use serde::{Deserialize, Serialize};
 use super::SendError;
 
 /// A message to [send](crate::Context::send) through the outbox. `Debug` shows only its destination and size.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::outbox::Message;
+/// use einmal::{Context, Failure};
+///
+/// async fn bill(context: Context) -> Result<(), Failure> {
+///     let (customer, cents): (String, u64) = context.json()?;
+///     // The invoices of one customer are delivered in order.
+///     context.send(Message::to("invoices").named("invoice").in_order_of(&customer).json(&cents)?)?;
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct Message {
@@ -92,6 +106,8 @@ impl Message {
     }
 
     /// Adds a header. A `traceparent` header replaces the one that would be propagated.
+    ///
+    /// The header `message-id` is reserved for Einmal.
     pub fn header(mut self, name: impl Into<Cow<'static, str>>, value: impl AsRef<[u8]>) -> Self {
         let name = name.into();
         // RabbitMQ carries the content type as a property.
@@ -137,6 +153,8 @@ impl Message {
     }
 
     /// Delays the message by up to ten years. It joins the order of its key when the delay has passed.
+    ///
+    /// The relay finds a due message within about a second.
     pub const fn after(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self

@@ -47,6 +47,19 @@ impl<D: Destination + ?Sized> Destination for Arc<D> {
 }
 
 /// The timeouts and limits for one destination.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::relay::DeliveryPolicy;
+///
+/// // A slow API that accepts four concurrent requests.
+/// let policy = DeliveryPolicy { at_once: 4, time_limit: Duration::from_secs(30), ..Default::default() };
+/// policy.check()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct DeliveryPolicy {
     /// The timeout of one delivery, after which the destination counts as unavailable. The relay's lease on the queue
@@ -106,6 +119,21 @@ impl DeliveryPolicy {
 ///
 /// The error's text appears in logs and dead letters, so keep payloads and secrets out of it. An `anyhow` error is
 /// recorded with its causes. Pass any other error as [`ErrorChain::new(&error)`](crate::error::ErrorChain).
+///
+/// # Examples
+///
+/// ```
+/// use einmal::relay::Undelivered;
+///
+/// fn check_response(status: u16) -> Result<(), Undelivered> {
+///     match status {
+///         200..=299 => Ok(()),
+///         413 => Err(Undelivered::rejected("the message is too large")),
+///         503 => Err(Undelivered::down("the service is unavailable")),
+///         _ => Err(Undelivered::failed(format!("unexpected status {status}"))),
+///     }
+/// }
+/// ```
 #[doc(alias = "DeliveryError")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]

@@ -2,6 +2,15 @@
 
 /// The guarantees and limits of a store. Components that use the store check their settings against these when they
 /// are built.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::Capabilities;
+///
+/// // A database server that several workers share, with results of up to 64 KiB.
+/// let capabilities = Capabilities::new("mysql", 64 * 1024).durable(true).shared(true).steady_clock(false);
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {

@@ -6,6 +6,20 @@ use crate::claim::{ClaimAnswer, SettleAnswer, Stage};
 use crate::error::StoreError;
 
 /// Tracks which ordered groups of a batch have stopped. A store creates one for each batch.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::claim::ClaimAnswer;
+/// use einmal::store::Groups;
+///
+/// let mut groups = Groups::default();
+/// groups.saw_claim(Some(1), &Ok(ClaimAnswer::InProgress { retry_after: Duration::from_secs(1) }));
+/// assert!(groups.is_behind(Some(1)));
+/// assert!(!groups.is_behind(Some(2)));
+/// ```
 #[derive(Debug, Default)]
 pub struct Groups {
     stopped: HashSet<u32>,

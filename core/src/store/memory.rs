@@ -27,6 +27,17 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, KeyMap};
 
 /// The limits of a [`MemoryStore`]. By default it holds one million keys, which may all be in one scope.
+///
+/// # Examples
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use einmal::{MemoryConfig, MemoryStore, SystemClock};
+///
+/// let config = MemoryConfig { max_keys_per_scope: 10_000, ..MemoryConfig::default() };
+/// let store = MemoryStore::new(config, Arc::new(SystemClock));
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryConfig {
     /// The maximum number of records in the store.
@@ -46,6 +57,18 @@ impl Default for MemoryConfig {
 /// A store in the memory of this process, for tests and for work that may be repeated after a restart.
 ///
 /// Clones are handles to the same store.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Idempotent, MemoryStore, Scope, Settings};
+///
+/// // Two consumers share one store, each with its own scope.
+/// let store = MemoryStore::default();
+/// let billing = Idempotent::without_handler(store.clone(), Settings::new(Scope::new("billing")?))?;
+/// let shipping = Idempotent::without_handler(store, Settings::new(Scope::new("shipping")?))?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct MemoryStore {
     keys: Arc<ShardedRecords>,

@@ -45,6 +45,28 @@ impl State {
 }
 
 /// A request for a page of records. A filter that is `None` matches every record.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::store::{RecordQuery, State};
+/// use einmal::{DedupStore, MemoryStore};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let store = MemoryStore::default();
+/// let mut query = RecordQuery { state: Some(State::Failed), limit: 100, ..RecordQuery::default() };
+/// loop {
+///     let page = store.list_records(query.clone()).await?;
+///     for (key, _) in page.records {
+///         println!("{key} failed");
+///     }
+///     let Some(cursor) = page.next else { break };
+///     query.after = Some(cursor);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordQuery {
     /// Only records in this scope.

@@ -31,15 +31,59 @@ pub use super::embedded::{Durability, WritePoint};
 ///
 /// If only single bytes of the log are damaged, opening fails and leaves the log unchanged. Use
 /// [`export`](EmbeddedStore::export) to recover the data.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{SledConfig, SledStore};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let directory = tempfile::tempdir()?;
+/// let store = SledStore::open(SledConfig::new(directory.path())?).await?;
+/// // Pass clones of the store to your workers, and close it after they have stopped.
+/// store.close().await?;
+/// # Ok(())
+/// # }
+/// ```
 pub type SledStore = EmbeddedStore<Sled>;
 
 /// The settings of a [`SledStore`].
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Durability, SledConfig};
+///
+/// let config = SledConfig::builder("data/einmal")
+///     .durability(Durability::Fsync)
+///     .cache_bytes(64 * 1024 * 1024)
+///     .build()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub type SledConfig = EmbeddedConfig<Sled>;
 
 /// A builder for [`SledConfig`].
 pub type SledConfigBuilder = EmbeddedConfigBuilder<Sled>;
 
 /// An inbox transaction of a [`SledStore`].
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Context, Failure, Reply, SledStore, SledTx, TxHandler};
+///
+/// struct Book;
+///
+/// #[async_trait::async_trait]
+/// impl TxHandler<SledStore> for Book {
+///     async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
+///         // The ledger entry and the outcome are committed together.
+///         tx.append("ledger", context.payload())?;
+///         Ok(Reply::none())
+///     }
+/// }
+/// ```
 pub type SledTx = EmbeddedTx;
 
 /// A read-only view of a tree that handlers write to in a [`SledStore`].

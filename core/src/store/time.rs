@@ -31,6 +31,21 @@ pub struct TimeMark {
 }
 
 /// A monotonic clock for a store that continues across restarts. Clones report the same time.
+///
+/// # Examples
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use einmal::SystemClock;
+/// use einmal::store::StoreTime;
+///
+/// let time = StoreTime::begin(Arc::new(SystemClock));
+/// let mark = time.mark(); // Persist this with the store's writes.
+///
+/// let after_restart = StoreTime::resume(Arc::new(SystemClock), mark);
+/// assert!(after_restart.now() >= mark.store_time);
+/// ```
 #[derive(Clone, Debug)]
 pub struct StoreTime {
     clock: Arc<dyn Clock>,

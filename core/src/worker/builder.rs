@@ -73,6 +73,25 @@ pub struct Chosen<L> {
 }
 
 /// Builds the worker of an adapter.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::jobs::Jobs;
+/// use einmal::{Context, Failure, MemoryStore, Policy};
+///
+/// async fn send_email(context: Context) -> Result<(), Failure> {
+///     println!("writing to {}", context.json::<String>()?);
+///     Ok(())
+/// }
+///
+/// // Job queues and broker adapters have the same builder.
+/// let store = MemoryStore::default();
+/// let jobs = Jobs::builder(store.clone(), "emails").build()?;
+/// let policy = Policy::builder().max_attempts(10).build()?;
+/// let worker = jobs.worker().policy(policy).build(store, send_email)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct WorkerBuilder<A: Adapter> {

@@ -7,6 +7,15 @@ use bytes::Bytes;
 use crate::message::delivery::{Delivery, Position};
 
 /// Which deliveries are processed in order. Deliveries in the same lane run one after another.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::{Lanes, WorkerConfig};
+///
+/// // Messages with the same key run in order, and different keys run concurrently.
+/// let config = WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() };
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lanes {
     /// One lane for each partition or queue. This is the default.

@@ -48,6 +48,18 @@ pub trait Ack: Send + 'static {
 /// The period during which an adapter owns a partition or queue, and can settle its deliveries.
 ///
 /// Clones refer to the same assignment.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::Assignment;
+///
+/// let assignment = Assignment::default();
+/// // The broker announces a rebalance, so start no more handlers.
+/// assignment.closing.cancel();
+/// // Another consumer now owns the partition, so cancel the handlers that still run.
+/// assignment.lost.cancel();
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Assignment {
     /// Cancelled when no more work should start. Running handlers may finish and be settled.
@@ -57,6 +69,26 @@ pub struct Assignment {
 }
 
 /// A delivery together with its ack.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::{Ack, Assignment, Incoming};
+/// use einmal::{Delivery, Position};
+/// use tokio::sync::oneshot;
+///
+/// struct Confirm(oneshot::Sender<()>);
+///
+/// impl Ack for Confirm {
+///     fn settle(self) {
+///         let _ = self.0.send(());
+///     }
+/// }
+///
+/// let (sender, confirmed) = oneshot::channel();
+/// let delivery = Delivery::new(Position::in_queue("payments"), Some("100".into()));
+/// let incoming = Incoming { delivery, assignment: Assignment::default(), ack: Confirm(sender) };
+/// ```
 #[derive(Debug)]
 pub struct Incoming<A> {
     /// The message.

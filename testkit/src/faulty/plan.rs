@@ -54,6 +54,22 @@ impl Fault {
 /// A fault that is scheduled with [`at`](Faults::at) takes precedence. Next come the outages of
 /// [`down`](Faults::down) and [`settles_down`](Faults::settles_down), and then the random faults of
 /// [`seeded`](Faults::seeded).
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{DedupStore, MemoryStore};
+/// use einmal_testkit::{Fault, FaultyStore, Method};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let store = FaultyStore::new(MemoryStore::default());
+/// store.faults().at(Method::Stats, 1, Fault::ErrorBefore);
+/// assert!(store.stats().await.is_err());
+/// assert!(store.stats().await.is_ok());
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     plan: Arc<Mutex<Plan>>,

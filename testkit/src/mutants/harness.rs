@@ -10,6 +10,18 @@ use crate::ManualClock;
 use crate::conformance::{Bounds, Harness};
 
 /// A harness that opens [`Disk`] stores with one deliberate bug.
+///
+/// # Examples
+///
+/// ```
+/// use einmal_testkit::conformance::failing;
+/// use einmal_testkit::mutants::{Breach, DiskHarness};
+///
+/// // List the conformance cases that detect a deliberate bug.
+/// fn detected_by(bug: Breach) -> Vec<&'static str> {
+///     failing(|| DiskHarness::new(bug)).into_keys().collect()
+/// }
+/// ```
 #[derive(Clone, Debug)]
 pub struct DiskHarness {
     clock: ManualClock,

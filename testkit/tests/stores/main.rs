@@ -14,6 +14,7 @@ mod conformance_memory;
 mod conformance_sled;
 mod contract;
 mod embedded;
+mod extending;
 mod faulty_store;
 mod mutants;
 mod sled_clock;

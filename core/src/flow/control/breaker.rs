@@ -29,6 +29,21 @@ const RESUME_STEPS: u32 = 10;
 /// returns to its full speed within five seconds.
 ///
 /// An open breaker degrades the worker's health, with the time and the last error. It does not fail readiness.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use einmal::MemoryStore;
+/// use einmal::jobs::Jobs;
+/// use einmal::worker::CircuitBreaker;
+///
+/// let breaker = CircuitBreaker::default().failures(3).max_probe_interval(Duration::from_secs(30));
+/// let jobs = Jobs::builder(MemoryStore::default(), "emails").build()?;
+/// let builder = jobs.worker().circuit_breaker(breaker);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct CircuitBreaker {

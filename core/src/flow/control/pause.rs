@@ -7,6 +7,23 @@ use tokio::sync::watch;
 ///
 /// A paused worker starts no handler, and lets running handlers finish. It stays ready, keeps its Kafka partitions,
 /// and can shut down as usual. Its health is degraded, so that a forgotten pause is noticed.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MemoryStore;
+/// use einmal::jobs::Jobs;
+/// use einmal::worker::PauseSwitch;
+///
+/// let switch = PauseSwitch::default();
+/// let jobs = Jobs::builder(MemoryStore::default(), "emails").build()?;
+/// let builder = jobs.worker().pause_switch(switch.clone());
+///
+/// switch.pause(); // For example, during database maintenance.
+/// assert!(switch.is_paused());
+/// switch.resume();
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct PauseSwitch(watch::Sender<bool>);
 

@@ -11,6 +11,18 @@ use crate::error::{InvalidSetting, within};
 ///
 /// Retries count against the limit, and duplicates don't. A batch counts as its size: it starts as a whole, and the
 /// next one waits accordingly. A message waits before it is claimed, so the wait is not part of its time limit.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::MemoryStore;
+/// use einmal::jobs::Jobs;
+/// use einmal::worker::RateLimit;
+///
+/// let jobs = Jobs::builder(MemoryStore::default(), "emails").build()?;
+/// let builder = jobs.worker().rate_limit(RateLimit::per_second(50).burst(10));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct RateLimit {

@@ -20,6 +20,20 @@ pub type LookupId = Arc<dyn Fn(Delivery) -> BoxFuture<'static, Result<Option<Str
 ///
 /// Every error type converts into `NotNow`, so that `?` works. For that reason it does not implement `Error` itself.
 /// Its message appears in logs and health issues, so keep payloads and secrets out of your errors.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::NotNow;
+///
+/// fn lookup_result(status: u16, id: String) -> Result<Option<String>, NotNow> {
+///     match status {
+///         200 => Ok(Some(id)),
+///         404 => Ok(None),
+///         _ => Err(NotNow::new("the ID service is unavailable")),
+///     }
+/// }
+/// ```
 #[doc(alias = "TransientError", alias = "Unavailable")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotNow(String);
@@ -48,6 +62,19 @@ impl fmt::Display for NotNow {
 pub type Decode = Arc<dyn Fn(Delivery) -> BoxFuture<'static, Result<Value, Undecoded>> + Send + Sync>;
 
 /// The error of a payload [decoder](crate::IdSource::decoded). Its message is logged, so keep the payload out of it.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{NotNow, Undecoded};
+///
+/// fn registry_error(status: u16) -> Undecoded {
+///     match status {
+///         404 => Undecoded::Unreadable("the schema does not exist".into()),
+///         _ => Undecoded::NotNow(NotNow::new("the schema registry is unavailable")),
+///     }
+/// }
+/// ```
 #[doc(alias = "DecodeError")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undecoded {

@@ -13,6 +13,21 @@ use crate::message::{cloud_event, payload};
 use crate::unwind::caught_at;
 
 /// A location that may contain a message's ID.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::{Delivery, IdSource, Identify, Position};
+///
+/// // The ID is the first column of a CSV line.
+/// let first_column = IdSource::custom(|delivery| {
+///     let line = std::str::from_utf8(delivery.payload()?).ok()?;
+///     Some(line.split_once(',')?.0.to_owned())
+/// });
+/// let delivery = Delivery::new(Position::in_queue("orders"), Some("evt-1,100".into()));
+/// assert_eq!(Identify::new([first_column]).identify(&delivery)?.as_str(), "evt-1");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum IdSource {
@@ -32,6 +47,8 @@ pub enum IdSource {
     /// The topic, partition and offset. This detects only redeliveries, because an operation that a producer sends
     /// twice has two positions. A recreated or mirrored topic reuses positions for new messages. Einmal recognizes
     /// those messages by their timestamps and keys, and reports them as conflicts.
+    ///
+    /// Only the content is compared if the record has no timestamp, or if version 0.1.0 stored the outcome.
     Position,
     /// A user-defined function, which returns `None` if it finds no ID. It is called once per delivery.
     Custom(CustomId),
@@ -103,6 +120,8 @@ impl IdSource {
     /// Uses MassTransit's header `MessageId`, or else `messageId` in an envelope with the content type
     /// `application/vnd.masstransit+json`. This ID is new for each publish. A message that MassTransit itself
     /// redelivers (`MT-Redelivery-Count`) is a separate operation with the ID `<id>#retry-1`.
+    ///
+    /// No suffix is added if the count is 0, or if MassTransit gave the redelivery a new ID.
     #[must_use]
     pub const fn mass_transit() -> Self {
         Self::MassTransit

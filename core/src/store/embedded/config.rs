@@ -19,6 +19,10 @@ const MAX_VALUE_LIMIT: usize = 1 << 20;
 #[non_exhaustive]
 pub enum Durability {
     /// Writes survive a process crash and a power loss, because they are synced to disk before the call returns.
+    ///
+    /// If the disk is full, read-only or failing, the store refuses all further calls. A worker stops at its next
+    /// write, except in [`Observe` and `Off`](crate::Mode). sled may print a panic as it closes, which Einmal
+    /// catches.
     #[default]
     Fsync,
     /// Writes survive only a process crash. **A power loss silently discards the latest confirmed writes, and can

@@ -19,6 +19,16 @@ pub const MAX_BYTES: usize = 16 << 20;
 
 /// The name of a queue: 1 to 255 bytes without control characters. The queue of an outbox destination is named after
 /// the destination.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::store::queue::QueueName;
+///
+/// assert_eq!(QueueName::new("invoices")?.as_str(), "invoices");
+/// assert!(QueueName::new("").is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueueName(Arc<str>);
 
