@@ -1,6 +1,6 @@
 //! Code that the benchmarks share: statistics, resource usage, a message tracker, and Kafka and PostgreSQL set-up.
 //!
-//! The benchmarks are the programs in `src/bin`. `cargo xtask bench --help` lists them, and `docs/performance.md`
+//! The benchmarks are the programs in `src/bin`. `cargo xtask bench --help` lists them, and `docs/reference/performance.md`
 //! has their results.
 
 pub mod figures;

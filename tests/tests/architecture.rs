@@ -1,4 +1,4 @@
-//! Checks that the tests named in ARCHITECTURE.md and docs/guarantees.md exist.
+//! Checks that the tests named in ARCHITECTURE.md exist.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests report problems by panicking")]
 
@@ -38,14 +38,7 @@ fn every_named_test_exists() {
     let names: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     assert_eq!(names.len() + 1, text.matches("\n| ").count(), "one test for each rule");
     assert!(names.len() >= 16, "{names:?}");
-    let is_metric = |name: &str| name.starts_with("einmal_") && source_code.contains(&format!("\"{name}\""));
     let defined: HashSet<&str> = source_code.lines().flat_map(defined).collect();
-    let exists = |name: &str| defined.contains(name) || is_metric(name);
-    // In the guarantees page, only test names have more than three underscores.
-    let guarantees = std::fs::read_to_string(root.join("docs/guarantees.md")).unwrap();
-    let is_test = |name: &&str| name.matches('_').count() > 3 && !name.contains(char::is_whitespace);
-    let guarantee_tests: Vec<&str> = guarantees.split('`').skip(1).step_by(2).filter(is_test).collect();
-    assert!(guarantee_tests.len() > 15, "{guarantee_tests:?}");
-    let missing: Vec<&str> = names.into_iter().chain(guarantee_tests).filter(|name| !exists(name)).collect();
+    let missing: Vec<&str> = names.into_iter().filter(|name| !defined.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

@@ -16,9 +16,15 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-fn pages(directory: &str) -> Vec<PathBuf> {
+fn pages(directory: impl AsRef<Path>) -> Vec<PathBuf> {
     let all = std::fs::read_dir(root().join(directory)).unwrap().map(|entry| entry.unwrap().path());
     all.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
+}
+
+/// Returns the pages in `docs` and in its groups.
+fn manual() -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    entries.filter(|path| path.is_dir()).flat_map(pages).chain(pages("docs")).collect()
 }
 
 /// Returns the lines of `page` that are outside code blocks.
@@ -50,7 +56,7 @@ fn resolves(page: &Path, link: &str) -> bool {
 #[test]
 fn every_relative_link_resolves() {
     let (mut links, mut broken) = (0, Vec::new());
-    for page in ["", "docs", "bench", "dashboards"].into_iter().flat_map(pages) {
+    for page in ["", "bench", "dashboards"].into_iter().flat_map(pages).chain(manual()) {
         let text = read(&page);
         let found = prose(&text).flat_map(|line| line.split("](").skip(1));
         for link in found.filter_map(|rest| rest.split(')').next()).filter(|link| !link.contains("://")) {
@@ -69,8 +75,10 @@ fn every_relative_link_resolves() {
 fn every_page_is_in_the_readme_and_compiled() {
     let readme = read(&root().join("README.md"));
     let examples_source = read(&root().join("examples/src/lib.rs"));
-    for page in pages("docs") {
-        let path = format!("docs/{}", page.file_name().unwrap().display());
+    for page in manual() {
+        let path = page.strip_prefix(root()).unwrap().display();
+        let is_ignored = |line: &str| line.starts_with("```") && line.contains("ignore");
+        assert!(!read(&page).lines().any(is_ignored), "{path} has code that is not compiled");
         assert!(readme.contains(&format!("({path})")), "README.md does not name {path}");
         assert!(
             examples_source.contains(&format!("/{path}\"")),
@@ -81,12 +89,34 @@ fn every_page_is_in_the_readme_and_compiled() {
 
 #[test]
 fn every_metric_is_described() {
-    let page = read(&root().join("docs/running.md"));
+    let page = read(&root().join("docs/reference/metrics.md"));
     let names =
         ["core", "kafka", "amqp", "http", "redis"].map(|name| read(&root().join(name).join("src/names.rs")));
     let metrics: Vec<&str> =
         names.iter().flat_map(|names| names.split('"')).filter(|name| name.starts_with("einmal_")).collect();
     assert!(metrics.len() > 30, "{metrics:?}");
     let missing: Vec<_> = metrics.iter().filter(|name| !page.contains(&format!("`{name}`"))).collect();
-    assert!(missing.is_empty(), "docs/running.md does not describe {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/metrics.md does not describe {missing:?}");
+}
+
+#[test]
+fn every_alert_is_in_the_runbook() {
+    let (rules, runbook) =
+        (read(&root().join("dashboards/alerts.yml")), read(&root().join("docs/operations/runbook.md")));
+    let alerts: Vec<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
+    assert!(alerts.len() > 3, "{alerts:?}");
+    let missing: Vec<_> = alerts.iter().filter(|name| !runbook.contains(&format!("`{name}`"))).collect();
+    assert!(missing.is_empty(), "the runbook does not describe {missing:?}");
+}
+
+#[test]
+fn readme_and_performance_page_have_at_most_900_words() {
+    for path in ["README.md", "docs/reference/performance.md"] {
+        let page = read(&root().join(path));
+        let words = prose(&page)
+            .flat_map(str::split_whitespace)
+            .filter(|word| word.contains(char::is_alphanumeric))
+            .count();
+        assert!(words <= 900, "{path} has {words} words");
+    }
 }

@@ -1,4 +1,4 @@
-//! Shows the performance cost of a change in a few minutes. It prints the first table of `docs/performance.md`.
+//! Shows the performance cost of a change in a few minutes. It prints the first table of `docs/reference/performance.md`.
 //!
 //! Each round runs the `worker`, Kafka, RabbitMQ and HTTP benchmarks once, briefly. Ratios are taken within a round.
 //! With `--against`, another build of those programs runs in the same rounds, so their command lines and the names of

@@ -41,7 +41,7 @@ pub(crate) fn until(description: &str, condition: impl FnMut() -> bool) {
 
 /// Returns the number of dead letters for the tests that redrive many of them.
 pub(crate) fn dead_letter_count() -> usize {
-    std::env::var("EINMAL_TEST_LETTERS").map_or(1_000, |count| count.parse().unwrap())
+    std::env::var("EINMAL_TEST_DEAD_LETTERS").map_or(1_000, |count| count.parse().unwrap())
 }
 
 /// Returns the ID of message `number`.

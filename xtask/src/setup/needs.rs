@@ -60,6 +60,7 @@ const PROGRAMS: &[(&str, &str, &str)] = &[
     ("make", "make", "build-essential"),
     ("pkg-config", "pkg-config", "pkg-config"),
     ("openssl", "openssl", "openssl"),
+    ("curl", "curl", "curl"),
     ("pgbouncer", "pgbouncer", "pgbouncer"),
     ("chromium", "chromium", "chromium"),
     ("chromium", "chromedriver", "chromium-driver"),

@@ -76,7 +76,7 @@ fn invalid_provider_is_rejected_at_build() {
     }
 }
 
-/// The example provider from docs/webhooks.md.
+/// The example provider from docs/guides/webhooks.md.
 fn documented_provider(token: &'static [u8]) -> Provider {
     let check = move |webhook: &Webhook<'_>| {
         let is_valid = Webhook::is_equal(token, webhook.header("acme-token")?.as_bytes());
