@@ -67,7 +67,7 @@ pub(crate) async fn explain_no_match(store: &Store, filter: &Filter) -> Result<(
             };
             let queues = overview.queues.iter().filter(|queue| !queue.dead_letters.is_empty());
             let queues = sanitize(queues.map(describe_queue).collect::<Vec<_>>().join(", "));
-            errln!("No dead letter matches. There are {all} in {name}, from {queues}.");
+            errln!("No dead letter matches. The total in {name} is {all}, from {queues}.");
             if archived > 0 {
                 errln!("Its archive has {archived} more: see `dead-letters --archived`.");
             }

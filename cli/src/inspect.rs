@@ -167,6 +167,9 @@ pub(crate) async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
         "There is no record of \"{}\"{in_scope} in {name}: it was never delivered, or its record has expired or was deleted.",
         sanitize(id.as_str())
     );
+    if !in_scope.is_empty() {
+        errln!("If the scope may be wrong, leave it out to search all scopes.");
+    }
     Ok(Exit::NotDone)
 }
 
