@@ -26,10 +26,26 @@ pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitC
     if !matches!(command, OfflineCommand::Import { .. }) && !has_store(directory) {
         bail!("there is no store in {}", directory.display());
     }
-    match global.engine(directory) {
+    let result = match global.engine(directory) {
         EngineArg::Sled => run_with_engine::<Sled>(directory, command),
         #[cfg(feature = "fjall")]
         EngineArg::Fjall => run_with_engine::<einmal::store::fjall::Fjall>(directory, command),
+    };
+    let is_locked = |error: &anyhow::Error| {
+        error.downcast_ref().map(einmal::StoreError::kind) == Some(einmal::StoreErrorKind::Locked)
+    };
+    let online = match command {
+        OfflineCommand::Stats { .. } => "stats",
+        OfflineCommand::Show { .. } => "get",
+        OfflineCommand::Forget { .. } => "forget",
+        OfflineCommand::Force { .. } => "force",
+        _ => return result,
+    };
+    match result {
+        Err(error) if is_locked(&error) => {
+            bail!("{error}, or ask that process with `einmal --store {} {online}`", directory.display())
+        }
+        result => result,
     }
 }
 

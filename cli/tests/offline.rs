@@ -123,6 +123,7 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
     for command in ["verify", "stats", "export"] {
         assert!(expect_exit(2, &[command, store]).contains("is open elsewhere"));
     }
+    assert!(expect_exit(2, &["stats", store]).contains(&format!("`einmal --store {store} stats`")));
     expect_exit(2, &["export", store, "--to", file.to_str().unwrap()]);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "a failed export must leave no file");
     open_store.close().await.unwrap();
