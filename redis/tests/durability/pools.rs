@@ -65,7 +65,8 @@ async fn pooled_take_waits_for_the_sync_of_its_entries(program: &Path) {
     node.stop_syncs().await;
     let accepted = tokio::spawn(async move { producer.accept(vec![accept_request("a")]).await });
     assert!(node.blocks(&accepted, 1).await);
-    let taken = tokio::spawn(async move { join_and_take(&worker).await });
+    // Without a membership, no reservation is stored, whose write would also wait for the sync.
+    let taken = tokio::spawn(async move { worker.take_pooled(WORKER, up_to(1)).await.unwrap().entries });
     assert!(node.blocks(&taken, 2).await);
     node.resume_syncs().await;
     assert_eq!(taken.await.unwrap().len(), 1);
