@@ -63,8 +63,9 @@ impl InFlight {
         true
     }
 
-    /// Offers the content until the adapter accepts. Use it in `select!` alongside a wait.
-    pub(super) async fn keep_offering(&mut self) -> Infallible {
+    /// After `delay`, offers the content until the adapter accepts. Use it in `select!` alongside a wait.
+    pub(super) async fn offload_after(&mut self, delay: Duration) -> Infallible {
+        self.shared.flow.clock.sleep(delay).await;
         while !self.offload() {
             self.shared.flow.clock.sleep(OFFER_INTERVAL).await;
         }

@@ -112,8 +112,12 @@ pub(super) async fn settle_or_wait(
         }
     };
     wait_state.has_run = false;
-    wait_state.loaded_wait = wait_state.loaded_wait.saturating_add(pause);
-    let should_offload = may_offload && wait_state.loaded_wait >= OFFLOAD_AFTER;
+    // A wait for a duplicate in this process usually ends long before `pause`.
+    let may_end_early = is_duplicate && key_released.is_some();
+    if !may_end_early {
+        wait_state.loaded_wait = wait_state.loaded_wait.saturating_add(pause);
+    }
+    let offload_delay = if wait_state.loaded_wait >= OFFLOAD_AFTER { Duration::ZERO } else { OFFLOAD_AFTER };
     item.wait_state = Some(wait_state);
     let (began, closing, _scheduled) = (
         flow.clock.monotonic(),
@@ -125,7 +129,7 @@ pub(super) async fn settle_or_wait(
         () = Stop(&closing, Some(&shared.closing)).requested() => return None,
         () = key_released.unwrap_or_default().cancelled_owned(), if is_duplicate => {}
         () = flow.clock.sleep(pause) => {}
-        never = item.keep_offering(), if should_offload => match never {},
+        never = item.offload_after(offload_delay), if may_offload => match never {},
     }
     if is_duplicate && let Some(wait_state) = &mut item.wait_state {
         wait_state.record_duplicate_wait(shared, &item.message, flow.clock.monotonic().saturating_sub(began));
