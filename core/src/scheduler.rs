@@ -38,6 +38,14 @@ impl Amount {
         self.messages == 0 || self.bytes == 0
     }
 
+    pub(crate) const fn fits_in(self, other: Self) -> bool {
+        self.messages <= other.messages && self.bytes <= other.bytes
+    }
+
+    pub(crate) fn divided_by(self, parts: usize) -> Self {
+        Self { messages: self.messages / parts.max(1), bytes: self.bytes / parts.max(1) }
+    }
+
     pub(crate) const fn is_below(self, other: Self) -> bool {
         self.messages < other.messages && self.bytes < other.bytes
     }
@@ -159,8 +167,7 @@ impl Scheduler {
     /// hold more than this. The share is zero if there are more groups than capacity.
     #[must_use]
     pub fn fair_share(&self, groups: usize) -> Amount {
-        let Amount { messages, bytes } = self.limit - self.reserve();
-        Amount { messages: messages / groups.max(1), bytes: bytes / groups.max(1) }
+        (self.limit - self.reserve()).divided_by(groups)
     }
 }
 
