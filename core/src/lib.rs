@@ -109,7 +109,6 @@ mod message;
 mod mode;
 mod outcome;
 mod policy;
-mod scheduler;
 mod unwind;
 
 // Storage

@@ -89,9 +89,6 @@ impl Unordered {
                         return;
                     };
                     item = again;
-                    if !item.load().await {
-                        return;
-                    }
                 }
                 match item.identify().await {
                     Ok(()) => return this.enqueue([item]),

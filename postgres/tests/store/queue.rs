@@ -2,7 +2,6 @@
 
 mod conformance;
 mod plans;
-pub(crate) mod pools;
 mod relays;
 mod schema;
 pub(crate) mod writes;

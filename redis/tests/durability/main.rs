@@ -40,7 +40,6 @@ mod keys;
 mod log;
 mod monitor;
 mod permissions;
-mod pools;
 mod proxy;
 mod retries;
 mod sync_waits;

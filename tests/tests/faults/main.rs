@@ -13,7 +13,6 @@ mod accept;
 mod chaos;
 mod corruption;
 mod crash_loop;
-mod job_pool;
 mod kill;
 mod proxy;
 mod relay;

@@ -28,7 +28,6 @@ mod recreated;
 mod registry;
 mod relay;
 mod static_membership;
-mod stuck;
 #[path = "../broker_support/mod.rs"]
 mod support;
 mod topics;

@@ -42,7 +42,6 @@ mod observe_mode;
 mod operators;
 mod origins;
 mod outbox;
-mod producer;
 mod pause_and_rate;
 mod payload_json;
 mod recover;
