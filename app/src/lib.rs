@@ -155,7 +155,7 @@ pub mod store;
 
 pub use bytes::Bytes;
 pub use einmal;
-pub use einmal::outbox::{Message, Sender};
+pub use einmal::outbox::{Message, Producer, Sender};
 pub use einmal::{Context, Failure, MessageId, Reply};
 pub use error::{HandlerError, ResultExt};
 pub use extract::{Attempt, FromContext, Headers, Json, Prepared, State};

@@ -173,7 +173,7 @@ impl Handler for OnUnknown {
         Err(match self.0 {
             Unknown::Skip => Failure::ignore(),
             // Five attempts would end within seconds, long before a rolling update does.
-            Unknown::Retry => Failure::unavailable(reason()),
+            Unknown::Retry => Failure::unsupported(reason()),
             Unknown::DeadLetter => Failure::reject(reason()),
         })
     }

@@ -194,6 +194,8 @@ pub(crate) enum FailureKind {
     Ignore,
     Postpone(Duration),
     Unavailable,
+    /// Like `Unavailable`, but another worker may be able to handle the message.
+    Unsupported,
     Snooze(Duration),
 }
 
@@ -266,11 +268,18 @@ impl Failure {
     }
 
     /// For adapters: delays a message that this process can't run yet, without counting an attempt. The caller must
-    /// ensure that this does not repeat forever.
+    /// ensure that this does not repeat forever. A job is offered to the other workers immediately.
     #[doc(hidden)]
     #[must_use]
     pub const fn postponed(delay: Duration) -> Self {
         Self::from_kind(FailureKind::Postpone(delay))
+    }
+
+    /// For adapters: like [`unavailable`](Self::unavailable), for a message that this process has no handler for. A job
+    /// is offered to the other workers immediately.
+    #[doc(hidden)]
+    pub fn unsupported(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { kind: FailureKind::Unsupported, source: Some(source.into()) }
     }
 
     /// Ends a job whose [cancellation was requested](Context::cancel_requested) and that left no effect. The job is

@@ -14,8 +14,8 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let (store, stop) = (MemoryStore::default(), CancellationToken::new());
-//! let jobs = Jobs::builder(store.clone(), "reminders").build()?;
-//! let worker = jobs.worker().build(store, remind)?;
+//! let jobs = Jobs::builder(store, "reminders").build()?;
+//! let worker = jobs.worker().handle(remind)?;
 //! tokio::spawn(async move { worker.run(stop).await });
 //!
 //! jobs.enqueue(Job::json("invoice-4711", "Ada")?).await?;
@@ -25,6 +25,7 @@
 //! # }
 //! ```
 
+mod amend;
 mod builder;
 mod dead_letters;
 mod job;
@@ -32,7 +33,9 @@ mod status;
 mod worker;
 
 use std::fmt;
-use std::sync::{Arc, LazyLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Duration;
 
 use crate::claim::Fence;
 use crate::error::{StoreError, StoreErrorKind};
@@ -118,6 +121,10 @@ struct Shared {
     /// Checks the queue's capacity, and wakes the worker when a job is stored.
     monitor: Arc<OutboxMonitor>,
     fill_level: FillLevel,
+    /// Set when a job was removed, which the monitor's cached counts don't show.
+    has_freed_capacity: AtomicBool,
+    /// Set by the builder, or else by the first worker.
+    cancelled_retention: OnceLock<Duration>,
     /// The origin tracker, and the position that identifies this queue as an origin.
     origins: Option<(Tracker, Position)>,
 }
@@ -166,8 +173,9 @@ impl Jobs {
     /// # Errors
     /// The same as for [`enqueue`](Self::enqueue).
     pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = Job>) -> Result<Vec<Enqueued>, JobError> {
-        let mut bytes = 0;
-        let request = |job| {
+        let (mut bytes, mut payloads) = (0, Vec::new());
+        let request = |job: Job| {
+            payloads.push(job.compared_payload());
             let request = self.request(job)?;
             bytes += request.entry.body.len();
             if bytes > MAX_WRITE_BYTES {
@@ -177,7 +185,15 @@ impl Jobs {
             }
         };
         let requests = jobs.into_iter().map(request).collect::<Result<Vec<_>, _>>()?;
-        let enqueued = |response| match response {
+        let enqueued = |(response, payload): (_, Option<job::Payload>)| match response {
+            AcceptAnswer::Known(record)
+                if payload
+                    .as_ref()
+                    .zip(record.fingerprint)
+                    .is_some_and(|(payload, stored)| payload.conflicts_by_other_rule(&stored)) =>
+            {
+                Enqueued::Conflict
+            }
             AcceptAnswer::Accepted(_) => Enqueued::New,
             AcceptAnswer::Known(record) => match (record.is_accepted(), Status::from_phase(record.phase)) {
                 (false, Status::Open { .. }) => Enqueued::InProgress,
@@ -185,7 +201,7 @@ impl Jobs {
             },
             AcceptAnswer::Conflict => Enqueued::Conflict,
         };
-        Ok(self.shared.accept(requests).await?.into_iter().map(enqueued).collect())
+        Ok(self.shared.accept(requests).await?.into_iter().zip(payloads).map(enqueued).collect())
     }
 
     /// Converts `job` into an outbox message, which a handler can [send](crate::Context::send) with its outcome. The
@@ -232,7 +248,7 @@ impl Jobs {
         let (key, delay, fingerprint) =
             (self.key(&job.id)?, job.delay(&*self.shared.store.clock)?, job.fingerprint());
         self.observe_origin(&job);
-        let entry = job::entry(&self.shared.queue, &key, &job.content(&key), delay)?;
+        let entry = job::entry(&self.shared.queue, &key, &job.compared_by(fingerprint).content(&key), delay)?;
         Ok(AcceptRequest { key, fingerprint, failed_in: None, entry })
     }
 }
@@ -240,7 +256,11 @@ impl Jobs {
 impl Shared {
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
         self.local.start_maintenance();
-        let capacity = self.monitor.check_capacity().await;
+        let mut capacity = self.monitor.check_capacity().await;
+        if capacity.is_err() && self.has_freed_capacity.swap(false, Ordering::Relaxed) {
+            self.monitor.expire_counts();
+            capacity = self.monitor.check_capacity().await;
+        }
         self.fill_level.update(&self.queue, self.monitor.waiting(&self.queue));
         match capacity {
             Err(full) if full.kind() == StoreErrorKind::Full => {

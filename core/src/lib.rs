@@ -109,6 +109,7 @@ mod message;
 mod mode;
 mod outcome;
 mod policy;
+mod scheduler;
 mod unwind;
 
 // Storage

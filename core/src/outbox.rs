@@ -19,6 +19,7 @@
 mod fill_level;
 mod message;
 mod monitor;
+mod producer;
 mod sender;
 
 use std::fmt;
@@ -28,6 +29,7 @@ pub(crate) use fill_level::FillLevel;
 pub(crate) use message::Content;
 pub use message::Message;
 pub(crate) use monitor::OutboxMonitor;
+pub use producer::{ProduceError, Produced, Producer};
 pub(crate) use sender::MAX_DELAY;
 pub use sender::{SendError, Sender};
 

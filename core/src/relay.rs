@@ -32,15 +32,22 @@
 // This file builds the relay and renews its leases on the shards (partitions) of each queue. The modules are:
 //
 // - `dispatcher`: the loop for one destination, which reads queue entries, delivers them and stores the results.
-// - `window`: the entries that a dispatcher has read but not yet finished.
+// - `window` and `chain`: the entries that a dispatcher has read but not yet finished.
+// - `slots`: the choice of the entry that is delivered next.
+// - `addresses`, `ramp` and `parking`: the turns, concurrency limits and backlogs of a destination's addresses.
 // - `attempt`: one delivery, and the decision to retry or dead-letter it.
 // - `pause`: the circuit breaker for a destination that is unavailable.
 // - `watchdog` and `summary`: stall detection and counters.
 // - `destination`: the public trait that users implement.
+mod addresses;
 mod attempt;
+mod chain;
 mod destination;
 mod dispatcher;
+mod parking;
 mod pause;
+mod ramp;
+mod slots;
 mod summary;
 mod watchdog;
 mod window;
@@ -156,13 +163,21 @@ impl RelayBuilder {
         for (name, destination) in destinations {
             let (queue, policy) = (QueueName::new(&name)?, destination.policy());
             policy.check()?;
+            let max_per_address = destination.max_per_address();
+            InvalidSetting::unless_within("max_per_address", &max_per_address.unwrap_or(1), 1..=10_000)?;
             if targets.iter().any(|target| target.queue == queue) {
                 return Err(InvalidSetting::new(
                     "destination",
                     format!("{name:?} is registered twice: give each destination a unique name"),
                 ));
             }
-            targets.push(Arc::new(Target { counters: Counters::new(&queue), queue, destination, policy }));
+            targets.push(Arc::new(Target {
+                counters: Counters::new(&queue),
+                queue,
+                destination,
+                policy,
+                max_per_address,
+            }));
         }
         store.local_state().iter().for_each(|local| health.include(local.health()));
         Ok(Relay { context: Arc::new(RelayContext { store, clock, health, on_span }), targets })
@@ -233,6 +248,7 @@ struct Target {
     queue: QueueName,
     destination: Arc<dyn Destination>,
     policy: DeliveryPolicy,
+    max_per_address: Option<usize>,
     counters: Counters,
 }
 

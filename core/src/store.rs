@@ -22,6 +22,7 @@ mod record_query;
 #[cfg(feature = "sled")]
 pub mod sled;
 pub(crate) mod system_tables;
+pub(crate) mod taken_entries;
 mod time;
 pub(crate) mod timed;
 pub mod transactional;

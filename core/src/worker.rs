@@ -19,12 +19,14 @@ mod in_flight;
 mod intake;
 mod lane;
 mod member;
+mod offload;
 mod operator_agent;
 mod ordering;
 mod pipeline;
 pub(crate) mod queue_source;
 #[doc(hidden)]
 pub mod quota;
+mod slow_lanes;
 mod source;
 mod summary;
 mod task_queues;
@@ -56,6 +58,7 @@ use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
 use budget::Budget;
 use operator_agent::OperatorAgent;
+use slow_lanes::SlowLanes;
 use summary::Counters;
 use tasks::Tasks;
 use tokio::sync::mpsc::{Receiver, Sender};
@@ -67,7 +70,7 @@ pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 pub use member::Member;
 pub use ordering::Lanes;
-pub use source::{Ack, Assignment, Incoming, Source};
+pub use source::{Ack, Assignment, Incoming, Refetch, Source};
 pub use summary::Summary;
 
 /// The concurrency and memory limits of a worker.
@@ -84,12 +87,13 @@ pub use summary::Summary;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum number of deliveries in flight, from 1 to 1,000,000. The default is 1,024.
+    /// [Offloaded](Ack::offload) deliveries count towards none of these limits.
     pub deliveries: usize,
     /// The maximum total size of the deliveries in flight, in bytes. The last delivery that is received may exceed
     /// it. It is at least 1, and 64 MiB by default.
     pub bytes: usize,
     /// The maximum number of concurrent handlers, from 1 to 100,000. The default is 64. A batch counts as one
-    /// handler.
+    /// handler. With 32 or more, lanes that are known to be slow leave an eighth of them to other messages.
     #[doc(alias = "concurrency")]
     pub handlers: usize,
     /// The maximum number of deliveries or lanes that wait for a running duplicate or for a backoff. At this limit,
@@ -192,6 +196,7 @@ struct Shared {
     budget: Arc<Budget>,
     /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
     slots: Arc<Semaphore>,
+    slow_lanes: SlowLanes,
     /// The handler's batch size and linger time; `None` if it takes one message at a time.
     batch: Option<(usize, Duration)>,
     /// The total number of slots.
@@ -245,6 +250,7 @@ impl Worker {
             handler: Arc::<H>::clone(&idempotent.handler),
             budget: Arc::new(Budget::new(limits, health.clone())),
             slots: Arc::new(Semaphore::new(limits.handlers)),
+            slow_lanes: SlowLanes::new(limits.handlers),
             handlers: limits.handlers,
             counters: Counters::new(&flow.client.scope_label),
             health,

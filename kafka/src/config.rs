@@ -295,8 +295,8 @@ impl KafkaConfigBuilder {
     ///
     /// Before they enter this queue, received messages wait in a backlog for each partition. The backlogs together
     /// hold up to 64 times as many messages as the queue, and the same number of bytes. One partition may use at most
-    /// as much of that space, and of the worker's capacity, as it leaves free for the others. A stalled partition
-    /// therefore can't starve them.
+    /// as much of that space, and of the worker's capacity, as it leaves free for the others. Blocked partitions
+    /// drop their messages and fetch them again later, with a cache of half as many bytes as the queue.
     pub const fn queue(mut self, messages: usize, bytes: usize) -> Self {
         self.limits.queue_len = messages;
         self.limits.queue_bytes = bytes;

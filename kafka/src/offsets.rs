@@ -6,7 +6,9 @@
 
 pub(crate) mod lag;
 pub(crate) mod ledger;
+mod offloaded;
 pub(crate) mod partition;
+mod sharing;
 
 use std::collections::VecDeque;
 
@@ -35,8 +37,7 @@ impl NextOffset {
 pub(crate) enum Received {
     /// The offset is higher than all earlier ones.
     New,
-    /// The log was rewound, truncated or recreated. A tracker covers only one pass over a log, so it must be
-    /// replaced.
+    /// The offset is not higher than an earlier one, and was not recorded.
     Backwards,
 }
 
@@ -64,6 +65,17 @@ impl OffsetTracker {
         self.floor.get_or_insert(NextOffset::at(offset));
         self.window.push_back((offset, false));
         Received::New
+    }
+
+    /// Returns the first offset that would be new.
+    pub(crate) fn end(&self) -> i64 {
+        self.last.map_or(0, |last| NextOffset::after(last).get())
+    }
+
+    /// Forgets the unsettled `offset` and all later ones, which will be received again. The low-water mark stays the same.
+    pub(crate) fn forget_from(&mut self, offset: i64) {
+        self.window.truncate(self.window.partition_point(|(received, _)| *received < offset));
+        self.last = self.last.min(Some(offset.saturating_sub(1)));
     }
 
     /// Returns whether nothing has been received yet.
@@ -232,6 +244,7 @@ mod tests {
         Finish { choice: prop::sample::Index },
         Commit { ok: bool },
         Respond { ok: bool },
+        Forget { choice: prop::sample::Index },
         Reassign,
     }
 
@@ -241,6 +254,7 @@ mod tests {
             5 => any::<prop::sample::Index>().prop_map(|choice| Step::Finish { choice }),
             2 => any::<bool>().prop_map(|ok| Step::Commit { ok }),
             2 => any::<bool>().prop_map(|ok| Step::Respond { ok }),
+            1 => any::<prop::sample::Index>().prop_map(|choice| Step::Forget { choice }),
             1 => Just(Step::Reassign),
         ]
     }
@@ -293,6 +307,17 @@ mod tests {
                             let ok = ok && broker == next.get();
                             prop_assert!(tracker.committed(next, ok));
                             confirmed = if ok { next.get() } else { confirmed };
+                        }
+                    }
+                    Step::Forget { choice } => {
+                        let open: Vec<i64> = model.iter().filter(|(_, d)| !**d).map(|(o, _)| *o).collect();
+                        if !open.is_empty() {
+                            let (offset, before) = (*choice.get(&open), tracker.low_water_mark());
+                            tracker.forget_from(offset);
+                            prop_assert_eq!(tracker.low_water_mark(), before);
+                            prop_assert_eq!(tracker.received(offset), Received::New);
+                            model.retain(|received, _| *received <= offset);
+                            log_end = offset + 1;
                         }
                     }
                     Step::Reassign => {

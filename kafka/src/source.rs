@@ -3,16 +3,17 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::worker::quota::Amount;
-use einmal::worker::{Ack, Assignment, Incoming, Source};
+use einmal::worker::{Ack, Assignment, Incoming, Refetch, Source};
 use einmal::{Delivery, Position};
 use rdkafka::error::RDKafkaErrorCode;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use crate::client::probe;
 use crate::offsets::NextOffset;
@@ -48,6 +49,10 @@ pub(crate) struct Ticket {
 pub(crate) enum Command {
     /// A delivery was dropped without being settled.
     Dropped(Ticket),
+    /// The worker has dropped the content of a delivery.
+    Offloaded(Ticket),
+    /// The worker needs that content again.
+    Refetch(Ticket, oneshot::Sender<Delivery>),
     /// The result of the commit for one partition.
     Committed { tp: Arc<TopicPartition>, epoch: Epoch, next: NextOffset, error: Option<RDKafkaErrorCode> },
     /// The metadata thread's response: whether the broker responded, and which missing topics exist now.
@@ -78,12 +83,22 @@ pub(crate) struct AckSender(Arc<AckSenderInner>);
 #[derive(Debug)]
 struct AckSenderInner {
     settled: Mutex<Vec<Ticket>>,
+    /// Whether capacity is short, so that offers to offload are accepted.
+    is_crowded: AtomicBool,
     commands: Sender<Command>,
 }
 
 impl AckSender {
     pub(crate) fn new(commands: Sender<Command>) -> Self {
-        Self(Arc::new(AckSenderInner { settled: Mutex::default(), commands }))
+        Self(Arc::new(AckSenderInner {
+            settled: Mutex::default(),
+            is_crowded: AtomicBool::new(false),
+            commands,
+        }))
+    }
+
+    pub(crate) fn set_crowded(&self, is_crowded: bool) {
+        self.0.is_crowded.store(is_crowded, Ordering::Relaxed);
     }
 
     fn settled(&self) -> MutexGuard<'_, Vec<Ticket>> {
@@ -136,6 +151,22 @@ impl Ack for KafkaAck {
         if settled == WAKE_THRESHOLD {
             let _ = self.round.acks.0.commands.send(Command::CapacityFreed);
         }
+    }
+
+    fn can_offload(&self) -> bool {
+        true
+    }
+
+    fn offload(&mut self) -> Option<Refetch> {
+        let acks = &self.round.acks.0;
+        let ticket = self.ticket.as_ref().filter(|_| acks.is_crowded.load(Ordering::Relaxed))?.clone();
+        acks.commands.send(Command::Offloaded(ticket.clone())).ok()?;
+        let acks = Arc::clone(acks);
+        Some(Box::pin(async move {
+            let (reply, content) = oneshot::channel();
+            acks.commands.send(Command::Refetch(ticket, reply)).ok()?;
+            content.await.ok()
+        }))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use einmal::worker::{
-    Adapter, Chosen, HealthCell, Limits, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
+    Adapter, Chosen, HealthCell, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
 use einmal::{InvalidSetting, Settings};
 use tokio_util::sync::CancellationToken;
@@ -68,7 +68,7 @@ pub struct KafkaWorker {
     config: KafkaConfig,
     worker: Arc<Worker>,
     expectations: Expectations,
-    limits: Limits,
+    worker_config: WorkerConfig,
 }
 
 impl KafkaWorker {
@@ -93,7 +93,7 @@ impl KafkaWorker {
     /// the background. Cancel `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
         let health = self.worker.health().clone();
-        let worker_settings = (self.expectations.clone(), self.limits);
+        let worker_settings = (self.expectations.clone(), self.worker_config);
         if let Some(password) = self.config.password.clone() {
             let (config, worker) = (self.config.clone(), Arc::clone(&self.worker));
             let (source, member) = PasswordRotation { config, password, worker, worker_settings }.start();
@@ -139,9 +139,7 @@ impl Adapter for KafkaConfig {
         chosen: Chosen<DeadLetterTopic>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<KafkaWorker, KafkaBuildError> {
-        let Chosen {
-            mut settings, policy, letters: dead_letters, worker: WorkerConfig { limits, .. }, ..
-        } = chosen;
+        let Chosen { mut settings, policy, letters: dead_letters, worker: worker_config, .. } = chosen;
         self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
         if let Some(topic) = &dead_letters {
             topic.check(self.topics())?;
@@ -156,6 +154,6 @@ impl Adapter for KafkaConfig {
             self.blacklist(&pattern);
         }
         let expectations = Expectations { outcome_retention: policy.rules().retention, dead_letters };
-        Ok(KafkaWorker { config: self, worker, expectations, limits })
+        Ok(KafkaWorker { config: self, worker, expectations, worker_config })
     }
 }

@@ -1,8 +1,10 @@
-//! The [`QueueStore`] implementation. Each method calls one of the SQL functions in `sql/queue`.
+//! The [`QueueStore`] implementation. Each method calls one of the SQL functions in `sql/queue` or `sql/additive`.
 
 mod accept;
+mod amend;
 pub(crate) mod attach;
 mod finish;
+mod pooled;
 mod rows;
 pub(crate) mod settle;
 
@@ -14,9 +16,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, MAX_BYTES,
-    MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
-    TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
+    MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment,
+    Take, TakenBatch, Verdict,
 };
 use einmal::{StoreError, StoreErrorKind};
 use futures_util::future::BoxFuture;
@@ -37,11 +39,15 @@ use crate::store::{PostgresStore, unexpected_response};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-/// The queue statistics for a read-only role: the query of the SQL function `queue_look`, without its privilege
-/// check.
+/// The queue statistics. The released function `queue_look` does not know about the members of pools.
+const STATS: &str = "SELECT l.waiting, l.bytes, l.oldest, l.reasons, l.letters, l.dead_bytes, l.name,
+        l.is_held OR chr(1) || l.name = ANY (ARRAY(SELECT h.queue FROM @@queue_holders h WHERE h.until > @@now()))
+    FROM @@queue_look($1) l";
+
+/// The queue statistics for a read-only role, without the privilege check of `queue_look`.
 const STATS_READ_ONLY: &str =
     "SELECT s.waiting, s.bytes, s.oldest, s.reasons, s.letters, s.dead_bytes, n.queue,
-        EXISTS (SELECT FROM @@queue_holders h WHERE h.queue = n.queue AND h.until > @@now())
+        EXISTS (SELECT FROM @@queue_holders h WHERE h.queue IN (n.queue, chr(1) || n.queue) AND h.until > @@now())
     FROM (SELECT DISTINCT c.queue FROM @@queue_counts c) n, @@queue_state(n.queue, '{}') s
     WHERE s.waiting > 0 OR cardinality(s.reasons) > 0";
 
@@ -50,6 +56,8 @@ const STATS_READ_ONLY: &str =
 pub(crate) struct Statements {
     pub(crate) attach: attach::Statements,
     settle: settle::Statements,
+    pooled: pooled::Statements,
+    amend: amend::Statements,
     accept: String,
     hold: String,
     release: String,
@@ -75,6 +83,8 @@ impl Statements {
         Self {
             attach: attach::Statements::new(names),
             settle: settle::Statements::new(names),
+            pooled: pooled::Statements::new(names),
+            amend: amend::Statements::new(names),
             accept: accept::statement(names),
             hold: write("hold", 4) + " ORDER BY place",
             release: write("release", 3),
@@ -83,7 +93,7 @@ impl Statements {
             finish: write("finish", 10),
             note: write("note", 3),
             dead_letter: write("bury", 8),
-            stats: call("look", 1),
+            stats: names.render(STATS),
             stats_read_only: allow_read_only.then(|| names.render(STATS_READ_ONLY)),
             list: call("list", 4),
             remove_dead_letters: write("unbury", 3),
@@ -382,5 +392,21 @@ impl QueueStore for PostgresStore {
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         self.remove_dead_letters(queue, &numbers, false).await
+    }
+
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+        pooled::join(self, worker, queue, lease).await
+    }
+
+    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
+        pooled::take(self, worker, &take).await
+    }
+
+    async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
+        pooled::finish(self, queue, &verdicts).await
+    }
+
+    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
+        amend::amend(self, &request).await
     }
 }

@@ -54,6 +54,10 @@ const PLANS: &str = "SET enable_seqscan = off SET enable_bitmapscan = off SET en
 const VACUUM: &str = "vacuum_truncate = false, vacuum_index_cleanup = true, autovacuum_vacuum_scale_factor = 0, \
     autovacuum_vacuum_threshold";
 
+fn with_queue_settings(sql: &str) -> String {
+    sql.replace("@PLANS", PLANS).replace("@VACUUM", VACUUM).replace("@RUN", &MAX_RUN.to_string())
+}
+
 /// Returns all schema migrations, with the schema and prefix from `config`, for a database whose tables are managed
 /// by its administrators. The schema itself must already exist.
 ///
@@ -74,16 +78,13 @@ pub fn migrations(config: &PostgresConfig) -> Vec<Migration> {
 /// | `queue_aside`, `queue_waits` | messages whose ordering key is blocked by a failure, and until when |
 /// | `queue_dead` | dead letters |
 /// | `queue_notes` | progress and cancellation of accepted work |
-/// | `queue_shards`, `queue_holders` | the relays' leases |
+/// | `queue_shards`, `queue_holders` | the leases of relays and job workers |
 /// | `queue_counts` | partial counts, of which only the sums are meaningful |
 ///
 /// The message tables request an autovacuum after every 10,000 deleted rows.
 #[must_use]
 pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
-    let sql = |parts: &[&str]| {
-        let sql = parts.join("\n").replace("@PLANS", PLANS).replace("@VACUUM", VACUUM);
-        config.names.render(&sql.replace("@RUN", &MAX_RUN.to_string()))
-    };
+    let sql = |parts: &[&str]| config.names.render(&with_queue_settings(&parts.join("\n")));
     (1..).zip(QUEUE_MIGRATIONS.map(sql)).map(|(version, sql)| Migration { version, sql }).collect()
 }
 

@@ -11,6 +11,7 @@
 //! | `waits:<shard>` | The time until which each ordering key is blocked |
 //! | `ages` | All waiting entries, sorted by time |
 //! | `counts`, `shards`, `holders` | The totals and the last entry number, the shard leases, and the active holders |
+//! | `members`, `reserved` | The members of the pool by lease expiry, and the entry numbers that each has reserved |
 //!
 //! `{prefix}:queues` holds the names of all queues, and `{prefix}:notes` holds the notes of accepted entries.
 
@@ -23,11 +24,11 @@ use bytes::{BufMut, Bytes};
 use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
 use einmal::store::Groups;
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, MAX_BYTES,
-    MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
-    TakenBatch, Verdict, accept,
+    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, Entry, EntryId, EntryLocation, History,
+    ListKind, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, Shard,
+    ShardAssignment, Take, TakenBatch, Verdict, accept,
 };
-use einmal::{DedupKey, StoreError, StoreErrorKind};
+use einmal::{DedupKey, FailReason, StoreError, StoreErrorKind};
 
 use self::reply::ReplyReader;
 use crate::batch::{self, BatchItem, KeyResult, Settle, StoreResult};
@@ -35,8 +36,8 @@ use crate::client::error::{CallError, Cause};
 use crate::client::{Call, Client, MAX_KEYS};
 use crate::record::{self, CallId, micros};
 use crate::scripts::{
-    ACCEPT, ACCEPT_WHEN_FULL, DEAD_LETTER, FINISH, HOLD, LIST, NOTE, PUSH, RELEASE, REMOVE_DEAD_LETTERS,
-    SETTLE_WITH, STATS, Script, TAKE,
+    ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, FINISH, FINISH_POOLED, HOLD, JOIN_POOL, LIST, NOTE, PUSH,
+    RELEASE, REMOVE_DEAD_LETTERS, SETTLE_WITH, STATS, Script, TAKE, TAKE_POOLED,
 };
 use crate::store::RedisStore;
 
@@ -81,6 +82,30 @@ fn entry_arguments(entry: &Entry) -> [Bytes; 3] {
 
 fn encode_history(history: &History) -> Bytes {
     postcard::to_stdvec(history).unwrap_or_default().into()
+}
+
+fn finish_arguments(queue: &QueueName, verdicts: &[(EntryLocation, Verdict)]) -> Vec<Bytes> {
+    let encode = |(location, verdict): &(EntryLocation, Verdict)| {
+        let (kind, delay, reason, history) = match verdict {
+            Verdict::Done => (0, Duration::ZERO, Bytes::new(), Bytes::new()),
+            Verdict::Wait { delay, history } => (1, *delay, Bytes::new(), encode_history(history)),
+            Verdict::Bury { reason, history } => (2, Duration::ZERO, text(reason), encode_history(history)),
+        };
+        let (fence, delay) = (number(location.shard.fence.get()), micros(delay).to_be_bytes());
+        [
+            [&[kind][..], &location.shard.number.to_be_bytes(), &fence, &number(location.number), &delay]
+                .concat()
+                .into(),
+            reason,
+            history,
+        ]
+    };
+    [text(queue)].into_iter().chain(verdicts.iter().flat_map(encode)).collect()
+}
+
+fn take_arguments(take: &Take) -> [Bytes; 4] {
+    let skip = take.skip.iter().copied().flat_map(number).collect();
+    [text(&take.queue), text(take.limit.min(MAX_KEYS)), text(take.bytes), skip]
 }
 
 impl BatchItem for (SettleRequest, QueueChanges) {
@@ -223,12 +248,12 @@ impl QueueStore for RedisStore {
         // The first shard can fill the whole reply, so start at a random one.
         let first = rand::random_range(0..take.shards.len().max(1));
         take.shards.rotate_left(first);
-        let skip: Bytes = take.skip.iter().copied().flat_map(number).collect();
-        let mut arguments = vec![text(&take.queue), text(take.limit.min(MAX_KEYS)), text(take.bytes), skip];
+        let mut arguments = Vec::from(take_arguments(&take));
         arguments.extend(
             take.shards.iter().flat_map(|shard| [text(shard.number), bytes(number(shard.fence.get()))]),
         );
-        self.run_script(&TAKE, arguments, true, |reader| reader.taken_batch(&take.shards)).await
+        let find_shard = |number| take.shards.iter().copied().find(|shard| shard.number == number);
+        self.run_script(&TAKE, arguments, true, |reader| reader.taken_batch(find_shard)).await
     }
 
     async fn finish(
@@ -236,25 +261,7 @@ impl QueueStore for RedisStore {
         queue: &QueueName,
         verdicts: Vec<(EntryLocation, Verdict)>,
     ) -> StoreResult<Vec<bool>> {
-        let finish_arguments = |(location, verdict): &(EntryLocation, Verdict)| {
-            let (kind, delay, reason, history) = match verdict {
-                Verdict::Done => (0, Duration::ZERO, Bytes::new(), Bytes::new()),
-                Verdict::Wait { delay, history } => (1, *delay, Bytes::new(), encode_history(history)),
-                Verdict::Bury { reason, history } => {
-                    (2, Duration::ZERO, text(reason), encode_history(history))
-                }
-            };
-            let (fence, delay) = (number(location.shard.fence.get()), micros(delay).to_be_bytes());
-            [
-                [&[kind][..], &location.shard.number.to_be_bytes(), &fence, &number(location.number), &delay]
-                    .concat()
-                    .into(),
-                reason,
-                history,
-            ]
-        };
-        let arguments = [text(queue)].into_iter().chain(verdicts.iter().flat_map(finish_arguments)).collect();
-        self.run_script(&FINISH, arguments, true, |mut reader| {
+        self.run_script(&FINISH, finish_arguments(queue, &verdicts), true, |mut reader| {
             verdicts.iter().map(|_| reader.flag()).collect()
         })
         .await
@@ -321,5 +328,54 @@ impl QueueStore for RedisStore {
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> StoreResult<u64> {
         self.remove_dead_letters(queue, numbers, false).await
+    }
+
+    async fn join_pool(
+        &self,
+        worker: Token,
+        queue: &QueueName,
+        lease: Duration,
+    ) -> StoreResult<Option<Counts>> {
+        let arguments = vec![bytes(worker.as_bytes()), text(queue), text(micros(lease))];
+        self.run_script(&JOIN_POOL, arguments, false, |mut reader| {
+            let (needs_shards, counts) = (reader.flag()?, reader.counts(queue.clone())?);
+            Some((!needs_shards).then_some(counts))
+        })
+        .await
+    }
+
+    async fn take_pooled(&self, worker: Token, take: Take) -> StoreResult<TakenBatch> {
+        let arguments = [bytes(worker.as_bytes())].into_iter().chain(take_arguments(&take)).collect();
+        let unfenced = |number| Some(Shard { number, fence: Fence::new(0) });
+        self.run_script(&TAKE_POOLED, arguments, true, |reader| reader.taken_batch(unfenced)).await
+    }
+
+    async fn finish_pooled(
+        &self,
+        queue: &QueueName,
+        verdicts: Vec<(EntryLocation, Verdict)>,
+    ) -> StoreResult<()> {
+        self.run_script(&FINISH_POOLED, finish_arguments(queue, &verdicts), true, |_| Some(())).await
+    }
+
+    async fn amend(&self, request: AmendRequest) -> StoreResult<Option<bool>> {
+        let AmendRequest { key, queue, id, order, amendment } = request;
+        let (duration, reason) = match amendment {
+            Amendment::Cancel { retention } => (
+                retention,
+                postcard::to_stdvec(&FailReason::Rejected("cancelled on request".to_owned()))
+                    .unwrap_or_default(),
+            ),
+            Amendment::Reschedule { delay } => (delay, Vec::new()),
+        };
+        let head = [&id.as_bytes()[..], &order.to_be_bytes(), &micros(duration).to_be_bytes()].concat();
+        let arguments = vec![text(queue), head.into(), reason.into()];
+        match self.client.call(call(&self.client, &AMEND, [&key], arguments, true)).await {
+            Ok(reply) => {
+                ReplyReader::new(reply).flag().map(Some).ok_or_else(|| CallError::unexpected_reply().error)
+            }
+            Err(CallError { cause: Cause::Undecodable(_), .. }) => Err(batch::undecodable(&key)),
+            Err(failure) => Err(failure.into_error()),
+        }
     }
 }

@@ -3,12 +3,15 @@
 //!
 //! | bytes | long format |
 //! |---|---|
-//! | 1 each | format (1), phase, flags (1 started, 2 isolated), the transition that ended the last claim |
+//! | 1 each | format (1), phase, flags (1 started, 2 isolated, 8 cancelled while waiting), the transition that ended the last claim |
 //! | 2 each | failures, interruptions, crashes |
 //! | 8 each | lease expiry, retry time or outcome time (by phase); record expiry; first claim time |
 //! | 8 each | fencing token, generation, the ended claim's fencing token |
 //! | 16, 33 | the ended claim's token, the fingerprint |
 //! | the rest | the current claim's token if there is one, then the result or failure reason in postcard |
+//!
+//! An accepted record that was never claimed ends with a hint to its queue entry: see `lua/queue/amend.lua`. Every
+//! release ignores the rest of a record in that phase, and drops it at the claim.
 //!
 //! Most keys are claimed once, and completed by that claim. Their counters are zero, and their fencing token equals
 //! both their generation and their first claim time. They use a shorter format.
@@ -36,6 +39,8 @@ const SHORT_FORMAT: u8 = 2;
 const STARTED: u8 = 1;
 const ISOLATED: u8 = 2;
 const HAS_FINGERPRINT: u8 = 4;
+/// Version 0.1.1 ignores this flag, and reports one attempt more.
+const CANCELLED_WHILE_WAITING: u8 = 8;
 const FINGERPRINT_LEN: usize = 33;
 
 /// Converts a duration into the microseconds that a script adds to its clock.
@@ -126,7 +131,8 @@ fn read_long(bytes: &mut &[u8]) -> Option<Record> {
             let reason = reason(bytes)?;
             // The counters do not include an attempt that failed permanently with a message.
             Phase::Failed(Failed {
-                attempts: counters.attempts() + u32::from(reason.detail().is_some()),
+                attempts: counters.attempts()
+                    + u32::from(reason.detail().is_some() && flags & CANCELLED_WHILE_WAITING == 0),
                 reason,
                 at,
             })

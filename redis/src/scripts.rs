@@ -99,8 +99,12 @@ pub(crate) static PUSH: Script = script!(once "queue/common", "queue/push");
 pub(crate) static DEAD_LETTER: Script = script!(once "queue/common", "queue/dead_letter");
 pub(crate) static HOLD: Script = script!("queue/common" "queue/hold");
 pub(crate) static RELEASE: Script = script!("queue/common" "queue/release");
-pub(crate) static TAKE: Script = script!("queue/common" "queue/take");
-pub(crate) static FINISH: Script = script!("queue/common" "queue/finish");
+pub(crate) static TAKE: Script = script!("queue/common" "queue/consume" "queue/take");
+pub(crate) static FINISH: Script = script!("queue/common" "queue/consume" "queue/finish");
+pub(crate) static JOIN_POOL: Script = script!("queue/common" "queue/join_pool");
+pub(crate) static TAKE_POOLED: Script = script!("queue/common" "queue/consume" "queue/take_pooled");
+pub(crate) static FINISH_POOLED: Script = script!("queue/common" "queue/consume" "queue/finish_pooled");
+pub(crate) static AMEND: Script = script!(once "formats" "record" "queue/common", "queue/amend");
 pub(crate) static NOTE: Script = script!("queue/common" "queue/note");
 pub(crate) static STATS: Script = script!("queue/common" "queue/stats");
 pub(crate) static LIST: Script = script!("queue/common" "queue/list");
@@ -108,7 +112,7 @@ pub(crate) static REMOVE_DEAD_LETTERS: Script = script!(once "queue/common", "qu
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 22] = [
+pub(crate) static ALL: [&Script; 26] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -126,6 +130,10 @@ pub(crate) static ALL: [&Script; 22] = [
     &RELEASE,
     &TAKE,
     &FINISH,
+    &JOIN_POOL,
+    &TAKE_POOLED,
+    &FINISH_POOLED,
+    &AMEND,
     &NOTE,
     &STATS,
     &LIST,

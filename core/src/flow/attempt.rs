@@ -199,16 +199,23 @@ pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> 
     drop_caught(failure.source);
     let reason = match failure.kind {
         FailureKind::Ignore => return AttemptError::Ignored,
-        FailureKind::Postpone(delay) => return AttemptError::Postponed(delay),
+        FailureKind::Postpone(delay) => {
+            deferral::decline(flow, lease, delay);
+            return AttemptError::Postponed(delay);
+        }
         FailureKind::Snooze(delay) => return deferral::snooze(flow, lease, delay, error),
-        FailureKind::Unavailable => {
+        kind @ (FailureKind::Unavailable | FailureKind::Unsupported) => {
             const EVENT: &str = "the message can't be handled yet, and waits without using up attempts";
             if flow.outage.may_warn(flow.clock.monotonic()) {
                 tracing::warn!(cause, "{EVENT}");
             } else {
                 tracing::debug!(cause, "{EVENT}");
             }
-            return deferral::unavailable(flow, lease, error);
+            let deferred = deferral::unavailable(flow, lease, error);
+            if let (FailureKind::Unsupported, AttemptError::Unavailable { delay, .. }) = (kind, &deferred) {
+                deferral::decline(flow, lease, *delay);
+            }
+            return deferred;
         }
         FailureKind::Retry(delay) => {
             tracing::warn!(cause, "the handler failed");

@@ -275,7 +275,7 @@ async fn run_handler(
 
 /// Returns whether the failure of a whole batch only delays its messages, so that bisecting would not help.
 fn applies_to_each_message(failure: &Failure) -> bool {
-    matches!(failure.kind, FailureKind::Unavailable | FailureKind::Snooze(_))
+    matches!(failure.kind, FailureKind::Unavailable | FailureKind::Unsupported | FailureKind::Snooze(_))
         && failure.store_error().is_none()
 }
 

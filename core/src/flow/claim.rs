@@ -86,6 +86,7 @@ pub(crate) async fn many(
     // A redriven message runs only under `Enforce`. It waits if the mode was switched after it was taken from the
     // queue.
     let must_wait = |subject: &Subject<'_>| !mode.is_enforced() && subject.queued().is_some();
+    subjects.iter().filter_map(|subject| subject.queued()).for_each(|entry| entry.ticket.start());
     let claimable: Option<Vec<_>> = subjects
         .iter()
         .any(must_wait)

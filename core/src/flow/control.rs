@@ -110,6 +110,24 @@ impl Control {
         self.state().breaker.as_ref()?.describe_open(self.clock.monotonic())
     }
 
+    pub(crate) async fn resumed(&self) {
+        if let Some(pause) = &self.pause {
+            pause.resumed().await;
+        }
+    }
+
+    pub(crate) fn is_breaker_open(&self) -> bool {
+        self.state().is_open()
+    }
+
+    /// Returns how many messages the breaker and the rate limit would admit at the time `at`, or else how much longer
+    /// the first has to wait.
+    pub(crate) fn allowance(&self, at: Duration) -> Result<usize, Duration> {
+        let State { breaker, limiter } = &*self.state();
+        let by_breaker = breaker.as_ref().map_or(Ok(usize::MAX), |breaker| breaker.available(at))?;
+        Ok(by_breaker.min(limiter.as_ref().map_or(Ok(usize::MAX), |limiter| limiter.available(at))?))
+    }
+
     /// Admits one message and returns whether it is a probe, or returns how long to wait.
     fn try_admit(&self) -> Result<bool, Duration> {
         let (now, mut state) = (self.clock.monotonic(), self.state());

@@ -71,6 +71,15 @@ pub(super) fn unavailable(flow: &Flow, lease: &Lease, error: Option<String>) -> 
     AttemptError::Unavailable { delay, error }
 }
 
+/// Makes `delay` apply only to this worker, if the message is a job that other workers can take.
+pub(super) fn decline(flow: &Flow, lease: &Lease, delay: Duration) {
+    lease
+        .held
+        .queued
+        .iter()
+        .for_each(|entry| entry.ticket.decline(flow.clock.monotonic().saturating_add(delay)));
+}
+
 pub(super) fn snooze(flow: &Flow, lease: &Lease, delay: Duration, error: Option<String>) -> AttemptError {
     let (claim, left) = (lease.claim(), flow.policy.max_age().saturating_sub(age(&*flow.clock, lease)));
     if left.is_zero() {

@@ -39,6 +39,7 @@ async fn write(
     delivery: &Delivery,
     attempt_error: AttemptError,
 ) -> Result<Disposition, Unsettled> {
+    let is_declined = lease.held.queued.as_ref().is_some_and(|entry| entry.ticket.is_declined());
     let mut write = async |write: Write| write_one(flow, lease, write).await;
     let later = |retry_after| Ok(Disposition::Later { why: Later::Failed, retry_after });
     let (reason, ran) = match attempt_error {
@@ -48,7 +49,8 @@ async fn write(
             return Ok(Disposition::Settle(Settled::Ignored));
         }
         AttemptError::Postponed(delay) | AttemptError::Unavailable { delay, .. } => {
-            write(Transition::Release { delay }.into()).await?;
+            write(Transition::Release { delay: if is_declined { Duration::ZERO } else { delay } }.into())
+                .await?;
             return Ok(Disposition::Later { why: Later::NotYet, retry_after: delay });
         }
         AttemptError::Failed { failing, error, .. } => match write(Transition::Fail(failing).into()).await? {

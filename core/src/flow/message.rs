@@ -67,6 +67,16 @@ impl Message {
         self.queued.as_ref()
     }
 
+    /// Records that a job is ready for its next attempt, so that it goes to another worker if it gets no slot here.
+    pub(crate) fn wait_for_slot(&self) {
+        self.queued.iter().for_each(|entry| entry.ticket.wait_for_slot(entry.store.clock.monotonic()));
+    }
+
+    /// Returns whether this is a job that this worker leaves to others.
+    pub(crate) fn is_declined(&self) -> bool {
+        self.queued.as_ref().is_some_and(|entry| entry.ticket.is_declined())
+    }
+
     /// Returns `true` on the first call only, so that `Observe` counts a delivery once however often it is retried.
     pub(super) fn mark_observed(&self) -> bool {
         !self.observed.swap(true, Ordering::Relaxed)

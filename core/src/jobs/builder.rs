@@ -1,6 +1,8 @@
 //! [`JobsBuilder`], which configures and validates a job queue.
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use super::{Jobs, Shared};
 use crate::clock::{Clock, SystemClock};
@@ -8,7 +10,7 @@ use crate::error::{InvalidSetting, within};
 use crate::message::delivery::Position;
 use crate::message::id::{MAX_LEN, Scope};
 use crate::mode::ModeSwitch;
-use crate::outbox::{Bound, FillLevel, Outbox, OutboxMonitor};
+use crate::outbox::{Bound, FillLevel, MAX_DELAY, Outbox, OutboxMonitor};
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::TrackedStore;
@@ -37,6 +39,7 @@ pub struct JobsBuilder {
     name: String,
     bound: Bound,
     has_reserve: bool,
+    cancelled_retention: Option<Duration>,
     is_shared_across_origins: bool,
     tracks_origins: bool,
     clock: Arc<dyn Clock>,
@@ -52,6 +55,7 @@ impl Jobs {
             name: name.into(),
             bound: Bound::default(),
             has_reserve: false,
+            cancelled_retention: None,
             is_shared_across_origins: false,
             tracks_origins: true,
             clock: Arc::new(SystemClock),
@@ -84,6 +88,13 @@ impl JobsBuilder {
         self
     }
 
+    /// Sets how long the ID of a job stays in use after [`Jobs::cancel`] has removed the job, from 1 s to ten years. The
+    /// default is the retention of the first worker that is built from these `Jobs`, or 24 hours if there is none.
+    pub const fn cancelled_retention(mut self, retention: Duration) -> Self {
+        self.cancelled_retention = Some(retention);
+        self
+    }
+
     /// Declares that an ID means the same operation here and in every other queue or worker that uses
     /// [its scope](Jobs::in_scope): see [`Identify::shared_across_origins`](crate::Identify::shared_across_origins).
     pub const fn shared_across_origins(mut self) -> Self {
@@ -110,11 +121,23 @@ impl JobsBuilder {
     /// # Errors
     /// When the store has no queue, or the name or limit is invalid.
     pub fn build(self) -> Result<Jobs, InvalidSetting> {
-        let Self { store, prefix, name, bound, has_reserve, clock, is_shared_across_origins, tracks_origins } =
-            self;
+        let Self {
+            store,
+            prefix,
+            name,
+            bound,
+            has_reserve,
+            clock,
+            is_shared_across_origins,
+            tracks_origins,
+            cancelled_retention,
+        } = self;
         crate::store::require_queue(&*store, "a job queue or accept mode")?;
         within("bound.messages", &bound.messages, 1..=u64::MAX)?;
         within("bound.bytes", &bound.bytes, 1..=u64::MAX)?;
+        if let Some(retention) = &cancelled_retention {
+            within("cancelled_retention", retention, Duration::from_secs(1)..=MAX_DELAY)?;
+        }
         let prefixed_scope = Scope::with_prefix(&prefix, &name).ok();
         let (scope, queue) = prefixed_scope
             .and_then(|scope| Some((scope.clone(), QueueName::new(scope.as_str()).ok()?)))
@@ -146,6 +169,16 @@ impl JobsBuilder {
         });
         let (local, fill_level) = (store, FillLevel::new(bound));
         let store = TimedStore::new(local.inner(), clock, QUEUE_TIMEOUT);
-        Ok(Jobs { shared: Arc::new(Shared { store, local, queue, monitor, fill_level, origins }), scope })
+        let shared = Shared {
+            store,
+            local,
+            queue,
+            monitor,
+            fill_level,
+            origins,
+            has_freed_capacity: AtomicBool::new(false),
+            cancelled_retention: cancelled_retention.map(OnceLock::from).unwrap_or_default(),
+        };
+        Ok(Jobs { shared: Arc::new(shared), scope })
     }
 }

@@ -15,7 +15,7 @@ use crate::message::id::DedupKey;
 use crate::message::origin::Origin;
 use crate::outbox::{Content, MAX_DELAY};
 use crate::queue_format::{JOB_ADDRESS, entry_id};
-use crate::store::queue::{Entry, QueueName};
+use crate::store::queue::{Entry, EntryId, QueueName};
 
 /// The maximum size of a job in bytes, including its headers.
 pub const MAX_JOB: usize = 32 << 20;
@@ -37,7 +37,7 @@ pub const MAX_JOB: usize = 32 << 20;
 #[must_use]
 pub struct Job {
     pub(super) id: String,
-    payload: Option<Bytes>,
+    payload: Payload,
     headers: Vec<(String, Bytes)>,
     start: Start,
     /// Overrides the default fingerprint, which is that of the payload. `Some(None)` disables the comparison.
@@ -56,7 +56,7 @@ impl Job {
     /// Creates a job. `id` identifies the work, and has 1 to 255 bytes without control characters. Jobs with the same
     /// ID are duplicates.
     pub fn new(id: impl Into<String>, payload: impl Into<Bytes>) -> Self {
-        let (id, payload) = (id.into(), Some(payload.into()));
+        let (id, payload) = (id.into(), Payload { bytes: Some(payload.into()), is_json: false });
         Self {
             id,
             payload,
@@ -67,12 +67,17 @@ impl Job {
         }
     }
 
-    /// Creates a job whose payload is `value` as JSON.
+    /// Creates a job whose payload is `value` as JSON. Duplicates are compared as
+    /// [canonical JSON](Fingerprint::canonical_json), so the order of a map's keys does not matter. The order of an
+    /// array does, so use a `BTreeSet` rather than a `HashSet`.
     ///
     /// # Errors
     /// When `value` can't be serialized.
     pub fn json<T: Serialize + ?Sized>(id: impl Into<String>, value: &T) -> Result<Self, JobError> {
-        Ok(Self::new(id, serde_json::to_vec(value).map_err(|error| JobError::Json(error.classify()))?))
+        let mut job =
+            Self::new(id, serde_json::to_vec(value).map_err(|error| JobError::Json(error.classify()))?);
+        job.payload.is_json = true;
+        Ok(job)
     }
 
     /// Creates a job with the payload and headers of `delivery`.
@@ -81,7 +86,8 @@ impl Job {
         let headers =
             headers.map(|(name, value)| (name.as_ref().to_owned(), value.clone().unwrap_or_default()));
         let origin = delivery.origin().cloned();
-        Self { payload: delivery.payload().cloned(), headers: headers.collect(), origin, ..Self::new(id, "") }
+        let payload = Payload { bytes: delivery.payload().cloned(), is_json: false };
+        Self { payload, headers: headers.collect(), origin, ..Self::new(id, "") }
     }
 
     /// Adds a header, which the handler finds in its [delivery](crate::Context::delivery).
@@ -110,7 +116,12 @@ impl Job {
     }
 
     pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
-        self.fingerprint.unwrap_or_else(|| Some(Fingerprint::raw(self.payload.as_deref())))
+        self.fingerprint.unwrap_or_else(|| Some(self.payload.fingerprint(self.payload.is_json)))
+    }
+
+    /// Returns the payload, unless the caller has chosen the fingerprint.
+    pub(super) fn compared_payload(&self) -> Option<Payload> {
+        self.fingerprint.is_none().then(|| self.payload.clone())
     }
 
     pub(super) fn delay(&self, clock: &dyn Clock) -> Result<Duration, JobError> {
@@ -121,7 +132,7 @@ impl Job {
                 since_1970.saturating_sub(Duration::from_micros(clock.wall().as_micros()))
             }
         };
-        if delay > MAX_DELAY { Err(JobError::Invalid("its delay exceeds ten years")) } else { Ok(delay) }
+        check_delay(delay)
     }
 
     pub(super) fn content(self, key: &DedupKey) -> Content {
@@ -132,7 +143,7 @@ impl Job {
             address: Some(JOB_ADDRESS.to_owned()),
             key: key_and_fingerprint,
             headers,
-            payload: self.payload,
+            payload: self.payload.bytes,
             ..Content::default()
         }
     }
@@ -140,7 +151,36 @@ impl Job {
 
 impl fmt::Debug for Job {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Job({:?}, {} bytes)", self.id, self.payload.as_ref().map_or(0, Bytes::len))
+        write!(f, "Job({:?}, {} bytes)", self.id, self.payload.bytes.as_ref().map_or(0, Bytes::len))
+    }
+}
+
+pub(super) fn check_delay(delay: Duration) -> Result<Duration, JobError> {
+    if delay > MAX_DELAY { Err(JobError::Invalid("its delay exceeds ten years")) } else { Ok(delay) }
+}
+
+pub(super) fn order(id: EntryId) -> u64 {
+    xxh3_64(id.as_bytes())
+}
+
+/// A payload, and the default rule by which duplicates are compared with it.
+#[derive(Clone)]
+pub(super) struct Payload {
+    bytes: Option<Bytes>,
+    is_json: bool,
+}
+
+impl Payload {
+    fn fingerprint(&self, as_json: bool) -> Fingerprint {
+        let bytes = self.bytes.as_deref();
+        if as_json { Fingerprint::canonical_json(bytes, &[]) } else { Fingerprint::raw(bytes) }
+    }
+
+    /// Returns whether `stored` was made by the other rule, from different content. A store does not compare such
+    /// fingerprints, and earlier versions hashed the bytes of JSON jobs too.
+    pub(super) fn conflicts_by_other_rule(&self, stored: &Fingerprint) -> bool {
+        let is_raw = stored.version() == Fingerprint::raw(None).version();
+        is_raw == self.is_json && stored.conflicts_with(&self.fingerprint(!self.is_json))
     }
 }
 
@@ -152,7 +192,7 @@ pub(super) fn entry(
 ) -> Result<Entry, JobError> {
     let body = content.encode().filter(|body| body.len() <= MAX_JOB);
     let (id, body) = (entry_id(key), body.ok_or(JobError::Invalid("it is larger than 32 MiB"))?);
-    Ok(Entry { queue: queue.clone(), id, order: xxh3_64(id.as_bytes()), delay, body })
+    Ok(Entry { queue: queue.clone(), id, order: order(id), delay, body })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Reading a job's [`Status`], waiting for it to end, and cancelling it.
+//! Reading a job's [`Status`], and waiting for the job to end.
 
 use std::fmt;
 use std::time::Duration;
@@ -87,16 +87,6 @@ impl Jobs {
         Ok(self.status_from_note(&self.key(id)?, NoteRequest::Read).await?)
     }
 
-    /// Requests the cancellation of a job, and returns its status. A job that has not started never runs, and ends as
-    /// cancelled when it becomes due. A running handler is [notified](crate::Context::cancel_requested) and decides
-    /// for itself.
-    ///
-    /// # Errors
-    /// See [`status`](Self::status).
-    pub async fn cancel(&self, id: &str) -> Result<Option<Status>, JobError> {
-        Ok(self.status_from_note(&self.key(id)?, NoteRequest::Cancel).await?)
-    }
-
     /// Waits for at most `max` until the job has ended, and returns its status.
     ///
     /// # Errors
@@ -134,7 +124,7 @@ impl Jobs {
 
     /// Applies `request` to the job's note, which holds its progress and any cancellation request, and returns the
     /// status. A job that has ended has no note, so its record is read instead.
-    async fn status_from_note(
+    pub(super) async fn status_from_note(
         &self,
         key: &DedupKey,
         request: NoteRequest,

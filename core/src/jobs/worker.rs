@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 use super::Jobs;
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
+use crate::handler::{BatchHandler, Handler};
 use crate::message::delivery::Delivery;
 use crate::mode::Mode;
 use crate::settings::Settings;
@@ -31,7 +32,7 @@ pub enum JobLetters {
 }
 
 /// Runs the jobs of a queue. On an embedded store, it runs in the process that has the store open. On a shared store,
-/// any number of workers in any process share the jobs.
+/// any number of workers in any process share the jobs: whichever has a free slot takes the next due job.
 ///
 /// A job that another process enqueued starts up to 250 ms later than a local job.
 ///
@@ -54,8 +55,8 @@ pub enum JobLetters {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let (store, shutdown) = (MemoryStore::default(), CancellationToken::new());
 /// # shutdown.cancel();
-/// let jobs = Jobs::builder(store.clone(), "emails").build()?;
-/// jobs.worker().build(store, send_email)?.run(shutdown).await?;
+/// let jobs = Jobs::builder(store, "emails").build()?;
+/// jobs.worker().handle(send_email)?.run(shutdown).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -69,9 +70,29 @@ pub struct JobWorker {
 }
 
 impl Jobs {
-    /// Returns a builder for the worker that runs these jobs. Build it with the store that holds the queue.
+    /// Returns a builder for the worker that runs these jobs. Finish it with [`handle`](JobWorkerBuilder::handle).
     pub fn worker(&self) -> JobWorkerBuilder {
         WorkerBuilder::new(self.clone(), WorkerConfig::default())
+    }
+}
+
+impl JobWorkerBuilder {
+    /// Like [`build`](Self::build), with the store that holds the queue. See [`JobWorker`] for an example.
+    ///
+    /// # Errors
+    /// The same as for [`build`](Self::build).
+    pub fn handle(self, handler: impl Handler) -> Result<JobWorker, InvalidSetting> {
+        let store = self.adapter().shared.local.inner();
+        self.build(store, handler)
+    }
+
+    /// Like [`build_batch`](Self::build_batch), with the store that holds the queue.
+    ///
+    /// # Errors
+    /// The same as for [`build`](Self::build).
+    pub fn handle_batches(self, handler: impl BatchHandler) -> Result<JobWorker, InvalidSetting> {
+        let store = self.adapter().shared.local.inner();
+        self.build_batch(store, handler)
     }
 }
 
@@ -110,6 +131,7 @@ impl Adapter for Jobs {
                 "must be the store that holds the job queue: pass a clone of it",
             ));
         }
+        self.shared.cancelled_retention.get_or_init(|| chosen.policy.rules().retention);
         Ok(JobWorker { worker, jobs: self, prepare: std::convert::identity, ended: CancellationToken::new() })
     }
 }

@@ -31,6 +31,7 @@ pub struct Message {
     pub(super) name: Option<Cow<'static, str>>,
     pub(super) delay: Duration,
     pub(super) content: Content,
+    is_ordered_per_address: bool,
 }
 
 /// The content that a destination receives. It is stored as [`VERSION`] followed by its postcard encoding.
@@ -54,11 +55,17 @@ impl Message {
     /// Creates an empty message to a destination that the [`Outbox`](super::Outbox) declares.
     pub fn to(destination: impl Into<Cow<'static, str>>) -> Self {
         let content = Content { payload: Some(Bytes::new()), ..Content::default() };
-        Self { destination: destination.into(), name: None, delay: Duration::ZERO, content }
+        Self {
+            destination: destination.into(),
+            name: None,
+            delay: Duration::ZERO,
+            content,
+            is_ordered_per_address: false,
+        }
     }
 
     pub(crate) fn from_content(destination: String, content: Content, delay: Duration) -> Self {
-        Self { destination: destination.into(), name: None, delay, content }
+        Self { destination: destination.into(), name: None, delay, content, is_ordered_per_address: false }
     }
 
     /// Names the message within its operation. The message ID is derived from the name, or for an unnamed message
@@ -73,7 +80,35 @@ impl Message {
     #[doc(alias = "ordering_key")]
     pub fn in_order_of(mut self, key: impl AsRef<[u8]>) -> Self {
         self.content.ordering_key = Some(Bytes::copy_from_slice(key.as_ref()));
+        self.is_ordered_per_address = false;
         self
+    }
+
+    /// Sets an ordering key that applies separately to each [address](Message::address). Use it for webhooks, so that
+    /// one customer's outage does not block the same events for another customer.
+    ///
+    /// There is no order between these messages and those that were sent with [`in_order_of`](Message::in_order_of).
+    ///
+    /// ```
+    /// # use einmal::outbox::Message;
+    /// let paid = Message::to("customers").address("endpoint-17").in_order_per_address("order-1041");
+    /// ```
+    #[doc(alias = "in_order_per_endpoint")]
+    pub fn in_order_per_address(self, key: impl AsRef<[u8]>) -> Self {
+        Self { is_ordered_per_address: true, ..self.in_order_of(key) }
+    }
+
+    /// Makes the address part of the ordering key, if the order is per address. The result is stored and compared
+    /// between processes, so its format must never change.
+    pub(super) fn resolve_ordering_key(&mut self) {
+        if self.is_ordered_per_address
+            && let Content { ordering_key: Some(ordering_key), address: Some(address), key, .. } =
+                &mut self.content
+        {
+            key.get_or_insert_with(|| ordering_key.clone());
+            *ordering_key =
+                [format!("{}:{address}:", address.len()).as_bytes(), ordering_key].concat().into();
+        }
     }
 
     /// Sets the payload to `value` as JSON, and the content type to `application/json` unless one is set.
@@ -208,6 +243,14 @@ impl Content {
         let mut bytes = vec![VERSION; 1 + postcard::experimental::serialized_size(self).ok()?];
         postcard::to_slice(self, bytes.get_mut(1..)?).ok()?;
         Some(bytes.into())
+    }
+
+    /// Reads only the address, without copying the payload.
+    pub(crate) fn decode_address(body: &[u8]) -> Option<&[u8]> {
+        type Field<'a> = Option<&'a [u8]>;
+        let (_ordering_key, _key, _partition, address): (Field<'_>, Field<'_>, Option<i32>, Field<'_>) =
+            postcard::from_bytes(body.strip_prefix(&[VERSION])?).ok()?;
+        address
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {

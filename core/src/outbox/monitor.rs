@@ -206,6 +206,11 @@ impl OutboxMonitor {
         self.refresh().await
     }
 
+    /// Makes the next check read the counts from the store.
+    pub(crate) fn expire_counts(&self) {
+        *self.last_refresh() = None;
+    }
+
     async fn refresh(&self) -> Result<(), StoreError> {
         if self.is_stale() {
             let _guard = self.refresh_lock.lock().await;

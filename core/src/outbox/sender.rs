@@ -118,6 +118,7 @@ impl Sender {
             declared: outbox.queues().map(ToString::to_string).collect(),
         })?;
         self.add_trace(outbox, &mut message);
+        message.resolve_ordering_key();
         let Message { name, delay, content, .. } = message;
         content.check().map_err(SendError::Invalid)?;
         if delay > MAX_DELAY {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tracing::field::{Empty, display};
 use tracing::{Instrument, error_span};
 
-use super::window::WindowEntry;
+use super::chain::WindowEntry;
 use super::{ErrorClass, Outgoing, RelayContext, Target, Undelivered};
 use crate::clock::{Clock, jittered, timeout};
 use crate::store::queue::{History, Taken, Verdict};
@@ -15,13 +15,17 @@ use crate::unwind::{Caught, caught, drop_caught, panic_text};
 pub(super) async fn deliver(
     context: &RelayContext,
     target: &Target,
-    taken: &Taken,
+    entry: &WindowEntry,
+    now: Duration,
 ) -> Result<(), Undelivered> {
+    let taken = &entry.taken;
     let Some(message) = Outgoing::decode(taken.id, &taken.body) else {
         return Err(Undelivered::rejected(
             "the message was stored by a newer version of Einmal: upgrade the relay, then resend the message",
         ));
     };
+    let message =
+        Outgoing { age: Some(entry.age(now)), is_limited_per_address: entry.address.is_some(), ..message };
     let span = error_span!(
         "einmal.deliver",
         destination = target.queue.as_str(),

@@ -23,6 +23,30 @@ pub trait Destination: Send + Sync + 'static {
         DeliveryPolicy::default()
     }
 
+    /// Returns the maximum number of concurrent deliveries to one [address](Outgoing::address), if the addresses are
+    /// independent receivers, such as customers' endpoints. It is called once, when the relay is built. A destination
+    /// that wraps another should forward it.
+    ///
+    /// The relay then starts each address with one delivery, and raises its concurrency while it confirms messages.
+    /// [`Undelivered::postponed`] lowers the concurrency, and [`Undelivered::retry_after`] pauses the address. A
+    /// message that waits for its address occupies no delivery slot.
+    ///
+    /// ```
+    /// # use einmal::relay::{Destination, Outgoing, Undelivered};
+    /// struct Tenants;
+    ///
+    /// #[async_trait::async_trait]
+    /// impl Destination for Tenants {
+    ///     fn max_per_address(&self) -> Option<usize> {
+    ///         Some(16)
+    ///     }
+    ///     # async fn deliver(&self, _: &Outgoing) -> Result<(), Undelivered> { Ok(()) }
+    /// }
+    /// ```
+    fn max_per_address(&self) -> Option<usize> {
+        None
+    }
+
     /// Delivers one message together with its [ID](Outgoing::id). `Ok` means that the receiver has durably accepted
     /// it.
     ///
@@ -39,6 +63,10 @@ pub trait Destination: Send + Sync + 'static {
 impl<D: Destination + ?Sized> Destination for Arc<D> {
     fn policy(&self) -> DeliveryPolicy {
         (**self).policy()
+    }
+
+    fn max_per_address(&self) -> Option<usize> {
+        (**self).max_per_address()
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
@@ -205,6 +233,8 @@ impl Undelivered {
 pub struct Outgoing {
     pub(super) id: EntryId,
     pub(super) content: Content,
+    pub(super) age: Option<Duration>,
+    pub(super) is_limited_per_address: bool,
 }
 
 impl Outgoing {
@@ -214,7 +244,7 @@ impl Outgoing {
     /// Decodes the message in a queue entry's `body`. Returns `None` if this version of Einmal cannot read it.
     #[must_use]
     pub fn decode(id: EntryId, body: &[u8]) -> Option<Self> {
-        Some(Self { id, content: Content::decode(body)? })
+        Some(Self { id, content: Content::decode(body)?, age: None, is_limited_per_address: false })
     }
 
     /// Decodes the message of a listed dead letter or waiting entry, like [`decode`](Self::decode).
@@ -227,6 +257,20 @@ impl Outgoing {
     #[must_use]
     pub const fn id(&self) -> EntryId {
         self.id
+    }
+
+    /// Returns how long the message had been due when this delivery started. A redrive resets the age. It is `None`
+    /// unless a relay is delivering the message.
+    #[must_use]
+    pub const fn age(&self) -> Option<Duration> {
+        self.age
+    }
+
+    /// Returns whether a relay applies [`Destination::max_per_address`] to this delivery. It does not if the
+    /// destination is called directly, or through a wrapper that does not forward that method.
+    #[must_use]
+    pub const fn is_limited_per_address(&self) -> bool {
+        self.is_limited_per_address
     }
 
     /// Returns the payload, or `None` for a tombstone.

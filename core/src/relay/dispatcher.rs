@@ -11,9 +11,10 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::chain::WindowEntry;
 use super::pause::Pause;
 use super::watchdog::Watchdog;
-use super::window::{StoreBatch, Window, WindowEntry};
+use super::window::{StoreBatch, Window};
 use super::{
     ErrorClass, LEASE_RENEWAL_INTERVAL, LeaseUpdate, RelayContext, SHUTDOWN_CALL_TIMEOUT, STORE_CALL_TIMEOUT,
     Target, Undelivered, attempt,
@@ -21,6 +22,7 @@ use super::{
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
+use crate::scheduler::Standing;
 use crate::store::queue::{
     EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
 };
@@ -29,8 +31,13 @@ use crate::store::queue::{
 const MIN_CALL_INTERVAL: Duration = Duration::from_millis(5);
 /// The delay before the next store call after a call has failed.
 const ERROR_BACKOFF: Duration = Duration::from_millis(250);
+/// The window is congested if an entry stays in it for this time plus that of [`CONGESTED_AFTER_CALLS`] store calls.
+/// If the store is the bottleneck, reading further ahead helps nobody.
+const CONGESTED_AFTER: Duration = Duration::from_millis(200);
+const CONGESTED_AFTER_CALLS: u32 = 10;
 
 struct DeliveryResult {
+    standing: Standing,
     entry: WindowEntry,
     started_at: Duration,
     result: Result<(), Undelivered>,
@@ -58,6 +65,9 @@ struct Dispatcher<'a> {
     last_outage_error: Option<String>,
     /// The store call that is in flight.
     call: Option<BoxFuture<'a, CallResult>>,
+    call_started_at: Duration,
+    /// How long the latest call that returned entries took.
+    read_time: Duration,
     no_call_before: Duration,
     /// When to poll for entries next.
     poll_at: Option<Duration>,
@@ -82,13 +92,15 @@ pub(super) async fn run(
         holder,
         leases: Default::default(),
         is_standby: false,
-        window: Window::new(target.policy.at_once),
+        window: Window::new(&target.policy, target.max_per_address),
         in_flight: FuturesUnordered::new(),
         pause: Pause::new(&target.queue, &context.health, clock),
         watchdog: Watchdog::new(&target.queue, &context.health, clock.monotonic()),
         last_confirmed: None,
         last_outage_error: None,
         call: None,
+        call_started_at: Duration::ZERO,
+        read_time: Duration::ZERO,
         no_call_before: Duration::ZERO,
         poll_at: None,
         poll_interval: MIN_CALL_INTERVAL,
@@ -96,7 +108,9 @@ pub(super) async fn run(
     while !shutdown.is_cancelled() {
         let now = clock.monotonic();
         dispatcher.start_deliveries(now);
-        let wake_at = dispatcher.start_call(now).into_iter().chain(dispatcher.next_probe_at()).min();
+        let resume_at = dispatcher.window.slots.addresses.next_resume_at();
+        let wake_at =
+            [dispatcher.start_call(now), dispatcher.next_probe_at(), resume_at].into_iter().flatten().min();
         let is_poll_due = dispatcher.poll_at.is_some_and(|at| at <= now);
         tokio::select! {
             biased;
@@ -136,7 +150,12 @@ impl<'a> Dispatcher<'a> {
         if assignment.due || assignment.leases.iter().any(|lease| lease.surplus) {
             self.poll_at = Some(now);
         }
-        if !self.window.has_ready() && self.in_flight.is_empty() {
+        if waiting == 0 {
+            self.watchdog.clear_failures();
+        }
+        // The heads of a paused address would otherwise outlive `max_age`.
+        self.expire_ready_heads(now);
+        if !self.window.slots.has_ready() && self.in_flight.is_empty() {
             self.pause.end_if_overdue(now);
         }
         if !assignment.due || !self.in_flight.is_empty() || self.pause.until().is_some() {
@@ -159,40 +178,52 @@ impl<'a> Dispatcher<'a> {
 
     /// Returns when to probe a paused destination, if an entry is ready and no delivery is in flight.
     fn next_probe_at(&self) -> Option<Duration> {
-        self.pause.until().filter(|_| self.window.has_ready() && self.in_flight.is_empty())
+        self.pause.until().filter(|_| self.window.slots.has_ready() && self.in_flight.is_empty())
     }
 
     fn start_deliveries(&mut self, now: Duration) {
         let (context, target) = (self.context, self.target);
-        let is_too_old = |entry: &WindowEntry| entry.age(now) >= target.policy.max_age;
+        if self.window.slots.addresses.advance(now) {
+            self.poll_at = Some(now);
+        }
         let mut max_in_flight = target.policy.at_once;
         if let Some(until) = self.pause.until() {
-            self.window.extract_ready_heads(is_too_old).into_iter().for_each(|entry| self.expire(&entry));
+            self.expire_ready_heads(now);
             self.window.choose_probe();
             // While paused, allow a single probe once it is due.
             max_in_flight = usize::from(until <= now);
         }
         while self.in_flight.len() < max_in_flight
-            && let Some(entry) = self.window.next_ready_head()
+            && let Some((entry, standing)) = self.window.next_ready_head()
         {
             if !self.usable_shards(now).any(|shard| shard == entry.taken.place.shard) {
                 self.window.finish_head(entry.taken.place, None);
-            } else if is_too_old(&entry) {
+            } else if entry.age(now) >= target.policy.max_age {
                 self.expire(&entry);
             } else {
+                self.window.slots.take(&entry, standing);
                 self.in_flight.push(Box::pin(async move {
-                    let result = attempt::deliver(context, target, &entry.taken).await;
-                    DeliveryResult { entry, started_at: now, result }
+                    let result = attempt::deliver(context, target, &entry, now).await;
+                    DeliveryResult { standing, entry, started_at: now, result }
                 }));
             }
         }
     }
 
+    fn expire_ready_heads(&mut self, now: Duration) {
+        for entry in self.window.extract_ready_heads(|entry| entry.age(now) >= self.target.policy.max_age) {
+            self.expire(&entry);
+        }
+    }
+
     /// Dead-letters an entry that has reached the delivery policy's `max_age`.
-    fn expire(&mut self, WindowEntry { taken, .. }: &WindowEntry) {
+    fn expire(&mut self, entry: &WindowEntry) {
+        let taken = &entry.taken;
         let outage_error = self.last_outage_error.clone().filter(|_| self.pause.until().is_some());
         let history = History {
-            last_error: outage_error.or_else(|| taken.history.last_error.clone()),
+            last_error: outage_error
+                .or_else(|| taken.history.last_error.clone())
+                .or_else(|| self.window.slots.addresses.last_error(entry)),
             ..taken.history.clone()
         };
         self.watchdog.record_finished(taken.id);
@@ -200,10 +231,13 @@ impl<'a> Dispatcher<'a> {
             .finish_head(taken.place, Some(attempt::dead_letter(self.target, taken, "too_old", history)));
     }
 
-    fn on_delivery_result(&mut self, DeliveryResult { entry, started_at, result }: DeliveryResult) {
+    fn on_delivery_result(&mut self, DeliveryResult { standing, entry, started_at, result }: DeliveryResult) {
         let (now, place) = (self.context.clock.monotonic(), entry.taken.place);
         self.watchdog.record_progress(now);
+        self.window.slots.release(&entry, standing);
+        self.window.record_delivery(&entry, result.as_ref().err(), started_at, now);
         let Err(undelivered) = result else {
+            self.watchdog.clear_failures();
             self.watchdog.record_finished(entry.taken.id);
             self.target.counters.record_confirmed(entry.age(now));
             self.last_confirmed = Some(now);
@@ -224,10 +258,17 @@ impl<'a> Dispatcher<'a> {
                 return self.window.requeue(place, now);
             }
         }
+        let is_attempt = undelivered.error_class == ErrorClass::Failed;
         let verdict = attempt::decide_verdict(self.target, &entry, undelivered, &*self.context.clock);
         match &verdict {
             Verdict::Wait { delay, history } => {
-                self.watchdog.record_deferral(entry.taken.id, history, now + *delay)
+                let (retry_at, mut failed_probes) = (now + *delay, 0);
+                if !is_attempt {
+                    failed_probes = self.window.slots.addresses.record_postponed(&entry, history, retry_at);
+                } else if entry.address.is_none() {
+                    self.watchdog.record_failure(history, retry_at);
+                }
+                self.watchdog.record_deferral(entry.taken.id, history, failed_probes, retry_at);
             }
             _ => self.watchdog.record_finished(entry.taken.id),
         }
@@ -261,7 +302,12 @@ impl<'a> Dispatcher<'a> {
         for entry in self.window.extract_ready_heads(|entry| !shards.contains(&entry.taken.place.shard)) {
             self.window.finish_head(entry.taken.place, None);
         }
-        let StoreBatch { verdicts, skip, limit, bytes } = self.window.next_batch();
+        let max_wait = match self.pause.until() {
+            // No other entry could start either.
+            Some(_) => Duration::MAX,
+            None => CONGESTED_AFTER + CONGESTED_AFTER_CALLS * self.read_time,
+        };
+        let StoreBatch { verdicts, skip, limit, bytes } = self.window.next_batch(&shards, max_wait, now);
         let is_releasable =
             |lease: &mut ShardLease| lease.surplus && !self.window.has_entries_in(lease.shard);
         let surplus: Vec<_> =
@@ -274,7 +320,7 @@ impl<'a> Dispatcher<'a> {
             limit,
             bytes,
         });
-        self.poll_at = None;
+        (self.poll_at, self.call_started_at) = (None, now);
         self.call = Some(Box::pin(async move {
             if let Err(error) = store_verdicts(context, queue, verdicts.clone(), STORE_CALL_TIMEOUT).await {
                 return Err((error, verdicts));
@@ -297,15 +343,17 @@ impl<'a> Dispatcher<'a> {
             self.window.restore_verdicts(verdicts);
             error
         });
-        (self.call, self.no_call_before) = (None, now + MIN_CALL_INTERVAL);
+        // After a costly call, leave the store to its other users for about as long.
+        let rest = if self.window.is_costly_to_read { self.read_time } else { Duration::ZERO };
+        (self.call, self.no_call_before) = (None, now + rest.clamp(MIN_CALL_INTERVAL, CONGESTED_AFTER));
         let poll_at = match self.context.track_health(issue_name, result)? {
             // The call failed with an error that is not fatal.
             None => {
                 self.no_call_before = now + ERROR_BACKOFF;
                 Some(now)
             }
-            // The call succeeded, but did not read the queue.
-            Some(None) => None,
+            // The call succeeded, but did not read the queue. A full window may become congested before a delivery ends.
+            Some(None) => (!self.in_flight.is_empty()).then(|| now + CONGESTED_AFTER),
             Some(Some(TakenBatch { entries, more })) => {
                 self.watchdog.record_progress(now);
                 self.poll_interval = if more || !entries.is_empty() {
@@ -313,6 +361,9 @@ impl<'a> Dispatcher<'a> {
                 } else {
                     (2 * self.poll_interval).min(LEASE_RENEWAL_INTERVAL)
                 };
+                if !entries.is_empty() {
+                    self.read_time = now.saturating_sub(self.call_started_at);
+                }
                 entries.into_iter().for_each(|taken| self.window.add(taken, now));
                 (self.poll_interval < LEASE_RENEWAL_INTERVAL).then(|| now + self.poll_interval)
             }
@@ -336,7 +387,7 @@ impl<'a> Dispatcher<'a> {
         let stored = store_verdicts(
             self.context,
             &self.target.queue,
-            self.window.next_batch().verdicts,
+            self.window.take_verdicts(),
             SHUTDOWN_CALL_TIMEOUT,
         )
         .await;

@@ -12,7 +12,7 @@ use crate::store::queue::QueueName;
 const PROBE_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(10) };
 /// The upper limit for a `retry_after` that the destination requests.
-const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Pause<'a> {
     queue: &'a QueueName,

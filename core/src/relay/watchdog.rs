@@ -1,5 +1,5 @@
-//! Stall detection for a relay. It raises a health issue if due messages are not delivered, or if messages are retried
-//! repeatedly without counting attempts.
+//! Stall detection for a relay. It raises a health issue if due messages are not delivered, if every delivery fails, or
+//! if messages are retried repeatedly without counting attempts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +10,8 @@ use crate::store::queue::{EntryId, History, QueueName};
 
 /// The number of deliveries that did not count as attempts after which a message is reported in a health issue.
 const MAX_UNCOUNTED_DELIVERIES: u32 = 3;
+/// The number of failed attempts in a row at which the destination is reported in a health issue.
+const MAX_FAILURES: u32 = 3;
 const MAX_TRACKED_MESSAGES: usize = 1024;
 
 /// Detects stalls for one destination. Dropping it clears its health issues.
@@ -20,11 +22,21 @@ pub(super) struct Watchdog<'a> {
     /// The messages that are postponed repeatedly. Each has its last error, and the time at which it is no longer
     /// reported because another relay has presumably taken it over.
     postponed_messages: BTreeMap<EntryId, (String, Duration)>,
+    failures: Option<Failures>,
+}
+
+/// The failed attempts since the destination last confirmed a message.
+#[derive(Default)]
+struct Failures {
+    count: u32,
+    last_error: String,
+    /// When all their retries are overdue, because another relay has presumably taken over.
+    reported_until: Duration,
 }
 
 impl<'a> Watchdog<'a> {
     pub(super) const fn new(queue: &'a QueueName, health: &'a HealthCell, now: Duration) -> Self {
-        Self { queue, health, last_progress: now, postponed_messages: BTreeMap::new() }
+        Self { queue, health, last_progress: now, postponed_messages: BTreeMap::new(), failures: None }
     }
 
     /// Records that the relay has read the queue, is delivering, is waiting as scheduled, or has nothing to do.
@@ -32,9 +44,28 @@ impl<'a> Watchdog<'a> {
         self.last_progress = now;
     }
 
-    /// Records that the message will be retried at `retry_at`.
-    pub(super) fn record_deferral(&mut self, id: EntryId, history: &History, retry_at: Duration) {
-        if history.postponed >= MAX_UNCOUNTED_DELIVERIES
+    /// Records a failed attempt that will be retried at `retry_at`.
+    pub(super) fn record_failure(&mut self, history: &History, retry_at: Duration) {
+        let failures = self.failures.get_or_insert_default();
+        failures.count = failures.count.saturating_add(1);
+        failures.last_error = history.last_error.clone().unwrap_or_default();
+        failures.reported_until = failures.reported_until.max(retry_at + STALL_AFTER);
+    }
+
+    /// Records that the destination has confirmed a message, or that no message is left.
+    pub(super) fn clear_failures(&mut self) {
+        self.failures = None;
+    }
+
+    /// Records that the message will be retried at `retry_at`. `failed_probes` are those of its address.
+    pub(super) fn record_deferral(
+        &mut self,
+        id: EntryId,
+        history: &History,
+        failed_probes: u32,
+        retry_at: Duration,
+    ) {
+        if history.postponed.max(failed_probes) >= MAX_UNCOUNTED_DELIVERIES
             && (self.postponed_messages.len() < MAX_TRACKED_MESSAGES
                 || self.postponed_messages.contains_key(&id))
         {
@@ -64,10 +95,19 @@ impl<'a> Watchdog<'a> {
             let count = self.postponed_messages.len();
             format!("{queue:?} keeps postponing messages ({count}), such as {id}, and they block their ordering keys: {error}")
         });
-        self.report(stall, retries);
+        self.failures.take_if(|failures| now >= failures.reported_until);
+        let failing =
+            self.failures.as_ref().filter(|failures| failures.count >= MAX_FAILURES).map(|failures| {
+                format!(
+                    "the last {} deliveries to {queue:?} have all failed: {}",
+                    failures.count, failures.last_error
+                )
+            });
+        self.report(stall, retries, failing);
     }
 
-    fn report(&self, stall: Option<String>, retries: Option<String>) {
+    fn report(&self, stall: Option<String>, retries: Option<String>, failing: Option<String>) {
+        self.health.set_degraded(&format!("failing {}", self.queue), failing);
         self.health.set_degraded(&format!("no progress {}", self.queue), stall);
         self.health.set_degraded(&format!("retries {}", self.queue), retries);
     }
@@ -75,6 +115,6 @@ impl<'a> Watchdog<'a> {
 
 impl Drop for Watchdog<'_> {
     fn drop(&mut self) {
-        self.report(None, None);
+        self.report(None, None, None);
     }
 }

@@ -1,127 +1,140 @@
-//! A dispatcher's buffer of queue entries, organized as one chain per ordering key. Only the head of a chain is ever
-//! in flight.
+//! A dispatcher's buffer of queue entries, organized as one [`Chain`] per ordering key.
+//!
+//! Backlogs may fill the window while it drains quickly, because reading past them costs the store as much as
+//! delivering them. Once it is congested, they are limited to half of the free capacity: the backlog of an address is
+//! [parked](super::parking), and that of an ordering key is [unloaded](super::chain).
 //!
 //! A chain whose head was not confirmed is marked as stopped, but is removed only when the next store call starts.
 //! The reason is that a call in flight skips the chain's entries, and can return later entries with the same ordering
 //! key. If the chain were already removed, those entries would start a new chain and be delivered out of order.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::chain::{Chain, WindowEntry};
+use super::ramp::SLOW_AFTER;
+use super::slots::Slots;
+use super::{DeliveryPolicy, Undelivered};
+use crate::outbox::Content;
+use crate::scheduler::{Amount, Scheduler, Standing};
 use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Taken, Verdict};
 
 /// The limit on the total size of the buffered message bodies.
 const MAX_BYTES: usize = 32 << 20;
-
-/// A queue entry, and the time at which it was read.
-#[derive(Clone)]
-pub(super) struct WindowEntry {
-    pub(super) taken: Taken,
-    taken_at: Duration,
-    /// When a delivery of this entry last found the destination unavailable.
-    pub(super) down_at: Option<Duration>,
-}
-
-impl WindowEntry {
-    pub(super) fn age(&self, now: Duration) -> Duration {
-        self.taken.age.saturating_add(now.saturating_sub(self.taken_at))
-    }
-}
-
-struct Chain {
-    entries: VecDeque<WindowEntry>,
-    is_stopped: bool,
-}
+/// With this many unloaded entries, the window reads no further ahead, because each store call has to skip them all.
+const MAX_UNLOADED: usize = 1024 * MAX_RUN;
 
 pub(super) struct Window {
-    /// The maximum number of buffered entries.
-    capacity: usize,
+    limit: Amount,
+    max_age: Duration,
+    max_per_address: Option<usize>,
     /// The chains, by the hash of their ordering key.
     chains: BTreeMap<u64, Chain>,
-    /// The chains whose heads are ready for delivery.
-    ready: VecDeque<u64>,
+    pub(super) slots: Slots,
     /// The verdicts (the results of deliveries) that the next store call writes.
     verdicts: Vec<(EntryLocation, Verdict)>,
     any_stopped: bool,
+    /// Whether the latest store call had to skip thousands of unloaded entries.
+    pub(super) is_costly_to_read: bool,
 }
 
 /// The verdicts that the next store call writes, and the limits for the entries that it reads.
 pub(super) struct StoreBatch {
     pub(super) verdicts: Vec<(EntryLocation, Verdict)>,
-    /// The sequence numbers of the entries that are already buffered.
+    /// The sequence numbers of the entries that the store must not return.
     pub(super) skip: Vec<u64>,
     pub(super) limit: usize,
     pub(super) bytes: usize,
 }
 
+#[derive(Default)]
+struct Usage {
+    heads: Amount,
+    tails: Amount,
+    unloaded: usize,
+}
+
 impl Window {
-    pub(super) fn new(concurrency: usize) -> Self {
-        let capacity = (2 * concurrency).max(1024);
+    pub(super) fn new(policy: &DeliveryPolicy, max_per_address: Option<usize>) -> Self {
         Self {
-            capacity,
+            limit: Amount { messages: (2 * policy.at_once).max(1024), bytes: MAX_BYTES },
+            max_age: policy.max_age,
+            max_per_address,
             chains: BTreeMap::new(),
-            ready: VecDeque::new(),
+            slots: Slots::new(Amount { messages: policy.at_once, bytes: MAX_BYTES }),
             verdicts: Vec::new(),
             any_stopped: false,
+            is_costly_to_read: false,
         }
     }
 
     pub(super) fn add(&mut self, taken: Taken, now: Duration) {
-        let (order, entry) = (taken.place.order, WindowEntry { taken, taken_at: now, down_at: None });
-        match self.chains.entry(order) {
-            Entry::Occupied(chain) => chain.into_mut().entries.push_back(entry),
-            Entry::Vacant(vacant) => {
-                vacant.insert(Chain { entries: VecDeque::from([entry]), is_stopped: false });
-                self.ready.push_back(order);
-            }
+        let address =
+            self.max_per_address.map(|_| xxh3_64(Content::decode_address(&taken.body).unwrap_or_default()));
+        let chain = self.chains.entry(taken.place.order).or_insert_with(|| Chain::new(taken.place.shard));
+        if chain.add(WindowEntry { taken, taken_at: now, down_at: None, address }) {
+            self.slots.push(chain);
         }
     }
 
-    pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
-    }
-
-    /// Returns the next ready head. The caller must hand it back with [`finish_head`](Self::finish_head) or
+    /// Returns the next head that may start. The caller must hand it back with [`finish_head`](Self::finish_head) or
     /// [`requeue`](Self::requeue).
-    pub(super) fn next_ready_head(&mut self) -> Option<WindowEntry> {
-        self.chains.get(&self.ready.pop_front()?)?.entries.front().cloned()
+    pub(super) fn next_ready_head(&mut self) -> Option<(WindowEntry, Standing)> {
+        let (head, standing) = self.slots.pop()?;
+        Some((self.chains.get(&head.order)?.loaded.front()?.clone(), standing))
     }
 
     /// Moves the best head for probing a paused destination to the front. That is the newest head that has never
     /// found the destination unavailable, or else the head that did so longest ago. This prevents a message that
     /// always fails from being the only probe.
     pub(super) fn choose_probe(&mut self) {
-        let down_at = |order: &u64| self.chains.get(order)?.entries.front()?.down_at;
-        let best = self
-            .ready
-            .iter()
-            .enumerate()
-            .rev()
-            .min_by_key(|(_, order)| down_at(order))
-            .map(|(index, _)| index);
-        self.ready.rotate_left(best.unwrap_or_default());
+        self.slots.prefer(|head| self.chains.get(&head.order)?.loaded.front()?.down_at);
     }
 
     /// Returns all ready heads that match `wanted`. The caller must hand each one back, as for
     /// [`next_ready_head`](Self::next_ready_head).
     pub(super) fn extract_ready_heads(&mut self, wanted: impl Fn(&WindowEntry) -> bool) -> Vec<WindowEntry> {
         let mut found = Vec::new();
-        self.ready.retain(|order| {
-            let head =
-                self.chains.get(order).and_then(|chain| chain.entries.front()).filter(|head| wanted(head));
-            found.extend(head.cloned());
-            head.is_none()
-        });
+        if self.heads().any(&wanted) {
+            self.slots.retain(|head| {
+                let head = self
+                    .chains
+                    .get(&head.order)
+                    .and_then(|chain| chain.loaded.front())
+                    .filter(|head| wanted(head));
+                found.extend(head.cloned());
+                head.is_none()
+            });
+        }
         found
+    }
+
+    /// Records what a delivery has shown about its ordering key and its address.
+    pub(super) fn record_delivery(
+        &mut self,
+        entry: &WindowEntry,
+        error: Option<&Undelivered>,
+        started_at: Duration,
+        now: Duration,
+    ) {
+        if let Some(chain) = self.chains.get_mut(&entry.taken.place.order) {
+            (chain.is_slow, chain.served_at) = (now.saturating_sub(started_at) > SLOW_AFTER, now);
+        }
+        if let Some((id, max)) = entry.address.zip(self.max_per_address) {
+            self.slots.addresses.record_end(id, error, max, started_at, now);
+        }
     }
 
     /// Makes a head ready again after its delivery found the destination unavailable.
     pub(super) fn requeue(&mut self, head: EntryLocation, now: Duration) {
-        if let Some(entry) = self.chains.get_mut(&head.order).and_then(|chain| chain.entries.front_mut()) {
+        let Some(chain) = self.chains.get_mut(&head.order) else { return };
+        if let Some(entry) = chain.loaded.front_mut() {
             entry.down_at = Some(now);
         }
-        self.ready.push_back(head.order);
+        self.slots.push(chain);
     }
 
     /// Records the verdict for a head. Only `Done` lets the chain continue, because any other verdict must be durable
@@ -130,11 +143,11 @@ impl Window {
         let Entry::Occupied(mut chain) = self.chains.entry(head.order) else { return };
         if verdict != Some(Verdict::Done) {
             (chain.get_mut().is_stopped, self.any_stopped) = (true, true);
-        } else if chain.get().entries.len() == 1 {
+        } else if chain.get().len() == 1 {
             chain.remove();
         } else {
-            chain.get_mut().entries.pop_front();
-            self.ready.push_back(head.order);
+            chain.get_mut().loaded.pop_front();
+            self.slots.push(chain.get());
         }
         self.verdicts.extend(verdict.map(|verdict| (head, verdict)));
     }
@@ -145,41 +158,94 @@ impl Window {
     }
 
     pub(super) fn has_entries_in(&self, shard: Shard) -> bool {
-        self.entries().any(|entry| entry.taken.place.shard == shard)
+        self.chains.values().flat_map(|chain| &chain.loaded).any(|entry| entry.taken.place.shard == shard)
     }
 
-    fn entries(&self) -> impl Iterator<Item = &WindowEntry> {
-        self.chains.values().flat_map(|chain| &chain.entries)
+    fn heads(&self) -> impl Iterator<Item = &WindowEntry> {
+        self.chains.values().filter_map(|chain| chain.loaded.front())
     }
 
-    fn bytes(&self) -> usize {
-        self.entries().map(|entry| entry.taken.body.len()).sum()
+    fn usage(&self) -> Usage {
+        self.chains.values().fold(Usage::default(), |sum, chain| Usage {
+            heads: sum.heads + chain.head_amount(),
+            tails: sum.tails + chain.tail_amount(),
+            unloaded: sum.unloaded + chain.len() - chain.loaded.len(),
+        })
     }
 
-    /// Prepares the next store call. No other call may be in flight, and the verdicts must be stored before new
-    /// entries are read.
-    pub(super) fn next_batch(&mut self) -> StoreBatch {
-        if std::mem::take(&mut self.any_stopped) {
-            self.chains.retain(|_, chain| !chain.is_stopped);
+    /// Prepares the next store call, which reads `shards`. No other call may be in flight, and the verdicts must be
+    /// stored before new entries are read. The window is congested if it is more than half full and has held an entry
+    /// for `max_wait`.
+    pub(super) fn next_batch(&mut self, shards: &[Shard], max_wait: Duration, now: Duration) -> StoreBatch {
+        self.any_stopped = false;
+        self.chains.retain(|_, chain| !chain.is_stopped && !chain.is_stale(shards, now));
+        let Usage { heads, tails, unloaded } = self.usage();
+        let is_crowded = !(heads + tails).fits_in(self.limit.divided_by(2));
+        let is_congested = unloaded > 0
+            || self.slots.addresses.has_parked()
+            || is_crowded && self.heads().any(|head| now.saturating_sub(head.taken_at) >= max_wait);
+        if is_congested {
+            self.share_among_addresses(heads, shards, now);
         }
-        // An ordering key with a backlog is delivered one entry at a time and would fill the window. Defer it with a
-        // delay of zero, so that the store returns at most `MAX_RUN` of its entries at a time.
-        if self.entries().count() > self.capacity / 2 {
-            for Chain { entries, .. } in
-                self.chains.values_mut().filter(|chain| chain.entries.len() > MAX_RUN)
-            {
-                entries.truncate(1);
-                let defer = |WindowEntry { taken, .. }: &WindowEntry| {
-                    (taken.place, Verdict::Wait { delay: Duration::ZERO, history: taken.history.clone() })
-                };
-                self.verdicts.extend(entries.front().map(defer));
-            }
+        if is_crowded || is_congested {
+            // The store returns at most `MAX_RUN` entries of a blocked key, and passes over the rest of its backlog.
+            let long = self.chains.values_mut().filter(|chain| chain.len() > MAX_RUN);
+            self.verdicts.extend(long.filter_map(Chain::block));
         }
-        let mut skip: Vec<_> = self.entries().map(|entry| entry.taken.place.number).collect();
+        let requested = if is_congested { self.share_among_keys(now) } else { 0 };
+        let mut skip: Vec<_> = self.chains.values().flat_map(Chain::numbers_to_skip).collect();
         skip.sort_unstable();
-        let (limit, bytes) =
-            (self.capacity.saturating_sub(skip.len()), MAX_BYTES.saturating_sub(self.bytes()));
-        StoreBatch { verdicts: std::mem::take(&mut self.verdicts), skip, limit, bytes }
+        let Usage { heads, tails, unloaded } = self.usage();
+        let Amount { messages, bytes } = self.limit - heads - tails;
+        self.is_costly_to_read = unloaded > MAX_UNLOADED / 8;
+        let limit = if unloaded < MAX_UNLOADED { messages } else { messages.min(requested) };
+        StoreBatch { verdicts: self.take_verdicts(), skip, limit, bytes }
+    }
+
+    /// Returns the capacity for backlogs if `needed` is in use for other entries.
+    fn budget(&self, needed: Amount) -> Amount {
+        let Amount { messages, bytes } = (self.limit - needed).divided_by(2);
+        let min = Scheduler::new(self.limit).reserve().divided_by(4);
+        Amount { messages: messages.max(min.messages), bytes: bytes.max(min.bytes) }
+    }
+
+    fn share_among_addresses(&mut self, heads: Amount, shards: &[Shard], now: Duration) {
+        let budget = self.budget(heads - self.slots.addresses.backlog());
+        for head in self.slots.addresses.rebalance(budget, shards, now, &mut self.verdicts) {
+            let entry = self.chains.remove(&head.order).and_then(|mut chain| chain.loaded.pop_front());
+            self.verdicts.extend(entry.map(|entry| self.slots.addresses.park(&entry, self.max_age, now)));
+        }
+    }
+
+    /// Unloads the tails that exceed their share, and requests the entries that fit. Returns the number of those.
+    fn share_among_keys(&mut self, now: Duration) -> usize {
+        let Usage { heads, tails, .. } = self.usage();
+        let (budget, mut scheduler) = (self.budget(heads), Scheduler::new(self.limit));
+        let mut backlogs: Vec<_> =
+            self.chains.values_mut().filter(|chain| chain.len() > 1 || chain.loaded.is_empty()).collect();
+        backlogs.sort_by_key(|chain| chain.served_at);
+        let share = budget.divided_by(backlogs.len());
+        for chain in &mut backlogs {
+            if !tails.fits_in(budget) {
+                chain.unload(share);
+            }
+            scheduler.take(chain.head_amount());
+        }
+        // Heads are loaded in turn. Small ones may overtake, but others must not, or the largest would never fit.
+        let (small, mut is_full) = (scheduler.reserve().divided_by(2 * backlogs.len()).bytes, false);
+        let mut may_load_head = |bytes| {
+            is_full |= !scheduler.may_take(Standing::Backlogged, bytes);
+            let may_load = !is_full || bytes <= small && scheduler.may_take(Standing::Backlogged, 0);
+            if may_load {
+                scheduler.take(Amount::of_one(bytes));
+            }
+            may_load
+        };
+        backlogs.into_iter().map(|chain| chain.request(share, now, &mut may_load_head)).sum()
+    }
+
+    pub(super) fn take_verdicts(&mut self) -> Vec<(EntryLocation, Verdict)> {
+        std::mem::take(&mut self.verdicts)
     }
 
     /// Restores verdicts that a failed store call may not have stored.

@@ -17,6 +17,7 @@
 //! behind it, while other keys continue.
 
 mod accept;
+mod amend;
 mod entry;
 mod inspect;
 pub(crate) mod ordered;
@@ -33,6 +34,7 @@ use crate::error::StoreError;
 
 pub use crate::claim::record::UNTIL_OUTCOME;
 pub use accept::{AcceptAnswer, AcceptRequest, MAX_NOTE, NoteRequest, Progress, accept};
+pub use amend::{AmendRequest, Amendment, amend};
 pub use entry::{Entry, EntryId, History, MAX_BYTES, QueueChanges, QueueName};
 pub use inspect::{Counts, ListKind, Listed, Page};
 pub use take::{
@@ -52,6 +54,10 @@ pub use self::{
 /// Each queue is divided into shards, similar to Kafka partitions. A consumer, called a *holder*, leases shards with
 /// [`hold`](Self::hold), reads their entries with [`take`](Self::take), and reports the result for each entry with
 /// [`finish`](Self::finish).
+///
+/// Jobs have no order, so their workers need no shards. If the store implements [`join_pool`](Self::join_pool),
+/// [`take_pooled`](Self::take_pooled) and [`finish_pooled`](Self::finish_pooled), they form a *pool* in which any
+/// worker takes the next due entry. Implement all three or none.
 ///
 /// # Contract
 ///
@@ -216,4 +222,72 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns an error if the store failed.
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError>;
+
+    /// Makes `worker` a member of the queue's pool for the duration `lease`, or renews its membership, which then has
+    /// at least three quarters of `lease` left. With a `lease` of zero, the worker leaves. This call must be cheap
+    /// enough to make every second.
+    ///
+    /// An entry that a worker has taken is *reserved* for it only while it is a member. Reservations merely spread
+    /// the work, because it is the claim that makes an entry run once. Neither they nor memberships need to be durable.
+    ///
+    /// Returns the statistics of the queue. A queue with a member counts as [held](Counts::is_held).
+    ///
+    /// Returns `None` if the worker must use shards instead. The default always does. A store with pools does so
+    /// while the queue has a live [holder](Self::hold) whose token is not that of a member, such as a worker of an
+    /// earlier version. The worker becomes a member nevertheless, and calls `hold` with the same token.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn join_pool(
+        &self,
+        worker: Token,
+        queue: &QueueName,
+        lease: Duration,
+    ) -> Result<Option<Counts>, StoreError> {
+        let _ = (worker, queue, lease);
+        Ok(None)
+    }
+
+    /// Works like [`take`](Self::take) on all shards, whoever holds them, so [`Take::shards`] is ignored. In addition:
+    ///
+    /// 1. It first ends the reservations of `worker` that are not in [`Take::skip`]. That is how entries are handed
+    ///    back, and a limit of zero does nothing else. Listing an entry in `skip` does not reserve it.
+    /// 2. It leaves out the entries that are reserved for other members.
+    /// 3. It reserves the returned entries for `worker`. Concurrent calls by members MUST NOT return the same entry.
+    ///
+    /// Ready entries are returned oldest first across all shards, even with a limit of one. Entries with the same
+    /// ordering key may go to different workers. The fencing tokens in the returned locations have no meaning.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch, StoreError> {
+        let _ = (worker, take);
+        Ok(TakenBatch::default())
+    }
+
+    /// Works like [`finish`](Self::finish) without checking fencing tokens, and ends the reservations of these
+    /// entries, whichever worker has them.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn finish_pooled(
+        &self,
+        queue: &QueueName,
+        verdicts: Vec<(EntryLocation, Verdict)>,
+    ) -> Result<(), StoreError> {
+        self.finish(queue, verdicts).await.map(drop)
+    }
+
+    /// Cancels or reschedules an accepted entry, whether it is delayed, ready or blocked, and even if it has been
+    /// taken. Decides with the function [`amend`], then changes the record and the entry in one atomic write.
+    ///
+    /// Returns `Some(false)`, and changes nothing, if that function refuses or the queue has no accepted entry with
+    /// this ID. Returns `None` if the store does not support this call, which is the default.
+    ///
+    /// # Errors
+    /// Returns an error if the store failed.
+    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>, StoreError> {
+        let _ = request;
+        Ok(None)
+    }
 }

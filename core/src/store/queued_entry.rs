@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::queue::{EntryId, EntryLocation, NoteRequest, QueueName};
+use super::taken_entries::Ticket;
 use super::timed::TimedStore;
 use crate::error::StoreError;
 
@@ -21,6 +22,7 @@ pub(crate) struct QueuedEntry {
     pub(crate) queue: QueueName,
     pub(crate) id: EntryId,
     pub(crate) place: EntryLocation,
+    pub(crate) ticket: Ticket,
     /// The retention of the outcome, which starts when the outcome is stored.
     pub(crate) retention: Duration,
     /// The monotonic time at which the entry was taken, and for how long it had been due by then.

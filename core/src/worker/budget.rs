@@ -25,6 +25,8 @@ pub(super) struct Budget {
 struct Usage {
     /// The deliveries in flight, each with its arrival time.
     deliveries: Slab<(Duration, Delivery)>,
+    /// How many of them are offloaded, and so use no capacity.
+    offloaded: usize,
     bytes: usize,
     /// The number of [`Hold`]s for each cause.
     holds: BTreeMap<BlockCause, usize>,
@@ -35,6 +37,10 @@ struct Usage {
 }
 
 impl Usage {
+    fn loaded_count(&self) -> usize {
+        self.deliveries.len().saturating_sub(self.offloaded)
+    }
+
     fn blocked_count(&self, cause: BlockCause) -> usize {
         self.holds.get(&cause).copied().unwrap_or_default()
     }
@@ -45,6 +51,8 @@ impl Usage {
 pub(super) enum BlockCause {
     /// It waits for a running duplicate or for its backoff.
     Waiting,
+    /// Like `Waiting`, but it is offloaded, and causes no backpressure.
+    WaitingOffloaded,
     /// The store is unavailable. The intake stops until it is back.
     Store,
     /// Its dead letter is not confirmed.
@@ -61,7 +69,7 @@ impl BlockCause {
     /// Returns the name of the corresponding health issue.
     const fn issue_name(self) -> Option<&'static str> {
         match self {
-            Self::Waiting => None,
+            Self::Waiting | Self::WaitingOffloaded => None,
             Self::Store => Some("store"),
             Self::DeadLetters => Some("dead letters"),
             Self::IdLookup => Some("look-ups of message ids"),
@@ -131,7 +139,7 @@ impl Budget {
         let is_open = used.blocked_count(BlockCause::Waiting) < self.limits.waiting
             && used.blocked_count(BlockCause::Store) == 0;
         let capacity = if is_open {
-            limit - Amount { messages: used.deliveries.len(), bytes: used.bytes }
+            limit - Amount { messages: used.loaded_count(), bytes: used.bytes }
         } else {
             Amount::default()
         };
@@ -167,8 +175,19 @@ impl Budget {
         deliveries.map(budget_index).collect()
     }
 
-    pub(super) fn free(&self, budget_index: usize) {
+    /// Replaces a delivery with its placeholder if it `is_offloaded`, and otherwise a placeholder with its delivery.
+    pub(super) fn replace(&self, budget_index: usize, delivery: &Delivery, is_offloaded: bool) {
         let mut used = self.lock();
+        let Some((_, registered)) = used.deliveries.get_mut(budget_index) else { return };
+        let replaced = std::mem::replace(registered, delivery.clone());
+        used.bytes = used.bytes.saturating_sub(replaced.size()) + delivery.size();
+        used.offloaded = used.offloaded.saturating_add_signed(if is_offloaded { 1 } else { -1 });
+        self.wake_intake(used);
+    }
+
+    pub(super) fn free(&self, budget_index: usize, is_offloaded: bool) {
+        let mut used = self.lock();
+        used.offloaded = used.offloaded.saturating_sub(usize::from(is_offloaded));
         let size = used.deliveries.try_remove(budget_index).map_or(0, |(_, delivery)| delivery.size());
         used.bytes = used.bytes.saturating_sub(size);
         self.wake_intake(used);
@@ -194,9 +213,11 @@ impl Budget {
         Some((at, position.clone()))
     }
 
-    /// Returns the number of deliveries in flight, their size, and the number that are waiting.
+    /// Returns the number of deliveries in memory, their size, and the number that are waiting.
     pub(super) fn usage(&self) -> (usize, usize, usize) {
         let used = self.lock();
-        (used.deliveries.len(), used.bytes, used.blocked_count(BlockCause::Waiting))
+        let waiting =
+            used.blocked_count(BlockCause::Waiting) + used.blocked_count(BlockCause::WaitingOffloaded);
+        (used.loaded_count(), used.bytes, waiting)
     }
 }

@@ -112,6 +112,10 @@ impl<A: Adapter> WorkerBuilder<A> {
         Self { adapter, scope: None, chosen }
     }
 
+    pub(crate) const fn adapter(&self) -> &A {
+        &self.adapter
+    }
+
     /// Sets the scope within which a message ID is handled once. The default is the consumer group or the queue.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = Some(scope);

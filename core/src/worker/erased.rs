@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::source::{Ack, Assignment, Incoming, Source};
+use super::source::{Ack, Assignment, Incoming, Refetch, Source};
 use crate::flow::Message;
 use crate::flow::disposition::{Later, Settled};
 
@@ -24,6 +24,14 @@ pub(super) trait AnyAck: Send {
     fn settle(self: Box<Self>, settled: &Settled);
 
     fn requeue(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool>;
+
+    fn supports_offload(&self) -> bool {
+        false
+    }
+
+    fn offer_offload(&mut self) -> Option<Refetch> {
+        None
+    }
 }
 
 impl<A: Ack> AnyAck for A {
@@ -33,6 +41,14 @@ impl<A: Ack> AnyAck for A {
 
     fn requeue(&mut self, reason: Later, delay: Duration) -> BoxFuture<'_, bool> {
         if reason == Later::Failed { self.return_failed(delay) } else { self.return_later(delay) }
+    }
+
+    fn supports_offload(&self) -> bool {
+        self.can_offload()
+    }
+
+    fn offer_offload(&mut self) -> Option<Refetch> {
+        self.offload()
     }
 }
 

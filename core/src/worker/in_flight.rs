@@ -7,6 +7,7 @@ use tokio::sync::Notify;
 
 use super::Shared;
 use super::erased::{AnyAck, ErasedIncoming};
+use super::offload::Offloaded;
 use super::source::Assignment;
 use super::summary::FinalResult;
 use super::wait::WaitState;
@@ -24,9 +25,11 @@ use crate::unwind::caught_at;
 pub(super) struct InFlight {
     pub(super) message: Message,
     pub(super) wait_state: Option<Box<WaitState>>,
-    assignment: Assignment,
-    ack: Option<Box<dyn AnyAck>>,
-    shared: Arc<Shared>,
+    /// Set while the delivery in `message` is only a placeholder.
+    pub(super) offloaded: Option<Box<Offloaded>>,
+    pub(super) assignment: Assignment,
+    pub(super) ack: Option<Box<dyn AnyAck>>,
+    pub(super) shared: Arc<Shared>,
     pub(super) received_at: Duration,
     pub(super) budget_index: usize,
 }
@@ -40,7 +43,16 @@ impl InFlight {
         shared.counters.record_received(arrived.len() as u64);
         let item = |(ErasedIncoming { message, assignment, ack }, budget_index)| {
             let shared = Arc::clone(shared);
-            Self { message, wait_state: None, assignment, ack: Some(ack), shared, received_at, budget_index }
+            Self {
+                message,
+                wait_state: None,
+                offloaded: None,
+                assignment,
+                ack: Some(ack),
+                shared,
+                received_at,
+                budget_index,
+            }
         };
         arrived.drain(..).zip(indexes).map(item).collect()
     }
@@ -142,6 +154,6 @@ impl Drop for InFlight {
         if self.ack.is_some() {
             self.shared.counters.record_result(FinalResult::Unsettled);
         }
-        self.shared.budget.free(self.budget_index);
+        self.shared.budget.free(self.budget_index, self.is_offloaded());
     }
 }

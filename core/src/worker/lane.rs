@@ -5,21 +5,26 @@
 //! behind that message, because two lanes that contain duplicates of each other's messages could otherwise deadlock.
 //! If handlers are slow, the batches shrink, so that few claims are held ahead of their runs.
 
+mod backlog;
 mod batch_size;
 mod failure_streak;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 
+use self::backlog::Backlog;
 use self::batch_size::BatchSize;
 use self::failure_streak::FailureStreak;
 use super::Shared;
 use super::in_flight::InFlight;
+use super::offload::OFFLOAD_AFTER;
 use super::ordering::LaneId;
 use super::pipeline::{PendingOutcome, Pipeline};
+use super::slow_lanes::SLOW_HANDLER;
 use super::task_queues::TaskQueues;
 use super::wait::{key_release_token, settle_or_wait};
 use crate::claim::Failing;
@@ -38,6 +43,8 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
     let mut lane = Lane {
         shared: &shared,
         window: VecDeque::new(),
+        backlog: Backlog { queues: &queues, id: &id, clock: &*shared.flow.clock, can_offload: false },
+        is_slow: shared.slow_lanes.contains(&id),
         claims: Vec::new().into_iter(),
         depth,
         batch_size: BatchSize::new(depth),
@@ -49,6 +56,7 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, 
         queues.take(&id, depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
         let (batch_len, mut wait_reason) = (lane.window.len(), None);
         if let Some(head) = lane.window.front_mut() {
+            lane.backlog.can_offload = head.can_offload();
             if !lane.pipeline.write_during(head.wait_for_batch(batch_len, &arrived)).await {
                 wait_reason = lane.advance().await;
             }
@@ -75,6 +83,8 @@ struct Lane<'a> {
     shared: &'a Shared,
     /// The deliveries that were taken from the lane's queue and are not finished, in order.
     window: VecDeque<InFlight>,
+    backlog: Backlog<'a>,
+    is_slow: bool,
     /// The claims of the current batch whose messages have not been handled yet.
     claims: std::vec::IntoIter<Claimed>,
     /// The maximum size of a claim batch, and the maximum number of outcomes in flight.
@@ -98,14 +108,21 @@ impl Drop for Lane<'_> {
 impl Lane<'_> {
     /// Claims a batch from the head of the window, and runs it.
     async fn advance(&mut self) -> Option<Disposition> {
-        let Shared { flow, slots, .. } = self.shared;
+        let Shared { flow, slots, slow_lanes, .. } = self.shared;
         // Start writing finished outcomes now, so that the write overlaps with the next claim.
         let _ = self.pipeline.step().now_or_never();
         // The broker redelivers these to the next owner of their partition.
         self.window.retain(|item| !item.is_closing());
+        if self.window.iter().any(InFlight::is_offloaded) {
+            Box::pin(self.load()).await?;
+        }
         if let Some(wait_reason) = self.identify().await {
             return Some(wait_reason);
         }
+        let slow_permit = match slow_lanes.permits.as_ref().filter(|_| self.is_slow) {
+            Some(permits) => Some(Box::pin(self.offload_during(permits.acquire())).await?),
+            None => None,
+        };
         let head = self.window.front().filter(|_| !self.pipeline.has_failed_write())?;
         let (closing, is_retry, received_at) = (head.closing(), head.is_retry(), head.received_at);
         let (slot, admission, permit) = tokio::select! {
@@ -124,14 +141,14 @@ impl Lane<'_> {
         if mode != self.mode
             || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.contains_key(key)))
         {
-            drop((slot, permit));
+            drop((slot, slow_permit, permit));
             admission.refund(|| 1);
             self.pipeline.drain_to(0).await;
             self.mode = mode;
             return None;
         }
         let count = if mode.is_enforced() { self.batch_size.current() } else { 1 };
-        let count = admission.extend_to(count.min(self.window.len()), self.shared.batch(mode).is_some());
+        let count = admission.extend_to(self.loaded_count(count), self.shared.batch(mode).is_some());
         let subjects: Vec<_> =
             self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
         let starting_count = if self.shared.batch(mode).is_some() {
@@ -148,7 +165,9 @@ impl Lane<'_> {
         });
         let unclaimed_count = self.window.len().saturating_sub(claims.len());
         self.claims = claims.into_iter();
+        let (began, runnable_count) = (flow.clock.monotonic(), self.runnable_count());
         let wait_reason = self.run(any_ran, &admission).await;
+        self.record_speed(began, runnable_count.saturating_sub(self.runnable_count()));
         let mut claims = std::mem::take(&mut self.claims);
         admission.refund(|| claims.as_slice().iter().filter(|claimed| batch::awaits_run(claimed)).count());
         // A batch handler may have continued after a failure. The messages that it completed must not run again.
@@ -166,9 +185,66 @@ impl Lane<'_> {
         wait_reason
     }
 
+    /// Returns the number of granted claims whose messages have not been handled yet.
+    fn runnable_count(&self) -> usize {
+        self.claims.as_slice().iter().flatten().count()
+    }
+
+    /// Records that `run_count` messages were handled since `began`.
+    fn record_speed(&mut self, began: Duration, run_count: usize) {
+        let calls = if self.shared.batch(self.mode).is_some() { run_count.min(1) } else { run_count };
+        let took = self.shared.flow.clock.monotonic().saturating_sub(began);
+        if let Some(average) = took.checked_div(u32::try_from(calls).unwrap_or(u32::MAX))
+            && self.is_slow != (average >= SLOW_HANDLER)
+        {
+            self.is_slow = !self.is_slow;
+            self.shared.slow_lanes.record(self.backlog.id, self.is_slow);
+        }
+    }
+
+    /// Returns how many deliveries in a row are in memory, from the head on and up to `max`.
+    fn loaded_count(&self, max: usize) -> usize {
+        self.window.iter().take(max).take_while(|item| !item.is_offloaded()).count()
+    }
+
+    /// Requests the offloaded deliveries of the next batch, and waits for the head. Returns `None` if it can't run.
+    async fn load(&mut self) -> Option<()> {
+        // A head that is retried will probably block the lane again.
+        let count = if self.window.front()?.is_retry() { 1 } else { self.batch_size.current() };
+        self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
+        let (head, behind) = self.window.make_contiguous().split_first_mut()?;
+        // The deliveries behind the head may hold the capacity that the head needs.
+        let offer = |item: &mut InFlight| item.is_loading() || item.offload();
+        let is_loaded = tokio::select! {
+            biased;
+            is_loaded = head.load() => is_loaded,
+            () = self.pipeline.write_until_failure() => return None,
+            never = self.backlog.offload_after(OFFLOAD_AFTER, behind, offer) => match never {},
+        };
+        if !is_loaded {
+            self.window.pop_front();
+            return None;
+        }
+        self.window.iter_mut().take(count).for_each(|item| _ = item.try_load());
+        Some(())
+    }
+
+    /// Awaits `wait`, and offloads the backlog if that takes long. Returns `None` if the head can't run any more.
+    async fn offload_during<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
+        let (head, behind) = self.window.make_contiguous().split_first_mut()?;
+        let closing = head.closing();
+        tokio::select! {
+            biased;
+            output = wait => Some(output),
+            () = closing.requested() => None,
+            () = self.pipeline.write_until_failure() => None,
+            never = self.backlog.offload_after(OFFLOAD_AFTER, behind, InFlight::offload) => match never {},
+        }
+    }
+
     /// Identifies the next messages. Lookups run concurrently, and finished outcomes are stored meanwhile.
     async fn identify(&mut self) -> Option<Disposition> {
-        let (flow, count) = (&self.shared.flow, self.batch_size.current());
+        let (flow, count) = (&self.shared.flow, self.loaded_count(self.batch_size.current()));
         if self.window.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
             return None;
         }
@@ -189,6 +265,7 @@ impl Lane<'_> {
         let (began, mut handled_count) = (flow.clock.monotonic(), 0);
         loop {
             match self.claims.as_slice().first()? {
+                _ if self.window.front().is_some_and(InFlight::is_offloaded) => break,
                 Err(Unclaimed::Behind) if handled_count > 0 => return None,
                 // It may be a duplicate of an outcome that is still in flight.
                 Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
@@ -209,7 +286,12 @@ impl Lane<'_> {
                     self.pipeline.drain_to(0).await.then_some(())?;
                     let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
                     let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
-                    Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict)).await;
+                    let offloading = self.backlog.offload_after(OFFLOAD_AFTER, &mut [], InFlight::offload);
+                    tokio::select! {
+                        biased;
+                        _ = Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict)) => {}
+                        never = offloading => match never {},
+                    }
                     any_ran = true;
                 }
                 Ok(_) if self.pipeline.drain_to(self.depth.saturating_sub(1)).await => any_ran = true,
@@ -235,8 +317,10 @@ impl Lane<'_> {
 
     /// Handles the head with its claim, and then either settles it or passes its outcome to the pipeline.
     async fn run_head(&mut self) -> Option<Disposition> {
-        let Self { shared, window, claims, pipeline, streak, mode, .. } = self;
-        let (mut claimed, head) = (claims.next()?, window.front_mut()?);
+        let Self { shared, window, backlog, claims, pipeline, streak, mode, .. } = self;
+        let (mut claimed, (head, behind)) = (claims.next()?, window.make_contiguous().split_first_mut()?);
+        // A batch handler may have run the messages behind the head already.
+        let behind = if shared.batch(*mode).is_some() { &mut [] } else { behind };
         head.record_claim(&claimed);
         let (message, stop) = (&head.message, head.stop());
         let mut caller = LaneCaller {
@@ -249,7 +333,11 @@ impl Lane<'_> {
         };
         let handled = match batch::take_completion(&mut claimed) {
             Some(completion) => Handled::Succeeded(completion),
-            None => flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut caller).await,
+            None => tokio::select! {
+                biased;
+                handled = flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut caller) => handled,
+                never = backlog.offload_after(OFFLOAD_AFTER, behind, InFlight::offload) => match never {},
+            },
         };
         match handled {
             Handled::Succeeded(mut completion) => {
@@ -277,12 +365,28 @@ impl Lane<'_> {
             self.window.push_front(item);
             wait_reason = Some(Disposition::Unsettled(reason));
         }
-        if let Some(wait_reason) = wait_reason
-            && let Some(head) = self.window.pop_front()
-            && let key_released = key_release_token(self.shared, &head.message)
-            && let Some(head) =
-                settle_or_wait(self.shared, head, wait_reason, key_released, Order::Strict).await
-        {
+        let Some(wait_reason) = wait_reason else { return };
+        let Some(head) = self.window.pop_front() else { return };
+        let delay = match wait_reason {
+            Disposition::Later { why: Later::NotYet | Later::Failed, retry_after }
+                if retry_after >= OFFLOAD_AFTER =>
+            {
+                Duration::ZERO
+            }
+            // Many short waits block the lane as much as a long one.
+            _ if head.is_retry() => {
+                (head.received_at + OFFLOAD_AFTER).saturating_sub(self.shared.flow.clock.monotonic())
+            }
+            _ => OFFLOAD_AFTER,
+        };
+        let key_released = key_release_token(self.shared, &head.message);
+        let offloading = self.backlog.offload_after(delay, self.window.make_contiguous(), InFlight::offload);
+        let head = tokio::select! {
+            biased;
+            head = settle_or_wait(self.shared, head, wait_reason, key_released, Order::Strict) => head,
+            never = offloading => match never {},
+        };
+        if let Some(head) = head {
             self.window.push_front(head);
         }
     }

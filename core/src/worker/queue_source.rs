@@ -1,18 +1,22 @@
 //! The store's queue as a source of deliveries. It feeds job workers, and brings redriven dead letters back to any other worker.
 //!
-//! A queue is divided into shards, and each worker leases some of them. Shards only distribute the work; it is the
-//! claim that makes an entry run once. So a shard can be released immediately, even while some of its entries are
-//! still running here.
+//! Job workers form a pool, in which each takes the next due entries as its `demand` allows. Redrives, stores without
+//! pools, and queues that a worker of an earlier version holds use shards instead, of which each worker leases some.
+//!
+//! Both only distribute the work; it is the claim that makes an entry run once. So a worker can leave the pool or
+//! release a shard immediately, even while some of its entries are still running here.
 
-use std::collections::BTreeSet;
+mod demand;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::sync::{Notify, mpsc};
 
+use self::demand::{Demand, Need, SWEEP_INTERVAL};
 use super::erased::ErasedIncoming;
-use super::{Ack, Assignment, Worker};
+use super::{Ack, Assignment, Shared, Worker};
 use crate::claim::Token;
 use crate::clock::{jittered, timeout};
 use crate::dead_letter::DeadLetterReason;
@@ -26,14 +30,17 @@ use crate::message::identify::Identity;
 use crate::outbox::FillLevel;
 use crate::outcome::FailReason;
 use crate::queue_format::DecodedEntry;
-use crate::store::queue::{EntryLocation, History, QueueName, Shard, Take, Taken, Verdict};
+use crate::store::queue::{
+    Counts, EntryLocation, History, QueueName, Shard, Take, Taken, TakenBatch, Verdict,
+};
 use crate::store::queued_entry::QueuedEntry;
+use crate::store::taken_entries::{TakenEntries, Ticket};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
 /// The most entries, and bytes, that one call takes from the store.
 const MAX_BATCH: usize = 256;
 const MAX_BATCH_BYTES: usize = 4 << 20;
-/// How often shard leases are renewed. The same call discovers delayed entries that have become due.
+/// How often leases are renewed. The same call discovers delayed entries that have become due.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Entries from other processes are found by polling. The interval doubles from the first value to the second while idle.
 const POLL_INITIAL: Duration = Duration::from_millis(4);
@@ -52,8 +59,7 @@ pub(crate) fn channel() -> (mpsc::Sender<ErasedIncoming>, mpsc::Receiver<ErasedI
 struct InFlightEntries {
     store: TimedStore,
     queue: QueueName,
-    /// The numbers of the entries that are in flight in the worker, and must not be taken again.
-    numbers: Mutex<BTreeSet<u64>>,
+    taken: Arc<TakenEntries>,
     /// When an entry last could not be removed or deferred, and why.
     finish_error: Mutex<Option<(Duration, StoreError)>>,
 }
@@ -70,11 +76,14 @@ pub(crate) struct QueueSource<'a> {
     fill_level: &'a FillLevel,
     /// Restores the parts of a delivery that an entry can't hold.
     prepare: fn(Delivery) -> Delivery,
-    /// Identifies this source as the holder of shard leases.
+    /// Identifies this source as a member of the pool, and as the holder of shard leases.
     holder: Token,
     shards: Mutex<Vec<Shard>>,
     in_flight: Arc<InFlightEntries>,
+    /// Notified when this process adds entries. All its workers of the queue share it.
     arrivals: Arc<Notify>,
+    /// `None` for the source of redrives, which does not join a pool.
+    job_worker: Option<&'a Shared>,
 }
 
 impl Worker {
@@ -88,7 +97,7 @@ impl Worker {
     ) -> QueueSource<'a> {
         let source =
             QueueSource::new(&self.shared.flow, &self.shared.health, store, fill_level, Token::random());
-        QueueSource { scope, prepare, ..source }
+        QueueSource { scope, prepare, job_worker: Some(&self.shared), ..source }
     }
 }
 
@@ -113,10 +122,21 @@ impl<'a> QueueSource<'a> {
     ) -> Self {
         let queue = flow.queue.clone();
         let arrivals = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
-        let (numbers, finish_error, shards) = Default::default();
-        let in_flight = Arc::new(InFlightEntries { store, queue, numbers, finish_error });
+        let (taken, finish_error, shards) = Default::default();
+        let in_flight = Arc::new(InFlightEntries { store, queue, taken, finish_error });
         let (scope, prepare) = (&flow.identifier.scope, flow.dead_letters.originals.restore);
-        Self { flow, health, scope, fill_level, prepare, holder, shards, in_flight, arrivals }
+        Self {
+            flow,
+            health,
+            scope,
+            fill_level,
+            prepare,
+            holder,
+            shards,
+            in_flight,
+            arrivals,
+            job_worker: None,
+        }
     }
 
     /// Feeds `worker` until it stops. Returns an error if the store has failed permanently.
@@ -131,10 +151,15 @@ impl<'a> QueueSource<'a> {
         }
     }
 
-    /// Releases all shards, so that the next worker need not wait for their leases to expire.
+    /// Releases all shards and reservations, so that the next worker need not wait for their leases to expire.
     pub(crate) async fn release(&self) {
         let InFlightEntries { store, queue, .. } = &*self.in_flight;
-        let release = async { store.queue_store()?.release(self.holder, queue, None).await };
+        let release = async {
+            store.queue_store()?.release(self.holder, queue, None).await?;
+            self.join_pool(Duration::ZERO).await?;
+            self.arrivals.notify_one();
+            Ok::<_, StoreError>(())
+        };
         if !matches!(timeout(&*store.clock, RELEASE_TIMEOUT, release).await, Some(Ok(()))) {
             tracing::warn!(
                 queue = queue.as_str(),
@@ -143,33 +168,61 @@ impl<'a> QueueSource<'a> {
         }
     }
 
-    async fn renew_leases(&self) -> Result<(), StoreError> {
+    async fn join_pool(&self, lease: Duration) -> Result<Option<Counts>, StoreError> {
         let InFlightEntries { store, queue, .. } = &*self.in_flight;
-        let (lease, mut is_standby) = (self.flow.policy.rules().lease, false);
-        loop {
-            let held = store.call(store.queue_store()?.hold(self.holder, vec![(queue.clone(), lease)])).await;
-            if let Some(holding) = self.track_call("hold", held)?.into_iter().flatten().next() {
-                if !std::mem::replace(&mut is_standby, holding.leases.is_empty()) && is_standby {
-                    tracing::info!(
-                        queue = queue.as_str(),
-                        ?lease,
-                        "another worker holds the queue; this one joins it, or takes over after its lease"
-                    );
-                }
-                let (surplus, retained): (Vec<_>, Vec<_>) =
-                    holding.leases.into_iter().partition(|lease| lease.surplus);
-                *lock(&self.shards) = retained.iter().map(|lease| lease.shard).collect();
-                holding.counts.export_gauges();
-                self.fill_level.update(queue, (holding.counts.waiting, holding.counts.bytes));
-                if holding.due {
-                    self.arrivals.notify_one();
-                }
-                if !surplus.is_empty() {
-                    let numbers = surplus.iter().map(|lease| lease.shard.number).collect();
-                    let release = store.queue_store()?.release(self.holder, queue, Some(numbers));
-                    self.track_call("hold", store.call(release).await)?;
-                }
+        if self.job_worker.is_none() {
+            return Ok(None);
+        }
+        store.call(store.queue_store()?.join_pool(self.holder, queue, lease)).await
+    }
+
+    /// Renews the membership in the pool, or else the shard leases. `held` is the number of shards that this worker
+    /// has, or `None` if it is not registered as a holder.
+    async fn renew(&self, lease: Duration, held: &mut Option<usize>) -> Result<(), StoreError> {
+        let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
+        let pool = self.join_pool(lease).await?;
+        let was_pooled = taken.set_pooled(pool.is_some());
+        if let Some(counts) = pool {
+            self.report_counts(&counts, counts.waiting > 0 || !was_pooled);
+            if held.is_some() {
+                lock(&self.shards).clear();
+                store.call(store.queue_store()?.release(self.holder, queue, None)).await?;
+                *held = None;
             }
+            return Ok(());
+        }
+        let hold = store.queue_store()?.hold(self.holder, vec![(queue.clone(), lease)]);
+        let Some(assignment) = store.call(hold).await?.pop() else { return Ok(()) };
+        if held.replace(assignment.leases.len()) != Some(0) && assignment.leases.is_empty() {
+            tracing::info!(
+                queue = queue.as_str(),
+                ?lease,
+                "another worker holds the queue; this one joins it, or takes over after its lease"
+            );
+        }
+        let (surplus, retained): (Vec<_>, Vec<_>) =
+            assignment.leases.into_iter().partition(|lease| lease.surplus);
+        *lock(&self.shards) = retained.iter().map(|lease| lease.shard).collect();
+        self.report_counts(&assignment.counts, assignment.due);
+        if !surplus.is_empty() {
+            let numbers = surplus.iter().map(|lease| lease.shard.number).collect();
+            store.call(store.queue_store()?.release(self.holder, queue, Some(numbers))).await?;
+        }
+        Ok(())
+    }
+
+    fn report_counts(&self, counts: &Counts, may_be_due: bool) {
+        counts.export_gauges();
+        self.fill_level.update(&self.in_flight.queue, (counts.waiting, counts.bytes));
+        if may_be_due {
+            self.in_flight.taken.poll_now.notify_one();
+        }
+    }
+
+    async fn renew_leases(&self) -> Result<(), StoreError> {
+        let (store, lease, mut held) = (&self.in_flight.store, self.flow.policy.rules().lease, None);
+        loop {
+            self.track_call("hold", self.renew(lease, &mut held).await)?;
             self.report_finish_error();
             // The jitter spreads out workers that started together.
             store.clock.sleep(jittered(&*store.clock, RENEW_INTERVAL.min(lease / 8), 1.0..1.1)).await;
@@ -186,51 +239,126 @@ impl<'a> QueueSource<'a> {
         self.health.set_degraded(&self.issue_name("finish"), reason);
     }
 
-    /// Takes entries from the leased shards and sends them to `worker`, in a loop.
+    /// Takes entries and sends them to `worker`, in a loop.
     async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
-        let InFlightEntries { store, queue, numbers, .. } = &*self.in_flight;
+        let InFlightEntries { store, taken, .. } = &*self.in_flight;
         let (is_shared, mut poll_after) = (store.capabilities().shared, POLL_INITIAL);
-        // Reserving the whole channel waits until the worker has received the previous batch.
-        while let Ok(mut permits) = worker.reserve_many(MAX_BATCH).await {
-            let (shards, skip) = (lock(&self.shards).clone(), lock(numbers).iter().copied().collect());
-            let take = Take { queue: queue.clone(), shards, skip, limit: MAX_BATCH, bytes: MAX_BATCH_BYTES };
-            let taken = if take.shards.is_empty() {
-                Ok(Default::default())
-            } else {
-                store.call(store.queue_store()?.take(take)).await
+        let mut demand = self.job_worker.map(|shared| Demand::new(shared, taken));
+        while !worker.is_closed() {
+            let is_pooled = taken.is_pooled();
+            // Reserving the whole channel waits until the worker has received the previous batch.
+            let permits = timeout(&*store.clock, SWEEP_INTERVAL, worker.reserve_many(MAX_BATCH))
+                .await
+                .and_then(Result::ok);
+            let batch = match demand.as_mut().filter(|_| is_pooled) {
+                Some(demand) => self.take_from_pool(demand, permits.is_some()).await,
+                None if permits.is_some() => self.take_from_shards().await.map(Some),
+                None => Ok(None),
             };
-            let Some(taken) = self.track_call("take", taken)? else {
-                // Retry even if nothing new arrives, so that the health issue clears.
+            let Some(batch) = batch.transpose() else { continue };
+            let Some(batch) = self.track_call("take", batch)? else {
+                // The call may have reserved entries. Retry even if nothing new arrives, so that the health issue clears.
+                taken.request_hand_back();
                 store.clock.sleep(POLL_MAX).await;
                 continue;
             };
-            poll_after = if taken.entries.is_empty() { (2 * poll_after).min(POLL_MAX) } else { POLL_INITIAL };
-            for (arrived, permit) in
-                taken.entries.into_iter().filter_map(|taken| self.decode(taken)).zip(&mut permits)
-            {
-                permit.send(arrived);
-            }
-            if taken.more {
+            poll_after = if batch.entries.is_empty() { (2 * poll_after).min(POLL_MAX) } else { POLL_INITIAL };
+            let arrived = batch.entries.into_iter().filter_map(|entry| self.decode(entry, is_pooled));
+            arrived.zip(permits.into_iter().flatten()).for_each(|(incoming, permit)| permit.send(incoming));
+            if batch.more {
+                // Another worker in this process may have a free slot.
+                self.arrivals.notify_waiters();
                 tokio::task::coop::consume_budget().await;
             } else if is_shared {
                 // A call costs the server about the same whatever its size, so let a batch accumulate.
                 store.clock.sleep(POLL_INITIAL).await;
-                timeout(&*store.clock, poll_after - POLL_INITIAL, self.arrivals.notified()).await;
+                timeout(&*store.clock, poll_after - POLL_INITIAL, self.wait_for_entries()).await;
+            } else if is_pooled && !taken.is_empty() {
+                timeout(&*store.clock, SWEEP_INTERVAL, self.wait_for_entries()).await;
             } else {
-                self.arrivals.notified().await;
+                self.wait_for_entries().await;
             }
         }
         Ok(())
     }
 
+    async fn wait_for_entries(&self) {
+        tokio::select! {
+            biased;
+            () = self.arrivals.notified() => {}
+            () = self.in_flight.taken.poll_now.notified() => {}
+        }
+    }
+
+    fn request(&self, skip: Vec<u64>, limit: usize) -> Take {
+        let (queue, shards) = (self.in_flight.queue.clone(), lock(&self.shards).clone());
+        Take { queue, shards, skip, limit, bytes: MAX_BATCH_BYTES }
+    }
+
+    async fn take_from_shards(&self) -> Result<TakenBatch, StoreError> {
+        let InFlightEntries { store, taken, .. } = &*self.in_flight;
+        let take = self.request(taken.to_skip(store.clock.monotonic()), MAX_BATCH);
+        if take.shards.is_empty() {
+            return Ok(TakenBatch::default());
+        }
+        store.call(store.queue_store()?.take(take)).await
+    }
+
+    /// Hands back what the worker can't start, and takes what it can. Returns `None` if it needs no entries now.
+    async fn take_from_pool(
+        &self,
+        demand: &mut Demand<'_>,
+        can_receive: bool,
+    ) -> Result<Option<TakenBatch>, StoreError> {
+        let InFlightEntries { store, taken, .. } = &*self.in_flight;
+        let queue_store = store.queue_store()?;
+        let take = |skip, limit| store.call(queue_store.take_pooled(self.holder, self.request(skip, limit)));
+        demand.sweep();
+        if taken.begin_hand_back() {
+            // This is a separate call, because skipping a declined entry would keep its reservation.
+            take(taken.in_flight(), 0).await?;
+            self.health.clear(&self.issue_name("take"));
+            self.arrivals.notify_waiters();
+        }
+        match demand.need() {
+            _ if !can_receive => Ok(None),
+            Need::Entries(limit) => take(taken.to_skip(store.clock.monotonic()), limit).await.map(Some),
+            Need::Probe => {
+                let mut batch = take(taken.to_skip(store.clock.monotonic()), MAX_BATCH).await?;
+                batch.more |= batch.entries.len() > 1;
+                demand.select_probe(&mut batch.entries);
+                Ok(Some(batch))
+            }
+            need => {
+                // This worker may have received a wake-up that another can use.
+                self.arrivals.notify_waiters();
+                demand.wait(need).await;
+                Ok(None)
+            }
+        }
+    }
+
     /// Turns an entry into a delivery. An unreadable entry is dead-lettered instead.
-    fn decode(&self, Taken { place, id, body, age, history }: Taken) -> Option<ErasedIncoming> {
-        let InFlightEntries { store, queue, numbers, .. } = &*self.in_flight;
-        lock(numbers).insert(place.number);
-        let ack = QueueAck { in_flight: Arc::clone(&self.in_flight), location: place, history };
+    fn decode(
+        &self,
+        Taken { place, id, body, age, history }: Taken,
+        is_pooled: bool,
+    ) -> Option<ErasedIncoming> {
+        let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
+        let (assignment, now) = (Assignment::default(), store.clock.monotonic());
+        let ticket = taken.insert(place.number, assignment.closing.clone(), now);
+        let ack = QueueAck {
+            in_flight: Arc::clone(&self.in_flight),
+            ticket: ticket.clone(),
+            location: place,
+            history,
+            is_pooled,
+            is_finished: false,
+        };
         let Some(DecodedEntry { delivery, key_and_fingerprint, .. }) = DecodedEntry::read(queue, &body)
         else {
             tracing::error!(queue = queue.as_str(), %id, "an entry can't be read; it becomes a dead letter");
+            ticket.start();
             ack.dead_letter(DeadLetterReason::Unreadable.code());
             return None;
         };
@@ -240,10 +368,17 @@ impl<'a> QueueSource<'a> {
         };
         let (identity, retention) =
             (Identity { key, fingerprint, content: None }, self.flow.policy.rules().retention);
-        let taken = (store.clock.monotonic(), age);
-        let entry = QueuedEntry { store: store.clone(), queue: queue.clone(), id, place, retention, taken };
+        let entry = QueuedEntry {
+            store: store.clone(),
+            queue: queue.clone(),
+            id,
+            place,
+            ticket,
+            retention,
+            taken: (now, age),
+        };
         let message = Message::from_queue((self.prepare)(delivery), identity, entry);
-        Some(ErasedIncoming { message, assignment: Assignment::default(), ack: Box::new(ack) })
+        Some(ErasedIncoming { message, assignment, ack: Box::new(ack) })
     }
 
     /// Updates the health issue of `call` from its result. Only a fatal error is returned.
@@ -261,20 +396,33 @@ struct QueueAck {
     in_flight: Arc<InFlightEntries>,
     location: EntryLocation,
     history: History,
+    ticket: Ticket,
+    /// Whether the entry was taken from the pool, and so without a fencing token.
+    is_pooled: bool,
+    is_finished: bool,
 }
 
 impl QueueAck {
     /// Applies `verdict` to the entry, and returns whether the store responded. If another worker holds the shard by
     /// now, the entry is left to that worker.
-    async fn finish(&self, verdict: Verdict) -> bool {
-        let InFlightEntries { store, queue, finish_error, .. } = &*self.in_flight;
-        let finish = async { store.queue_store()?.finish(queue, vec![(self.location, verdict)]).await };
-        let Err(error) = store.call(finish).await else { return true };
+    async fn finish(&mut self, verdict: Verdict) -> bool {
+        let InFlightEntries { store, queue, finish_error, taken } = &*self.in_flight;
+        let verdicts = vec![(self.location, verdict)];
+        let finish = async {
+            match self.is_pooled || taken.is_pooled() {
+                true => store.queue_store()?.finish_pooled(queue, verdicts).await,
+                false => store.queue_store()?.finish(queue, verdicts).await.map(drop),
+            }
+        };
+        let Err(error) = store.call(finish).await else {
+            self.is_finished = true;
+            return true;
+        };
         *lock(finish_error) = Some((store.clock.monotonic(), error));
         false
     }
 
-    fn finish_in_background(self, verdict: Verdict) {
+    fn finish_in_background(mut self, verdict: Verdict) {
         tokio::spawn(async move {
             if !self.finish(verdict).await {
                 // The entry is taken again when this ack is dropped.
@@ -295,12 +443,12 @@ impl Ack for QueueAck {
         self.finish_in_background(Verdict::Done);
     }
 
-    fn settle_as(self, settled: &Settled) {
+    fn settle_as(mut self, settled: &Settled) {
         match settled {
             // The write that stored the outcome has already removed the entry.
             Settled::Ran { .. }
             | Settled::Ignored
-            | Settled::DeadLettered { reason: DeadLetterReason::Failed(_), .. } => {}
+            | Settled::DeadLettered { reason: DeadLetterReason::Failed(_), .. } => self.is_finished = true,
             // After a resend, the entry may be the only copy of its dead letter, so it is dead-lettered again instead
             // of being removed.
             Settled::FailedBefore(failed) if failed.reason != FailReason::cancelled() => {
@@ -311,12 +459,13 @@ impl Ack for QueueAck {
     }
 
     async fn return_later(&mut self, delay: Duration) -> bool {
-        self.finish(Verdict::Wait { delay, history: self.history.clone() }).await
+        // A declined entry stays due, and is handed back when this ack is dropped.
+        self.ticket.is_declined() || self.finish(Verdict::Wait { delay, history: self.history.clone() }).await
     }
 }
 
 impl Drop for QueueAck {
     fn drop(&mut self) {
-        lock(&self.in_flight.numbers).remove(&self.location.number);
+        self.ticket.end(self.is_finished);
     }
 }

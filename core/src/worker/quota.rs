@@ -1,62 +1,11 @@
-//! For adapters: shares one buffer limit fairly among partitions or queues. A partition may grow until it uses as
-//! much as is still free.
-//!
-//! One partition can thus take half of the limit, two can take a third each, and so on. A new partition always finds
-//! capacity, and a stalled one can't take it all. This is the "dynamic thresholds" scheme of Choudhury and Hahne for
-//! switch buffers.
+//! For adapters: shares one buffer limit among partitions or queues. Use the [`Scheduler`].
 
-use std::ops::{Add, Sub};
+pub use crate::scheduler::{Amount, Scheduler, Standing};
 
-/// A number of messages and their size. Addition and subtraction saturate.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amount {
-    /// The number of messages.
-    pub messages: usize,
-    /// Their total [size](crate::Delivery::size).
-    pub bytes: usize,
-}
-
-impl Amount {
-    /// Returns the amount of one message of `bytes`.
-    #[must_use]
-    pub const fn of_one(bytes: usize) -> Self {
-        Self { messages: 1, bytes }
-    }
-
-    /// Returns double the amount.
-    #[must_use]
-    pub const fn twice(self) -> Self {
-        Self { messages: self.messages.saturating_mul(2), bytes: self.bytes.saturating_mul(2) }
-    }
-
-    /// Returns whether this remaining capacity is too small for another message.
-    #[must_use]
-    pub const fn is_used_up(self) -> bool {
-        self.messages == 0 || self.bytes == 0
-    }
-
-    const fn is_below(self, other: Self) -> bool {
-        self.messages < other.messages && self.bytes < other.bytes
-    }
-}
-
-impl Add for Amount {
-    type Output = Self;
-    fn add(self, other: Self) -> Self {
-        let messages = self.messages.saturating_add(other.messages);
-        Self { messages, bytes: self.bytes.saturating_add(other.bytes) }
-    }
-}
-
-impl Sub for Amount {
-    type Output = Self;
-    fn sub(self, other: Self) -> Self {
-        let messages = self.messages.saturating_sub(other.messages);
-        Self { messages, bytes: self.bytes.saturating_sub(other.bytes) }
-    }
-}
-
-/// A limit that all partitions share, and their total usage.
+/// A limit that all partitions share, and their total usage. A partition may grow until it uses as much as is still
+/// free, so one partition can take half of the limit, two can take a third each, and so on.
+///
+/// Prefer the [`Scheduler`], which leaves less capacity idle and keeps its reserve however many partitions stall.
 #[derive(Clone, Copy, Debug)]
 pub struct Quota {
     limit: Amount,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::flow::disposition::Settled;
@@ -43,7 +44,35 @@ pub trait Ack: Send + 'static {
     async fn return_failed(&mut self, delay: Duration) -> bool {
         self.return_later(delay).await
     }
+
+    /// Returns whether the adapter implements [`offload`](Self::offload). The default is `false`.
+    fn can_offload(&self) -> bool {
+        false
+    }
+
+    /// Offers to drop the content of a delivery that is only waiting. Implement it for a broker that can read a
+    /// message again, and accept when capacity is short. With `None`, the worker repeats the offer later.
+    ///
+    /// An offloaded delivery stays unsettled and keeps its place in its lane. It no longer counts towards the worker's
+    /// [`Limits`](super::Limits), so the adapter must limit how many it offloads, and must complete a [`Refetch`] only
+    /// when the content fits into those limits. If it accepts another offer, the earlier `Refetch` is dropped.
+    fn offload(&mut self) -> Option<Refetch> {
+        None
+    }
 }
+
+/// Reads an [offloaded](Ack::offload) delivery again. The worker first polls it when the delivery is about to run.
+/// It returns `None` if the broker no longer has the message, and the worker then drops the ack.
+///
+/// # Examples
+///
+/// ```
+/// use einmal::worker::Refetch;
+///
+/// # async fn read_from_log(offset: i64) -> Option<einmal::Delivery> { None }
+/// let refetch: Refetch = Box::pin(read_from_log(4711));
+/// ```
+pub type Refetch = BoxFuture<'static, Option<Delivery>>;
 
 /// The period during which an adapter owns a partition or queue, and can settle its deliveries.
 ///

@@ -45,6 +45,11 @@ impl<K: Clone + Eq + Hash, T> TaskQueues<K, T> {
         }
     }
 
+    /// Visits a queue from its back until `visit` returns `false`, and returns whether it never did.
+    pub(super) fn all_from_back(&self, key: &K, visit: impl FnMut(&mut T) -> bool) -> bool {
+        self.lock().get_mut(key).is_none_or(|queue| queue.items.iter_mut().rev().all(visit))
+    }
+
     /// Returns a handle that is notified when the queue stops being empty.
     pub(super) fn arrived(&self, key: &K) -> Arc<Notify> {
         self.lock().get(key).map(|queue| Arc::clone(&queue.arrived)).unwrap_or_default()

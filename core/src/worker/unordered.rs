@@ -89,6 +89,9 @@ impl Unordered {
                         return;
                     };
                     item = again;
+                    if !item.load().await {
+                        return;
+                    }
                 }
                 match item.identify().await {
                     Ok(()) => return this.enqueue([item]),

@@ -9,6 +9,8 @@ use tokio_util::sync::CancellationToken;
 use super::Shared;
 use super::budget::{BlockCause, Hold};
 use super::in_flight::InFlight;
+use super::offload::OFFLOAD_AFTER;
+use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::clock::jittered;
 use crate::flow::Message;
@@ -29,6 +31,8 @@ const UNCOUNTED_LIMIT: u32 = 3;
 pub(super) struct WaitState {
     /// The number of consecutive waits, which is the exponent of the backoff.
     rounds: u32,
+    /// The total length of its waits since it was last offloaded, including the current wait.
+    loaded_wait: Duration,
     /// The total time spent waiting for a running duplicate.
     duplicate_wait: Duration,
     /// Whether `duplicate_wait` has reached the policy's `max_wait`, and that was logged.
@@ -52,7 +56,8 @@ pub(super) fn key_release_token(shared: &Shared, message: &Message) -> Option<Ca
     shared.flow.client.store.released(message.key()?)
 }
 
-/// Settles `item`, or waits as `disposition` requires. Returns the item if it must be processed again.
+/// Settles `item`, or waits as `disposition` requires. Returns the item if it must be processed again. It may
+/// be offloaded by then.
 pub(super) async fn settle_or_wait(
     shared: &Shared,
     mut item: InFlight,
@@ -63,6 +68,8 @@ pub(super) async fn settle_or_wait(
     let (flow, mut wait_state) = (&shared.flow, item.wait_state.take().unwrap_or_default());
     let is_duplicate = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
     let mut is_scheduled = matches!(disposition, Disposition::Later { .. });
+    // Unordered deliveries that wait because of a fault must cause backpressure.
+    let may_offload = item.can_offload() && (is_scheduled || order == Order::Strict);
     let pause = match disposition {
         Disposition::Settle(settled) => {
             item.settle(&settled);
@@ -90,7 +97,7 @@ pub(super) async fn settle_or_wait(
                 Later::NotYet | Later::Failed => {
                     (wait_state.rounds, wait_state.uncounted_runs) = (0, 0);
                     (wait_state.retries, wait_state.last_error) = (None, None);
-                    (retry_after, retry_after > flow.policy.max_wait())
+                    (retry_after, retry_after > flow.policy.max_wait() || item.message.is_declined())
                 }
             };
             if is_duplicate && let Some(reason) = wait_state.stuck_claim_reason(shared, &item.message) {
@@ -105,18 +112,29 @@ pub(super) async fn settle_or_wait(
         }
     };
     wait_state.has_run = false;
-    let (began, closing, _scheduled) =
-        (flow.clock.monotonic(), item.closing(), is_scheduled.then(|| flow.client.activity.progressing()));
+    // A wait for a duplicate in this process usually ends long before `pause`.
+    let may_end_early = is_duplicate && key_released.is_some();
+    if !may_end_early {
+        wait_state.loaded_wait = wait_state.loaded_wait.saturating_add(pause);
+    }
+    let offload_delay = if wait_state.loaded_wait >= OFFLOAD_AFTER { Duration::ZERO } else { OFFLOAD_AFTER };
+    item.wait_state = Some(wait_state);
+    let (began, closing, _scheduled) = (
+        flow.clock.monotonic(),
+        item.assignment.closing.clone(),
+        is_scheduled.then(|| flow.client.activity.progressing()),
+    );
     tokio::select! {
         biased;
-        () = closing.requested() => return None,
+        () = Stop(&closing, Some(&shared.closing)).requested() => return None,
         () = key_released.unwrap_or_default().cancelled_owned(), if is_duplicate => {}
         () = flow.clock.sleep(pause) => {}
+        never = item.offload_after(offload_delay), if may_offload => match never {},
     }
-    if is_duplicate {
+    if is_duplicate && let Some(wait_state) = &mut item.wait_state {
         wait_state.record_duplicate_wait(shared, &item.message, flow.clock.monotonic().saturating_sub(began));
     }
-    item.wait_state = Some(wait_state);
+    item.message.wait_for_slot();
     Some(item)
 }
 
@@ -128,6 +146,18 @@ fn describe_message(message: &Message) -> String {
 }
 
 impl WaitState {
+    /// Returns whether it waits for something that every message needs, so that no other could use its capacity.
+    pub(super) const fn is_in_outage(&self) -> bool {
+        self.store.is_some() || self.id_lookup.is_some()
+    }
+
+    pub(super) fn record_offloaded(&mut self, shared: &Shared) {
+        self.loaded_wait = Duration::ZERO;
+        if let Some(waiting) = &mut self.waiting {
+            *waiting = shared.budget.hold(BlockCause::WaitingOffloaded);
+        }
+    }
+
     pub(super) fn record_identified(&mut self) {
         if self.id_lookup.take().is_some() {
             self.rounds = 0;

@@ -48,7 +48,7 @@ const MAX_NAME: usize = 255;
 /// | response | [single URL](Self::to) | [customer endpoints](Self::to_endpoints) |
 /// |---|---|---|
 /// | 2xx | delivered | delivered |
-/// | no response, 429, 502, 503, 504 | the destination is paused | the message is postponed; the endpoint gets one request at a time |
+/// | no response, 429, 502, 503, 504 | the destination is paused | the message is postponed; the endpoint's concurrency is halved |
 /// | a redirect, 401, 403, 404, 405 | the destination is paused | the attempt fails, and the message is retried |
 /// | 410 | dead letter; other messages wait until a restart | dead letter; [`Endpoints::gone`] is called |
 /// | any other | the attempt fails, and the message is retried | the attempt fails, and the message is retried |
@@ -68,7 +68,7 @@ pub struct WebhookDestination {
 /// Where messages go: to one fixed endpoint, or to endpoints that are looked up by name.
 enum Target {
     One { endpoint: Endpoint, is_gone: AtomicBool },
-    Many { endpoints: Arc<dyn Endpoints>, limiters: Limiters },
+    Many { endpoints: Arc<dyn Endpoints>, limiters: Limiters, per_endpoint: usize },
 }
 
 /// The reason why an endpoint did not confirm a message.
@@ -116,6 +116,10 @@ impl WebhookDestination {
         stalled_after: None,
     };
 
+    /// The default delivery policy for [customer endpoints](Self::to_endpoints): [`POLICY`](Self::POLICY) with 256
+    /// concurrent deliveries, because each slow endpoint occupies a slot before it is known to be slow.
+    pub const ENDPOINTS_POLICY: DeliveryPolicy = DeliveryPolicy { at_once: 256, ..Self::POLICY };
+
     async fn deliver_to_single(
         &self,
         (endpoint, is_gone): (&Endpoint, &AtomicBool),
@@ -155,7 +159,12 @@ impl WebhookDestination {
                     "the message names no endpoint; set `Message::address` to a name of 1 to 255 bytes",
                 )
             })?;
-        let permit = limiters.acquire(name).await?;
+        let queued_at = message.age().and_then(|age| self.clock.monotonic().checked_sub(age));
+        let permit = if message.is_limited_per_address() {
+            limiters.admit(name)
+        } else {
+            limiters.acquire(name).await?
+        };
         let found = self.with_deadline(deadline, endpoints.find(name)).await;
         let endpoint = found
             .unwrap_or_else(|| Err("timed out".into()))
@@ -164,6 +173,8 @@ impl WebhookDestination {
                 Undelivered::postponed(chain.shortened())
             })?
             .ok_or_else(|| Undelivered::rejected("the endpoint does not exist or is disabled"))?;
+        // A message that was sent or redriven after a 410 gets a request, because the endpoint may have been repaired.
+        queued_at.into_iter().for_each(|at| permit.forget_gone_before(at));
         if let Some(gone) = permit.gone(&endpoint.url) {
             if gone == Gone::NotNotified {
                 self.notify_gone(endpoints, name, &permit, deadline).await;
@@ -285,6 +296,13 @@ impl Destination for WebhookDestination {
         self.policy
     }
 
+    fn max_per_address(&self) -> Option<usize> {
+        match self.to {
+            Target::One { .. } => None,
+            Target::Many { per_endpoint, .. } => Some(per_endpoint),
+        }
+    }
+
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
         // Time out slightly before the relay does, because the relay's own timeout would pause the whole destination.
         let limit = self.policy.time_limit;
@@ -293,7 +311,7 @@ impl Destination for WebhookDestination {
             Target::One { endpoint, is_gone } => {
                 self.deliver_to_single((endpoint, is_gone), message, deadline).await
             }
-            Target::Many { endpoints, limiters } => {
+            Target::Many { endpoints, limiters, .. } => {
                 self.deliver_to_named((&**endpoints, limiters), message, deadline).await
             }
         }

@@ -184,7 +184,7 @@ mod tests {
         let (committer, jobs) = channel();
         let any = Amount { messages: 1, bytes: 1 };
         let state = ConsumerState::new(
-            Ledger::new(AckSender::new(commands.clone()), any, any),
+            Ledger::new(AckSender::new(commands.clone()), None, any),
             Arc::new(DeliveryQueue::new(1, 1)),
             &config,
             received,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::worker::quota::Amount;
-use einmal::worker::{HealthCell, Limits, Member};
+use einmal::worker::{HealthCell, Member, WorkerConfig};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 
@@ -84,17 +84,14 @@ impl KafkaConsumer {
     pub(crate) fn start_for_worker(
         config: &KafkaConfig,
         health: HealthCell,
-        worker: Option<(Expectations, Limits)>,
+        worker: Option<(Expectations, WorkerConfig)>,
     ) -> Result<(KafkaSource, Self), KafkaError> {
         let (commands, received) = channel();
         let queue = Arc::new(DeliveryQueue::new(config.limits.queue_len, config.limits.queue_bytes));
-        let in_flight = worker.as_ref().map(|(_, limits)| (limits.deliveries, limits.bytes));
-        // A custom consumer loop has no in-flight limit.
-        let (messages, bytes) = in_flight.unwrap_or((usize::MAX, usize::MAX));
-        let in_flight = Amount { messages, bytes };
+        let worker_config = worker.as_ref().map(|(_, worker_config)| *worker_config);
         let waiting =
             Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
-        let ledger = Ledger::new(AckSender::new(commands.clone()), in_flight, waiting);
+        let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
         let expectations = worker.map(|(expectations, _)| expectations);
         state.topics = topics::watch(config.without_group(), expectations, config.resets_to_end());

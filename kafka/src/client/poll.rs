@@ -89,8 +89,9 @@ impl<'a> Poller<'a> {
             if maintenance_due {
                 self.next_maintenance = now + MAINTENANCE_INTERVAL;
                 self.check_start_offsets(now);
-                self.redeliver();
+                self.maintain_ledger();
                 self.pause_and_resume();
+                self.seek();
                 self.commit();
                 self.check_health(now)?;
             }
@@ -237,13 +238,24 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Redelivers the messages that were dropped without being settled.
-    fn redeliver(&self) {
+    fn maintain_ledger(&self) {
         let mut state = self.consumer.context().state();
         if state.stopping {
             return;
         }
-        state.ledger.redeliver(now());
+        state.ledger.maintain(now());
+    }
+
+    /// Moves the client back to the messages that were dropped from memory, and forward again. A failed seek is
+    /// repeated.
+    fn seek(&self) {
+        for partition in self.consumer.context().state().ledger.iter_mut() {
+            partition.seek_with(|tp, offset| {
+                let result =
+                    self.consumer.seek(&tp.topic, tp.partition, Offset::Offset(offset), SEEK_TIMEOUT);
+                result.inspect_err(|error| tracing::debug!(%error, offset, "{tp} can't seek yet")).is_ok()
+            });
+        }
     }
 
     /// Pauses and resumes partitions according to their capacity.

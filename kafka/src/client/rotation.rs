@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::Password;
-use einmal::worker::{Incoming, Limits, Member, Source, Worker};
+use einmal::worker::{Incoming, Member, Source, Worker, WorkerConfig};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -33,7 +33,7 @@ pub(crate) struct PasswordRotation {
     pub(crate) config: KafkaConfig,
     pub(crate) password: Password,
     pub(crate) worker: Arc<Worker>,
-    pub(crate) worker_settings: (Expectations, Limits),
+    pub(crate) worker_settings: (Expectations, WorkerConfig),
 }
 
 impl PasswordRotation {

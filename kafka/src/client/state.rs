@@ -144,6 +144,8 @@ impl ConsumerState {
         while let Some(command) = next {
             match command {
                 Command::Dropped(ticket) => self.ledger.dropped(&ticket, now(), self.limits.drain),
+                Command::Offloaded(ticket) => self.ledger.offloaded(&ticket),
+                Command::Refetch(ticket, reply) => self.ledger.refetch(&ticket, reply),
                 Command::Committed { tp, epoch, next, error } => self.committed(&tp, epoch, next, error),
                 Command::Metadata { is_reachable, found_topics } => {
                     self.metadata_pending = false;

@@ -2,20 +2,23 @@
 //! results to the right [`Epoch`], which is one uninterrupted assignment of a partition.
 //!
 //! Each partition has a quota of deliveries in flight and of waiting messages. Without quotas, the messages behind
-//! one stuck message would fill the worker, and a backlog would be processed one partition at a time.
+//! one stuck message would fill the worker, and a backlog would be processed one partition at a time. Blocked
+//! partitions release what they hold of both, so that any number of them leaves capacity for the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::Delivery;
-use einmal::worker::Incoming;
 use einmal::worker::quota::{Amount, Quota};
+use einmal::worker::{Incoming, WorkerConfig};
+use tokio::sync::oneshot;
 
 use crate::client::commit::OffsetCommit;
 use crate::names;
 use crate::offsets::NextOffset;
 use crate::offsets::partition::{Partition, StartCheck};
+use crate::offsets::sharing::Sharing;
 use crate::source::{AckSender, Epoch, KafkaAck, Ticket, TopicPartition};
 
 /// A list of topic names and partition numbers.
@@ -26,18 +29,29 @@ pub(crate) struct Ledger {
     partitions: BTreeMap<Arc<str>, BTreeMap<i32, Partition>>,
     last_epoch: Epoch,
     acks: AckSender,
-    /// The dispatched and unsettled deliveries, limited by the worker's capacity.
-    in_flight: Quota,
+    /// The settings that limit the deliveries in flight, unless this is a custom consumer loop.
+    worker: Option<WorkerConfig>,
     /// The received messages that wait to be dispatched.
     waiting: Quota,
+    waiting_limit: Amount,
+    /// The time of the last maintenance, which is precise enough to tell slow partitions.
+    now: Duration,
     /// The round-robin counter that selects the first partition to dispatch from.
     turn: usize,
 }
 
 impl Ledger {
-    pub(crate) fn new(acks: AckSender, in_flight: Amount, waiting: Amount) -> Self {
-        let (in_flight, waiting) = (Quota::new(in_flight), Quota::new(waiting));
-        Self { partitions: BTreeMap::new(), last_epoch: Epoch(0), acks, in_flight, waiting, turn: 0 }
+    pub(crate) fn new(acks: AckSender, worker: Option<WorkerConfig>, waiting_limit: Amount) -> Self {
+        Self {
+            partitions: BTreeMap::new(),
+            last_epoch: Epoch(0),
+            acks,
+            worker,
+            waiting: Quota::new(waiting_limit),
+            waiting_limit,
+            now: Duration::ZERO,
+            turn: 0,
+        }
     }
 
     /// Adds an assigned partition and starts a new epoch for it.
@@ -66,7 +80,6 @@ impl Ledger {
         let Some(topic_partitions) = self.partitions.get_mut(topic) else { return };
         if let Some(old) = topic_partitions.remove(&partition) {
             old.mark_lost();
-            self.in_flight.changed(old.in_flight(), Amount::default());
             self.waiting.changed(old.waiting(), Amount::default());
         }
         if topic_partitions.is_empty() {
@@ -79,7 +92,6 @@ impl Ledger {
         for (_, partition) in std::mem::take(&mut self.partitions).into_values().flatten() {
             partition.mark_lost();
         }
-        self.in_flight.changed(self.in_flight.used(), Amount::default());
         self.waiting.changed(self.waiting.used(), Amount::default());
     }
 
@@ -114,28 +126,35 @@ impl Ledger {
     }
 
     /// Dispatches waiting messages round-robin, within each partition's quota, until `capacity` is used up.
+    /// Offloaded content goes to the worker directly, and so needs none of `capacity`.
     pub(crate) fn dispatch(&mut self, mut capacity: Amount) -> Vec<Incoming<KafkaAck>> {
-        let (is_only_partition, mut dispatched) = (self.has_single_partition(), Vec::new());
-        let Self { partitions, in_flight, waiting, turn, .. } = self;
+        let (mut sharing, mut dispatched) = (Sharing::new(self.worker, self.iter()), Vec::new());
+        let Self { partitions, waiting, turn, now, .. } = self;
         let all = partitions.values_mut().flat_map(BTreeMap::values_mut);
         let mut all: VecDeque<_> = all.filter(|partition| partition.waiting().messages > 0).collect();
         all.rotate_left(*turn % all.len().max(1));
-        while !capacity.is_used_up()
-            && let Some(partition) = all.pop_front()
-        {
+        let mut any_served = false;
+        while let Some(partition) = all.pop_front() {
             let before = (partition.in_flight(), partition.waiting());
-            if in_flight.may_take(before.0, is_only_partition)
-                && let Some(incoming) = partition.dispatch()
-            {
-                in_flight.changed(before.0, partition.in_flight());
-                waiting.changed(before.1, partition.waiting());
+            if !sharing.may_load(partition) {
+                continue;
+            }
+            if !partition.restore(*now) {
+                if capacity.is_used_up() || sharing.is_held_back(partition) {
+                    continue;
+                }
+                let Some(incoming) = partition.dispatch(*now) else { continue };
                 capacity = capacity - Amount::of_one(incoming.delivery.size());
                 dispatched.push(incoming);
-                all.push_back(partition);
             }
+            sharing.take(partition, partition.in_flight() - before.0);
+            waiting.changed(before.1, partition.waiting());
+            all.push_back(partition);
+            any_served = true;
         }
+        self.acks.set_crowded(sharing.is_crowded());
         // Rotate the first partition, so that all get a turn even if there is only capacity for one message.
-        *turn = turn.wrapping_add(usize::from(!dispatched.is_empty()));
+        *turn = turn.wrapping_add(usize::from(any_served));
         dispatched
     }
 
@@ -156,7 +175,7 @@ impl Ledger {
         waiting.messages == 0 || self.waiting.may_take(waiting.twice(), self.has_single_partition())
     }
 
-    /// Applies `update` to the partition, if it is assigned, and adjusts the quotas to the change.
+    /// Applies `update` to the partition, if it is assigned, and adjusts the quota to the change.
     fn update_partition<T>(
         &mut self,
         topic: &str,
@@ -164,10 +183,9 @@ impl Ledger {
         update: impl FnOnce(&mut Partition) -> T,
     ) -> Option<T> {
         let found = self.partitions.get_mut(topic)?.get_mut(&partition)?;
-        let before = (found.in_flight(), found.waiting());
+        let before = found.waiting();
         let result = update(found);
-        self.in_flight.changed(before.0, found.in_flight());
-        self.waiting.changed(before.1, found.waiting());
+        self.waiting.changed(before, found.waiting());
         Some(result)
     }
 
@@ -185,23 +203,36 @@ impl Ledger {
         }
     }
 
-    fn settled(&mut self, ticket: &Ticket) {
-        if self.live(&ticket.tp, ticket.epoch).is_none() {
-            return metrics::counter!(names::STALE_SETTLES).increment(1);
-        }
+    /// Applies `update` to the partition of `ticket`, unless its epoch has ended.
+    fn update_live<T>(&mut self, ticket: &Ticket, update: impl FnOnce(&mut Partition) -> T) -> Option<T> {
         let TopicPartition { topic, partition } = &*ticket.tp;
-        self.update_partition(topic, *partition, |partition| partition.settled(ticket.offset));
+        self.update_partition(topic, *partition, |partition| {
+            (partition.epoch == ticket.epoch).then(|| update(partition))
+        })?
+    }
+
+    fn settled(&mut self, ticket: &Ticket) {
+        let now = self.now;
+        if self.update_live(ticket, |partition| partition.settled(ticket.offset, now)).is_none() {
+            metrics::counter!(names::STALE_SETTLES).increment(1);
+        }
+    }
+
+    /// Records that the worker has dropped the content of a delivery.
+    pub(crate) fn offloaded(&mut self, ticket: &Ticket) {
+        self.update_live(ticket, |partition| partition.offload(ticket.offset));
+    }
+
+    /// Records that the worker needs the content of an offloaded delivery.
+    pub(crate) fn refetch(&mut self, ticket: &Ticket, reply: oneshot::Sender<Delivery>) {
+        self.update_live(ticket, |partition| partition.offloaded.request(ticket.offset, reply));
     }
 
     /// Records that a delivery was dropped without being settled.
     pub(crate) fn dropped(&mut self, ticket: &Ticket, now: Duration, drain_timeout: Duration) {
-        if self.live(&ticket.tp, ticket.epoch).is_none() {
-            return;
-        }
         let TopicPartition { topic, partition } = &*ticket.tp;
-        let recalled = self.update_partition(topic, *partition, |partition| {
-            partition.dropped(ticket.offset, now, drain_timeout)
-        });
+        let recalled =
+            self.update_live(ticket, |partition| partition.dropped(ticket.offset, now, drain_timeout));
         if recalled == Some(true) {
             tracing::warn!(
                 topic = &**topic,
@@ -213,11 +244,29 @@ impl Ledger {
     }
 
     /// Moves [recalled](super::partition) deliveries back to their partition's backlog, once their redelivery is due.
-    pub(crate) fn redeliver(&mut self, now: Duration) {
+    /// Also limits the blocked partitions together to half of the backlogs' capacity, and divides a cache of the same
+    /// size among the partitions that have offloaded deliveries.
+    pub(crate) fn maintain(&mut self, now: Duration) {
+        self.now = now;
+        let sharing = Sharing::new(self.worker, self.iter());
+        let is_held_back =
+            |partition: &Partition| !partition.offloaded.is_empty() && sharing.is_held_back(partition);
+        let is_blocked = |partition: &Partition| {
+            is_held_back(partition) || (partition.is_stalled(now) && !sharing.may_load(partition))
+        };
+        let share = |count: usize| Amount {
+            messages: self.waiting_limit.messages / 2 / count.max(1),
+            bytes: self.waiting_limit.bytes / 2 / count.max(1),
+        };
+        let backlog = share(self.iter().filter(|partition| is_blocked(partition)).count());
+        let cache = share(self.iter().filter(|partition| !partition.offloaded.is_empty()).count());
+        let backlog = Some(backlog).filter(|_| !self.has_single_partition());
         let Self { partitions, waiting, .. } = self;
         for partition in partitions.values_mut().flat_map(BTreeMap::values_mut) {
             let before = partition.waiting();
             partition.redeliver(now);
+            partition.offloaded.limit_cache(cache.bytes);
+            partition.plan_fetch(is_held_back(partition), backlog.filter(|_| is_blocked(partition)), now);
             waiting.changed(before, partition.waiting());
         }
     }
@@ -298,8 +347,9 @@ mod tests {
 
     #[test]
     fn partitions_take_turns_when_the_worker_has_one_slot() {
-        let [one, many] = [1, 100].map(|messages| Amount { messages, bytes: 1 });
-        let mut ledger = Ledger::new(AckSender::new(std::sync::mpsc::channel().0), one, many);
+        let (mut worker, many) = (WorkerConfig::default(), Amount { messages: 100, bytes: 1 });
+        worker.limits.deliveries = 1;
+        let mut ledger = Ledger::new(AckSender::new(std::sync::mpsc::channel().0), Some(worker), many);
         (0..2).for_each(|partition| ledger.assign("t", partition, StartCheck::Checked));
         for offset in 0..8 {
             let position = Position::in_log("t", offset % 2, offset.into());

@@ -2,8 +2,11 @@
 //!
 //! A delivery that is dropped unsettled starts a *recall*. To preserve order, the partition stops dispatching, waits
 //! for its deliveries in flight, and then redelivers all unsettled messages in a new [`DispatchRound`].
+//!
+//! A blocked partition drops content that others need the memory for. The client then seeks back, and reads it again.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::OffsetCommit;
 use crate::offsets::lag::{Lag, LagSample};
+use crate::offsets::offloaded::Offloaded;
 use crate::offsets::{NextOffset, OffsetTracker, Received};
 use crate::source::{AckSender, DispatchRound, Epoch, KafkaAck, Ticket, TopicPartition};
 
@@ -23,18 +27,42 @@ const REDELIVERY_DELAY: Duration = Duration::from_secs(1);
 /// A commit that has no result after this time is considered lost.
 const COMMIT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// A partition is slow if it settles none of its deliveries in flight for this long.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
+
+/// After reading messages again, the client seeks forward if the first new message is further away than this.
+const MAX_NEEDLESS_READS: i64 = 64;
+
+/// How long a partition that can take new messages reads them before it seeks back again.
+const SEEK_INTERVAL: Duration = Duration::from_secs(1);
+
 #[derive(Debug)]
 pub(crate) struct Partition {
     pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) start: StartCheck,
     pub(crate) lag: Lag,
+    pub(super) offloaded: Offloaded,
+    /// The lowest offset that the client can return next.
+    position: i64,
+    /// Whether the client has yet to seek to `position`. Its messages are ignored until then.
+    must_seek: bool,
+    next_seek_at: Duration,
+    /// The first delivery of the current recall that was dropped while it was offloaded.
+    first_without_content: Option<i64>,
+    /// Whether offloaded deliveries must be settled before new ones are dispatched.
+    is_held_back: bool,
+    /// Whether a part of the backlog was dropped, which is not fetched again before it is needed.
+    is_trimmed: bool,
+    /// When a delivery was last settled, or none was in flight.
+    progress_at: Duration,
+    is_slow: bool,
     /// Cancelled when the epoch ends. A dispatch round within the epoch can end earlier.
     ended: CancellationToken,
     round: Arc<DispatchRound>,
     stage: Stage,
     tracker: OffsetTracker,
-    /// The received and unsettled messages, retained for redelivery.
+    /// The received and unsettled messages that are not offloaded, retained for redelivery.
     held: BTreeMap<i64, Delivery>,
     /// The part of `held` that is dispatched, and whose ack still exists.
     in_flight: Amount,
@@ -88,6 +116,15 @@ impl Partition {
             epoch,
             start,
             lag: Lag::default(),
+            offloaded: Offloaded::default(),
+            position: 0,
+            must_seek: false,
+            next_seek_at: Duration::ZERO,
+            first_without_content: None,
+            is_held_back: false,
+            is_trimmed: false,
+            progress_at: Duration::ZERO,
+            is_slow: false,
             ended: CancellationToken::new(),
             round: DispatchRound::new(acks),
             stage: Stage::Open,
@@ -110,8 +147,18 @@ impl Partition {
     /// Returns the message if its offset is not higher than the previous one.
     pub(crate) fn receive(&mut self, delivery: Delivery, now: Duration) -> Result<(), Delivery> {
         let Some(offset) = delivery.position().offset() else { return Err(delivery) };
-        if self.tracker.received(offset) == Received::Backwards {
+        if self.must_seek {
+            return Ok(());
+        }
+        if offset < self.position {
             return Err(delivery);
+        }
+        self.record_deleted(self.position..offset);
+        self.position = offset.saturating_add(1);
+        if self.tracker.received(offset) == Received::Backwards {
+            self.next_seek_at = now + SEEK_INTERVAL;
+            self.offloaded.receive(offset, delivery);
+            return Ok(());
         }
         self.waiting.push_back((offset, now));
         self.waiting_bytes += delivery.size();
@@ -119,8 +166,110 @@ impl Partition {
         Ok(())
     }
 
+    /// Records that the log has none of `offsets`. If the worker waits for one, it drops the ack, which starts a recall.
+    fn record_deleted(&mut self, offsets: Range<i64>) {
+        if !offsets.is_empty()
+            && let Some(offset) = self.offloaded.fail(offsets)
+        {
+            tracing::warn!(offset, "retention or compaction has deleted a waiting message of {}", self.tp);
+        }
+    }
+
+    /// Records that the worker has dropped the content of a delivery.
+    pub(crate) fn offload(&mut self, offset: i64) {
+        let content = self.held.remove(&offset);
+        if let Some(delivery) = &content {
+            self.in_flight = self.in_flight - Amount::of_one(delivery.size());
+        }
+        self.offloaded.insert(offset, content);
+    }
+
+    /// Returns the content of one offloaded delivery to the worker. Returns whether any was requested and ready.
+    pub(crate) fn restore(&mut self, now: Duration) -> bool {
+        let Some((offset, delivery)) = self.offloaded.restore() else { return false };
+        self.add_in_flight(delivery.size(), now);
+        self.held.insert(offset, delivery);
+        true
+    }
+
+    fn add_in_flight(&mut self, size: usize, now: Duration) {
+        if self.in_flight.messages == 0 {
+            self.progress_at = now;
+        }
+        self.in_flight = self.in_flight + Amount::of_one(size);
+    }
+
+    pub(crate) const fn is_slow(&self) -> bool {
+        self.is_slow
+    }
+
+    /// Returns whether its deliveries in flight have made no progress lately.
+    pub(crate) fn is_stalled(&self, now: Duration) -> bool {
+        self.in_flight.messages > 0 && now.saturating_sub(self.progress_at) >= SLOW_AFTER
+    }
+
+    /// Decides what the client reads next. `backlog_limit` is set if the partition is blocked.
+    pub(crate) fn plan_fetch(&mut self, is_held_back: bool, backlog_limit: Option<Amount>, now: Duration) {
+        if self.stage != Stage::Open {
+            return;
+        }
+        self.is_held_back = is_held_back;
+        self.is_slow |= self.is_stalled(now);
+        match backlog_limit {
+            Some(limit) => self.is_trimmed |= self.trim_backlog(limit),
+            None => self.is_trimmed &= !self.waiting.is_empty(),
+        }
+        // Finish one pass over the log before the next, so that frequent retries can't starve later offsets.
+        if let Some(offset) = self.offloaded.first_wanted(..self.position)
+            && self.offloaded.first_wanted(self.position..).is_none()
+            && (is_held_back || now >= self.next_seek_at)
+        {
+            self.seek_back(offset);
+        }
+        if self.offloaded.first_wanted(self.position..).is_some() {
+            // The backlog's capacity is needed for the messages that are read again.
+            self.trim_backlog(Amount::default());
+        } else if !is_held_back
+            && !self.offloaded.needs_fetch(self.position)
+            && self.tracker.end().saturating_sub(self.position) > MAX_NEEDLESS_READS
+        {
+            (self.position, self.must_seek) = (self.tracker.end(), true);
+        }
+    }
+
+    /// Drops the end of the backlog beyond `limit`, and returns whether there was any.
+    fn trim_backlog(&mut self, limit: Amount) -> bool {
+        let mut first_dropped = None;
+        while (self.waiting.len() > limit.messages || self.waiting_bytes > limit.bytes)
+            && let Some((offset, _)) = self.waiting.pop_back()
+        {
+            self.waiting_bytes =
+                self.waiting_bytes.saturating_sub(self.held.get(&offset).map_or(0, Delivery::size));
+            first_dropped = Some(offset);
+        }
+        first_dropped.inspect(|offset| self.forget_from(*offset)).is_some()
+    }
+
+    /// Forgets the messages from `offset` on, none of which the worker has, and arranges to receive them again.
+    fn forget_from(&mut self, offset: i64) {
+        drop(self.held.split_off(&offset));
+        self.tracker.forget_from(offset);
+        self.seek_back(offset);
+    }
+
+    const fn seek_back(&mut self, offset: i64) {
+        if offset < self.position {
+            (self.position, self.must_seek) = (offset, true);
+        }
+    }
+
+    /// Calls `seek` if the client must move to another offset. `seek` returns whether it succeeded.
+    pub(crate) fn seek_with(&mut self, seek: impl FnOnce(&TopicPartition, i64) -> bool) {
+        self.must_seek = self.must_seek && !seek(&self.tp, self.position);
+    }
+
     /// Dispatches the next waiting message, if the partition is open and its start offset is validated.
-    pub(crate) fn dispatch(&mut self) -> Option<Incoming<KafkaAck>> {
+    pub(crate) fn dispatch(&mut self, now: Duration) -> Option<Incoming<KafkaAck>> {
         if self.stage != Stage::Open || self.start != StartCheck::Checked {
             return None;
         }
@@ -128,12 +277,13 @@ impl Partition {
         let delivery = self.held.get(&offset)?.clone();
         let size = delivery.size();
         self.waiting_bytes = self.waiting_bytes.saturating_sub(size);
-        self.in_flight = self.in_flight + Amount::of_one(size);
+        self.add_in_flight(size, now);
         let ticket = Ticket { tp: self.tp.clone(), epoch: self.epoch, offset };
         Some(self.round.incoming(delivery, ticket))
     }
 
-    pub(crate) fn settled(&mut self, offset: i64) {
+    pub(crate) fn settled(&mut self, offset: i64, now: Duration) {
+        (self.is_slow, self.progress_at) = (self.is_stalled(now), now);
         if self.tracker.settle(offset)
             && let Some(delivery) = self.held.remove(&offset)
         {
@@ -143,7 +293,13 @@ impl Partition {
 
     /// Records that a delivery was dropped unsettled. Returns true if this starts a recall of the partition.
     pub(crate) fn dropped(&mut self, offset: i64, now: Duration, drain_timeout: Duration) -> bool {
-        self.in_flight = self.in_flight - Amount::of_one(self.held.get(&offset).map_or(0, Delivery::size));
+        if self.offloaded.remove(offset) {
+            self.first_without_content =
+                Some(self.first_without_content.map_or(offset, |first| first.min(offset)));
+        } else {
+            self.in_flight =
+                self.in_flight - Amount::of_one(self.held.get(&offset).map_or(0, Delivery::size));
+        }
         if self.stage != Stage::Open {
             return false;
         }
@@ -161,8 +317,11 @@ impl Partition {
         if now >= cancel_handlers_at {
             self.round.assignment.lost.cancel();
         }
-        if self.in_flight.messages > 0 || now < redeliver_at {
+        if self.in_flight.messages > 0 || !self.offloaded.is_empty() || now < redeliver_at {
             return;
+        }
+        if let Some(offset) = self.first_without_content.take() {
+            self.forget_from(offset);
         }
         self.round.assignment.lost.cancel();
         self.round = DispatchRound::new(self.round.acks.clone());
@@ -188,11 +347,13 @@ impl Partition {
         self.in_flight
     }
 
+    /// Returns the backlog, and the offloaded content that waits to return to the worker.
     pub(crate) fn waiting(&self) -> Amount {
-        Amount { messages: self.waiting.len(), bytes: self.waiting_bytes }
+        Amount { messages: self.waiting.len(), bytes: self.waiting_bytes } + self.offloaded.ready()
     }
 
     pub(crate) fn measure_lag(&mut self, statistics: &rdkafka::statistics::Partition) -> LagSample {
+        self.record_deleted(0..statistics.lo_offset);
         self.lag.measure(statistics, &self.tracker, self.paused)
     }
 
@@ -215,12 +376,15 @@ impl Partition {
     /// waited for `pause_after`, or if it was never paused and other partitions still wait for their first message.
     pub(crate) fn should_pause(&self, others_are_new: bool, pause_after: Duration, now: Duration) -> bool {
         let has_waited = |(_, received_at): &(i64, Duration)| now.saturating_sub(*received_at) >= pause_after;
-        (others_are_new && !self.was_paused) || self.waiting.front().is_some_and(has_waited)
+        (others_are_new && !self.was_paused)
+            || self.waiting.front().is_some_and(has_waited)
+            || self.offloaded.ready().messages > 0
     }
 
     /// Returns whether fetching must stop for this partition, regardless of the others.
     pub(crate) fn is_full(&self, max_span: usize) -> bool {
-        self.stage != Stage::Open || self.tracker.span() >= max_span
+        let has_enough = self.is_held_back || self.is_trimmed || self.tracker.span() >= max_span;
+        self.stage != Stage::Open || (has_enough && !self.offloaded.needs_fetch(self.position))
     }
 
     /// Returns the commit that is due now, and marks it as in flight.

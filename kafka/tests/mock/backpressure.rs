@@ -84,7 +84,11 @@ async fn stalled_partition_leaves_capacity_for_the_others() {
         };
         let (summary, held) = tokio::join!(worker.run(shutdown.clone()), script);
         assert_eq!(summary.unwrap().ran_ok, 2 * BACKLOG as u64 + 1, "{lanes:?}");
-        assert_eq!(held, 512, "one partition may use half of the worker's capacity");
+        // With key lanes, the hot key's backlog is offloaded after a second, and the partition reads on.
+        assert!(
+            held == 512 || lanes == Lanes::Key,
+            "one lane may use half of the worker's capacity, but has {held}"
+        );
     }
 }
 

@@ -7,13 +7,13 @@
 //! A step is recorded as a marker function, `step_<name>()`, and not as a row. Every role can find a function in the
 //! catalog without a new privilege. The marker also travels with the schema. Logical replication copies rows but no
 //! DDL, so a row would mark the step as applied on a subscriber that lacks it, and a new table would stop an existing
-//! subscription.
+//! subscription unless it is unlogged.
 
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, IsolationLevel, Row};
 
-use super::MIGRATION_LOCK;
+use super::{MIGRATION_LOCK, with_queue_settings};
 use crate::config::{Names, PostgresConfig};
 use crate::error::{CallError, classify, is_contended};
 use crate::pool::Connections;
@@ -46,6 +46,24 @@ const STEPS: &[Step] = &[
         requires: "queue_meta",
         sql: "ALTER TABLE @@queue_meta REPLICA IDENTITY FULL;",
     },
+    Step { name: "queue_pool", requires: "queue_meta", sql: include_str!("../sql/additive/queue_pool.sql") },
+    // Each index is its own step, because locking both tables could deadlock with a worker. An administrator may have
+    // built them with `CONCURRENTLY`.
+    Step {
+        name: "queue_ready_accepted",
+        requires: "queue_meta",
+        sql: "CREATE INDEX IF NOT EXISTS @+queue_ready_accepted ON @@queue_ready (ordering) WHERE noted;",
+    },
+    Step {
+        name: "queue_delayed_accepted",
+        requires: "queue_meta",
+        sql: "CREATE INDEX IF NOT EXISTS @+queue_delayed_accepted ON @@queue_delayed (ordering) WHERE noted;",
+    },
+    Step {
+        name: "queue_amend",
+        requires: "queue_meta",
+        sql: include_str!("../sql/additive/queue_amend.sql"),
+    },
 ];
 
 /// The lock timeouts of successive tries at a step. Workers queue up behind a step that waits for a lock, so the
@@ -64,7 +82,7 @@ impl Step {
     }
 
     fn statement(&self, names: &Names) -> String {
-        let (Self { name, sql, .. }, is_pending) = (self, self.is_pending());
+        let (name, sql, is_pending) = (self.name, with_queue_settings(self.sql), self.is_pending());
         names.render(&format!(
             "DO $step$ BEGIN IF {is_pending} THEN\n{sql}\n\
              CREATE FUNCTION @@step_{name}() RETURNS boolean LANGUAGE sql IMMUTABLE AS 'SELECT true';\n\

@@ -7,8 +7,16 @@ use futures_util::future::join_all;
 
 use crate::common::claim;
 use crate::common::database::Database;
+use crate::queue::pools::pools_and_amends;
 
-const ALL_STEPS: [&str; 2] = ["step_queue_replica_identity", "step_replica_identity"];
+const ALL_STEPS: [&str; 6] = [
+    "step_queue_amend",
+    "step_queue_delayed_accepted",
+    "step_queue_pool",
+    "step_queue_ready_accepted",
+    "step_queue_replica_identity",
+    "step_replica_identity",
+];
 
 /// Creates the schema of version 0.1.1, or that of version 0.1.0 if `with_queue` is false.
 async fn create_old_schema(with_queue: bool) -> Option<Database> {
@@ -77,6 +85,29 @@ async fn role_without_ddl_privileges_works_before_and_after_the_steps() {
             database.client().await.batch_execute(&step.sql).await.unwrap();
         }
     }
+}
+
+#[tokio::test]
+async fn running_store_uses_pools_only_while_it_has_the_step_and_the_privileges() {
+    let Some(database) = create_old_schema(true).await else { return };
+    let store = PostgresStore::connect(database.worker_role().await).await.unwrap();
+    assert_eq!(pools_and_amends(&store).await, (false, false));
+    migrate(&database.config().build().unwrap()).await.unwrap();
+    assert_eq!(pools_and_amends(&store).await, (true, true));
+    database.run("REVOKE UPDATE ON einmal.queue_reserved FROM @").await;
+    assert_eq!(pools_and_amends(&store).await, (false, true));
+}
+
+/// A subscription stops at the first row of a table that the subscriber lacks.
+#[tokio::test]
+async fn steps_add_no_table_to_a_publication() {
+    let Some(database) = create_old_schema(true).await else { return };
+    database.run("CREATE PUBLICATION everything FOR ALL TABLES").await;
+    let published = "SELECT tablename::text FROM pg_publication_tables ORDER BY 1";
+    let before = query_texts(&database, published).await;
+    let store = PostgresStore::migrate_and_connect(database.config().build().unwrap()).await.unwrap();
+    assert_eq!(pools_and_amends(&store).await, (true, true));
+    assert_eq!(query_texts(&database, published).await, before);
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 mod conformance;
 mod plans;
+pub(crate) mod pools;
 mod relays;
 mod schema;
 pub(crate) mod writes;

@@ -68,7 +68,7 @@ impl ReplyReader {
         Some(Row { id, order, age: Duration::from_micros(self.now.saturating_sub(at)), history })
     }
 
-    fn counts(&mut self, queue: QueueName) -> Option<Counts> {
+    pub(super) fn counts(&mut self, queue: QueueName) -> Option<Counts> {
         let (sums, first, is_held): (HashMap<String, u64>, _, _) =
             (self.next()?, self.bytes()?, self.flag()?);
         let sum = |name| sums.get(name).copied().unwrap_or_default();
@@ -113,12 +113,13 @@ impl ReplyReader {
         Some(ShardAssignment { leases, due: self.flag()?, counts: self.counts(queue)? })
     }
 
-    pub(super) fn taken_batch(mut self, shards: &[Shard]) -> Option<TakenBatch> {
+    /// Decodes taken entries. `find_shard` returns the shard with a given number.
+    pub(super) fn taken_batch(mut self, find_shard: impl Fn(u32) -> Option<Shard>) -> Option<TakenBatch> {
         let mut taken_batch = TakenBatch { more: self.flag()?, entries: Vec::new() };
         while !self.is_at_end() {
             let (number, Row { id, order, age, history }, body) =
                 (read_f64_as_u64(&mut &*self.bytes()?)?, self.row()?, self.bytes()?);
-            let shard = *shards.iter().find(|shard| u64::from(shard.number) == order % u64::from(SHARDS))?;
+            let shard = find_shard(u32::try_from(order % u64::from(SHARDS)).ok()?)?;
             taken_batch.entries.push(Taken {
                 place: EntryLocation { shard, number, order },
                 id,

@@ -40,6 +40,7 @@ mod keys;
 mod log;
 mod monitor;
 mod permissions;
+mod pools;
 mod proxy;
 mod retries;
 mod sync_waits;

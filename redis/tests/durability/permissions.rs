@@ -51,6 +51,7 @@ async fn documented_permissions_are_sufficient(program: &Path) {
     let store = store(&node, CHECK_COMMANDS).await.unwrap();
     assert!(store.capabilities().durable);
     use_records(&store).await;
+    crate::pools::use_pool(&store).await;
 
     let queue = accept_request("b").entry.queue;
     store.accept(vec![accept_request("b")]).await.unwrap();

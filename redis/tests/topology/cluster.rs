@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use einmal::claim::{Claim, ForgetAnswer, Token};
 use einmal::store::RecordQuery;
-use einmal::store::queue::{Entry, EntryId, QueueChanges, QueueName};
+use einmal::store::queue::{
+    AcceptRequest, AmendRequest, Amendment, Entry, EntryId, QueueChanges, QueueName, Take, Verdict,
+};
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{Placement, RedisStore};
 use einmal_services::wait::until_async;
@@ -121,6 +123,31 @@ fn one_node_placement_keeps_its_queue_when_its_slot_migrates() {
         queue.push(vec![entry()]).await.unwrap();
         assert_eq!((waiting(&store).await, record_count(&cluster[to]).await), (21, 23));
         assert_duplicates(&store, &done).await;
+    });
+}
+
+#[test]
+fn one_node_placement_supports_pools_and_rescheduling() {
+    on_redis_and_valkey(async |program| {
+        let cluster = Cluster::start(program, 2, false, &[]).await;
+        let store = open(cluster[0].config().placement(Placement::OneNode)).await;
+        let (store, worker, hour) = (store.queue().unwrap(), Token::random(), Duration::from_secs(3600));
+        let entry = Entry { delay: hour, ..entry() };
+        let Entry { queue, id, order, .. } = entry.clone();
+        store
+            .accept(vec![AcceptRequest { key: key("a"), fingerprint: None, failed_in: None, entry }])
+            .await
+            .unwrap();
+        let amendment = Amendment::Reschedule { delay: Duration::ZERO };
+        store
+            .amend(AmendRequest { key: key("a"), queue: queue.clone(), id, order, amendment })
+            .await
+            .unwrap();
+        store.join_pool(worker, &queue, hour).await.unwrap().unwrap();
+        let take = Take { queue: queue.clone(), shards: Vec::new(), skip: Vec::new(), limit: 1, bytes: 1 };
+        let location = store.take_pooled(worker, take).await.unwrap().entries[0].place;
+        store.finish_pooled(&queue, vec![(location, Verdict::Done)]).await.unwrap();
+        assert_eq!(store.look().await.unwrap(), []);
     });
 }
 

@@ -3,10 +3,12 @@
 //! the store suite.
 
 pub mod accept;
+pub mod amend;
 pub mod dead;
 pub mod model;
 pub mod order;
 pub mod outcome;
+pub mod pool;
 pub mod shards;
 
 use std::time::Duration;
@@ -55,6 +57,14 @@ macro_rules! queue_conformance {
             accept::redrive_reopens_only_the_failed_generation,
             accept::concurrent_accepts_of_a_key_create_one_entry,
             accept::notes_live_as_long_as_their_entry,
+            amend::cancelled_entry_is_removed_in_any_state,
+            amend::rescheduled_entry_is_due_at_its_new_time,
+            amend::only_waiting_work_is_amended,
+            pool::members_take_the_oldest_entry_and_hand_it_back,
+            pool::concurrent_members_get_different_entries,
+            pool::reservations_end_with_the_membership,
+            pool::pooled_entries_are_finished_without_shards,
+            pool::pool_gives_way_to_a_holder_of_an_earlier_version,
             model::any_sequence_of_calls_keeps_order_and_counts,
         }
     };

@@ -7,8 +7,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
-    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
+    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
+    Verdict,
 };
 use einmal::{DedupStore, StoreError, StoreErrorKind};
 
@@ -91,5 +92,21 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         self.call_with_faults(Method::SettleMany, self.inner_queue()?.discard(queue, numbers)).await
+    }
+
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+        self.call_with_faults(Method::Get, self.inner_queue()?.join_pool(worker, queue, lease)).await
+    }
+
+    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
+        self.call_with_faults(Method::Get, self.inner_queue()?.take_pooled(worker, take)).await
+    }
+
+    async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.finish_pooled(queue, verdicts)).await
+    }
+
+    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
+        self.call_with_faults(Method::SettleMany, self.inner_queue()?.amend(request)).await
     }
 }

@@ -45,6 +45,19 @@ async fn export_of_0_1_1_is_imported_and_its_work_is_finished() {
     );
 }
 
+#[tokio::test]
+async fn embedded_jobs_of_0_1_1_are_cancelled_and_rescheduled() {
+    amend_jobs::<Sled>("sled").await;
+    amend_jobs::<Fjall>("fjall").await;
+}
+
+async fn amend_jobs<E: Engine>(name: &str) {
+    let released = ReleasedStore::unpack(Release::V0_1_1, name);
+    let store = EmbeddedStore::<E>::open(EmbeddedConfig::new(released.path("store")).unwrap()).await.unwrap();
+    unfinished::amend_jobs(&store).await;
+    store.close().await.unwrap();
+}
+
 async fn open_and_check<E: Engine>(release: Release, name: &str) {
     let released = ReleasedStore::unpack(release, name);
     let config = EmbeddedConfig::<E>::new(released.path("store")).unwrap();

@@ -68,6 +68,16 @@ async fn postgres_dump_of_0_1_1_is_migrated_without_disturbing_its_workers_and_i
     server.drop_all().await;
 }
 
+#[tokio::test]
+async fn postgres_jobs_of_0_1_1_are_cancelled_and_rescheduled() {
+    let Some(server) = Server::find("postgres_jobs_of_0_1_1_are_cancelled_and_rescheduled").await else {
+        return;
+    };
+    let config = PostgresConfig::new(server.restore_0_1_1().await.1).unwrap();
+    unfinished::amend_jobs(&PostgresStore::migrate_and_connect(config).await.unwrap()).await;
+    server.drop_all().await;
+}
+
 async fn check_and_finish_work(released: &ReleasedStore, database: &str) {
     let store = PostgresStore::connect(PostgresConfig::new(database).unwrap()).await.unwrap();
     check_all_records(&store, released, ClaimOwners::Remote).await;

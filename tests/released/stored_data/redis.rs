@@ -16,7 +16,20 @@ async fn redis_dump_of_0_1_1_works_on_valkey_too() {
     check_dump_on(Flavour::Valkey).await;
 }
 
+#[tokio::test]
+async fn redis_jobs_of_0_1_1_are_cancelled_and_rescheduled() {
+    with_dump(Flavour::Redis, async |store, _| unfinished::amend_jobs(store).await).await;
+}
+
 async fn check_dump_on(flavour: Flavour) {
+    with_dump(flavour, async |store, released| {
+        check_all_records(store, released, ClaimOwners::Remote).await;
+        unfinished::finish(store, released).await;
+    })
+    .await;
+}
+
+async fn with_dump(flavour: Flavour, check: impl AsyncFnOnce(&RedisStore, &ReleasedStore)) {
     let Some(program) = flavour.program_or_skip() else { return };
     let (released, folder) =
         (ReleasedStore::unpack(Release::V0_1_1, "redis"), einmal_services::server_folder().unwrap());
@@ -27,6 +40,5 @@ async fn check_dump_on(flavour: Flavour) {
 
     let config = RedisConfig::builder(server.address()).must_exist(true).build().unwrap();
     let store = RedisStore::connect(config).await.unwrap();
-    check_all_records(&store, &released, ClaimOwners::Remote).await;
-    unfinished::finish(&store, &released).await;
+    check(&store, &released).await;
 }

@@ -1,5 +1,7 @@
 //! Checks that the current workers and relay finish the work that a release left in a store's queues.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use einmal::jobs::{Job, Jobs, Status};
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions, RedriveState};
@@ -142,6 +144,21 @@ async fn jobs<S: DedupStore + Clone>(store: &S) {
     assert!(jobs.status("delayed for years").await.unwrap().unwrap().is_open());
     let Some(Status::Done(outcome)) = jobs.status("done").await.unwrap() else { panic!("not done") };
     assert_eq!(outcome.result.bytes().unwrap(), "\"sent\"");
+}
+
+/// Cancels and reschedules the release's ready and delayed jobs, instead of finishing its work.
+pub async fn amend_jobs<S: DedupStore + Clone>(store: &S) {
+    let (effects, jobs) = (Effects::default(), Jobs::builder(store.clone(), "reminders").build().unwrap());
+    for id in ["cancelled", "delayed"] {
+        assert_eq!(jobs.cancel(id).await.unwrap(), Some(Status::Cancelled), "{id}");
+    }
+    until_queue_length(store, jobs.name(), 2).await.unwrap();
+    assert!(jobs.reschedule("waiting", service::TEN_YEARS).await.unwrap());
+    assert!(jobs.reschedule("delayed for years", Duration::ZERO).await.unwrap());
+    assert!(!jobs.reschedule("done", Duration::ZERO).await.unwrap());
+    let worker = jobs.worker().build(store.clone(), recording_handler(&effects)).unwrap();
+    while_running(async |stop| worker.run(stop).await, until_queue_length(store, jobs.name(), 1)).await;
+    assert_eq!(effects.all(), ["delayed for years: Mahnung delayed for years"]);
 }
 
 async fn interrupted_job<S: DedupStore + Clone>(store: &S) {

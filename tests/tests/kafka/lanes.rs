@@ -140,8 +140,9 @@ async fn slow_key_blocks_no_other_key_and_messages_in_flight_stay_bounded() {
         let worker = running.worker();
         let others = || {
             let summary = worker.summary();
-            // 1,024 is the worker's default limit of deliveries in flight.
-            assert!(summary.in_flight <= 1_024, "{summary:?}");
+            // 1,024 is the worker's default limit of deliveries in memory. Those behind the slow head are offloaded.
+            let offloaded = if lanes == Lanes::Key { 19 } else { 0 };
+            assert!(summary.in_flight <= 1_024 + offloaded, "{summary:?}");
             Ok(summary.ran_ok + summary.duplicate == MESSAGES as u64)
         };
         running.until("all other messages to finish", others).await.unwrap();

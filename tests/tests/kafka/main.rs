@@ -28,6 +28,7 @@ mod recreated;
 mod registry;
 mod relay;
 mod static_membership;
+mod stuck;
 #[path = "../broker_support/mod.rs"]
 mod support;
 mod topics;

@@ -21,7 +21,10 @@
 mod broker;
 mod checks;
 mod faults;
+mod jobs;
+mod lane_fairness;
 mod process;
+mod relay_fairness;
 mod store;
 mod world;
 
@@ -38,14 +41,15 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(300);
 /// Once the work is complete, every health issue must clear within this simulated time.
 const HEALTH_LIMIT: Duration = Duration::from_secs(30);
 
+/// Two runs in different threads would block each other at the process-wide isolation lock.
+static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+
 struct Report {
     trace: Vec<String>,
     violations: Vec<String>,
 }
 
 fn simulate(seed: u64) -> Report {
-    // Two runs in different threads would block each other at the process-wide isolation lock.
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _running = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();

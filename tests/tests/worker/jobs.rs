@@ -1,6 +1,7 @@
 //! Tests that an accepted job is durable, does not expire while it waits, and runs once. They also cover delayed,
 //! dead-lettered, redriven and cancelled jobs.
 
+mod amend;
 mod embedded_stores;
 mod limits;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use einmal::jobs::{Enqueued, Job, JobError, JobLetters, JobWorker, JobWorkerBuilder, Jobs, Status};
 use einmal::operator::{Filter, Operator};
 use einmal::outbox::{Bound, Message, Outbox};
-use einmal::store::queue::{Entry, EntryId, ListKind, QueueName};
+use einmal::store::queue::{Entry, EntryId, ListKind, NoteRequest, QueueName};
 use einmal::{
     Answer, Answers, Clock, Context, DedupKey, DedupStore, Disposition, Failure, Handler, Idempotent,
     MemoryStore, MessageId, Reply, Scope, Settled, StoreErrorKind,
@@ -301,14 +302,8 @@ async fn cancellation_skips_a_waiting_job_and_notifies_a_running_job() {
     for id in ["waits", "agrees", "goes on"] {
         fixture.enqueue(id).await;
     }
-    assert!(matches!(
-        fixture.jobs.cancel("waits").await.unwrap(),
-        Some(Status::Open { cancel_requested: true, .. })
-    ));
-    assert!(matches!(
-        fixture.enqueue("waits").await,
-        Enqueued::Known(Status::Open { cancel_requested: true, .. })
-    ));
+    assert_eq!(fixture.jobs.cancel("waits").await.unwrap(), Some(Status::Cancelled));
+    assert_eq!(fixture.enqueue("waits").await, Enqueued::Known(Status::Cancelled));
     assert_eq!(fixture.jobs.wait("waits", Duration::ZERO).await.unwrap(), fixture.status("waits").await);
     let journal = fixture.journal.clone();
     let _job_worker = fixture.start(move |context: Context| {
@@ -346,7 +341,13 @@ async fn cancelled_job_is_left_out_of_its_batch() {
     for id in ["a", "b", "c"] {
         fixture.enqueue(id).await;
     }
-    fixture.jobs.cancel("b").await.unwrap();
+    // Only set the flag, as an earlier version does.
+    let id = fixture.jobs.entry(Job::new("b", "b")).unwrap().id;
+    fixture.store.queue().unwrap().note(id, NoteRequest::Cancel).await.unwrap();
+    assert!(matches!(
+        fixture.enqueue("b").await,
+        Enqueued::Known(Status::Open { cancel_requested: true, .. })
+    ));
     let journal = fixture.journal.clone();
     let handler = move |batch: Vec<Context>| {
         journal.append(batch.iter().map(|context| context.key().id().as_str()).collect::<String>());

@@ -42,6 +42,7 @@ mod observe_mode;
 mod operators;
 mod origins;
 mod outbox;
+mod producer;
 mod pause_and_rate;
 mod payload_json;
 mod recover;

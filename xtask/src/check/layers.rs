@@ -19,7 +19,10 @@ use lexer::Token;
 /// The layers of `core` with their top-level modules, lowest first. ARCHITECTURE.md describes them.
 const LAYERS: &[(&str, &[&str])] = &[
     ("base", &["activity", "cancellation", "clock", "error", "health", "metric", "names"]),
-    ("model", &["claim", "connect", "dead_letter", "message", "mode", "outcome", "policy", "unwind"]),
+    (
+        "model",
+        &["claim", "connect", "dead_letter", "message", "mode", "outcome", "policy", "scheduler", "unwind"],
+    ),
     ("storage", &["store"]),
     ("processing", &["flow", "handler", "idempotent", "outbox", "queue_format", "settings"]),
     ("operations", &["operator"]),

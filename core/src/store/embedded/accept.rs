@@ -1,4 +1,4 @@
-//! Implements `QueueStore::accept` for the embedded store: either all keys are accepted, or none.
+//! Implements `QueueStore::accept` and `amend` for the embedded store. Either all keys are accepted, or none.
 //!
 //! The keys are reserved one by one. If a key is busy or refused, all reservations are undone before the call waits
 //! or fails, so it never waits while it holds a key.
@@ -6,7 +6,7 @@
 use tokio::sync::oneshot;
 
 use super::handle::StoreHandle;
-use super::key_table::TableEntry;
+use super::key_table::{Shard, TableEntry};
 use super::queue::QueueWrite;
 use super::shared_state::{SharedState, Write};
 use super::writer::WriterJob;
@@ -14,8 +14,9 @@ use crate::claim::Record;
 use crate::claim::state::Change;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
+use crate::message::id::DedupKey;
 use crate::store::key_counts::purge_batch_sizes;
-use crate::store::queue::{AcceptAnswer, AcceptRequest, accept};
+use crate::store::queue::{AcceptAnswer, AcceptRequest, AmendRequest, accept, amend};
 
 /// An accepted key, which is reserved until its write finishes or is undone.
 struct AcceptedKey {
@@ -68,9 +69,46 @@ impl StoreHandle {
             }
         }
     }
+
+    pub(super) async fn amend(&self, request: &AmendRequest) -> Result<bool, StoreError> {
+        loop {
+            let permit = self.permit().await?;
+            match self.shared.amend(request) {
+                Ok(None) => return Ok(false),
+                Ok(Some(write)) => {
+                    let (done, write_status) = oneshot::channel();
+                    permit.send(WriterJob::Write { writes: vec![write], done });
+                    return self.write_status(write_status).await.map(|_| true);
+                }
+                Err(AcceptFailure::Wait(write_finished)) => {
+                    drop(permit);
+                    drop(write_finished.await);
+                }
+                Err(AcceptFailure::Error(error)) => return Err(error),
+            }
+        }
+    }
 }
 
 impl SharedState {
+    fn record_unless_busy(&self, shard: &mut Shard, key: &DedupKey) -> Result<Option<Record>, AcceptFailure> {
+        match shard.get_mut(key) {
+            Some(TableEntry { write: Some(waiters), .. }) => Err(AcceptFailure::Wait(waiters.join())),
+            Some(entry) => Ok(Some(entry.record.clone())),
+            None => Ok(self.read(key)?.map(|(record, _)| record)),
+        }
+    }
+
+    fn amend(&self, request: &AmendRequest) -> Result<Option<Write>, AcceptFailure> {
+        self.check_usable()?;
+        let (now, mut shard) = (self.time.now(), self.table.lock(&request.key));
+        let old = self.record_unless_busy(&mut shard, &request.key)?;
+        let Some(record) = amend(old.as_ref(), request.amendment, now) else { return Ok(None) };
+        let mut write = self.begin_write(&mut shard, &request.key, Change::Put(record))?;
+        write.queue_write = Some(QueueWrite::Amended(Box::new(request.clone())));
+        Ok(Some(write))
+    }
+
     fn accept(
         &self,
         request: &AcceptRequest,
@@ -83,11 +121,7 @@ impl SharedState {
             return Ok(accept(Some(&earlier.record), request, now, fence).1);
         }
         let mut shard = self.table.lock(key);
-        let old = match shard.get_mut(key) {
-            Some(TableEntry { write: Some(waiters), .. }) => return Err(AcceptFailure::Wait(waiters.join())),
-            Some(entry) => Some(entry.record.clone()),
-            None => self.read(key)?.map(|(record, _)| record),
-        };
+        let old = self.record_unless_busy(&mut shard, key)?;
         let (record, response) = match accept(old.as_ref(), request, now, fence) {
             (Change::Put(record), response) => (record, response),
             (_, response) => return Ok(response),

@@ -22,8 +22,9 @@ use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
-    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
+    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
+    Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -37,6 +38,8 @@ pub(super) enum QueueWrite {
     SentAndDone(Box<QueueChanges>),
     /// The entry of a key that is being accepted.
     Accepted(Box<Entry>),
+    /// The removal or rescheduling of an accepted entry.
+    Amended(Box<AmendRequest>),
 }
 
 impl QueueWrite {
@@ -53,6 +56,7 @@ impl QueueWrite {
             Self::Sent(entries) => entries.iter().map(|entry| entry.body.len()).sum(),
             Self::SentAndDone(queue_changes) => queue_changes.bytes(),
             Self::Accepted(entry) => entry.body.len(),
+            Self::Amended(_) => 0,
         }
     }
 
@@ -61,6 +65,7 @@ impl QueueWrite {
             Self::Sent(entries) => access.attach(QueueChanges { entries, done: None }),
             Self::SentAndDone(queue_changes) => access.attach(*queue_changes),
             Self::Accepted(entry) => access.accept(*entry),
+            Self::Amended(request) => access.amend(&request),
         }
     }
 }
@@ -215,5 +220,26 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         let requeue = false;
         let queue = queue.clone();
         self.access(0, move |access| access.remove_dead_letters(&queue, numbers, requeue)).await
+    }
+
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.join_pool(worker, &queue, lease)).await
+    }
+
+    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
+        self.access(0, move |access| access.take_pooled(worker, take)).await
+    }
+
+    async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.finish_pooled(&queue, verdicts)).await
+    }
+
+    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
+        // If an outcome removes the entry between these two steps, the record refuses the amendment.
+        let wanted = request.clone();
+        let exists = self.access(0, move |access| access.contains(&wanted)).await?;
+        Ok(Some(exists && self.handle.amend(&request).await?))
     }
 }

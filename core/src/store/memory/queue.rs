@@ -15,8 +15,9 @@ use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::store::queue::ordered::{self, QueueAccess, Queues};
 use crate::store::queue::{
-    self, AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest,
-    Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    self, AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History,
+    ListKind, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
+    TakenBatch, Verdict,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -145,5 +146,32 @@ impl QueueStore for MemoryStore {
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         let requeue = false;
         self.access(|access| access.remove_dead_letters(queue, numbers, requeue))
+    }
+
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+        self.access(|access| access.join_pool(worker, queue, lease))
+    }
+
+    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
+        self.access(|access| access.take_pooled(worker, take))
+    }
+
+    async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
+        self.access(|access| access.finish_pooled(queue, verdicts))
+    }
+
+    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
+        self.access(|access| {
+            let Some(mut shard) = self.keys.shards.get(shard_index(&request.key)).map(lock) else {
+                return Ok(Some(false));
+            };
+            match queue::amend(shard.record(&request.key), request.amendment, access.now) {
+                Some(record) if access.contains(&request)? => {
+                    shard.change(&request.key, Change::Put(record), &self.keys);
+                    access.amend(&request).map(|()| Some(true))
+                }
+                _ => Ok(Some(false)),
+            }
+        })
     }
 }

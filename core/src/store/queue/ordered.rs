@@ -4,6 +4,8 @@
 //! - `layout` defines the keys and values.
 //! - `lists` moves entries between their states.
 //! - `blocked` tracks the blocked ordering keys.
+//! - `note` stores the progress and the location of accepted entries.
+//! - `pool` shares a queue among job workers.
 //! - `recount` rebuilds the counters after an incomplete import.
 //!
 //! Only this process can access the map, so each queue has a single shard, and leases exist only in memory.
@@ -14,6 +16,8 @@
 mod blocked;
 mod layout;
 mod lists;
+mod note;
+mod pool;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 mod recount;
 
@@ -29,8 +33,8 @@ use self::lists::QueueLists;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) use self::recount::recount;
 use super::{
-    Counts, Entry, EntryId, EntryLocation, History, ListKind, MAX_NOTE, NoteRequest, Page, Progress,
-    QueueChanges, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
+    AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, MAX_NOTE, NoteRequest, Page,
+    Progress, QueueChanges, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
 };
 use crate::claim::{Fence, Token};
 use crate::clock::Timestamp;
@@ -44,6 +48,7 @@ type Result<T> = std::result::Result<T, StoreError>;
 pub(crate) struct Queues {
     lists: BTreeMap<QueueName, QueueLists>,
     leases: BTreeMap<QueueName, Lease>,
+    pools: BTreeMap<QueueName, Vec<pool::Member>>,
     last_fence: Fence,
 }
 
@@ -71,7 +76,7 @@ impl Queues {
             let name = name.ok_or_else(layout::undecodable_error)?;
             lists.insert(name.clone(), QueueLists::open(rows, &name, layout::decode(&counters)?)?);
         }
-        Ok(Self { lists, leases: BTreeMap::new(), last_fence })
+        Ok(Self { lists, last_fence, ..Self::default() })
     }
 }
 
@@ -89,7 +94,7 @@ pub(crate) fn check_note_len(note_request: &NoteRequest) -> Result<()> {
 
 /// Reads the progress note and the cancellation flag of an accepted entry.
 pub(crate) fn progress(rows: &dyn Rows, id: EntryId) -> Result<Option<Progress>> {
-    rows.get(&layout::note_key(id))?.map(|found| layout::decode(&found)).transpose()
+    Ok(note::read(rows, id)?.map(|(progress, _)| progress))
 }
 
 impl QueueAccess<'_> {
@@ -122,9 +127,19 @@ impl QueueAccess<'_> {
 
     pub(crate) fn accept(&mut self, entry: Entry) -> Result<()> {
         let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
-        rows.set(layout::note_key(entry.id), Some(layout::encode(&Progress::default(), &[])?));
         let has_note = true;
         lists.push(rows, &entry, has_note, now)
+    }
+
+    /// Returns whether the entry that `request` refers to exists.
+    pub(crate) fn contains(&mut self, request: &AmendRequest) -> Result<bool> {
+        let (lists, rows) = self.lists(&request.queue);
+        lists.contains(rows, request)
+    }
+
+    pub(crate) fn amend(&mut self, request: &AmendRequest) -> Result<()> {
+        let (now, (lists, rows)) = (self.now, self.lists(&request.queue));
+        lists.amend(rows, request, now)
     }
 
     pub(crate) fn hold(
@@ -189,13 +204,13 @@ impl QueueAccess<'_> {
     }
 
     pub(crate) fn note(&mut self, id: EntryId, note_request: NoteRequest) -> Result<Option<Progress>> {
-        let Some(mut progress) = progress(self.rows, id)? else { return Ok(None) };
+        let Some((mut progress, hint)) = note::read(self.rows, id)? else { return Ok(None) };
         match note_request {
             NoteRequest::Read => return Ok(Some(progress)),
             NoteRequest::Write(note) => progress.note = note,
             NoteRequest::Cancel => progress.cancel = true,
         }
-        self.rows.set(layout::note_key(id), Some(layout::encode(&progress, &[])?));
+        note::write(self.rows, id, &progress, hint)?;
         Ok(Some(progress))
     }
 
@@ -206,7 +221,10 @@ impl QueueAccess<'_> {
 
     pub(crate) fn stats(&self) -> Result<Vec<Counts>> {
         let used = self.queues.lists.iter().filter(|(_, lists)| !lists.is_empty());
-        let is_held = |name| self.queues.leases.get(name).is_some_and(|lease| self.now < lease.until);
+        let is_held = |name| {
+            self.queues.has_member(name, self.now)
+                || self.queues.leases.get(name).is_some_and(|lease| self.now < lease.until)
+        };
         used.map(|(name, lists)| lists.counts(self.rows, name.clone(), is_held(name), self.now)).collect()
     }
 

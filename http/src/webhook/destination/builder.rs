@@ -11,6 +11,9 @@ use super::limiter::Limiters;
 use super::transport::{self, Transport};
 use super::{AddressGuard, Endpoint, Endpoints, Target, WebhookDestination};
 
+/// The default maximum of concurrent requests to one customer endpoint. It equals that for a single URL.
+const PER_ENDPOINT: usize = WebhookDestination::POLICY.at_once;
+
 impl WebhookDestination {
     /// Returns a builder for a destination that sends every message to one endpoint that you configure. The endpoint
     /// may have a private address.
@@ -24,7 +27,7 @@ impl WebhookDestination {
     /// Use this for URLs that customers enter. It connects only to addresses that the [`AddressGuard`] allows, and a
     /// dead or slow endpoint does not delay the others.
     pub fn to_endpoints(endpoints: impl Endpoints) -> WebhookDestinationBuilder {
-        WebhookDestinationBuilder::new(TargetConfig::Many(Arc::new(endpoints)))
+        WebhookDestinationBuilder::new(TargetConfig::Many(Arc::new(endpoints))).policy(Self::ENDPOINTS_POLICY)
     }
 }
 
@@ -50,7 +53,8 @@ impl WebhookDestinationBuilder {
         Self { target, policy, guard: None, per_endpoint: None, tls: Tls::default(), clock }
     }
 
-    /// Sets the delivery policy. The default is [`WebhookDestination::POLICY`]. A request times out slightly before
+    /// Sets the delivery policy. The default is [`WebhookDestination::POLICY`], or
+    /// [`WebhookDestination::ENDPOINTS_POLICY`] for customer endpoints. A request times out slightly before
     /// the policy's time limit. The margin is a fifth of that limit, but at most 1 s.
     pub const fn policy(mut self, policy: DeliveryPolicy) -> Self {
         self.policy = policy;
@@ -65,11 +69,10 @@ impl WebhookDestinationBuilder {
     }
 
     /// Sets the maximum number of concurrent requests to one customer endpoint. It must be less than the delivery
-    /// policy's concurrency (`at_once`), and defaults to an eighth of that.
+    /// policy's concurrency (`at_once`), and defaults to 64 if that allows it.
     ///
-    /// A message that gets no permit within a second is postponed, which does not count as an attempt. Postponed
-    /// messages return at half the rate at which the endpoint has been responding. Each relay tracks permits,
-    /// `Retry-After` and 410 responses separately, for at most 20,000 endpoints.
+    /// An endpoint starts with one request, and ramps up to this maximum while it keeps up. Each relay tracks
+    /// concurrency, `Retry-After` and 410 responses separately, for at most 20,000 idle endpoints.
     pub const fn per_endpoint(mut self, requests: usize) -> Self {
         self.per_endpoint = Some(requests);
         self
@@ -111,7 +114,8 @@ impl WebhookDestinationBuilder {
                 InvalidSetting::unless_within("at_once", &policy.at_once, 2..=10_000)?;
                 InvalidSetting::unless_within("per_endpoint", &permits, 1..=policy.at_once - 1)?;
                 let limiters = Limiters::new(permits, &policy, Arc::clone(&clock));
-                (Target::Many { endpoints, limiters }, guard.unwrap_or_default(), false)
+                let per_endpoint = per_endpoint.unwrap_or(PER_ENDPOINT.min(policy.at_once - 1));
+                (Target::Many { endpoints, limiters, per_endpoint }, guard.unwrap_or_default(), false)
             }
         };
         tls.check(is_plain_http.then_some("the URL begins with `http://`"))?;

@@ -87,11 +87,11 @@ pub trait Endpoints: Send + Sync + 'static {
     /// Called when the endpoint has responded with 410, possibly more than once.
     ///
     /// Disable the endpoint, so that [`find`](Self::find) returns `None`. The destination itself remembers the 410
-    /// only for another minute, and only in this process.
+    /// only for another minute, only in this process, and only for messages that were already queued.
     ///
     /// # Errors
-    /// Return an error if the change could not be saved. The endpoint is still not called, and this method is called
-    /// again for its next message.
+    /// Return an error if the change could not be saved. This method is then called again for the endpoint's next
+    /// message.
     async fn gone(&self, name: &str) -> Result<(), EndpointsError>;
 }
 

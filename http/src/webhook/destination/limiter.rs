@@ -1,4 +1,7 @@
-//! Per-endpoint concurrency limits, which stop one customer's endpoint from delaying the others.
+//! The state of each endpoint: its 410 response, and a fallback concurrency limit.
+//!
+//! Normally the relay limits each endpoint. The fallback applies if the destination is wrapped in another that does
+//! not forward `Destination::max_per_address`.
 //!
 //! Each endpoint has a few permits. A message that waits for a permit occupies one of the relay's delivery slots. A
 //! postponed message occupies none, but is delayed by at least the initial backoff. So a burst first waits briefly
@@ -61,6 +64,8 @@ struct LimiterState {
     /// The digest of the URL that responded with 410, and the time at which the 410 is forgotten. That time is `None`
     /// until `Endpoints::gone` has succeeded.
     gone: Option<([u8; 32], Option<Duration>)>,
+    /// When the 410 was received.
+    gone_at: Duration,
 }
 
 /// Whether `Endpoints::gone` has succeeded for an endpoint that responded with 410.
@@ -80,6 +85,16 @@ impl Limiters {
         Self { limiters: Mutex::default(), permits, max_wait, backoff: policy.backoff, clock }
     }
 
+    /// Returns a permit for a request that the relay has already counted against the endpoint's limit.
+    pub(super) fn admit(&self, name: &str) -> EndpointPermit<'_> {
+        EndpointPermit {
+            limiters: self,
+            limiter: self.limiter(name),
+            since: self.clock.monotonic(),
+            _permit: None,
+        }
+    }
+
     /// Acquires a permit for the endpoint `name`, or returns an error that postpones the message.
     pub(super) async fn acquire(&self, name: &str) -> Result<EndpointPermit<'_>, Undelivered> {
         let limiter = self.limiter(name);
@@ -97,7 +112,7 @@ impl Limiters {
             Some(permit) => {
                 state.last_acquired_at = now;
                 drop(state);
-                return Ok(EndpointPermit { limiters: self, limiter, since: now, _permit: permit });
+                return Ok(EndpointPermit { limiters: self, limiter, since: now, _permit: Some(permit) });
             }
         };
         Err(Undelivered::postponed(reason).retry_after(self.schedule_retry(&mut state, now)))
@@ -179,7 +194,7 @@ pub(super) struct EndpointPermit<'a> {
     limiters: &'a Limiters,
     limiter: Arc<EndpointLimiter>,
     since: Duration,
-    _permit: OwnedSemaphorePermit,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl EndpointPermit<'_> {
@@ -208,9 +223,18 @@ impl EndpointPermit<'_> {
     pub(super) fn mark_gone(&self, url: &Url) -> bool {
         let is_new = self.gone(url).is_none();
         if is_new {
-            self.state().1.gone = Some((url.digest, None));
+            let (now, mut state) = self.state();
+            (state.gone, state.gone_at) = (Some((url.digest, None)), now);
         }
         is_new
+    }
+
+    /// Forgets a 410 that was received no later than `time`.
+    pub(super) fn forget_gone_before(&self, time: Duration) {
+        let mut state = lock(&self.limiter.state);
+        if state.gone_at <= time {
+            state.gone = None;
+        }
     }
 
     pub(super) fn mark_notified(&self) {

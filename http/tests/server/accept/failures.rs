@@ -72,7 +72,8 @@ async fn delete_cancels_a_queued_operation_and_signals_a_running_one() {
         assert_eq!((reply.status, &json(&reply)["cancel_requested"]), (StatusCode::ACCEPTED, &json!(true)));
     };
     let queued = server.fetch(post("/reports", "k1", "")).await;
-    cancel(&server, &queued).await;
+    let removed = server.fetch(empty_request("DELETE", expect_accepted(&queued).0)).await;
+    assert_eq!((removed.status, &json(&removed)["status"]), (StatusCode::OK, &json!("canceled")));
     server.start_worker();
     let (cancellable, not_cancellable) = (
         server.fetch(post("/reports", "k2", "can be cancelled")).await,
@@ -195,4 +196,21 @@ async fn worker_without_the_route_postpones_the_request_and_finally_parks_it() {
             (&json!(404), 1)
         );
     }
+}
+
+#[tokio::test]
+async fn requests_for_a_new_route_move_to_the_worker_that_has_it() {
+    let fixture = Fixture::new();
+    let mut old =
+        fixture.serve_routes(fixture.layer(), accept(), Router::new().route("/other", on_post(echo))).await;
+    let mut new = fixture.serve(fixture.layer(), accept()).await;
+    old.start_worker();
+    fixture.work.release(20);
+    for key in 0..20 {
+        expect_accepted(&new.fetch(post("/reports", &format!("k{key}"), "unknown")).await);
+    }
+    fixture.drive(fixture.clock.sleep(SECOND)).await;
+    new.start_worker();
+    fixture.drive(fixture.clock.sleep(5 * SECOND)).await;
+    assert_eq!(fixture.work.effects(), 20);
 }

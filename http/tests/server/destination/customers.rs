@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
 use einmal::Backoff;
+use einmal::store::queue::{ListKind, QueueName};
 use einmal_http::webhook::{Endpoints, EndpointsError, WebhookDestinationBuilder};
 
 use super::*;
@@ -106,7 +107,7 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
         (None, 8)
     );
     assert_eq!(
-        customers(&EndpointRegistry::new([])).per_endpoint(64).build().unwrap_err().field(),
+        customers(&EndpointRegistry::new([])).per_endpoint(256).build().unwrap_err().field(),
         "per_endpoint"
     );
 }
@@ -115,7 +116,7 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
 async fn retry_after_pauses_only_its_own_endpoint() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
     let registry = EndpointRegistry::new([("ann", mock.url()), ("bob", mock.url())]);
-    let destination = customers(&registry).clock(clock.shared()).build().unwrap();
+    let destination = customers(&registry).per_endpoint(8).clock(clock.shared()).build().unwrap();
     let result = deliver(&destination, message_with("429 120").address("ann")).await.unwrap_err();
     assert_eq!(result, Undelivered::postponed(&result).retry_after(120 * SECOND));
     clock.advance(20 * SECOND);
@@ -171,22 +172,73 @@ async fn hanging_endpoint_with_a_backlog_leaves_capacity_for_others() {
         messages,
         async |relay| {
             wait_sent(relay, 2).await;
-            silent.wait_for(2).await;
-            assert_eq!((silent.requests(), relay.summary()[0].buried), (2, 0));
+            silent.wait_for(1).await;
+            assert_eq!((silent.requests(), relay.summary()[0].buried), (1, 0));
         },
     )
     .await;
 }
 
-/// The destination's clock does not advance, so waiting for a permit never times out.
 #[tokio::test]
 async fn burst_for_one_endpoint_waits_for_permits_instead_of_backing_off() {
     let mock = Mock::new().await;
     let backoff = Backoff { initial: 3600 * SECOND, ..WebhookDestination::POLICY.backoff };
     let destination =
         customers(&EndpointRegistry::new([("ann", mock.url())])).clock(ManualClock::new().shared());
-    let destination = destination.policy(DeliveryPolicy { backoff, ..WebhookDestination::POLICY });
+    let destination =
+        destination.per_endpoint(8).policy(DeliveryPolicy { backoff, ..WebhookDestination::POLICY });
     let messages = vec![message_with("200").address("ann"); 200];
     run_relay(destination.build().unwrap(), messages, async |relay| wait_sent(relay, 200).await).await;
     assert!(mock.requests() == 200 && mock.connections() <= 8, "{} connections", mock.connections());
+}
+
+#[tokio::test]
+async fn hundred_hanging_endpoints_leave_capacity_for_a_healthy_one() {
+    let (silent, healthy) = (Mock::new().await, Mock::new().await);
+    let (registry, mut messages) = (EndpointRegistry::new([("healthy", healthy.url())]), Vec::new());
+    for name in (0..100).map(|number| number.to_string()) {
+        messages.extend(vec![message_with("silence").address(&name); 12]);
+        registry.urls.lock().unwrap().insert(name, silent.url());
+    }
+    messages.extend(vec![message_with("200").address("healthy"); 20]);
+    let policy =
+        DeliveryPolicy { time_limit: 600 * SECOND, ..customers(&registry).build().unwrap().policy() };
+    run_relay(customers(&registry).policy(policy).build().unwrap(), messages, async |relay| {
+        wait_sent(relay, 20).await;
+        silent.wait_for(100).await;
+        assert_eq!((silent.requests(), relay.summary()[0].failed), (100, 0));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn redrive_after_a_410_calls_the_endpoint_again() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    let store = MemoryStore::new(einmal::MemoryConfig::default(), clock.shared());
+    let (queue, name) = (store.queue().unwrap(), QueueName::new("out").unwrap());
+    queue.push(entries(["410", "200"].map(|text| message_with(text).address("ann"))).await).await.unwrap();
+    clock.advance(SECOND);
+    let destination =
+        customers(&EndpointRegistry::new([("ann", mock.url())])).clock(clock.shared()).build().unwrap();
+    let relay =
+        Relay::builder(store.clone()).clock(clock.shared()).destination("out", destination).build().unwrap();
+    let dead_letters = async || queue.list(&name, ListKind::Dead, None, 10).await.unwrap().entries;
+    let tick = async || {
+        clock.advance(SECOND / 1000);
+        tokio::time::sleep(SECOND / 1000).await;
+    };
+    let redrive = async {
+        while dead_letters().await.len() < 2 {
+            tick().await;
+        }
+        assert_eq!(mock.requests(), 1, "a message that was already queued gets no request");
+        queue.resend(&name, vec![dead_letters().await[1].number]).await.unwrap();
+        while relay.summary()[0].sent + relay.summary()[0].buried < 3 {
+            tick().await;
+        }
+    };
+    tokio::select! {
+        ended = relay.run(CancellationToken::new()) => panic!("{ended:?}"),
+        () = redrive => assert_eq!((relay.summary()[0].sent, mock.requests()), (1, 2)),
+    }
 }

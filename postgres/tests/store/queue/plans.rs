@@ -11,7 +11,7 @@ const EMPTY_SHARD: &str = "'q', '{15}', (@.queue_fences('q'))[16:16]";
 
 /// Fills each table with 20,000 rows, none of them in the last shard. The first blocked ordering keys are due.
 const FILL: &str = "CREATE TEMPORARY VIEW e AS SELECT
-        nextval('@.queue_numbers') AS number, n / 15 * 16 + n % 15 AS ordering, 0 AS at, n % 15 AS shard, false AS noted,
+        nextval('@.queue_numbers') AS number, n / 15 * 16 + n % 15 AS ordering, 0 AS at, n % 15 AS shard, n % 2 = 0 AS noted,
         'q' AS queue, ''::bytea AS id, ''::bytea AS body
     FROM generate_series(1, 20000) n;
     INSERT INTO @.queue_aside SELECT number, ordering + 1600000, at, shard, noted, queue, id, body, 0, 0 FROM e;
@@ -31,6 +31,15 @@ fn calls() -> Vec<(String, i64)> {
                 UNION ALL SELECT 0, 0, (@.queue_fences('q'))[1]) t"
         )
     };
+    let finish_pooled = |delay: &str| {
+        format!(
+            "SELECT @.queue_pool_finish('q', orderings, taken, array_fill({delay}::int8, '{{10}}'), '{{}}', taken, taken, '{{}}')
+            FROM @.queue_pool_reserve('b', 'q', '{{}}', 10, 1000)"
+        )
+    };
+    let reschedule = |delay: u64| {
+        format!("SELECT 1 / @.queue_amend('\\x0100017300016b', 'q', 'job', -2, {delay}, NULL, 0)::int")
+    };
     vec![
         ("SELECT FROM @.queue_hold(1, 'a', '{q}', '{3600000000}')".to_owned(), 300),
         ("SELECT FROM @.queue_look(1)".to_owned(), 100),
@@ -49,6 +58,20 @@ fn calls() -> Vec<(String, i64)> {
         ("SELECT FROM @.queue_list('q', '{2, 1610000, 0, 0}', 10, 1000)".to_owned(), 100),
         ("SELECT FROM @.queue_list('q', '{3, 0, 0, 50000}', 10, 1000)".to_owned(), 100),
         ("SELECT @.queue_unbury('q', '{50000, 50001}', true)".to_owned(), 100),
+        ("SELECT FROM @.queue_pool_join(1, 'b', 'q', 3600000000)".to_owned(), 100),
+        (
+            "SELECT FROM @.queue_accept(ARRAY['\\x0100017300016b'::bytea], '{NULL}', '{NULL}', '{q}', '{job}', '{-2}', '{0}', '{a}', 3600000000, 99, 99)".to_owned(),
+            100,
+        ),
+        (reschedule(1), 100),
+        ("SELECT @.queue_pool_move('q', 10)".to_owned(), 100),
+        (
+            "SELECT FROM @.queue_pool_reserve('b', 'q', '{}', 10, 1000) r, @.queue_pool_read('q', r.orderings, r.taken)".to_owned(),
+            200,
+        ),
+        (finish_pooled("0"), 600),
+        (reschedule(3_600_000_000), 100),
+        (finish_pooled("NULL"), 600),
     ]
 }
 

@@ -37,8 +37,9 @@ for index = 3, #KEYS do
   local value, name, head, body = call('GET', key), argument(), argument(), argument()
   local record = accepted(value and read(value), fingerprint, is_redrive == 1, failed_in)
   if record then
+    -- The hint by which amend.lua finds the entry.
+    record.tail = push(name, head, body, true)
     write(key, record)
-    push(name, head, body, true)
   else
     touch(key)
   end

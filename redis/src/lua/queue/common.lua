@@ -57,7 +57,7 @@ local function put_row(queue, number, row)
   call('HSET', queue .. 'rows', number, pack(ROW, row.id, row.order, row.at, row.len, row.has_note, row.body) .. row.history)
 end
 
--- Stores an entry's row, and adds the entry to the ready or delayed list.
+-- Stores an entry's row, and adds the entry to the ready or delayed list. Returns its member of `ages`.
 local function enlist(queue, number, row)
   put_row(queue, number, row)
   local due = bytes_of(row.at) .. number
@@ -67,6 +67,7 @@ local function enlist(queue, number, row)
   else
     call('ZADD', queue .. 'ready:' .. shard_of(row.order), 0, number)
   end
+  return due
 end
 
 -- Adds an entry to the queue's totals if `sign` is 1, or subtracts it if `sign` is -1.
@@ -90,8 +91,8 @@ local function push(name, head, body, has_note)
     row.has_note = 1
     call('HSET', NOTES, row.id, '\0')
   end
-  enlist(queue, number, row)
   count_in(queue, row, 1)
+  return enlist(queue, number, row)
 end
 
 local function put_dead(queue, number, row, reason, history)
@@ -152,9 +153,14 @@ local function is_held(queue, shard, fence)
   return held == fence
 end
 
--- Responds with the queue's counts, its oldest entry, and whether any of its shards has a live lease.
+-- Returns the holders or members whose leases have not expired. A `max_count` of -1 means all.
+local function unexpired(key, max_count)
+  return call('ZRANGE', key, '(' .. digits(now), '+inf', 'BYSCORE', 'LIMIT', 0, max_count)
+end
+
+-- Responds with the queue's counts, its oldest entry, and whether it has a live member or shard lease.
 local function respond_with_counts(queue)
-  local is_attended = 0
+  local is_attended = #unexpired(queue .. 'members', 1)
   for _, lease in ipairs(call('HVALS', queue .. 'shards')) do
     if now < unpack_from('>d', lease, 17) then is_attended = 1 end
   end

@@ -1,11 +1,9 @@
 -- Takes the entries that are due. The arguments are the queue, the limits on entries and bytes, the numbers to skip,
 -- and then each shard's number and fencing token. It returns whether more entries are due, and then each entry's
 -- number, row and body.
--- The most entries that one call reads per blocked ordering key, and the most that it moves to the blocked list.
-local MAX_RUN, MAX_MOVED = 32, 256
 local queue, limit, max_bytes, skipped = queue_of(argument()), tonumber(argument()), tonumber(argument()), argument()
 local skip, skips, shards = {}, #skipped / 8, {}
-for index = 1, #skipped, 8 do skip[string.sub(skipped, index, index + 7)] = true end
+for number in each_number(skipped) do skip[number] = true end
 while consumed < #ARGV do
   local shard, fence = argument(), argument()
   if is_held(queue, shard, fence) then shards[#shards + 1] = shard end
@@ -27,17 +25,10 @@ local function emit(number, row, value)
   respond(call('HGET', queue .. 'bodies', row.body))
 end
 
-local function make_ready(shard)
+local function move_due(shard)
   local delayed = queue .. 'delayed:' .. shard
   local dues = call('ZRANGE', delayed, '-', '(' .. bytes_of(now + 1), 'BYLEX', 'LIMIT', 0, MAX_MOVED / 4)
-  for _, due in ipairs(dues) do
-    local number = string.sub(due, 9)
-    local row = row_of(queue, number)
-    call('ZREM', delayed, due)
-    call('ZREM', queue .. 'ages', due)
-    call('HDEL', queue .. 'rows', number)
-    enlist(queue, next_number(queue), row)
-  end
+  for _, due in ipairs(dues) do make_ready(queue, due) end
   if #dues == MAX_MOVED / 4 then reply[MORE] = 1 end
 end
 
@@ -80,7 +71,7 @@ end
 if call('HGET', queue .. 'counts', 'waiting') then
   local max_blocked = limit
   for _, shard in ipairs(shards) do
-    make_ready(shard)
+    move_due(shard)
     if first_of(queue .. 'ready:' .. shard) then max_blocked = math.ceil(limit / 2) end
   end
   for _, shard in ipairs(shards) do take_blocked(shard, max_blocked) end

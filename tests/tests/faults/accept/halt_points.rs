@@ -17,8 +17,9 @@ use einmal::claim::{
 };
 use einmal::store::LocalState;
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
-    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind,
+    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
+    Verdict,
 };
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, TransactionalStore, TxAnswer};
 use futures_util::{StreamExt, stream};
@@ -246,6 +247,31 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
         dispositions: Vec<(EntryLocation, Verdict)>,
     ) -> Result<Vec<bool>, StoreError> {
         self.inner_queue().finish(queue, dispositions).await
+    }
+
+    async fn join_pool(
+        &self,
+        worker: Token,
+        queue: &QueueName,
+        lease: Duration,
+    ) -> Result<Option<Counts>, StoreError> {
+        self.inner_queue().join_pool(worker, queue, lease).await
+    }
+
+    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch, StoreError> {
+        self.inner_queue().take_pooled(worker, take).await
+    }
+
+    async fn finish_pooled(
+        &self,
+        queue: &QueueName,
+        verdicts: Vec<(EntryLocation, Verdict)>,
+    ) -> Result<(), StoreError> {
+        self.inner_queue().finish_pooled(queue, verdicts).await
+    }
+
+    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>, StoreError> {
+        self.inner_queue().amend(request).await
     }
 
     async fn note(&self, id: EntryId, request: NoteRequest) -> Result<Option<Progress>, StoreError> {

@@ -88,7 +88,7 @@ async fn progress_and_cancellation_propagate_between_servers() {
         client.post("waits", "order").await.operation_urls(),
         client.post("runs", PAUSING_BODY).await.operation_urls(),
     );
-    assert_eq!(client.call_server("DELETE", &waiting_urls.0, "waits", "").await.status, 202);
+    assert_eq!(client.call_server("DELETE", &waiting_urls.0, "waits", "").await.status, 200);
 
     let worker = config.start().await;
     let status = client.status(&runs.0, |status| !status["progress"].is_null()).await;

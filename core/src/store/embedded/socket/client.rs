@@ -26,8 +26,9 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::embedded::open::SOCKET;
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
-    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, Entry, EntryId, EntryLocation, History,
+    ListKind, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
+    TakenBatch, Verdict,
 };
 use crate::store::{Capabilities, DedupStore, Purged, RecordPage, RecordQuery, Stats};
 
@@ -348,5 +349,14 @@ impl QueueStore for SocketStore {
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         self.request(Request::Discard(queue.clone(), numbers)).await
+    }
+
+    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
+        let is_cancel = matches!(request.amendment, Amendment::Cancel { .. });
+        match self.request(Request::Amend(request)).await {
+            // A worker of an earlier version closes the connection. The caller then sets the cancellation flag.
+            Err(error) if is_cancel && error.is_retryable() => Ok(None),
+            response => response,
+        }
     }
 }

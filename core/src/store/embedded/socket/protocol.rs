@@ -16,7 +16,9 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::RecordQuery;
-use crate::store::queue::{AcceptRequest, Entry, EntryId, History, ListKind, NoteRequest, QueueName};
+use crate::store::queue::{
+    AcceptRequest, AmendRequest, Entry, EntryId, History, ListKind, NoteRequest, QueueName,
+};
 
 /// The protocol version. postcard is not self-describing, so increment this whenever a type in a request or response
 /// changes.
@@ -57,6 +59,7 @@ pub(super) enum Request {
     List(QueueName, ListKind, Option<Bytes>, usize),
     Resend(QueueName, Vec<u64>),
     Discard(QueueName, Vec<u64>),
+    Amend(AmendRequest),
 }
 
 /// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.

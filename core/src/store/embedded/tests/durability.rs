@@ -225,7 +225,7 @@ async fn cancellation_check_does_not_wait_for_other_syncs() {
     let (store, faults) = open_with_faults(dir.path(), |config| config);
     let jobs = Jobs::builder(store.clone(), "orders").build().unwrap().in_scope(key(0).scope().clone());
     jobs.enqueue_all([Job::new("0", ""), Job::new("1", "")]).await.unwrap();
-    jobs.cancel("1").await.unwrap();
+    store.note(entry_id(&key("1")), crate::store::queue::NoteRequest::Cancel).await.unwrap();
     let before = faults.applies();
     faults.hold();
     let other = tokio::spawn(async move { jobs.enqueue(Job::new("2", "")).await });

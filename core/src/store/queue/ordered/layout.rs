@@ -4,7 +4,7 @@
 //! | key | value |
 //! |---|---|
 //! | `qs` name | the queue's [`QueueCounters`] |
-//! | `qn` ID | the progress of an accepted entry |
+//! | `qn` ID | the progress of an accepted entry, and a hint that locates the entry |
 //! | `qe` name length, name, followed by: | |
 //! | `a` order, number | a blocked entry |
 //! | `d` due time, number | a delayed entry |
@@ -257,7 +257,7 @@ pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T> {
     split(value).map(|(value, _)| value)
 }
 
-fn split<T: DeserializeOwned>(value: &[u8]) -> Result<(T, &[u8])> {
+pub(super) fn split<T: DeserializeOwned>(value: &[u8]) -> Result<(T, &[u8])> {
     value
         .strip_prefix(&[VERSION])
         .and_then(|rest| postcard::take_from_bytes(rest).ok())

@@ -1,18 +1,19 @@
 //! One queue, stored as four lists: delayed entries, ready entries, blocked entries and dead letters. This file moves
 //! entries between the lists, and reports on their contents.
 
+mod amend;
 mod take;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::Result;
 use super::blocked::{BlockedKey, BlockedKeys};
 use super::layout::{self, BLOCKED, DEAD, DELAYED, InlineEntry, KeyBuilder, QueueCounters, READY, Row, Rows};
+use super::{Result, note};
 use crate::clock::Timestamp;
 use crate::store::queue::{
-    Counts, Entry, EntryLocation, History, ListKind, Listed, MAX_BYTES, Page, QueueName, Verdict,
+    Counts, Entry, EntryLocation, History, ListKind, Listed, MAX_BYTES, Page, Progress, QueueName, Verdict,
 };
 
 /// The maximum number of rows that one scan reads, and that one `take` moves between lists.
@@ -94,10 +95,23 @@ impl QueueLists {
         row.has_note = has_note;
         self.counters.waiting += 1;
         self.counters.bytes += row.len;
-        if due == now {
-            return self.put_ready(rows, number, &row);
+        if has_note {
+            note::write(rows, entry.id, &Progress::default(), [due.as_micros(), number])?;
         }
-        let at = [due.as_micros(), number];
+        self.put_ready_or_delayed(rows, number, &row, now)
+    }
+
+    fn put_ready_or_delayed(
+        &mut self,
+        rows: &mut dyn Rows,
+        number: u64,
+        row: &Row<impl AsRef<[u8]>>,
+        now: Timestamp,
+    ) -> Result<()> {
+        if row.at == now {
+            return self.put_ready(rows, number, row);
+        }
+        let at = [row.at.as_micros(), number];
         self.next_due = Some(self.next_due.map_or(at, |next| next.min(at)));
         row.put(rows, self.keys.key(DELAYED, &at))
     }

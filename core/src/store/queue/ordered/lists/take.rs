@@ -1,9 +1,9 @@
 //! Implements `take` for one queue. It makes due delayed entries ready, then returns the entries of blocked keys
 //! whose delay has passed, and then ready entries.
 
-use super::super::Result;
 use super::super::blocked::BlockedKey;
 use super::super::layout::{self, BLOCKED, DELAYED, KeyBuilder, READY, Row, Rows};
+use super::super::{Result, note};
 use super::{MAX_ROWS_PER_STEP, QueueLists};
 use crate::clock::Timestamp;
 use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Take, Taken, TakenBatch};
@@ -59,6 +59,9 @@ impl QueueLists {
             let row = Row::get(rows, &key)?.ok_or_else(layout::undecodable_error)?;
             self.next_due = self.delayed_after(rows, &key)?;
             rows.set(key, None);
+            if row.has_note {
+                note::set_hint(rows, row.id, [0, number])?;
+            }
             self.put_ready(rows, number, &row)?;
         }
         let response = TakenBatch { entries: Vec::new(), more: self.due_delayed(now).is_some() };

@@ -1,0 +1,65 @@
+//! Cancelling and rescheduling jobs.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::{JobError, Jobs, Status, job};
+use crate::error::{StoreError, StoreErrorKind};
+use crate::message::id::DedupKey;
+use crate::policy::Policy;
+use crate::queue_format::entry_id;
+use crate::store::queue::{AmendRequest, Amendment, NoteRequest};
+
+impl Jobs {
+    /// Cancels a job, and returns its status. A waiting job is removed from the queue, and its ID stays in use for the
+    /// [retention](super::JobsBuilder::cancelled_retention). A running handler is
+    /// [notified](crate::Context::cancel_requested) and decides for itself.
+    ///
+    /// If an earlier run was interrupted, or the store [can't remove](crate::store::queue::QueueStore::amend) jobs, a
+    /// waiting job stays open until it is due. It then ends without running.
+    ///
+    /// # Errors
+    /// See [`status`](Self::status).
+    pub async fn cancel(&self, id: &str) -> Result<Option<Status>, JobError> {
+        let (key, retention) = (self.key(id)?, self.shared.cancelled_retention.get().copied());
+        let retention = retention.unwrap_or_else(|| Policy::default().rules().retention);
+        if self.amend(&key, Amendment::Cancel { retention }).await? == Some(true) {
+            self.shared.has_freed_capacity.store(true, Ordering::Relaxed);
+            return Ok(Some(Status::Cancelled));
+        }
+        Ok(self.status_from_note(&key, NoteRequest::Cancel).await?)
+    }
+
+    /// Makes a waiting job due after `delay` from now, which may be earlier or later than before. This also applies to
+    /// a job that waits for a retry. Returns `false` if the job is running, has ended or is unknown.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn snooze(jobs: einmal::jobs::Jobs) -> Result<(), einmal::jobs::JobError> {
+    /// if !jobs.reschedule("invoice-4711", std::time::Duration::from_secs(3600)).await? {
+    ///     println!("too late: {:?}", jobs.status("invoice-4711").await?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// When the ID is invalid, the delay exceeds ten years, or the store fails or does not support rescheduling.
+    pub async fn reschedule(&self, id: &str, delay: Duration) -> Result<bool, JobError> {
+        const UNSUPPORTED: &str =
+            "the store can't reschedule jobs: run its migrations, or implement `QueueStore::amend` for it";
+        let amendment = Amendment::Reschedule { delay: job::check_delay(delay)? };
+        let is_amended = self.amend(&self.key(id)?, amendment).await?;
+        if let Some(local) = self.shared.store.local_state().filter(|_| delay.is_zero()) {
+            local.arrivals(&self.shared.queue).notify_one();
+        }
+        Ok(is_amended.ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, UNSUPPORTED))?)
+    }
+
+    async fn amend(&self, key: &DedupKey, amendment: Amendment) -> Result<Option<bool>, StoreError> {
+        let (store, queue, id) = (&self.shared.store, self.shared.queue.clone(), entry_id(key));
+        let request = AmendRequest { key: key.clone(), queue, id, order: job::order(id), amendment };
+        store.call(store.queue_store()?.amend(request)).await
+    }
+}

@@ -1,0 +1,97 @@
+//! A destination's delivery slots, and the choice of the head that gets the next one.
+//!
+//! The slots are shared among addresses if the destination has a limit per address, and otherwise among ordering keys.
+
+use std::collections::VecDeque;
+
+use super::addresses::{Addresses, Head};
+use super::chain::{Chain, WindowEntry};
+use crate::scheduler::{Amount, Scheduler, Standing};
+
+pub(super) struct Slots {
+    scheduler: Scheduler,
+    /// The number of deliveries in flight that started as [`Standing::Backlogged`].
+    backlogged: usize,
+    keys: VecDeque<Head>,
+    slow_keys: VecDeque<Head>,
+    pub(super) addresses: Addresses,
+}
+
+impl Slots {
+    pub(super) fn new(limit: Amount) -> Self {
+        let (keys, slow_keys, addresses) = Default::default();
+        Self { scheduler: Scheduler::new(limit), backlogged: 0, keys, slow_keys, addresses }
+    }
+
+    /// Makes the head of `chain` ready, if it is loaded.
+    pub(super) fn push(&mut self, chain: &Chain) {
+        let Some(WindowEntry { taken, address, .. }) = chain.loaded.front() else { return };
+        let head = Head { order: taken.place.order, bytes: taken.body.len() };
+        // A single slot has no reserve, so all keys take turns.
+        let is_slow = (chain.is_slow || taken.history.postponed > 0) && self.scheduler.reserve().messages > 0;
+        match address {
+            Some(id) => self.addresses.push(*id, taken.place.number, head),
+            None if is_slow => self.slow_keys.push_back(head),
+            None => self.keys.push_back(head),
+        }
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        !self.keys.is_empty() || !self.slow_keys.is_empty() || self.addresses.has_ready()
+    }
+
+    /// Removes the next head that may start.
+    pub(super) fn pop(&mut self) -> Option<(Head, Standing)> {
+        let scheduler = self.scheduler;
+        if !scheduler.may_take(Standing::Newcomer, 0) {
+            return None;
+        }
+        if self.keys.is_empty() && !self.addresses.has_newcomer() {
+            let fits = |bytes| scheduler.may_take(Standing::Backlogged, bytes);
+            return if fits(0) { self.pop_backlogged(fits) } else { None };
+        }
+        // Newcomers go first, but a steady stream of them must not starve the others.
+        if self.backlogged < scheduler.reserve().messages.div_ceil(2)
+            && let Some(next) =
+                self.pop_backlogged(|bytes| bytes <= (scheduler.free() - scheduler.reserve()).bytes)
+        {
+            return Some(next);
+        }
+        let head = self.keys.pop_front().or_else(|| self.addresses.pop(Standing::Newcomer, |_| true))?;
+        Some((head, Standing::Newcomer))
+    }
+
+    fn pop_backlogged(&mut self, fits: impl Fn(usize) -> bool) -> Option<(Head, Standing)> {
+        let head = match self.slow_keys.iter().position(|head| fits(head.bytes)) {
+            Some(index) => self.slow_keys.remove(index),
+            None => self.addresses.pop(Standing::Backlogged, fits),
+        };
+        Some((head?, Standing::Backlogged))
+    }
+
+    /// Makes the last of the ordering keys with the lowest `cost` the next to start.
+    pub(super) fn prefer<T: Ord>(&mut self, cost: impl Fn(&Head) -> T) {
+        while let Some(head) = self.slow_keys.pop_back() {
+            self.keys.push_front(head);
+        }
+        let best = self.keys.iter().enumerate().rev().min_by_key(|(_, head)| cost(head));
+        self.keys.rotate_left(best.map_or(0, |(index, _)| index));
+    }
+
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&Head) -> bool) {
+        self.keys.retain(&mut keep);
+        self.slow_keys.retain(&mut keep);
+        self.addresses.retain(keep);
+    }
+
+    pub(super) fn take(&mut self, entry: &WindowEntry, standing: Standing) {
+        self.scheduler.take(entry.amount());
+        self.backlogged += usize::from(standing == Standing::Backlogged);
+        entry.address.into_iter().for_each(|id| self.addresses.record_start(id));
+    }
+
+    pub(super) fn release(&mut self, entry: &WindowEntry, standing: Standing) {
+        self.scheduler.release(entry.amount());
+        self.backlogged -= usize::from(standing == Standing::Backlogged);
+    }
+}

@@ -1,0 +1,115 @@
+//! Decides how many entries a member of a pool takes: one for each handler that could start now, and a prefetch that
+//! hides the store's latency while jobs are quick.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::MAX_BATCH;
+use crate::clock::timeout;
+use crate::store::queue::Taken;
+use crate::store::taken_entries::TakenEntries;
+use crate::worker::Shared;
+
+/// An entry that has waited for a slot for this long, beyond a batch's linger time, is handed back.
+const MAX_SLOT_WAIT: Duration = Duration::from_millis(500);
+/// How often that is checked.
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+/// How long before its admission an entry is taken, so that the store's latency does not lower a rate limit.
+const LEAD_TIME: Duration = Duration::from_millis(50);
+
+pub(super) struct Demand<'a> {
+    shared: &'a Shared,
+    taken: &'a TakenEntries,
+    sweep_at: Duration,
+    /// The entries that have served as probes of the open circuit breaker.
+    probed: BTreeSet<u64>,
+}
+
+/// What the worker needs next.
+#[derive(Clone, Copy)]
+pub(super) enum Need {
+    Entries(usize),
+    /// One entry, with which the open circuit breaker probes.
+    Probe,
+    /// Nothing until a slot is free.
+    Slot,
+    /// Nothing until the worker is resumed.
+    Resumption,
+    /// Nothing until an entry starts, or this time has passed.
+    Time(Duration),
+}
+
+impl<'a> Demand<'a> {
+    pub(super) const fn new(shared: &'a Shared, taken: &'a TakenEntries) -> Self {
+        Self { shared, taken, sweep_at: Duration::ZERO, probed: BTreeSet::new() }
+    }
+
+    /// Withdraws the entries that did not start promptly.
+    pub(super) fn sweep(&mut self) {
+        let (now, (_, linger)) = (self.shared.flow.clock.monotonic(), self.shared.batch.unwrap_or_default());
+        if let Some(cutoff) = now.checked_sub(MAX_SLOT_WAIT + linger).filter(|_| now >= self.sweep_at) {
+            self.taken.withdraw_unstarted(cutoff);
+            self.sweep_at = now + SWEEP_INTERVAL / 2;
+        }
+    }
+
+    pub(super) fn need(&self) -> Need {
+        let Shared { flow, slots, handlers, batch, .. } = self.shared;
+        let (now, control) = (flow.clock.monotonic(), flow.control.as_ref());
+        if control.is_some_and(|control| control.is_paused()) {
+            return Need::Resumption;
+        }
+        let (unstarted, recent_starts) = self.taken.pace(now);
+        let (free, per_slot) = (slots.available_permits(), batch.map_or(1, |(size, _)| size));
+        let allowance = control.map_or(Ok(usize::MAX), |control| control.allowance(now + LEAD_TIME));
+        let startable = free.min(allowance.unwrap_or(0)).saturating_mul(per_slot);
+        if control.is_some_and(|control| control.is_breaker_open()) {
+            if startable > 0 && unstarted == 0 {
+                return Need::Probe;
+            }
+        } else {
+            // Only starts beyond those that still occupy a slot show that jobs are quick.
+            let busy = handlers.saturating_sub(free).max(1);
+            let prefetch = recent_starts.saturating_sub(busy.saturating_mul(per_slot));
+            let missing = startable.saturating_add(prefetch).saturating_sub(unstarted);
+            // The prefetch is refilled when half of it is used, because each call has a fixed cost.
+            if missing > prefetch / 2 || missing >= MAX_BATCH {
+                return Need::Entries(missing.min(MAX_BATCH));
+            }
+        }
+        match allowance {
+            Ok(_) if unstarted == 0 && free == 0 => Need::Slot,
+            _ => Need::Time(allowance.err().unwrap_or(SWEEP_INTERVAL)),
+        }
+    }
+
+    /// Waits until `need` may have changed, or the next sweep is due.
+    pub(super) async fn wait(&self, need: Need) {
+        let Shared { flow, slots, .. } = self.shared;
+        let max = if let Need::Time(time) = need { time.min(SWEEP_INTERVAL) } else { SWEEP_INTERVAL };
+        let is_met = async {
+            match (need, &flow.control) {
+                (Need::Slot, _) => drop(slots.acquire().await),
+                (Need::Resumption, Some(control)) => control.resumed().await,
+                _ => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.taken.changed.notified() => {}
+            _ = timeout(&*flow.clock, max, is_met) => {}
+        }
+    }
+
+    /// Keeps one of `entries`, and hands back the others. After a run of poison messages, the newest entry that has
+    /// not been a probe is the most likely to succeed.
+    pub(super) fn select_probe(&mut self, entries: &mut Vec<Taken>) {
+        let numbers: BTreeSet<_> = entries.iter().map(|taken| taken.place.number).collect();
+        if numbers.len() > 1 {
+            self.taken.request_hand_back();
+        }
+        self.probed = if numbers.is_subset(&self.probed) { BTreeSet::new() } else { &self.probed & &numbers };
+        let probe = numbers.into_iter().rfind(|number| self.probed.insert(*number));
+        entries.retain(|taken| Some(taken.place.number) == probe);
+    }
+}

@@ -1,0 +1,52 @@
+//! Remembers which lanes have slow handlers, and keeps them from taking every handler slot.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{PoisonError, RwLock};
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+
+use super::ordering::LaneId;
+use super::quota::{Amount, Scheduler};
+
+/// A lane is slow if the handlers of its last turn took this long on average.
+pub(super) const SLOW_HANDLER: Duration = Duration::from_millis(250);
+/// A lower concurrency has no reserve. It was chosen to match a scarce resource, which must remain fully usable.
+const MIN_HANDLERS_FOR_RESERVE: usize = 32;
+/// At this number all slow lanes are forgotten, because most record keys never return.
+const MAX_REMEMBERED: usize = 16_384;
+
+pub(super) struct SlowLanes {
+    /// A slow lane takes one of these permits before it waits for a slot. `None` if there is no reserve.
+    pub(super) permits: Option<Semaphore>,
+    /// The hashes of the slow lanes. A lane's own state ends whenever the lane is empty.
+    known: RwLock<HashSet<u64>>,
+    hasher: RandomState,
+}
+
+impl SlowLanes {
+    pub(super) fn new(handlers: usize) -> Self {
+        let reserve = Scheduler::new(Amount { messages: handlers, bytes: 0 }).reserve().messages;
+        let permits = (handlers >= MIN_HANDLERS_FOR_RESERVE).then(|| Semaphore::new(handlers - reserve));
+        Self { permits, known: RwLock::default(), hasher: RandomState::new() }
+    }
+
+    pub(super) fn contains(&self, lane: &LaneId) -> bool {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        !known.is_empty() && known.contains(&self.hasher.hash_one(lane))
+    }
+
+    pub(super) fn record(&self, lane: &LaneId, is_slow: bool) {
+        let hash = self.hasher.hash_one(lane);
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        if known.len() >= MAX_REMEMBERED {
+            known.clear();
+        }
+        if is_slow {
+            known.insert(hash);
+        } else {
+            known.remove(&hash);
+        }
+    }
+}

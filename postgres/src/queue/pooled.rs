@@ -1,0 +1,134 @@
+//! Pools, in which any worker takes the next due entry, through the SQL functions in `sql/additive/queue_pool.sql`.
+
+use std::sync::Once;
+use std::time::Duration;
+
+use einmal::claim::Token;
+use einmal::store::queue::{Counts, EntryLocation, QueueName, Take, TakenBatch, Verdict};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::finish::FinishArguments;
+use super::{Result, clamp_limit, entry_numbers, placeholders, rows, with_remedy};
+use crate::config::Names;
+use crate::durability::preserve_commit_level;
+use crate::pool::Param;
+use crate::record::micros;
+use crate::schema::QUEUE_VERSION;
+use crate::store::{PostgresStore, unexpected_response};
+
+/// The most entries that one call reserves. Their numbers must fit into the socket's buffer, because the server holds
+/// the pool's lock until it has sent them.
+const MAX_RESERVED: usize = 1000;
+/// The most delayed entries that one call makes ready. It exceeds [`MAX_RESERVED`], so that a call that leaves due
+/// entries behind also reports more entries.
+const MAX_MOVED: i64 = 1024;
+
+/// Returns a row if the additive step is applied and this role can use it.
+const IS_USABLE: &str = "SELECT WHERE has_function_privilege(to_regproc('@@queue_pool_join'), 'EXECUTE') AND (
+    SELECT bool_and(has_table_privilege(to_regclass('@@queue_reserved'), p)) FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) p
+)";
+
+#[derive(Debug)]
+pub(super) struct Statements {
+    is_usable: String,
+    unusable_warning: Once,
+    join: String,
+    move_due: String,
+    reserve: String,
+    read: String,
+    finish: String,
+    unreserve: String,
+}
+
+impl Statements {
+    pub(super) fn new(names: &Names) -> Self {
+        let call = |function: &str, params: usize| {
+            names.render(&format!("SELECT * FROM @@queue_pool_{function}({})", placeholders(1, params)))
+        };
+        Self {
+            is_usable: names.render(IS_USABLE),
+            unusable_warning: Once::new(),
+            join: call("join", 4),
+            move_due: preserve_commit_level(&call("move", 2)),
+            reserve: call("reserve", 5),
+            read: call("read", 3),
+            finish: preserve_commit_level(&call("finish", 8)),
+            unreserve: call("unreserve", 2),
+        }
+    }
+}
+
+pub(super) async fn join(
+    store: &PostgresStore,
+    worker: Token,
+    queue: &QueueName,
+    lease: Duration,
+) -> Result<Option<Counts>> {
+    let sql = &store.inner.queue.pooled;
+    // This is checked on every call, because an administrator may apply the step while workers run.
+    if store.query_queue(&sql.is_usable, &[]).await?.is_empty() {
+        sql.unusable_warning.call_once(|| {
+            tracing::warn!(
+                schema = store.inner.names.schema,
+                "jobs are divided among workers by shard, so a job can wait while another worker is idle: run the SQL \
+                 of `additive_migrations`, and GRANT this role SELECT, INSERT, UPDATE and DELETE on `queue_reserved` \
+                 and EXECUTE on the schema's functions"
+            );
+        });
+        return Ok(None);
+    }
+    let params: [Param<'_>; 4] = [
+        (&QUEUE_VERSION, Type::INT4),
+        (&worker.as_bytes().as_slice(), Type::BYTEA),
+        (&queue.as_str(), Type::TEXT),
+        (&micros(lease), Type::INT8),
+    ];
+    let decode = |row: &Row| {
+        let (is_held, needs_shards): (bool, bool) = (row.try_get(6).ok()?, row.try_get(7).ok()?);
+        rows::counts(queue.clone(), is_held, row).map(|counts| (!needs_shards).then_some(counts))
+    };
+    store.query_queue(&sql.join, &params).await?.first().and_then(decode).ok_or_else(unexpected_response)
+}
+
+pub(super) async fn take(store: &PostgresStore, worker: Token, take: &Take) -> Result<TakenBatch> {
+    let (sql, queue) = (&store.inner.queue.pooled, take.queue.as_str());
+    let max_moved = if take.limit == 0 { 0 } else { MAX_MOVED };
+    let move_due: [Param<'_>; 2] = [(&queue, Type::TEXT), (&max_moved, Type::INT8)];
+    let reserve: [Param<'_>; 5] = [
+        (&worker.as_bytes().as_slice(), Type::BYTEA),
+        (&queue, Type::TEXT),
+        (&entry_numbers(&take.skip), Type::INT8_ARRAY),
+        (&clamp_limit(take.limit.min(MAX_RESERVED)), Type::INT8),
+        (&i64::try_from(take.bytes).unwrap_or(i64::MAX), Type::INT8),
+    ];
+    let reserved =
+        store.inner.connections.query_after((&sql.move_due, &move_due), &sql.reserve, &reserve).await;
+    let decode = |row: &Row| Some((row.try_get(0).ok()?, row.try_get(1).ok()?, row.try_get(2).ok()?));
+    let reserved = reserved.map_err(|failure| with_remedy(failure).error)?;
+    let (orders, numbers, more): (Vec<i64>, Vec<i64>, bool) =
+        reserved.first().and_then(decode).ok_or_else(unexpected_response)?;
+    if numbers.is_empty() {
+        return Ok(TakenBatch { entries: Vec::new(), more });
+    }
+    let read: [Param<'_>; 3] =
+        [(&queue, Type::TEXT), (&orders, Type::INT8_ARRAY), (&numbers, Type::INT8_ARRAY)];
+    let batch =
+        rows::taken_batch(&store.query_queue(&sql.read, &read).await?).ok_or_else(unexpected_response)?;
+    Ok(TakenBatch { more, ..batch })
+}
+
+pub(super) async fn finish(
+    store: &PostgresStore,
+    queue: &QueueName,
+    verdicts: &[(EntryLocation, Verdict)],
+) -> Result<()> {
+    let (sql, arguments) = (&store.inner.queue.pooled, FinishArguments::new(queue, verdicts));
+    let [queue, _shards, _fences, orders, numbers, rest @ ..] = arguments.params();
+    let unreserve = [queue.clone(), numbers.clone()];
+    let finish: Vec<_> = [queue, orders, numbers].into_iter().chain(rest).collect();
+    // These are two transactions, so that the pool is not locked while the first waits for the disk.
+    let finished =
+        store.inner.connections.query_after((&sql.finish, &finish), &sql.unreserve, &unreserve).await;
+    finished.map(drop).map_err(|failure| with_remedy(failure).error)
+}
