@@ -120,7 +120,9 @@ impl FailReason {
         }
     }
 
-    pub(crate) fn cancelled() -> Self {
+    /// Returns the reason that a store records for a job that was cancelled before it had any effect.
+    #[must_use]
+    pub fn cancelled() -> Self {
         Self::Rejected(CANCELLED.to_owned())
     }
 

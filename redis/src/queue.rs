@@ -361,11 +361,9 @@ impl QueueStore for RedisStore {
     async fn amend(&self, request: AmendRequest) -> StoreResult<Option<bool>> {
         let AmendRequest { key, queue, id, order, amendment } = request;
         let (duration, reason) = match amendment {
-            Amendment::Cancel { retention } => (
-                retention,
-                postcard::to_stdvec(&FailReason::Rejected("cancelled on request".to_owned()))
-                    .unwrap_or_default(),
-            ),
+            Amendment::Cancel { retention } => {
+                (retention, postcard::to_stdvec(&FailReason::cancelled()).unwrap_or_default())
+            }
             Amendment::Reschedule { delay } => (delay, Vec::new()),
         };
         let head = [&id.as_bytes()[..], &order.to_be_bytes(), &micros(duration).to_be_bytes()].concat();

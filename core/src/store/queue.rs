@@ -256,7 +256,8 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// 3. It reserves the returned entries for `worker`. Concurrent calls by members MUST NOT return the same entry.
     ///
     /// Ready entries are returned oldest first across all shards, even with a limit of one. Entries with the same
-    /// ordering key may go to different workers. The fencing tokens in the returned locations have no meaning.
+    /// ordering key may go to different workers, and a ready entry MAY be returned although its key is blocked. The
+    /// fencing tokens in the returned locations have no meaning.
     ///
     /// # Errors
     /// Returns an error if the store failed.

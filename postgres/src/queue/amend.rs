@@ -36,9 +36,7 @@ pub(super) async fn amend(store: &PostgresStore, request: &AmendRequest) -> Resu
         return Ok(None);
     }
     let (span, reason) = match request.amendment {
-        Amendment::Cancel { retention } => {
-            (retention, encode_reason(&FailReason::Rejected("cancelled on request".to_owned())))
-        }
+        Amendment::Cancel { retention } => (retention, encode_reason(&FailReason::cancelled())),
         Amendment::Reschedule { delay } => (delay, None),
     };
     let params: [Param<'_>; 7] = [
