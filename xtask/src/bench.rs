@@ -25,6 +25,8 @@ pub(crate) enum Task {
     Outbox(BenchArgs),
     /// An axum handler behind the `Idempotency-Key` layer, compared with the bare handler.
     Http(BenchArgs),
+    /// Requests that are accepted with 202 and completed by a worker, on fjall and PostgreSQL.
+    Accepted(BenchArgs),
     /// The Redis store, compared with the bare client.
     Redis(BenchArgs),
     /// A worker on the embedded stores, sled and fjall.
@@ -59,6 +61,13 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Http(BenchArgs { args }) => {
             run_benchmark(root, "http", &[NO_DEFAULT_FEATURES, "--features=http"], &[], args)
         }
+        Task::Accepted(BenchArgs { args }) => run_benchmark(
+            root,
+            "accepted",
+            &[NO_DEFAULT_FEATURES, "--features=http,postgres"],
+            &[Postgres],
+            args,
+        ),
         Task::Redis(BenchArgs { args }) => {
             crate::test::fetch_redis_servers()?;
             run_benchmark(root, "redis", &[NO_DEFAULT_FEATURES, "--features=redis"], &[], args)
