@@ -213,11 +213,28 @@ impl Budget {
         Some((at, position.clone()))
     }
 
-    /// Returns the number of deliveries in memory, their size, and the number that are waiting.
+    /// Returns the number of deliveries in flight, their size in memory, and the number that are waiting.
     pub(super) fn usage(&self) -> (usize, usize, usize) {
         let used = self.lock();
         let waiting =
             used.blocked_count(BlockCause::Waiting) + used.blocked_count(BlockCause::WaitingOffloaded);
-        (used.loaded_count(), used.bytes, waiting)
+        (used.deliveries.len(), used.bytes, waiting)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stall detection and the alerts on `einmal_in_flight` would otherwise miss a stuck partition.
+    #[test]
+    fn offloaded_delivery_frees_its_capacity_but_stays_in_flight() {
+        let budget = Budget::new(Limits::default(), HealthCell::default());
+        let position = Position::in_log("orders", 0, 7);
+        let delivery = Delivery::new(position.clone(), Some("payload".into()));
+        let indexes = budget.register(Duration::ZERO, [&delivery].into_iter());
+        budget.replace(indexes[0], &Delivery::new(position, None), true);
+        assert_eq!(budget.capacity().messages, Limits::default().deliveries);
+        assert_eq!(budget.usage(), (1, 0, 0));
     }
 }
