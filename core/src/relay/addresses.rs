@@ -7,6 +7,7 @@ use super::Undelivered;
 use super::chain::WindowEntry;
 use super::parking::{self, Parking};
 use super::ramp::Ramp;
+use super::slots::is_small;
 use crate::scheduler::{Amount, Standing};
 use crate::store::queue::{EntryLocation, History, Shard, Verdict};
 
@@ -64,9 +65,10 @@ impl Address {
         ))
     }
 
-    /// Returns how many heads wait only for the next free slot. They are not part of a backlog.
+    /// Returns how many small heads wait only for the next free slot. They are not part of a backlog.
     fn newcomers(&self) -> usize {
-        usize::from(matches!(self.turn(), Some((Rank::Newcomer, ..))))
+        let has_small_head = self.waiting.front().is_some_and(|head| is_small(head.bytes));
+        usize::from(has_small_head && matches!(self.turn(), Some((Rank::Newcomer, ..))))
     }
 }
 
@@ -121,8 +123,8 @@ impl Addresses {
         !self.turns.is_empty()
     }
 
-    pub(super) fn has_newcomer(&self) -> bool {
-        matches!(self.turns.keys().next(), Some((Rank::Newcomer, ..)))
+    pub(super) fn has_newcomer(&self, fits: impl Fn(usize) -> bool) -> bool {
+        self.turns.range(..(Rank::SlowAndIdle, 0, 0)).any(|(_, (_, bytes))| fits(*bytes))
     }
 
     /// Removes the next head among the addresses of this standing whose size `fits`.
@@ -262,7 +264,8 @@ impl Addresses {
                 let mut held = Amount::default();
                 let mut fits = |bytes| {
                     held = held + Amount::of_one(bytes);
-                    let uses_spare = !held.fits_in(share) && held.messages <= next && !spare.is_used_up();
+                    let has_spare = spare.messages > 0 && (spare.bytes > 0 || is_small(bytes));
+                    let uses_spare = !held.fits_in(share) && held.messages <= next && has_spare;
                     if uses_spare {
                         *spare = *spare - Amount::of_one(bytes);
                     }

@@ -55,7 +55,7 @@ pub(super) struct Chain {
     pub(super) is_stopped: bool,
     /// Whether the latest delivery was slow.
     pub(super) is_slow: bool,
-    /// When the latest delivery ended.
+    /// When the latest delivery ended, or the head was unloaded.
     pub(super) served_at: Duration,
 }
 
@@ -127,6 +127,14 @@ impl Chain {
             self.unloaded
                 .push_front(Unloaded { number: entry.taken.place.number, bytes: entry.taken.body.len() });
         }
+    }
+
+    /// Unloads all entries, and sends the chain to the back of the line. The head must not be ready or in flight.
+    pub(super) fn unload_all(&mut self, now: Duration) {
+        for WindowEntry { taken, .. } in self.loaded.drain(..).rev() {
+            self.unloaded.push_front(Unloaded { number: taken.place.number, bytes: taken.body.len() });
+        }
+        self.served_at = now;
     }
 
     /// Lets the next store call return the head if `may_load_head` accepts its size, and as many further entries as

@@ -8,6 +8,16 @@ use super::addresses::{Addresses, Head};
 use super::chain::{Chain, WindowEntry};
 use crate::scheduler::{Amount, Scheduler, Standing};
 
+/// Returns whether a message is so small that it needs only a slot to start, however many bytes are in flight.
+pub(super) const fn is_small(bytes: usize) -> bool {
+    bytes <= 32 << 10
+}
+
+/// Returns the bytes that count against the limit of the slots. The window limits those of small messages.
+const fn counted(bytes: usize) -> usize {
+    if is_small(bytes) { 0 } else { bytes }
+}
+
 pub(super) struct Slots {
     scheduler: Scheduler,
     /// The number of deliveries in flight that started as [`Standing::Backlogged`].
@@ -40,13 +50,19 @@ impl Slots {
         !self.keys.is_empty() || !self.slow_keys.is_empty() || self.addresses.has_ready()
     }
 
+    pub(super) fn has_free(&self) -> bool {
+        self.scheduler.free().messages > 0
+    }
+
     /// Removes the next head that may start.
     pub(super) fn pop(&mut self) -> Option<(Head, Standing)> {
         let scheduler = self.scheduler;
-        if !scheduler.may_take(Standing::Newcomer, 0) {
+        if !self.has_free() {
             return None;
         }
-        if self.keys.is_empty() && !self.addresses.has_newcomer() {
+        let may_start = |bytes| is_small(bytes) || scheduler.may_take(Standing::Newcomer, bytes);
+        let key = self.keys.iter().position(|head| may_start(head.bytes));
+        if key.is_none() && !self.addresses.has_newcomer(may_start) {
             let fits = |bytes| scheduler.may_take(Standing::Backlogged, bytes);
             return if fits(0) { self.pop_backlogged(fits) } else { None };
         }
@@ -57,11 +73,30 @@ impl Slots {
         {
             return Some(next);
         }
-        let head = self.keys.pop_front().or_else(|| self.addresses.pop(Standing::Newcomer, |_| true))?;
-        Some((head, Standing::Newcomer))
+        let head = match key {
+            Some(index) => self.keys.remove(index),
+            None => self.addresses.pop(Standing::Newcomer, may_start),
+        };
+        Some((head?, Standing::Newcomer))
+    }
+
+    /// Removes the last large heads of ordering keys, up to a total of `bytes`.
+    pub(super) fn shed_keys(&mut self, mut bytes: usize) -> Vec<Head> {
+        let mut shed = Vec::new();
+        for heads in [&mut self.slow_keys, &mut self.keys] {
+            while let Some(index) =
+                heads.iter().rposition(|head| !is_small(head.bytes) && head.bytes <= bytes)
+                && let Some(head) = heads.remove(index)
+            {
+                bytes -= head.bytes;
+                shed.push(head);
+            }
+        }
+        shed
     }
 
     fn pop_backlogged(&mut self, fits: impl Fn(usize) -> bool) -> Option<(Head, Standing)> {
+        let fits = |bytes| fits(counted(bytes));
         let head = match self.slow_keys.iter().position(|head| fits(head.bytes)) {
             Some(index) => self.slow_keys.remove(index),
             None => self.addresses.pop(Standing::Backlogged, fits),
@@ -85,13 +120,13 @@ impl Slots {
     }
 
     pub(super) fn take(&mut self, entry: &WindowEntry, standing: Standing) {
-        self.scheduler.take(entry.amount());
+        self.scheduler.take(Amount::of_one(counted(entry.amount().bytes)));
         self.backlogged += usize::from(standing == Standing::Backlogged);
         entry.address.into_iter().for_each(|id| self.addresses.record_start(id));
     }
 
     pub(super) fn release(&mut self, entry: &WindowEntry, standing: Standing) {
-        self.scheduler.release(entry.amount());
+        self.scheduler.release(Amount::of_one(counted(entry.amount().bytes)));
         self.backlogged -= usize::from(standing == Standing::Backlogged);
     }
 }

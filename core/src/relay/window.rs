@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::chain::{Chain, WindowEntry};
 use super::ramp::SLOW_AFTER;
-use super::slots::Slots;
+use super::slots::{Slots, is_small};
 use super::{DeliveryPolicy, Undelivered};
 use crate::outbox::Content;
 use crate::scheduler::{Amount, Scheduler, Standing};
@@ -24,6 +24,9 @@ use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Taken, Verdict};
 
 /// The limit on the total size of the buffered message bodies.
 const MAX_BYTES: usize = 32 << 20;
+/// A congested window reads this much more, to find small messages behind large ones. Large heads that can't start are
+/// parked or unloaded, so that they don't keep this reserve.
+const RESERVE_BYTES: usize = 16 << 20;
 /// With this many unloaded entries, the window reads no further ahead, because each store call has to skip them all.
 const MAX_UNLOADED: usize = 1024 * MAX_RUN;
 
@@ -175,7 +178,7 @@ impl Window {
 
     /// Prepares the next store call, which reads `shards`. No other call may be in flight, and the verdicts must be
     /// stored before new entries are read. The window is congested if it is more than half full and has held an entry
-    /// for `max_wait`.
+    /// for `max_wait`, which is `Duration::MAX` while the destination is paused.
     pub(super) fn next_batch(&mut self, shards: &[Shard], max_wait: Duration, now: Duration) -> StoreBatch {
         self.any_stopped = false;
         self.chains.retain(|_, chain| !chain.is_stopped && !chain.is_stale(shards, now));
@@ -192,11 +195,15 @@ impl Window {
             let long = self.chains.values_mut().filter(|chain| chain.len() > MAX_RUN);
             self.verdicts.extend(long.filter_map(Chain::block));
         }
+        if is_congested && max_wait < Duration::MAX && self.slots.has_free() {
+            self.unload_large_heads(now);
+        }
         let requested = if is_congested { self.share_among_keys(now) } else { 0 };
         let mut skip: Vec<_> = self.chains.values().flat_map(Chain::numbers_to_skip).collect();
         skip.sort_unstable();
         let Usage { heads, tails, unloaded } = self.usage();
-        let Amount { messages, bytes } = self.limit - heads - tails;
+        let reserve = Amount { messages: 0, bytes: if is_congested { RESERVE_BYTES } else { 0 } };
+        let Amount { messages, bytes } = self.limit + reserve - heads - tails;
         self.is_costly_to_read = unloaded > MAX_UNLOADED / 8;
         let limit = if unloaded < MAX_UNLOADED { messages } else { messages.min(requested) };
         StoreBatch { verdicts: self.take_verdicts(), skip, limit, bytes }
@@ -217,6 +224,14 @@ impl Window {
         }
     }
 
+    /// Unloads the waiting heads of ordering keys that occupy the reserve.
+    fn unload_large_heads(&mut self, now: Duration) {
+        let excess = self.usage().heads - self.limit;
+        for head in self.slots.shed_keys(excess.bytes) {
+            self.chains.entry(head.order).and_modify(|chain| chain.unload_all(now));
+        }
+    }
+
     /// Unloads the tails that exceed their share, and requests the entries that fit. Returns the number of those.
     fn share_among_keys(&mut self, now: Duration) -> usize {
         let Usage { heads, tails, .. } = self.usage();
@@ -231,11 +246,10 @@ impl Window {
             }
             scheduler.take(chain.head_amount());
         }
-        // Heads are loaded in turn. Small ones may overtake, but others must not, or the largest would never fit.
-        let (small, mut is_full) = (scheduler.reserve().divided_by(2 * backlogs.len()).bytes, false);
+        // Heads are loaded in turn. The last may exceed the limit, or the largest would never fit.
         let mut may_load_head = |bytes| {
-            is_full |= !scheduler.may_take(Standing::Backlogged, bytes);
-            let may_load = !is_full || bytes <= small && scheduler.may_take(Standing::Backlogged, 0);
+            let limit = MAX_BYTES + if is_small(bytes) { RESERVE_BYTES / 2 } else { 0 };
+            let may_load = scheduler.used().bytes < limit && scheduler.may_take(Standing::Backlogged, 0);
             if may_load {
                 scheduler.take(Amount::of_one(bytes));
             }

@@ -67,6 +67,31 @@ async fn healthy_addresses_start_promptly_beside_slow_and_dead_ones() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn small_messages_pass_large_ones_that_hang() {
+    for (per_address, hanging) in [(Some(64), 100), (Some(64), 200), (None, 200)] {
+        let (rig, case) = (Rig::new(256, per_address), format!("{hanging} hang, limit {per_address:?}"));
+        let message = if per_address.is_some() { addressed } else { keyed };
+        rig.script(
+            move |group, _| if group < hanging { (14 * SECOND, unavailable()) } else { (10 * MS, Ok(())) },
+        );
+        for group in 0..hanging {
+            rig.send(group, 3, message(group, 500_000)).await;
+        }
+        let _stop = rig.start().1.drop_guard();
+        for healthy in NEWCOMER..NEWCOMER + 30 {
+            rig.send(healthy, 10, message(healthy, 20_000)).await;
+            sleep(2 * SECOND).await;
+            assert_eq!(rig.group(healthy).confirmed.len(), 10, "{case}: {healthy} waits");
+            assert!(rig.sum(|group| group.in_flight) <= 68, "{case}: too many bytes in flight");
+        }
+        assert!((0..hanging).all(|group| rig.group(group).tried > 0), "{case}: a large message starves");
+        rig.script(|_, _| (MS, Ok(())));
+        assert!(rig.drains_within(300 * SECOND).await, "{case}");
+        assert!(per_address.is_some() || (0..hanging).all(|key| rig.group(key).confirmed == [0, 1, 2]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn recovered_address_ramps_up_whatever_its_messages_were_told_to_wait() {
     for outage in [(MS, unavailable()), (14 * SECOND, unavailable()), (10 * SECOND, Ok(()))] {
         let (rig, is_dead) = (Rig::new(256, Some(64)), outage.1.is_err());
