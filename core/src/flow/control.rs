@@ -171,6 +171,7 @@ impl Control {
             // Such a message backs off by itself. Opening the breaker would only hold up the messages that don't
             // need its dependency.
             AttemptError::Unavailable { error, .. } if is_open => _ = counts(error),
+            AttemptError::Failed { requested_delay: Some(_), .. } if !is_open => {}
             AttemptError::Failed { failing: Failing::Retry { .. }, requested_delay, error } => {
                 let is_counted = counts(error);
                 if !is_counted && lease.is_enforced() {

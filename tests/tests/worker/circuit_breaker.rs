@@ -64,6 +64,19 @@ async fn messages_that_wait_for_an_unavailable_dependency_do_not_hold_up_others(
 }
 
 #[tokio::test]
+async fn partitions_that_wait_for_their_own_retry_delay_do_not_open_the_breaker() {
+    let rig = Rig::default();
+    let mut running = rig.start(with_breaker(&rig, Lanes::Partition), || Failure::retry_after(5 * MINUTE));
+    rig.set_down(true);
+    let _stuck = push_many(&mut running, "m", 199, 199);
+    rig.wait(SECOND).await;
+    assert_eq!(rig.call_count(), 199);
+    let _healthy = running.source.push(delivery_from(199, 0, "independent"));
+    // The clock does not advance.
+    yield_until(|| running.worker.summary().ran_ok == 1).await;
+}
+
+#[tokio::test]
 async fn open_breaker_probes_different_messages_with_backoff_and_resumes_gradually() {
     for mode in [Mode::Enforce, Mode::Observe, Mode::Off] {
         let rig = Rig::default();

@@ -22,7 +22,8 @@ const RESUME_STEPS: u32 = 10;
 /// The breaker opens after [several failures](Self::failures) in a row, of at least two different messages. Errors,
 /// panics and timeouts are failures. A message that is rejected, parked, ignored, snoozed or waiting for an
 /// [unavailable](crate::Failure::unavailable) dependency is neither a failure nor a success. A single poison message
-/// never opens the breaker, and is dead-lettered as usual.
+/// never opens the breaker, and is dead-lettered as usual. Nor does [`retry_after`](crate::Failure::retry_after) open
+/// it, because the handler has then chosen how long that one message waits.
 ///
 /// While the breaker is open, no attempt is counted, and only one message at a time is started as a probe.
 /// Messages that have not failed yet go first, as far as their order allows. After the first success, the worker
