@@ -100,6 +100,7 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
         .with_key(key)
         .with_headers(headers)
         .with_attempt_hint(attempt)
+        .with_redelivered(message.redelivered)
         .with_sent_at(sent_at.map(|seconds| Timestamp::from_micros(seconds.saturating_mul(1_000_000))))
         .with_original(message)
 }

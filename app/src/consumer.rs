@@ -4,7 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use einmal::worker::{CircuitBreaker, Lanes, Limits, PauseSwitch, RateLimit, WorkerBuilder, WorkerConfig};
-use einmal::{DedupStore, FingerprintPolicy, IdSource, Identify, InvalidSetting, ModeSwitch, Policy, Scope};
+use einmal::{
+    DedupStore, FingerprintPolicy, IdSource, Identify, InboxMode, InvalidSetting, ModeSwitch, Policy, Scope,
+};
 
 use crate::handler::IntoHandler;
 use crate::service::wiring::Wiring;
@@ -126,6 +128,11 @@ impl<K: Source> Consumer<K> {
         self.configure(move |builder| builder.policy(policy))
     }
 
+    /// Sets how a PostgreSQL inbox stores its claims and outcomes. The default is [`InboxMode::SingleWrite`].
+    pub fn inbox_mode(self, mode: InboxMode) -> Self {
+        self.configure(move |builder| builder.inbox_mode(mode))
+    }
+
     /// Sets which parts of a message must match for it to count as a duplicate.
     pub fn fingerprint(self, fingerprint: FingerprintPolicy) -> Self {
         self.configure(|builder| builder.fingerprint(fingerprint))
@@ -198,7 +205,10 @@ impl<K: Source> Consumer<K> {
         }
 
         let config = WorkerConfig { lanes: K::LANES, ..WorkerConfig::default() };
-        let mut builder = wiring.with_defaults(WorkerBuilder::new(source, config)).drain(drain);
+        let mut builder = wiring
+            .with_defaults(WorkerBuilder::new(source, config))
+            .drain(drain)
+            .inbox_mode(InboxMode::SingleWrite);
         if let Some(scope) = scope {
             let scope = Scope::new(&scope)
                 .map_err(|error| InvalidSetting::new("scope", format!("is invalid: {error}")));

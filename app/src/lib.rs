@@ -163,6 +163,7 @@ pub use handler::{HandlerFn, IntoHandler, IntoReply, Plain, handler};
 pub use route::{Router, Unknown};
 
 pub use consumer::Consumer;
+pub use einmal::InboxMode;
 pub use einmal::Policy;
 pub use einmal::jobs::{Job, Jobs};
 pub use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch, RateLimit};

@@ -26,7 +26,7 @@ use std::task::{self, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, Batch, Effects, Running};
+use einmal::adapt::{AttemptTimer, Batch, Effects, LookupStore, Running};
 use einmal::claim::Claim;
 use einmal::{
     Answers, BatchHandler, BatchTxHandler, Context, DedupStore, Effect, Failure, Handler, InvalidSetting,
@@ -280,6 +280,10 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
 
     fn commits_on_server(&self) -> bool {
         self.0.inner.commits_on_server()
+    }
+
+    fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
+        self.0.inner.lookup_store()
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

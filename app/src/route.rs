@@ -2,11 +2,12 @@
 
 mod selector;
 
+use std::any::TypeId;
 use std::error::Error;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, Running};
+use einmal::adapt::{AttemptTimer, LookupStore, Running};
 use einmal::claim::Claim;
 use einmal::{
     Context, DedupStore, Effect, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore,
@@ -297,13 +298,18 @@ impl<S: DedupStore, Routes: IntoRoutes<S>, Fallback: IntoHandler<S>> IntoHandler
 
     fn into_run(self, store: &S) -> RouterRun {
         let (routes, fallback) = (self.routes.into_runs(store), Box::new(self.fallback.into_run(store)));
-        RouterRun(Router { selector: self.selector, types: self.types, routes, fallback })
+        let has_own_fallback = TypeId::of::<Fallback::Run>() != TypeId::of::<OnUnknown>();
+        RouterRun(Router { selector: self.selector, types: self.types, routes, fallback }, has_own_fallback)
     }
 }
 
 /// Adapts a [`Router`] to [`Run`].
 #[allow(missing_debug_implementations, reason = "nobody outside can name it")]
-pub struct RouterRun(Router<Vec<Box<dyn Run>>, Box<dyn Run>>);
+pub struct RouterRun(
+    Router<Vec<Box<dyn Run>>, Box<dyn Run>>,
+    /// Whether the fallback is a handler of the user's, which can have an effect.
+    bool,
+);
 
 #[async_trait]
 impl Run for RouterRun {
@@ -325,6 +331,11 @@ impl Run for RouterRun {
 
     fn commits_on_server(&self) -> bool {
         !self.0.routes.is_empty() && self.0.routes.iter().all(|route| route.commits_on_server())
+    }
+
+    fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
+        let handlers = self.0.routes.iter().chain(self.1.then_some(&self.0.fallback));
+        handlers.map(|handler| handler.lookup_store()).collect::<Option<Vec<_>>>()?.pop()
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

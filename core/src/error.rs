@@ -55,13 +55,34 @@ pub struct StoreError {
     source: Option<Arc<dyn Error + Send + Sync>>,
     /// Set if the message, or an outer error, already says what to do.
     omits_advice: bool,
+    is_conflict: bool,
 }
 
 impl StoreError {
     /// Creates an error. `message` should say what happened in one sentence.
     #[must_use]
     pub fn new(kind: StoreErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), subject: None, source: None, omits_advice: false }
+        Self {
+            kind,
+            message: message.into(),
+            subject: None,
+            source: None,
+            omits_advice: false,
+            is_conflict: false,
+        }
+    }
+
+    /// Creates the error of a transaction that conflicts with another, such as a serialization failure. Its handler
+    /// runs again, and that counts neither as an attempt nor as an outage. Its kind is `Unavailable`.
+    #[must_use]
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self { is_conflict: true, ..Self::new(StoreErrorKind::Unavailable, message).without_advice() }
+    }
+
+    /// Returns whether this error is a [`conflict`](Self::conflict).
+    #[must_use]
+    pub const fn is_conflict(&self) -> bool {
+        self.is_conflict
     }
 
     /// Adds the key or scope that the error concerns.

@@ -18,6 +18,7 @@
 //! | `deferral` | Delays a message that snoozes, or whose dependency is unavailable. |
 //! | `isolation` | Runs a message that may have crashed the process while no other handler runs. |
 //! | `modes`, `observed` | Implement the `Observe` and `Off` modes. |
+//! | `single_write` | Lets an inbox skip the claim's write for a new message. |
 //! | `store_client` | Calls the store, with timeouts. |
 //!
 //! In this module, "settle" means an ack or offset commit to the broker, and "write" means a call to the store.
@@ -41,6 +42,7 @@ mod modes;
 mod observed;
 mod recover;
 mod renewal;
+pub(crate) mod single_write;
 mod span;
 mod store_client;
 mod unclaimed;
@@ -97,12 +99,18 @@ pub(crate) struct Flow {
     /// `None` unless a pause switch, a circuit breaker or a rate limit is set.
     pub(crate) control: Option<Arc<control::Control>>,
     pub(crate) outage: Outage,
+    /// `None` if every message gets an ordinary claim.
+    pub(crate) single_write: Option<single_write::SingleWrite>,
     /// Counts the runs of the handler.
     pub(crate) runs: Metric,
     pub(crate) handler_seconds: Metric,
 }
 
 impl Flow {
+    pub(crate) fn defers_commits(&self) -> bool {
+        self.single_write.as_ref().is_some_and(single_write::SingleWrite::defers)
+    }
+
     /// Returns whether the next attempt must learn of an interrupted run, because `recover` or `OnUnknown::Park` is
     /// set.
     fn recovers(&self) -> bool {

@@ -12,6 +12,7 @@ use crate::cancellation::Stop;
 use crate::error::InvalidSetting;
 use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::{Disposition, Unsettled};
+use crate::flow::single_write::SingleWrite;
 use crate::flow::writer::WaitLimit;
 use crate::flow::{self, Flow, Handled, Message, Observed, RunPermit};
 use crate::handler::{BatchHandler, BatchTxHandler, Batched, BatchedInTx, Handler, InTx, Run, TxHandler};
@@ -80,7 +81,7 @@ impl<S: DedupStore, H: Handler> Idempotent<S, H> {
     /// # Errors
     /// When a setting is invalid, or the store does not support it.
     pub fn new(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        Self::from_parts(Arc::new(store), handler, settings)
+        Self::checked(Arc::new(store), handler, settings)
     }
 }
 
@@ -102,7 +103,7 @@ impl<S: DedupStore, H: BatchHandler> Idempotent<S, Batched<H>> {
     /// # Errors
     /// When a setting is invalid, or the store does not support it.
     pub fn batch(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        Self::from_parts(Arc::new(store), Batched(handler), settings)
+        Self::checked(Arc::new(store), Batched(handler), settings)
     }
 }
 
@@ -138,9 +139,11 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 
 impl<S: DedupStore, H: Run> Idempotent<S, H> {
     fn checked(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        let this = Self::from_parts(store, handler, settings)?;
-        this.handler.check(&this.flow.policy)?;
-        Ok(this)
+        let inbox_mode = settings.inbox_mode;
+        let mut flow = settings.flow(Arc::<S>::clone(&store))?;
+        handler.check(&flow.policy)?;
+        flow.single_write = SingleWrite::new(&flow, inbox_mode, &handler)?;
+        Ok(Self { flow: Arc::new(flow), store, handler: Arc::new(handler) })
     }
 
     /// For adapters that have their own kind of handler.

@@ -148,6 +148,7 @@ pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters
 pub use error::{ErrorChain, InvalidSetting, MAX_REASON_LEN, StoreError, StoreErrorKind};
 pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
+pub use flow::single_write::InboxMode;
 pub use handler::{
     Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
     Recovered, Reply, Run, TxHandler,

@@ -13,6 +13,8 @@ pub const ANSWERED: &str = "einmal_answered_total";
 pub const IN_FLIGHT: &str = "einmal_in_flight";
 /// Gauge: the total size of the deliveries in flight, in bytes.
 pub const IN_FLIGHT_BYTES: &str = "einmal_in_flight_bytes";
+/// Counter: outcomes that an inbox committed with a [single write](crate::InboxMode::SingleWrite).
+pub const SINGLE_WRITES: &str = "einmal_single_writes_total";
 /// Gauge: deliveries that are waiting for their backoff, or for another delivery with the same key to finish.
 pub const WAITING: &str = "einmal_waiting";
 /// Counter: handler runs started.

@@ -7,6 +7,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
 use crate::flow::control::ControlSettings;
+use crate::flow::single_write::InboxMode;
 use crate::flow::{Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Spans, StoreClient};
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::message::delivery::Delivery;
@@ -58,6 +59,7 @@ pub struct Settings {
     mode: ModeSwitch,
     /// Only a worker applies flow control, so only its builder sets this.
     pub(crate) control: ControlSettings,
+    pub(crate) inbox_mode: InboxMode,
 }
 
 /// The defaults without a scope, for an adapter that derives the scope from its consumer.
@@ -80,6 +82,7 @@ impl Default for Settings {
             spans: Spans::default(),
             mode: ModeSwitch::default(),
             control: ControlSettings::default(),
+            inbox_mode: InboxMode::default(),
         }
     }
 }
@@ -220,6 +223,12 @@ impl Settings {
         self
     }
 
+    /// Sets how an inbox stores its claims and outcomes. The default is [`InboxMode::ClaimFirst`].
+    pub const fn inbox_mode(mut self, mode: InboxMode) -> Self {
+        self.inbox_mode = mode;
+        self
+    }
+
     /// Sets the clock, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
@@ -294,6 +303,7 @@ impl Settings {
             spans: self.spans,
             control,
             outage: Outage::default(),
+            single_write: None,
             runs: Metric::new(names::RUNS, &scope_label),
             handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),
         })

@@ -19,6 +19,7 @@ mod pagination;
 pub mod queue;
 pub(crate) mod queued_entry;
 mod record_query;
+pub mod single_write;
 #[cfg(feature = "sled")]
 pub mod sled;
 pub(crate) mod system_tables;

@@ -190,7 +190,9 @@ pub(super) fn stop_reason(lease: &Lease, stop: Stop<'_>) -> Option<AttemptError>
 pub(super) fn classify_failure(flow: &Flow, lease: &Lease, failure: Failure) -> AttemptError {
     let claim = lease.claim();
     if let Some(error) = failure.store_error() {
-        flow.client.count_error(error);
+        if !error.is_conflict() {
+            flow.client.count_error(error);
+        }
         return AttemptError::Stopped(Unsettled::Store(error.clone()));
     }
     let chain = failure.chain();

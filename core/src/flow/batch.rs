@@ -18,13 +18,16 @@ use super::attempt::{AbortGuard, classify_failure, stop_reason, unless_stopped, 
 use super::claim::{Claimed, Unclaimed};
 use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
+use super::single_write::promote::{self, Purpose};
+use super::single_write::{self, SingleWrite};
 use super::{AttemptError, CommitResult, Completion, Flow, Lease, Order, RunPermit, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::Stage;
-use crate::error::StoreErrorKind;
+use crate::error::{StoreError, StoreErrorKind};
 use crate::handler::{AttemptTimer, Batch, Commit, Context, Effects, Failure, FailureKind, Reply, Run};
 use crate::message::delivery::Delivery;
 use crate::policy::OnLate;
+use crate::store::single_write::Finish;
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// How a claim takes part in batches.
@@ -49,6 +52,10 @@ pub(crate) struct BatchMember<'a> {
 }
 
 impl BatchMember<'_> {
+    fn is_provisional(&self) -> bool {
+        self.claimed.as_ref().is_ok_and(Lease::is_provisional)
+    }
+
     fn set_role(&mut self, batch_role: BatchRole) {
         if let Ok(lease) = self.claimed {
             lease.batch_role = batch_role;
@@ -109,6 +116,10 @@ pub(crate) async fn run(
         let batch_result = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
             BatchEnd::Ran(ran) => record_results(flow, &mut batch, ran).await,
             BatchEnd::Failed(cause) => Err(cause),
+            BatchEnd::Contended => {
+                permit = Some(Box::pin(promote_batch(flow, &mut batch, order)).await);
+                Ok(())
+            }
             BatchEnd::Interrupted(cause) => {
                 let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
                 leases.for_each(|lease| lease.set_effect_possible(true));
@@ -131,6 +142,18 @@ pub(crate) async fn run(
             }
         }
     }
+}
+
+/// Replaces the provisional claims of `batch` with ordinary ones, and returns the permit with which they start.
+async fn promote_batch(flow: &Flow, batch: &mut [&mut BatchMember<'_>], order: Order) -> RunPermit {
+    let permit = RunPermit::shared().await;
+    let leases = batch
+        .iter_mut()
+        .flat_map(|member| std::mem::replace(member.claimed, Err(Unclaimed::Behind)))
+        .collect();
+    let promoted = promote::many(flow, leases, Purpose::RunBatch(order)).await;
+    batch.iter_mut().zip(promoted).for_each(|(member, claimed)| *member.claimed = claimed);
+    permit
 }
 
 /// Marks late messages to run by themselves, so that the single-message path applies `on_late` to them.
@@ -162,18 +185,20 @@ async fn check_before_batch(flow: &Flow, members: &mut [BatchMember<'_>]) {
 }
 
 /// Returns the batch that starts with the first of `members`. A message that has failed before is left out, because
-/// it could fail every batch that it joins.
+/// it could fail every batch that it joins. Provisional and ordinary claims are never mixed.
 fn form_batch<'m, 'a>(
     flow: &Flow,
     members: &'m mut [BatchMember<'a>],
     order: Order,
 ) -> Vec<&'m mut BatchMember<'a>> {
+    let is_provisional = members.first().is_some_and(BatchMember::is_provisional);
     let mut batch = Vec::new();
     for member in members {
         match &*member.claimed {
             Ok(lease)
                 if can_join_batch(member.claimed)
                     && lease.runs_concurrently()
+                    && lease.is_provisional() == is_provisional
                     && lease.claim().counters.failures == 0
                     && !(flow.recovers() && recover::was_interrupted(lease))
                     && stop_reason(lease, member.stop).is_none() =>
@@ -204,6 +229,8 @@ enum BatchEnd {
     Ran(Ran),
     /// The batch failed as a whole, with this cause.
     Failed(String),
+    /// The transaction could not begin under provisional claims.
+    Contended,
     /// The run panicked or timed out, with this cause. `None` means that one of its messages was cancelled.
     Interrupted(Option<String>),
 }
@@ -215,7 +242,11 @@ async fn run_handler(
     order: Order,
     permit: Option<RunPermit>,
 ) -> BatchEnd {
-    let (mut contexts, mut spans, mut stops) = (Vec::new(), Vec::new(), FuturesUnordered::new());
+    let single_write =
+        flow.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
+    let has_savepoints = single_write.is_none_or(SingleWrite::next_batch_needs_savepoints);
+    let (mut contexts, mut spans, mut stops) =
+        (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()), FuturesUnordered::new());
     let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
@@ -236,7 +267,8 @@ async fn run_handler(
         let (began, in_order) = (clock.monotonic(), order == Order::Strict);
         let time_limit = &AttemptTimer::new(clock, time_limit, began).reporting_to(&flow.client.activity);
         let _running = flow.client.activity.progressing();
-        let batch = Batch { first, contexts: &contexts, spans: &spans, in_order, clock, time_limit };
+        let batch =
+            Batch { first, contexts: &contexts, spans: &spans, in_order, has_savepoints, clock, time_limit };
         let run_result = time_limit.run(Caught::new(handler.run_batch(batch)).instrument(span)).await;
         flow.handler_seconds.record(clock.monotonic().saturating_sub(began));
         let ran =
@@ -250,8 +282,10 @@ async fn run_handler(
         _ = stops.next() => return BatchEnd::Interrupted(None),
     };
     match run_result {
+        Some(Ok(Ok(effects))) if single_write.is_some() && is_contended(&effects) => BatchEnd::Contended,
         Some(Ok(Ok(effects))) => {
             std::mem::forget(abort_guard);
+            single_write.iter().for_each(|state| state.record_batch(&effects, contexts.len()));
             BatchEnd::Ran(Ran { effects, contexts, spans })
         }
         Some(Ok(Err(failure))) if applies_to_each_message(&failure) => {
@@ -271,6 +305,10 @@ async fn run_handler(
         }
         None => BatchEnd::Interrupted(Some(format!("the handler exceeded its time limit of {time_limit:?}"))),
     }
+}
+
+fn is_contended(effects: &Effects) -> bool {
+    matches!(effects.results.first(), Some(Err(failure)) if failure.store_error().is_some_and(StoreError::is_conflict))
 }
 
 /// Returns whether the failure of a whole batch only delays its messages, so that bisecting would not help.
@@ -333,9 +371,13 @@ async fn commit(
     batch: &mut [&mut BatchMember<'_>],
     mut tx: Box<dyn Commit>,
 ) -> Result<(), String> {
+    let has_succeeded = |lease: &Lease| matches!(&lease.batch_role, BatchRole::Ran(ran) if ran.is_ok());
+    let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
+    let unused: Vec<_> =
+        leases.filter(|lease| !has_succeeded(lease)).map(|lease| Arc::clone(&lease.held)).collect();
     let mut completions: Vec<_> =
         batch.iter_mut().filter_map(|member| Some((take_completion(member.claimed)?, member))).collect();
-    let requests = completions
+    let requests: Vec<_> = completions
         .iter()
         .map(|(completion, _)| completion.lease.request(completion.transition(), None))
         .collect();
@@ -343,6 +385,11 @@ async fn commit(
         completions.iter().filter_map(|(completion, _)| completion.queue_changes()).collect();
     let Some((Completion { lease: first, .. }, _)) = completions.first_mut() else { return Ok(()) };
     let committed = match attach(flow, &mut *tx, queue_changes).await {
+        Ok(()) if first.is_provisional() => {
+            let unused: Vec<_> = unused.iter().map(|held| &held.claim).collect();
+            let finish = Finish { completed: &requests, unused: &unused, is_deferred: false, next: None };
+            single_write::commit::many(flow, tx, first, finish).await
+        }
         Ok(()) => commit_many(flow, tx, first, requests).await,
         Err(unsettled) => Err(unsettled),
     };

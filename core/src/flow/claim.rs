@@ -4,8 +4,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::disposition::{Later, Settled};
+use super::single_write::{ClaimKind, traceable};
 use super::{Flow, Lease, Message, Order, RunPermit, modes};
-use crate::claim::{ClaimAnswer, ClaimRequest, Phase, Rules, Stage, Token};
+use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Rules, Stage, Token};
 use crate::error::StoreError;
 use crate::message::delivery::Position;
 use crate::message::id::DedupKey;
@@ -134,15 +135,29 @@ async fn request_claims(
             group: order.group(),
         });
     }
-    let responses = match modes::store_timeout(flow, mode) {
-        Some(limit) => flow.client.claim(requests, limit).await,
-        None => Vec::new(),
+    let single_write = flow
+        .single_write
+        .as_ref()
+        .filter(|_| mode.is_enforced() && subjects.iter().any(|subject| traceable(subject).is_some()));
+    let mut kinds = Vec::new();
+    let responses = match (modes::store_timeout(flow, mode), single_write) {
+        (Some(limit), Some(single_write)) => {
+            let count = requests.len();
+            let look_up = flow.client.store.claim_through(requests, |requests| {
+                single_write.claim(flow, subjects, order, requests, &mut kinds)
+            });
+            Box::pin(flow.client.call_many(look_up, count, limit)).await
+        }
+        (Some(limit), None) => flow.client.claim(requests, limit).await,
+        (None, _) => Vec::new(),
     };
 
-    let mut responses = responses.into_iter();
+    let (mut responses, mut kinds) = (responses.into_iter(), kinds.into_iter());
     let claimed = |(index, subject): (usize, &Subject<'_>)| {
         let response = subject.key().and_then(|_| responses.next()).ok_or(Unclaimed::StoreNotCalled);
-        let claimed = response.and_then(|response| from_response(flow, mode, *subject, response, sent_at));
+        let (claim, kind) =
+            (response.and_then(|response| granted(flow, response)), kinds.next().unwrap_or_default());
+        let claimed = claim.map(|claim| new_lease(flow, mode, *subject, claim, kind, sent_at));
         let mut lease = modes::apply_to_claim(flow, mode, *subject, claimed)?;
         if let Some(permit) = permit_of(index)
             && lease.claim().stage == Stage::Run
@@ -201,26 +216,36 @@ pub(crate) async fn one(flow: &Flow, mode: Mode, subject: Subject<'_>, permit: O
         .unwrap_or(Err(Unclaimed::Behind))
 }
 
-fn from_response(
+fn new_lease(
     flow: &Flow,
     mode: Mode,
     subject: Subject<'_>,
-    response: Result<ClaimAnswer, StoreError>,
+    mut claim: Claim,
+    kind: ClaimKind,
     sent_at: Duration,
-) -> Claimed {
+) -> Lease {
+    let provisional = match kind {
+        ClaimKind::Ordinary => None,
+        ClaimKind::Provisional(provisional) => Some(provisional),
+        ClaimKind::Suspect => {
+            // If the key had a record, that record knows about its interruptions.
+            let had_no_record = claim.fence == claim.generation;
+            claim.interrupted |=
+                subject.message().is_some_and(|message| message.note_interruption(had_no_record));
+            None
+        }
+    };
+    Lease::new(&flow.leases, claim, subject.position(), subject.queued().cloned(), provisional, mode, sent_at)
+}
+
+/// Returns the claim in `response`, or why there is none.
+pub(super) fn granted(flow: &Flow, response: Result<ClaimAnswer, StoreError>) -> Result<Claim, Unclaimed> {
     Err(match response {
         Ok(ClaimAnswer::Acquired(claim)) => {
             if claim.interrupted {
                 metrics::counter!(names::TAKEN_OVER, "scope" => flow.client.scope_label.clone()).increment(1);
             }
-            return Ok(Lease::new(
-                &flow.leases,
-                claim,
-                subject.position(),
-                subject.queued().cloned(),
-                mode,
-                sent_at,
-            ));
+            return Ok(claim);
         }
         Ok(ClaimAnswer::Completed(outcome)) => Unclaimed::Completed(outcome),
         Ok(ClaimAnswer::Failed(failed)) => Unclaimed::Failed(failed),

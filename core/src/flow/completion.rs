@@ -11,7 +11,7 @@ use scopeguard::ScopeGuard;
 use super::background::{self, Finished};
 use super::disposition::{Settled, Unsettled};
 use super::writer::{self, SingleWrite, WaitLimit};
-use super::{Flow, Lease, Order, RunPermit, modes};
+use super::{Flow, Lease, Order, RunPermit, modes, single_write};
 use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Transition};
 use crate::error::StoreError;
 use crate::handler::{Commit, Context, Effect};
@@ -42,6 +42,8 @@ pub(crate) struct Completion {
     /// The outbox messages of the run; never an empty list.
     outbox_entries: Option<Arc<[Entry]>>,
     context: Option<Context>,
+    /// Whether the commit does not wait for the disk, so that the writer has to confirm it.
+    is_deferred: bool,
 }
 
 impl Completion {
@@ -61,9 +63,18 @@ impl Completion {
             lease,
             result,
             tx: effect.commit,
+            is_deferred: false,
             outbox_entries,
             context: context.take_if(Context::may_have_completion_tasks),
         }
+    }
+
+    /// Defers the commit if that is possible and the caller `is_willing`, and returns whether it did. A transaction that
+    /// sends messages is never deferred, because a relay could publish what a crash then undoes.
+    pub(super) fn try_defer(&mut self, is_willing: impl FnOnce() -> bool) -> bool {
+        let may_defer = self.lease.held.series().is_some_and(|series| series.may_defer);
+        self.is_deferred = may_defer && self.is_in_tx() && !self.has_outbox_entries() && is_willing();
+        self.is_deferred
     }
 
     pub(crate) const fn is_in_tx(&self) -> bool {
@@ -159,6 +170,11 @@ impl Completion {
         };
         attach(flow, &mut *tx, self.queue_changes().into_iter().collect()).await?;
         let (lease, client) = (&self.lease, &flow.client);
+        if let Some(series) = lease.held.series() {
+            let completion = lease.request(self.transition(), None);
+            return single_write::commit::one(flow, tx, (lease, series), completion, next, self.is_deferred)
+                .await;
+        }
         let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
         // A transaction can be large, so its commit gets a whole lease as its timeout.
         let limit = client.lease;
@@ -259,13 +275,17 @@ fn notify_outbox(flow: &Flow, entries: &[Entry]) {
 }
 
 /// Counts a transaction conflict in the metrics, and returns [`CommitResult::Conflict`].
-fn count_conflict(flow: &Flow) -> CommitResult {
+pub(super) fn count_conflict(flow: &Flow) -> CommitResult {
     metrics::counter!(names::TX_CONFLICTS, "scope" => flow.client.scope_label.clone()).increment(1);
     CommitResult::Conflict
 }
 
 /// Reads the record to find out whether a commit that reported `error` was applied anyway.
-async fn check_committed(flow: &Flow, claim: &Claim, error: StoreError) -> Result<CommitResult, Unsettled> {
+pub(super) async fn check_committed(
+    flow: &Flow,
+    claim: &Claim,
+    error: StoreError,
+) -> Result<CommitResult, Unsettled> {
     match flow.client.get(&claim.key).await.map(|record| record?.ended) {
         Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => {
             Ok(CommitResult::Committed)

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use super::attempt::retry_error;
 use super::disposition::{Disposition, Later, Settled, Unsettled};
+use super::single_write::promote::{self, Purpose};
+use super::unclaimed::dispose;
 use super::writer::write_one;
-use super::{AttemptError, Flow, Lease, Write, dead_letters, modes};
+use super::{AttemptError, Flow, Lease, Message, Write, dead_letters, modes};
 use crate::claim::{Standing, Transition};
 use crate::error::StoreErrorKind;
 use crate::message::delivery::Delivery;
@@ -14,10 +16,22 @@ use crate::message::delivery::Delivery;
 /// Records the unsuccessful attempt in the store, and returns what to do with the delivery.
 pub(super) async fn store(
     flow: &Arc<Flow>,
-    mut lease: Lease,
-    delivery: &Delivery,
+    lease: Lease,
+    message: &Message,
     attempt_error: AttemptError,
 ) -> Disposition {
+    let (claimed, delivery) = match attempt_error {
+        // These would only release the claim.
+        AttemptError::Stopped(unsettled) if lease.is_provisional() => {
+            return Disposition::Unsettled(unsettled);
+        }
+        AttemptError::Ignored if lease.is_provisional() => return Disposition::Settle(Settled::Ignored),
+        _ => (promote::one(flow, lease, Purpose::StoreFailure).await, &message.delivery),
+    };
+    let mut lease = match claimed {
+        Ok(lease) => lease,
+        Err(unclaimed) => return dispose(flow, message, unclaimed).await,
+    };
     // Publishing a dead letter is an effect too, so the lease counts as started even if the handler did not run.
     lease.start();
     let disposition = match lease.is_enforced() {

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::attempt::attempt;
 use super::claim::Claimed;
+use super::completion::count_conflict;
 use super::disposition::{Disposition, Unsettled};
+use super::single_write::promote::{self, Purpose};
 use super::unclaimed::dispose;
 use super::{AttemptError, CommitResult, Completion, Flow, Lease, Message, SHORT_TIMEOUT, failure};
 use crate::activity::Wait;
@@ -59,6 +61,11 @@ pub(crate) trait Caller: Send {
         std::future::ready(true)
     }
 
+    /// Returns whether the caller would confirm a deferred commit together with those of other messages.
+    fn confirms_later(&mut self) -> bool {
+        false
+    }
+
     /// Returns the claim whose handler starts as soon as this message's outcome is stored.
     fn next_lease(&mut self) -> Option<&mut Lease> {
         None
@@ -72,51 +79,26 @@ pub(crate) async fn handle(
     flow: &Arc<Flow>,
     handler: &dyn Run,
     message: &Message,
-    claimed: Claimed,
+    mut claimed: Claimed,
     stop: Stop<'_>,
     caller: &mut impl Caller,
 ) -> Handled {
-    const CANCELLED: AttemptError = AttemptError::Stopped(Unsettled::Cancelled);
-    let mut lease = match claimed {
-        Ok(lease) => lease,
-        Err(unclaimed) => return Handled::Decided(dispose(flow, message, unclaimed).await),
-    };
+    message.mark_tried();
     let (mut conflicts, mut conflict_wait) = (0, None);
-    let attempt_error = loop {
-        let ran = tokio::select! {
-            biased;
-            ran = attempt(flow, handler, &mut lease, &message.delivery, stop) => ran,
-            () = caller.cancelled() => break CANCELLED,
+    let unclaimed = loop {
+        let lease = match claimed {
+            Ok(lease) => lease,
+            Err(unclaimed) => break unclaimed,
         };
-        let mut completion = match ran {
-            Ok((effect, context)) => Completion::new(lease, effect, Some(context)),
-            // Skip `before_write`, because there may be little time left to release the claim.
-            Err(stopped @ AttemptError::Stopped(_)) => break stopped,
-            Err(mut failure) => {
-                lease.retain_rejection(flow, &failure);
-                break if caller.before_write(Some(&mut failure)).await { failure } else { CANCELLED };
+        let mut lease = match run_and_commit(flow, handler, message, lease, stop, caller, conflicts).await {
+            RunEnd::Handled(handled) => return handled,
+            RunEnd::Conflict(lease) => lease,
+            RunEnd::Failed(lease, attempt_error) => {
+                drop(conflict_wait);
+                return Handled::Decided(Box::pin(failure::store(flow, lease, message, attempt_error)).await);
             }
         };
-        let stored = match completion.is_in_tx() {
-            false => match completion.send_without_outcome(flow).await {
-                Ok(()) if completion.needs_write(flow) => return Handled::Succeeded(completion),
-                sent => sent.map(|()| CommitResult::Committed),
-            },
-            true if caller.before_write(None).await => {
-                let next = caller.next_lease().filter(|_| conflicts == 0 && handler.commits_on_server());
-                Box::pin(completion.commit(flow, next)).await
-            }
-            true => Err(Unsettled::Cancelled),
-        };
-        if let Ok(CommitResult::Committed) = stored {
-            return Handled::Decided(Disposition::Settle(completion.finish(flow)));
-        }
-        lease = completion.lease;
-        if let Err(unsettled) = stored {
-            break failure::from_commit_error(flow, &lease, unsettled);
-        }
         lease.set_effect_possible(false);
-        // Data that the transaction read has changed, so run again under the same claim.
         conflicts += 1;
         // A single conflict is normal, and the handler may run for a long time after it.
         if conflicts > 2 {
@@ -127,9 +109,74 @@ pub(crate) async fn handle(
             () = after_conflict(flow, conflicts) => {}
             () = stop.requested() => {}
         }
+        claimed = promote::one(flow, lease, Purpose::Run).await;
     };
-    drop(conflict_wait);
-    Handled::Decided(Box::pin(failure::store(flow, lease, &message.delivery, attempt_error)).await)
+    Handled::Decided(dispose(flow, message, unclaimed).await)
+}
+
+/// How one run of the handler ended.
+enum RunEnd {
+    Handled(Handled),
+    /// The transaction conflicted with another, so the handler must run again.
+    Conflict(Lease),
+    Failed(Lease, AttemptError),
+}
+
+/// Runs the handler once, and commits its transaction if it has one. `conflicts` is the number of earlier runs.
+async fn run_and_commit(
+    flow: &Arc<Flow>,
+    handler: &dyn Run,
+    message: &Message,
+    mut lease: Lease,
+    stop: Stop<'_>,
+    caller: &mut impl Caller,
+    conflicts: u32,
+) -> RunEnd {
+    const CANCELLED: AttemptError = AttemptError::Stopped(Unsettled::Cancelled);
+    let ran = tokio::select! {
+        biased;
+        ran = attempt(flow, handler, &mut lease, &message.delivery, stop) => ran,
+        () = caller.cancelled() => Err(CANCELLED),
+    };
+    let mut completion = match ran {
+        Ok((effect, context)) => Completion::new(lease, effect, Some(context)),
+        Err(AttemptError::Stopped(Unsettled::Store(error))) if error.is_conflict() => {
+            count_conflict(flow);
+            return RunEnd::Conflict(lease);
+        }
+        // Skip `before_write`, because there may be little time left to release the claim.
+        Err(stopped @ AttemptError::Stopped(_)) => return RunEnd::Failed(lease, stopped),
+        Err(mut failure) => {
+            lease.retain_rejection(flow, &failure);
+            let may_write = caller.before_write(Some(&mut failure)).await;
+            return RunEnd::Failed(lease, if may_write { failure } else { CANCELLED });
+        }
+    };
+    let is_deferred = completion.try_defer(|| caller.confirms_later());
+    let stored = match completion.is_in_tx() {
+        false => match completion.send_without_outcome(flow).await {
+            Ok(()) if completion.needs_write(flow) => return RunEnd::Handled(Handled::Succeeded(completion)),
+            sent => sent.map(|()| CommitResult::Committed),
+        },
+        true if is_deferred || caller.before_write(None).await => {
+            let next = caller.next_lease().filter(|_| conflicts == 0 && handler.commits_on_server());
+            Box::pin(completion.commit(flow, next)).await
+        }
+        true => Err(Unsettled::Cancelled),
+    };
+    match stored {
+        Ok(CommitResult::Committed) if is_deferred => RunEnd::Handled(Handled::Succeeded(completion)),
+        Ok(CommitResult::Committed) => {
+            RunEnd::Handled(Handled::Decided(Disposition::Settle(completion.finish(flow))))
+        }
+        // The earlier deferred commits may be lost, and this message must not overtake them.
+        _ if is_deferred && !caller.before_write(None).await => RunEnd::Failed(completion.lease, CANCELLED),
+        Ok(CommitResult::Conflict) => RunEnd::Conflict(completion.lease),
+        Err(unsettled) => {
+            let attempt_error = failure::from_commit_error(flow, &completion.lease, unsettled);
+            RunEnd::Failed(completion.lease, attempt_error)
+        }
+    }
 }
 
 /// Backs off from the second conflict on, so that transactions that compete for one key do not all retry together.

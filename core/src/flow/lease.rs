@@ -5,6 +5,7 @@
 //! | state | on drop |
 //! |---|---|
 //! | a rejection or a dead letter's confirmation is not stored yet | It is stored in the background. |
+//! | the claim is provisional | Nothing is written, because the store has no record of it. |
 //! | the handler has not started | The claim is released in the background. |
 //! | the handler has started | The claim expires, which tells the next attempt about the interruption. |
 
@@ -21,7 +22,7 @@ use crate::cancellation::Signal;
 use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Transition};
 use crate::clock::Clock;
 use crate::error::StoreErrorKind;
-use crate::handler::{Context, HeldClaim};
+use crate::handler::{Context, HeldClaim, Provisional};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
@@ -95,19 +96,25 @@ impl Lease {
         claim: Claim,
         position: Option<Position>,
         queued: Option<Arc<QueuedEntry>>,
+        provisional: Option<Provisional>,
         mode: Mode,
         sent_at: Duration,
     ) -> Self {
-        let held = Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued });
+        let held = Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued, provisional });
         let renewal = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
-        let progress = if mode.is_enforced() { Progress::Unannounced } else { Progress::Ready };
+        let progress = if mode.is_enforced() && held.provisional.is_none() {
+            Progress::Unannounced
+        } else {
+            Progress::Ready
+        };
         Self::from_parts(held, mode, renewal, progress)
     }
 
     /// Returns a placeholder for a run without a claim, with attempt 1 and fencing token 0.
     pub(crate) fn unclaimed(flow: &Flow, key: DedupKey, position: Option<Position>, mode: Mode) -> Self {
         let claim = placeholder_claim(flow, key, Fence::default());
-        let held = Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued: None });
+        let held =
+            Arc::new(HeldClaim { claim, position, lost: Signal::default(), queued: None, provisional: None });
         Self::from_parts(held, mode, None, Progress::Started)
     }
 
@@ -141,6 +148,18 @@ impl Lease {
 
     pub(crate) const fn is_claimed(&self) -> bool {
         self.renewal.is_some()
+    }
+
+    /// Returns whether the store has no record of this claim: see [`single_write`](super::single_write).
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.held.provisional.is_some()
+    }
+
+    /// Ends a provisional claim. The caller becomes responsible for the key's lock in this process.
+    pub(super) fn end_without_unlocking(&mut self) {
+        drop(self.held.take_begun());
+        self.permit = None;
+        self.renewal.take().into_iter().for_each(|(leases, index)| leases.remove(index));
     }
 
     pub(crate) const fn is_enforced(&self) -> bool {
@@ -208,6 +227,7 @@ impl Lease {
     pub(super) fn retain_rejection(&mut self, flow: &Arc<Flow>, attempt_error: &AttemptError) {
         if let AttemptError::Failed { failing: Failing::ForGood(reason), error, .. } = attempt_error
             && self.is_enforced()
+            && !self.is_provisional()
         {
             flow.dead_letters.note_error(self.claim(), error.clone());
             self.unstored_transition =
@@ -284,12 +304,13 @@ impl Lease {
         }
     }
 
-    /// Returns `false` if there is no claim, if a transition is still to be stored, or if the claim must expire so
+    /// Returns `false` if no claim is stored, if a transition is still to be stored, or if the claim must expire so
     /// that the next attempt learns of an interruption.
     fn may_be_released(&self) -> bool {
         let must_expire =
             |leases: &Leases| leases.tracks_interruptions && self.is_effect_possible() && self.is_enforced();
         self.unstored_transition.is_none()
+            && !self.is_provisional()
             && self.renewal.as_ref().is_some_and(|(leases, _)| !must_expire(leases))
     }
 
@@ -306,10 +327,12 @@ impl Drop for Lease {
             let (flow, transition) = *unstored_transition;
             background::store(&flow, Order::Any, [Finished::Failure(self.successor(), transition)]);
         } else if !self.has_started()
+            && !self.is_provisional()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn(self.successor().release());
         } else if let Some((leases, index)) = self.renewal.take() {
+            drop(self.held.take_begun());
             leases.remove(index);
             leases.client.store.unlock(&self.claim().key);
         }

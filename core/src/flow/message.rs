@@ -19,11 +19,22 @@ pub(crate) struct Message {
     queued: Option<Arc<QueuedEntry>>,
     /// Whether `Observe` mode has already counted this delivery.
     observed: AtomicBool,
+    /// Whether this process has tried to handle the delivery.
+    tried: AtomicBool,
+    /// Whether another worker may have been interrupted while it ran the message under a provisional claim.
+    interrupted: AtomicBool,
 }
 
 impl Message {
     pub(crate) const fn new(delivery: Delivery) -> Self {
-        Self { delivery, identified: None, queued: None, observed: AtomicBool::new(false) }
+        Self {
+            delivery,
+            identified: None,
+            queued: None,
+            observed: AtomicBool::new(false),
+            tried: AtomicBool::new(false),
+            interrupted: AtomicBool::new(false),
+        }
     }
 
     /// Creates a message that was read from the store's queue, where its identity was stored with it.
@@ -75,6 +86,19 @@ impl Message {
     /// Returns whether this is a job that this worker leaves to others.
     pub(crate) fn is_declined(&self) -> bool {
         self.queued.as_ref().is_some_and(|entry| entry.ticket.is_declined())
+    }
+
+    pub(super) fn mark_tried(&self) {
+        self.tried.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn was_tried(&self) -> bool {
+        self.tried.load(Ordering::Relaxed)
+    }
+
+    /// Remembers an interruption that the store has no record of, and returns whether there has been one.
+    pub(super) fn note_interruption(&self, is_interrupted: bool) -> bool {
+        self.interrupted.fetch_or(is_interrupted, Ordering::Relaxed) || is_interrupted
     }
 
     /// Returns `true` on the first call only, so that `Observe` counts a delivery once however often it is retried.

@@ -29,6 +29,7 @@ pub(crate) struct Leases {
 struct Table {
     entries: Slab<Entry>,
     is_task_running: bool,
+    has_renewed: bool,
 }
 
 #[derive(Debug)]
@@ -56,6 +57,11 @@ impl Leases {
             tokio::spawn(RenewalTask(Some(Arc::clone(self))).run());
         }
         index
+    }
+
+    /// Returns whether a claim has lived long enough to be renewed since the last call.
+    pub(super) fn take_renewed(&self) -> bool {
+        std::mem::take(&mut self.lock().has_renewed)
     }
 
     pub(super) fn remove(&self, index: usize) {
@@ -113,12 +119,15 @@ impl Leases {
         };
         for ((index, held), response) in due.iter().zip(responses) {
             let mut table = self.lock();
+            table.has_renewed |= response.is_ok();
             // The index may have been reused for another claim by now.
             let is_current =
                 |entry: &&mut Entry| Arc::ptr_eq(&entry.held, held) && entry.period_start.is_some();
             let Some(entry) = table.entries.get_mut(*index).filter(is_current) else { continue };
             match response {
                 Ok(SettleAnswer::Applied(_)) => entry.period_start = Some(sent_at),
+                // A provisional claim has no record to renew. Any response shows that this process is not cut off.
+                Ok(_) if held.provisional.is_some() => entry.period_start = Some(sent_at),
                 // `AlreadyEnded` means that the holder has just ended the claim and awaits the response, so nothing
                 // is lost.
                 Ok(SettleAnswer::Refused(Refusal::AlreadyEnded)) | Err(_) => {}

@@ -36,8 +36,24 @@ impl StoreClient {
     }
 
     pub(super) async fn claim(&self, requests: Vec<ClaimRequest>, limit: Duration) -> Responses<ClaimAnswer> {
-        let (count, _waiting) = (requests.len(), self.track_wait(limit));
-        self.pad_responses(timeout(&*self.clock, limit, self.store.claim_many(requests)).await, count, limit)
+        let count = requests.len();
+        self.call_many(
+            self.store.claim_through(requests, |requests| self.store.claim_many(requests)),
+            count,
+            limit,
+        )
+        .await
+    }
+
+    /// Awaits the `count` responses of `call` for at most `limit`.
+    pub(super) async fn call_many<T>(
+        &self,
+        call: impl Future<Output = Responses<T>>,
+        count: usize,
+        limit: Duration,
+    ) -> Responses<T> {
+        let _waiting = self.track_wait(limit);
+        self.pad_responses(timeout(&*self.clock, limit, call).await, count, limit)
     }
 
     pub(super) async fn write(

@@ -232,12 +232,21 @@ fn send<'a, 'e, E: WriterEntry + 'e>(
     let has_queue_changes = entries.clone().any(|entry| entry.queue_changes().is_some());
     let queue_changes =
         if has_queue_changes { entries.clone().map(E::queue_changes).collect() } else { Vec::new() };
-    let requests = entries.map(|entry| entry.lease().request(entry.write(), group(entry.lease()))).collect();
+    // Each deferred commit of a lane has seen the previous one, so if the last is durable, all of them are.
+    let are_deferred = order == Order::Strict && entries.clone().all(|entry| entry.lease().is_provisional());
+    let requests: Vec<_> =
+        entries.map(|entry| entry.lease().request(entry.write(), group(entry.lease()))).collect();
     Box::pin(async move {
         if !backoff.is_zero() {
             flow.clock.sleep(backoff).await;
         }
         let (began, limit) = (flow.clock.monotonic(), flow.client.call_timeout());
+        if let (true, [_, .., last]) = (are_deferred, requests.as_slice())
+            && let Some(response @ (Ok(SettleAnswer::Applied(_)) | Err(_))) =
+                flow.client.write(vec![last.clone()], limit).await.pop()
+        {
+            return (vec![response; requests.len()], false);
+        }
         (
             flow.client.write_with(requests, queue_changes, limit).await,
             flow.clock.monotonic() >= began + limit,

@@ -3,6 +3,7 @@
 use std::error::Error;
 
 use super::Failure;
+pub use super::provisional::LookupStore;
 pub use super::run::{Batch, Effects, Running};
 pub use super::timer::AttemptTimer;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::run::Running;
-use super::{AttemptTimer, Batch, Context, Effect, Effects, Failure, InTx, Reply, Run};
+use super::{AttemptTimer, Batch, Context, Effect, Effects, Failure, InTx, LookupStore, Reply, Run};
 use crate::claim::Claim;
 use crate::error::InvalidSetting;
 use crate::policy::Policy;
@@ -139,7 +139,7 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
         time_limit: &'a AttemptTimer<'a>,
     ) -> Running<'a> {
         Box::pin(async move {
-            let mut tx = time_limit.begin(&*self.0.store, claim).await?;
+            let mut tx = time_limit.begin(&*self.0.store, claim, std::slice::from_ref(&context)).await?;
             let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(single_result);
             Ok(Effect::in_tx(
                 reply.map_err(|failure| self.0.translate_failure(claim, failure))?,
@@ -167,6 +167,10 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
             true => self.0.effects(results, tx),
             false => Effects { is_rolled_back: true, ..Effects::new(results) },
         })
+    }
+
+    fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
+        self.0.single_write_store()
     }
 
     fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-use super::Failure;
+use super::{Failure, Provisional};
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Fence};
 use crate::error::{InvalidSetting, StoreError};
@@ -29,6 +29,8 @@ pub(crate) struct HeldClaim {
     pub(crate) lost: Signal,
     /// The entry in the store's queue that the message came from, if any.
     pub(crate) queued: Option<Arc<QueuedEntry>>,
+    /// Set if the store has no record of the claim.
+    pub(crate) provisional: Option<Provisional>,
 }
 
 /// Gives a handler its message, its key and attempt, and access to the outbox. It is cheap to clone.
@@ -75,6 +77,10 @@ impl Context {
     pub(crate) fn abort(&self) {
         drop(self.close().map(|sender| sender.close()));
         self.cancelled().cancel();
+    }
+
+    pub(crate) fn held(&self) -> &HeldClaim {
+        &self.0.held
     }
 
     pub(crate) fn claim(&self) -> &Claim {
@@ -141,7 +147,7 @@ impl Context {
     /// set.
     ///
     /// A crash or an expired lease sets this flag. An attempt that a shutdown or a rebalance cancels sets it only with
-    /// `recover`.
+    /// `recover`. For an inbox, see also [`InboxMode::SingleWrite`](crate::InboxMode::SingleWrite).
     #[must_use]
     pub fn interrupted(&self) -> bool {
         self.0.held.claim.interrupted

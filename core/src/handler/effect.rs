@@ -7,10 +7,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::Reply;
+use super::provisional::{AnyTx, require_single_write};
 use crate::claim::{Claim, SettleRequest};
 use crate::error::StoreError;
 use crate::outbox::Sender;
 use crate::store::queue::QueueChanges;
+use crate::store::single_write::{Finish, Finished};
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
 /// The output of successful work that is about to be stored: its result, and its transaction and outbox messages if
@@ -63,6 +65,9 @@ pub(crate) trait Commit: Send {
     /// Commits together with all `requests`. Returns `false` on a conflict.
     async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError>;
 
+    /// Commits a transaction that already contains its outcomes.
+    async fn commit_outcomes(self: Box<Self>, finish: Finish<'_>) -> Result<Finished<AnyTx>, StoreError>;
+
     /// Commits without an outcome. Returns `false` on a conflict, after which the work must run again.
     async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError>;
 }
@@ -84,6 +89,13 @@ impl<S: TransactionalStore> Commit for OpenTransaction<S> {
 
     async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
         self.store.commit_many(self.tx, requests).await
+    }
+
+    async fn commit_outcomes(self: Box<Self>, finish: Finish<'_>) -> Result<Finished<AnyTx>, StoreError> {
+        Ok(match require_single_write(&*self.store)?.commit_outcomes(self.tx, finish).await? {
+            Finished::Committed(next) => Finished::Committed(next.map(|tx| Box::new(tx) as AnyTx)),
+            Finished::Conflict => Finished::Conflict,
+        })
     }
 
     async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError> {

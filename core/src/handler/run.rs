@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tracing::{Instrument, Span};
 
 use super::effect::{Commit, OpenTransaction};
-use super::{Answers, AttemptTimer, Context, Effect, Failure, Handler, TxHandler};
+use super::{Answers, AttemptTimer, Context, Effect, Failure, Handler, LookupStore, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
 use crate::error::{ErrorChain, InvalidSetting, StoreError, StoreErrorKind};
@@ -56,6 +56,13 @@ pub trait Run: Send + Sync + 'static {
         false
     }
 
+    /// Returns the handler's store if that supports single writes, and the handler does all of its work in a
+    /// transaction.
+    #[doc(hidden)]
+    fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
+        None
+    }
+
     /// Checks that the handler can run with its store under this policy.
     #[doc(hidden)]
     fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {
@@ -71,6 +78,8 @@ pub struct Batch<'a> {
     pub(crate) contexts: &'a [Context],
     pub(crate) spans: &'a [Span],
     pub(crate) in_order: bool,
+    /// Whether each handler in a shared transaction gets a savepoint.
+    pub(crate) has_savepoints: bool,
     pub(crate) clock: &'a dyn Clock,
     pub(crate) time_limit: &'a AttemptTimer<'a>,
 }
@@ -120,6 +129,10 @@ impl<S: TransactionalStore, H> InTx<S, H> {
         Self { store, handler }
     }
 
+    pub(super) fn single_write_store(&self) -> Option<Arc<dyn LookupStore>> {
+        self.store.single_write().map(|_| Arc::clone(&self.store) as _)
+    }
+
     /// Checks that the store can commit several outcomes in one transaction, as the setting `field` requires.
     pub(super) fn check_commits_many(&self, field: &'static str) -> Result<(), InvalidSetting> {
         if self.store.commits_many() {
@@ -135,7 +148,7 @@ impl<S: TransactionalStore, H> InTx<S, H> {
     /// Begins the batch's transaction. If that fails, every message gets the error, because bisecting the batch would
     /// not help.
     pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<S::Tx, Effects> {
-        let begun = batch.time_limit.begin(&*self.store, batch.first).await;
+        let begun = batch.time_limit.begin(&*self.store, batch.first, batch.contexts).await;
         begun
             .map_err(|error| Effects::new(batch.contexts.iter().map(|_| Err(error.clone().into())).collect()))
     }
@@ -166,8 +179,12 @@ fn wrapped_outage(error: &(dyn Error + 'static)) -> Option<StoreError> {
     let mut causes = std::iter::successors(error.source(), |&error| error.source()).take(MAX_DEPTH);
     let cause = causes.find_map(|cause| cause.downcast_ref::<StoreError>())?;
     let chain = || ErrorChain::new(error).to_string();
-    (cause.kind() == StoreErrorKind::Unavailable && !error.is::<StoreError>())
-        .then(|| StoreError::new(cause.kind(), chain()).without_advice())
+    (cause.kind() == StoreErrorKind::Unavailable && !error.is::<StoreError>()).then(|| {
+        match cause.is_conflict() {
+            true => StoreError::conflict(chain()),
+            false => StoreError::new(cause.kind(), chain()).without_advice(),
+        }
+    })
 }
 
 #[async_trait]
@@ -183,7 +200,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
         time_limit: &'a AttemptTimer<'a>,
     ) -> Running<'a> {
         Box::pin(async move {
-            let mut tx = time_limit.begin(&*self.store, claim).await?;
+            let mut tx = time_limit.begin(&*self.store, claim, std::slice::from_ref(&context)).await?;
             let reply = self
                 .handler
                 .handle(context, &mut tx)
@@ -204,17 +221,24 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
         };
         let (until, mut results) = (batch.clock.monotonic() + MAX_SHARED_TX_TIME, Vec::new());
         for (context, span) in batch.contexts.iter().zip(batch.spans) {
-            self.store.savepoint(&mut tx, results.len()).await?;
+            if batch.has_savepoints {
+                self.store.savepoint(&mut tx, results.len()).await?;
+            }
             let result = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
             let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
-            results.push(match result.map_err(|failure| self.translate_failure(context.claim(), failure)) {
+            let result = match result.map_err(|failure| self.translate_failure(context.claim(), failure)) {
                 // An error such as a deadlock can be caused by the locks of the other messages.
                 Err(failure) if failure.store_error().is_some() => return Err(failure),
+                Err(failure) if !batch.has_savepoints => {
+                    results.push(Err(failure));
+                    return Ok(Effects { is_rolled_back: true, ..Effects::new(results) });
+                }
                 Err(failure) if !self.store.roll_back_to_savepoint(&mut tx, results.len()).await => {
                     return Err(failure);
                 }
                 result => result,
-            });
+            };
+            results.push(result);
             if is_last {
                 break;
             }
@@ -224,6 +248,10 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
 
     fn commits_on_server(&self) -> bool {
         self.store.commits_many() && self.store.capabilities().shared
+    }
+
+    fn lookup_store(&self) -> Option<Arc<dyn LookupStore>> {
+        self.single_write_store()
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {

@@ -3,6 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::{Context, provisional};
 use crate::activity::{Activity, Wait};
 use crate::claim::Claim;
 use crate::clock::{Clock, SystemClock, timeout};
@@ -46,17 +47,25 @@ impl<'a> AttemptTimer<'a> {
         }
     }
 
-    /// Begins a transaction for `claim`, and pauses the timer meanwhile.
+    /// Begins a transaction for `contexts`, the first of which has `claim`, and pauses the timer meanwhile.
     pub(super) async fn begin<S: TransactionalStore>(
         &self,
         store: &S,
         claim: &Claim,
+        contexts: &[Context],
     ) -> Result<S::Tx, StoreError> {
         let started_at = self.started_at().take();
         let elapsed = started_at.map_or(Duration::ZERO, |at| self.clock.monotonic().saturating_sub(at));
         let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
         let deadline = self.limit.max(claim.rules.lease);
-        let begun = timeout(self.clock, deadline, store.begin_for(claim, self.limit)).await;
+        let begin = async {
+            if let Some(series) = contexts.first().and_then(|first| first.held().series()) {
+                return provisional::begin(store, series, contexts, self.limit).await;
+            }
+            let others: Vec<_> = contexts.iter().skip(1).map(Context::claim).collect();
+            store.begin_for_many(claim, &others, self.limit).await
+        };
+        let begun = timeout(self.clock, deadline, begin).await;
         *self.started_at() = Some(self.clock.monotonic().saturating_sub(elapsed));
         begun.unwrap_or_else(|| Err(timeout_error(deadline)))
     }

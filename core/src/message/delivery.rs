@@ -107,6 +107,7 @@ struct Parts {
     position: Position,
     origin: Option<Origin>,
     attempt_hint: Option<u32>,
+    redelivered: Option<bool>,
     sent_at: Option<Timestamp>,
     original: Option<Arc<dyn Any + Send + Sync>>,
 }
@@ -139,6 +140,7 @@ impl Delivery {
             headers,
             position,
             origin: None,
+            redelivered: None,
             attempt_hint,
             sent_at,
             original,
@@ -173,6 +175,20 @@ impl Delivery {
     #[must_use]
     pub fn with_attempt_hint(self, attempt: Option<u32>) -> Self {
         self.change(|parts| parts.attempt_hint = attempt)
+    }
+
+    /// Sets whether the broker may have delivered this message before. A source without offsets needs it for
+    /// [`InboxMode::SingleWrite`](crate::InboxMode::SingleWrite), which finds crash loops by it.
+    #[must_use]
+    pub fn with_redelivered(mut self, redelivered: bool) -> Self {
+        Arc::make_mut(&mut self.0).redelivered = Some(redelivered);
+        self
+    }
+
+    /// Returns whether the broker may have delivered this message before, or `None` if the source does not say.
+    #[must_use]
+    pub fn redelivered(&self) -> Option<bool> {
+        self.0.redelivered
     }
 
     /// Sets the time at which the message was sent, according to the producer or the broker.

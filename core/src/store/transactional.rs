@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::DedupStore;
 use super::queue::QueueChanges;
+use super::single_write::SingleWriteStore;
 use crate::claim::{Claim, SettleAnswer, SettleRequest};
 use crate::error::{StoreError, StoreErrorKind};
 
@@ -49,6 +50,25 @@ pub trait TransactionalStore: DedupStore {
     /// Fails like [`begin`](Self::begin).
     async fn begin_for(&self, claim: &Claim, _time_limit: Duration) -> Result<Self::Tx, StoreError> {
         self.begin(claim).await
+    }
+
+    /// Begins one transaction for the handlers of `first` and `others`. The default calls
+    /// [`begin_for`](Self::begin_for) with `first`.
+    ///
+    /// # Errors
+    /// Fails like [`begin`](Self::begin).
+    async fn begin_for_many(
+        &self,
+        first: &Claim,
+        _others: &[&Claim],
+        time_limit: Duration,
+    ) -> Result<Self::Tx, StoreError> {
+        self.begin_for(first, time_limit).await
+    }
+
+    /// Returns the methods with which the store writes each record only once, if it has them.
+    fn single_write(&self) -> Option<&dyn SingleWriteStore<Tx = Self::Tx>> {
+        None
     }
 
     /// Atomically commits the handler's writes and the completion of `claim`.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::error::InvalidSetting;
 use crate::flow::control::{CircuitBreaker, PauseSwitch, RateLimit};
+use crate::flow::single_write::InboxMode;
 use crate::handler::{BatchHandler, BatchTxHandler, Context, Failure, Handler, Recovered, Run, TxHandler};
 use crate::idempotent::Idempotent;
 use crate::message::delivery::Delivery;
@@ -126,6 +127,12 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// structured CloudEvent. It never uses the record key or the offset.
     pub fn identify(mut self, identify: Identify) -> Self {
         self.chosen.settings = self.chosen.settings.identify(identify);
+        self
+    }
+
+    /// Sets how an inbox stores its claims and outcomes. The default is [`InboxMode::ClaimFirst`].
+    pub const fn inbox_mode(mut self, mode: InboxMode) -> Self {
+        self.chosen.settings.inbox_mode = mode;
         self
     }
 

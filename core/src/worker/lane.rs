@@ -36,6 +36,9 @@ use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, RunPermit, 
 use crate::message::delivery::Position;
 use crate::mode::Mode;
 
+/// How long a handler may run before the deferred commits ahead of it are confirmed without it.
+const CONFIRM_AFTER: Duration = Duration::from_millis(100);
+
 /// Processes a lane until it is empty.
 pub(super) async fn process(shared: Arc<Shared>, queues: Arc<TaskQueues<LaneId, InFlight>>, id: LaneId) {
     let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |(max, _)| max);
@@ -182,6 +185,9 @@ impl Lane<'_> {
         }
         // Release the unused claims in one call, before the lane waits.
         self.pipeline.write_during(Lease::release_all(claims.flatten().collect())).await;
+        if flow.defers_commits() {
+            self.pipeline.drain_to(0).await;
+        }
         wait_reason
     }
 
@@ -404,7 +410,14 @@ struct LaneCaller<'a, 'b> {
 
 impl Caller for LaneCaller<'_, '_> {
     async fn cancelled(&mut self) {
+        if self.shared.flow.defers_commits() && self.pipeline.len() > 0 {
+            self.shared.flow.clock.sleep(CONFIRM_AFTER).await;
+        }
         self.pipeline.write_until_failure().await;
+    }
+
+    fn confirms_later(&mut self) -> bool {
+        !self.pipeline.has_failed_write() && (self.pipeline.len() > 0 || self.next_lease().is_some())
     }
 
     fn next_lease(&mut self) -> Option<&mut Lease> {

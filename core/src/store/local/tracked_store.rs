@@ -97,22 +97,31 @@ impl TrackedStore {
     ///   gets the response that the store would give.
     /// - A key that duplicates an earlier key of its group gets a response derived from that earlier key's response,
     ///   and does not stop the group.
-    pub(crate) async fn claim_many(
+    ///
+    /// `call` sends the remaining requests to the store.
+    pub(crate) async fn claim_through<F: Future<Output = Vec<Result<ClaimAnswer, StoreError>>>>(
         &self,
         mut requests: Vec<ClaimRequest>,
+        call: impl FnOnce(Vec<ClaimRequest>) -> F,
     ) -> Vec<Result<ClaimAnswer, StoreError>> {
         self.start_maintenance();
         let count = requests.len();
         let mut responses = loop {
             match self.reserve(&mut requests) {
                 Ok(_) if requests.is_empty() => break Vec::new(),
-                Ok(reserved) => break reserved.resolve(self.store.claim_many(requests).await),
+                Ok(reserved) => break reserved.resolve(call(requests).await),
                 Err(Contended::Held(response)) => break vec![Ok(*response)],
                 Err(Contended::Reserved(change_signal)) => change_signal.cancelled().await,
             }
         };
         responses.resize(count, Ok(ClaimAnswer::Behind));
         responses
+    }
+
+    /// Takes over keys that the caller has locked in this process, in order to claim them at the store.
+    pub(crate) fn reserve_locked(&self, requests: &[ClaimRequest]) -> Reserved<'_> {
+        let reservations = requests.iter().map(|request| Reservation::Own(request.key.clone())).collect();
+        Reserved { handle: self, reservations }
     }
 
     /// Reserves the keys, and removes the requests that must not be sent to the store.
@@ -170,7 +179,7 @@ impl TrackedStore {
 
 /// The reservations of claims in flight. If this is dropped without responses, they are remembered as unconfirmed,
 /// because the store may have granted them.
-struct Reserved<'a> {
+pub(crate) struct Reserved<'a> {
     handle: &'a TrackedStore,
     reservations: Vec<Reservation>,
 }
@@ -187,7 +196,7 @@ enum Reservation {
 
 impl Reserved<'_> {
     /// Inserts the responses for the requests that were not sent, and records the store's responses in the key table.
-    fn resolve(
+    pub(crate) fn resolve(
         mut self,
         mut responses: Vec<Result<ClaimAnswer, StoreError>>,
     ) -> Vec<Result<ClaimAnswer, StoreError>> {

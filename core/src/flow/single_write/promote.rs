@@ -1,0 +1,74 @@
+//! Replaces provisional claims with ordinary ones, after their transaction was rolled back or could not begin.
+
+use std::time::Duration;
+
+use crate::claim::{ClaimAnswer, ClaimRequest};
+use crate::flow::claim::{Claimed, Unclaimed, granted};
+use crate::flow::{Flow, Lease, Order};
+use crate::mode::Mode;
+
+/// What the ordinary claims are needed for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::flow) enum Purpose {
+    /// The handler runs, and announces its start first.
+    Run,
+    /// The batch starts immediately.
+    RunBatch(Order),
+    /// A failure is stored. The key is probably still locked by its own transaction, so the claim waits for the
+    /// rollback.
+    StoreFailure,
+}
+
+/// Returns an ordinary claim as it is.
+pub(in crate::flow) async fn one(flow: &Flow, lease: Lease, purpose: Purpose) -> Claimed {
+    if !lease.is_provisional() {
+        return Ok(lease);
+    }
+    Box::pin(many(flow, vec![lease], purpose)).await.pop().unwrap_or(Err(Unclaimed::Behind))
+}
+
+/// Returns one result for each lease. The keys stay locked in this process meanwhile, so that no local duplicate
+/// gets ahead.
+pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: Purpose) -> Vec<Claimed> {
+    let Some(state) = &flow.single_write else { return Vec::new() };
+    let (started, group) = match purpose {
+        Purpose::RunBatch(order) => (true, order.group()),
+        Purpose::Run | Purpose::StoreFailure => (false, None),
+    };
+    let request = |lease: &mut Lease| {
+        lease.end_without_unlocking();
+        let (claim, fingerprint) = (lease.claim(), lease.held.new_key().fingerprint.copied());
+        ClaimRequest {
+            key: claim.key.clone(),
+            token: claim.token,
+            fingerprint,
+            rules: claim.rules,
+            started,
+            group,
+        }
+    };
+    let requests: Vec<_> = leases.iter_mut().map(request).collect();
+    let reserved = flow.client.store.reserve_locked(&requests);
+    let (sent_at, limit) = (flow.clock.monotonic(), flow.client.call_timeout());
+    let call = async {
+        let mut pause = Duration::from_millis(2);
+        loop {
+            let responses = state.store.try_claim(requests.clone()).await;
+            let may_wait =
+                purpose == Purpose::StoreFailure && flow.clock.monotonic() + pause < sent_at + limit / 2;
+            if !may_wait || !matches!(responses.as_slice(), [Ok(ClaimAnswer::InProgress { .. })]) {
+                return reserved.resolve(responses);
+            }
+            flow.clock.sleep(pause).await;
+            pause *= 2;
+        }
+    };
+    let responses = flow.client.call_many(call, leases.len(), limit).await;
+    let promoted = |(mut old, response): (Lease, _)| {
+        let (claim, position) = (granted(flow, response)?, old.held.position.clone());
+        let mut lease = Lease::new(&flow.leases, claim, position, None, None, Mode::Enforce, sent_at);
+        lease.shared_outcome = old.shared_outcome.take();
+        Ok(lease)
+    };
+    leases.into_iter().zip(responses).map(promoted).collect()
+}

@@ -1,0 +1,123 @@
+//! The state of [provisional claims](crate::store::single_write), and how a handler's transaction begins under them.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::{Context, HeldClaim};
+use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Token};
+use crate::error::{StoreError, StoreErrorKind};
+use crate::message::fingerprint::Fingerprint;
+use crate::store::single_write::{Begin, Lookup, LookupResponse, Marker, NewKey, SingleWriteStore};
+use crate::store::transactional::TransactionalStore;
+
+/// A store's transaction, without its type.
+pub(crate) type AnyTx = Box<dyn Any + Send>;
+
+/// What a provisional claim needs besides the claim itself.
+#[derive(Debug)]
+pub(crate) struct Provisional {
+    pub(crate) fingerprint: Option<Fingerprint>,
+    pub(crate) series: Arc<Series>,
+}
+
+/// The state that the provisional claims of one lookup share.
+#[derive(Debug)]
+pub(crate) struct Series {
+    /// The offsets of its messages. The worker's markers cover them while the series lives.
+    pub(crate) markers: Vec<Marker>,
+    /// Whether the commit of a single message may be deferred.
+    pub(crate) may_defer: bool,
+    handover: Mutex<Handover>,
+}
+
+/// What one commit in a lane leaves for the next message.
+#[derive(Debug, Default)]
+pub(crate) struct Handover {
+    /// The transaction that was begun with that commit, and the token of its claim.
+    pub(crate) begun: Option<(Token, AnyTx)>,
+    pub(crate) last_deferred: Option<Claim>,
+}
+
+impl Series {
+    pub(crate) fn new(markers: Vec<Marker>, may_defer: bool) -> Self {
+        Self { markers, may_defer, handover: Mutex::default() }
+    }
+
+    pub(crate) fn handover(&self) -> MutexGuard<'_, Handover> {
+        self.handover.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl HeldClaim {
+    /// Returns `None` unless the claim is provisional.
+    pub(crate) fn series(&self) -> Option<&Series> {
+        self.provisional.as_ref().map(|provisional| &*provisional.series)
+    }
+
+    pub(crate) fn new_key(&self) -> NewKey<'_> {
+        let fingerprint = self.provisional.as_ref().and_then(|provisional| provisional.fingerprint.as_ref());
+        NewKey { claim: &self.claim, fingerprint }
+    }
+
+    /// Takes the transaction that the previous commit began for this claim.
+    pub(crate) fn take_begun(&self) -> Option<AnyTx> {
+        self.series()?.handover().begun.take_if(|(token, _)| *token == self.claim.token).map(|(_, tx)| tx)
+    }
+}
+
+/// Begins the transaction of `contexts`, whose claims are provisional. It fails with a conflict if they need ordinary
+/// claims after all.
+pub(super) async fn begin<S: TransactionalStore>(
+    store: &S,
+    series: &Series,
+    contexts: &[Context],
+    time_limit: Duration,
+) -> Result<S::Tx, StoreError> {
+    if let [only] = contexts
+        && let Some(Ok(tx)) = only.held().take_begun().map(AnyTx::downcast)
+    {
+        return Ok(*tx);
+    }
+    let keys: Vec<_> = contexts.iter().map(|context| context.held().new_key()).collect();
+    let (may_defer, after) = (series.may_defer && keys.len() == 1, series.handover().last_deferred.clone());
+    let begin = Begin { keys: &keys, time_limit, may_defer, after: after.as_ref() };
+    let begun = require_single_write(store)?.begin_with_outcomes(begin).await?;
+    begun.ok_or_else(|| {
+        StoreError::conflict("the key's record has changed since it was looked up, or is locked")
+    })
+}
+
+pub(super) fn require_single_write<S: TransactionalStore>(
+    store: &S,
+) -> Result<&dyn SingleWriteStore<Tx = S::Tx>, StoreError> {
+    let unsupported = || StoreError::new(StoreErrorKind::Misuse, "this store does not support single writes");
+    store.single_write().ok_or_else(unsupported)
+}
+
+/// The methods of a [`SingleWriteStore`] that involve no transaction.
+#[async_trait]
+pub trait LookupStore: fmt::Debug + Send + Sync {
+    /// See [`SingleWriteStore::look_up`].
+    async fn find(&self, lookup: Lookup<'_>) -> Result<LookupResponse, StoreError>;
+
+    /// See [`SingleWriteStore::claim_without_waiting`].
+    async fn try_claim(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>>;
+}
+
+#[async_trait]
+impl<S: TransactionalStore> LookupStore for S {
+    async fn find(&self, lookup: Lookup<'_>) -> Result<LookupResponse, StoreError> {
+        require_single_write(self)?.look_up(lookup).await
+    }
+
+    async fn try_claim(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
+        match self.single_write() {
+            Some(store) => store.claim_without_waiting(requests).await,
+            None => self.claim_many(requests).await,
+        }
+    }
+}
