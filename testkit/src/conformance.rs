@@ -64,6 +64,7 @@ pub mod records;
 pub mod release;
 pub mod renew;
 mod run;
+pub mod single_write;
 
 #[doc(hidden)]
 pub use crate::released_names::case_name;
