@@ -1,5 +1,6 @@
 //! Creates, fills and deletes the Kafka topic of a benchmark, and provides the client settings.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -31,6 +32,8 @@ pub struct TopicSpec<'a> {
     pub partitions: i32,
     /// The producer's `compression.type`.
     pub compression: &'a str,
+    /// The number of distinct record keys, if the messages have keys. It should be a multiple of `partitions`.
+    pub keys: Option<NonZeroU64>,
     /// Maps the number of a duplicate to that of its original, and any other number to itself.
     pub original: fn(u64) -> u64,
 }
@@ -115,8 +118,9 @@ fn fill(spec: &TopicSpec<'_>, brokers: &str, topic: &str) -> Result<()> {
         let (id, payload) = (message_id_for(number), payload(number, spec.size));
         let headers = OwnedHeaders::new().insert(Header { key: ID_HEADER, value: Some(&id) });
         let partition = i32::try_from(number % u64::try_from(spec.partitions)?)?;
-        let mut record =
-            BaseRecord::<(), _>::to(topic).partition(partition).payload(&payload).headers(headers);
+        let key = spec.keys.map(|keys| (number % keys).to_string());
+        let mut record = BaseRecord::to(topic).partition(partition).payload(&payload).headers(headers);
+        record.key = key.as_ref();
         while let Err((error, returned)) = producer.send(record) {
             let full = error.rdkafka_error_code() == Some(RDKafkaErrorCode::QueueFull);
             ensure!(full, "the producer refused a message: {error}");

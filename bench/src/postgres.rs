@@ -24,10 +24,16 @@ pub struct Server {
 impl Server {
     /// Starts a server with its data in a new directory below `dir`.
     pub fn start(dir: &Path) -> Result<Self> {
+        Self::start_with_sync_delay(dir, 0)
+    }
+
+    /// Starts a server on which the fsync of each commit takes `micros` microseconds longer.
+    pub fn start_with_sync_delay(dir: &Path, micros: u32) -> Result<Self> {
         let data_dir = tempfile::tempdir_in(dir)?;
         let cluster = Cluster::make(data_dir.path())?
             .context("PostgreSQL is not installed: install the package `postgresql`")?;
-        cluster.start(&SETTINGS)?;
+        let delay = format!("commit_delay={micros}");
+        cluster.start(&[SETTINGS.as_slice(), &[&delay, "commit_siblings=0"]].concat())?;
         Ok(Self { cluster, data_dir })
     }
 
@@ -65,10 +71,12 @@ impl Server {
     /// Returns the server's version and settings, for the heading of a table.
     pub async fn describe(&self) -> Result<String> {
         let sql = "SELECT current_setting('server_version'), current_setting('fsync'), \
-                   current_setting('synchronous_commit')";
+                   current_setting('synchronous_commit'), current_setting('commit_delay')";
         let row = self.client().await?.query_one(sql, &[]).await?;
-        let [version, fsync, commit] = [0, 1, 2].map(|column| row.get::<_, String>(column));
+        let [version, fsync, commit, delay] = [0, 1, 2, 3].map(|column| row.get::<_, String>(column));
         let settings = SETTINGS.join(", ");
-        Ok(format!("PostgreSQL {version}, fsync {fsync}, synchronous_commit {commit}, {settings}"))
+        Ok(format!(
+            "PostgreSQL {version}, fsync {fsync}, synchronous_commit {commit}, commit_delay {delay} µs, {settings}"
+        ))
     }
 }

@@ -19,7 +19,7 @@ pub(crate) enum Task {
     Kafka(BenchArgs),
     /// A RabbitMQ worker, compared with bare lapin loops.
     Amqp(BenchArgs),
-    /// From Kafka into the inbox on PostgreSQL, compared with hand-written loops.
+    /// From Kafka into the inbox on PostgreSQL, compared with a prototype and hand-written loops.
     Inbox(BenchArgs),
     /// The outbox, from fjall and PostgreSQL into Kafka.
     Outbox(BenchArgs),
@@ -56,7 +56,10 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         }
         Task::Kafka(BenchArgs { args }) => run_benchmark(root, "kafka_throughput", &[], &[Kafka], args),
         Task::Amqp(BenchArgs { args }) => run_benchmark(root, "amqp_throughput", &[], &[RabbitMq], args),
-        Task::Inbox(BenchArgs { args }) => run_benchmark(root, "inbox", &[], &[Kafka, Postgres], args),
+        Task::Inbox(BenchArgs { args }) => {
+            let feature = args.iter().any(|arg| arg == "--allocations").then_some("--features=allocations");
+            run_benchmark(root, "inbox", feature.as_slice(), &[Kafka, Postgres], args)
+        }
         Task::Outbox(BenchArgs { args }) => run_benchmark(root, "outbox", &[], &[Kafka, Postgres], args),
         Task::Http(BenchArgs { args }) => {
             run_benchmark(root, "http", &[NO_DEFAULT_FEATURES, "--features=http"], &[], args)

@@ -75,6 +75,7 @@ fn main() -> Result<()> {
         size: 100,
         partitions: 6,
         compression: "none",
+        keys: None,
         original: |number| number,
     };
     let topic = kafka::create_topic(&spec, &brokers)?;

@@ -1,14 +1,16 @@
-//! Einmal's inbox with its default settings, for single, shared and batch transactions.
+//! Einmal's inbox in a given mode with otherwise default settings, for single, shared and batch transactions.
 
 use anyhow::Result;
 use async_trait::async_trait;
-use einmal::worker::{Lanes, WorkerConfig};
-use einmal::{Answers, BatchTxHandler, Context, Failure, Policy, Reply, Scope, TxHandler};
+use einmal::worker::WorkerConfig;
+use einmal::{Answers, BatchTxHandler, Context, Failure, InboxMode, Policy, Reply, Scope, TxHandler};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_postgres::{PostgresStore, PostgresTx};
 use tokio_util::sync::CancellationToken;
 
-use crate::{BOOK, BOOK_MANY, HandlerKind, Measurement, Run, SHARED};
+use crate::cell::Row;
+use crate::run::{Run, Usage};
+use crate::{BOOK, BOOK_MANY, SCOPE};
 
 struct Book;
 
@@ -30,19 +32,20 @@ impl BatchTxHandler<PostgresStore> for Book {
     }
 }
 
-pub(crate) async fn run(run: &Run<'_>, kind: HandlerKind, lanes: Lanes) -> Result<Measurement> {
+pub(crate) async fn run(run: &Run<'_>, row: Row, mode: InboxMode) -> Result<Usage> {
     let store = run.server.store().await?;
     let builder =
-        KafkaWorker::builder(KafkaConfig::builder(run.consumer_config.clone()).topics([run.topic]).build()?)
-            .scope(Scope::new("payments")?)
-            .worker(WorkerConfig { lanes, ..WorkerConfig::default() })
+        KafkaWorker::builder(KafkaConfig::builder(run.consumer_config()).topics([run.topic]).build()?)
+            .scope(Scope::new(SCOPE)?)
+            .inbox_mode(mode)
+            .worker(WorkerConfig { lanes: run.lanes, ..WorkerConfig::default() })
             .dead_letters(None);
-    let worker = match kind {
-        HandlerKind::Single => builder.build_in_tx(store, Book)?,
-        HandlerKind::Shared => {
-            builder.policy(Policy::builder().shared_tx(SHARED).build()?).build_in_tx(store, Book)?
+    let worker = match row {
+        Row::Single | Row::Deferred => builder.build_in_tx(store, Book)?,
+        Row::Shared => {
+            builder.policy(Policy::builder().shared_tx(row.size()).build()?).build_in_tx(store, Book)?
         }
-        HandlerKind::Batch => builder.build_batch_in_tx(store, Book)?,
+        Row::Batch => builder.build_batch_in_tx(store, Book)?,
     };
     let shutdown = CancellationToken::new();
     let measure = async {
@@ -53,7 +56,7 @@ pub(crate) async fn run(run: &Run<'_>, kind: HandlerKind, lanes: Lanes) -> Resul
         })
         .await
     };
-    let (ended, measurement) = tokio::join!(worker.run(shutdown.clone()), measure);
+    let (ended, usage) = tokio::join!(worker.run(shutdown.clone()), measure);
     ended?;
-    measurement
+    usage
 }

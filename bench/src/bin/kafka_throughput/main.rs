@@ -97,7 +97,8 @@ fn main() -> Result<()> {
         return Ok(());
     }
     let Args { messages, size, partitions, ref compression, .. } = args;
-    let spec = kafka::TopicSpec { messages, size, partitions, compression, original: |number| number };
+    let spec =
+        kafka::TopicSpec { messages, size, partitions, compression, keys: None, original: |number| number };
     let topic = kafka::create_topic(&spec, &brokers)?;
     compare_variants(&args, &topic).and(kafka::delete_topic(&brokers, &topic))
 }
