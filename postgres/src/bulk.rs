@@ -9,6 +9,7 @@ use einmal::claim::{ClaimAnswer, ClaimRequest};
 use tokio_postgres::types::Type;
 
 use crate::config::Names;
+use crate::durability::flush_if_deferred;
 use crate::error::CallError;
 use crate::pool::Param;
 use crate::record::{COLUMNS, Columns, encode_fingerprint, micros};
@@ -18,7 +19,7 @@ use crate::store::{ASYNC_COMMIT, StoreInner};
 /// Reads the existing records, and whether each is unexpired and has no conflicting fingerprint. The `get_byte` test
 /// selects the fingerprint versions that may be comparable. `OFFSET` forces one index lookup per key.
 const READ: &str = "SELECT i.place,
-    t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (0, 32, 160)) IS NOT TRUE, @COLUMNS
+    t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (0, 32, 160)) IS NOT TRUE, @COLUMNS, @FLUSH
 FROM unnest($1, $2) WITH ORDINALITY i (key, print, place), LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t";
 
 /// The batch form of the single-key insert. It returns the fencing token and the number of inserted keys.
@@ -68,7 +69,8 @@ fn keys_and_fingerprints(items: &[&ClaimRequest]) -> (Vec<Vec<u8>>, Vec<Option<V
 impl BulkClaims {
     pub(crate) fn new(names: &Names, durable_claims: bool) -> Self {
         let insert = INSERT.replace("@COMMIT", if durable_claims { "" } else { ASYNC_COMMIT });
-        Self { read: names.render(&READ.replace("@COLUMNS", COLUMNS)), insert: names.render(&insert) }
+        let read = READ.replace("@COLUMNS", COLUMNS).replace("@FLUSH", &flush_if_deferred("t.flags"));
+        Self { read: names.render(&read), insert: names.render(&insert) }
     }
 
     /// Looks up the records of `items`. A single item is left to the single-key path.

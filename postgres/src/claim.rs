@@ -73,10 +73,14 @@ impl BatchItem for ClaimRequest {
         Ok(items.iter().zip(found).map_while(response).collect())
     }
 
-    /// Reports the key as in progress, because the transaction that holds the lock is working on it.
     fn on_contention(&self, _: StoreError) -> Result<ClaimAnswer, StoreError> {
-        Ok(ClaimAnswer::InProgress { retry_after: LOCKED_RETRY_AFTER.min(self.rules.lease) })
+        Ok(locked(self))
     }
+}
+
+/// Reports a locked key as in progress, because the transaction that holds the lock is working on it.
+pub(crate) fn locked(request: &ClaimRequest) -> ClaimAnswer {
+    ClaimAnswer::InProgress { retry_after: LOCKED_RETRY_AFTER.min(request.rules.lease) }
 }
 
 /// Claims keys that the bulk statements did not decide, and retries once if that frees capacity at a key limit.

@@ -1,5 +1,5 @@
 //! The periodic health check of the server, which runs before a purge. It reports `fsync = off`, an unresponsive
-//! synchronous standby, and data loss.
+//! synchronous standby, and data loss. It also adapts the fill factor.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use crate::config::Names;
 use crate::data_loss::LossDetector;
 use crate::error::{CallError, Cause};
 use crate::pool::Connections;
+use crate::schema::fill_factor::FillFactor;
 
 const DURABILITY_ISSUE: &str = "postgres_durability";
 const STANDBY_ISSUE: &str = "postgres_standby";
@@ -32,6 +33,7 @@ const SERVER_STATE: &str =
 #[derive(Debug)]
 pub(crate) struct Monitor {
     pub(crate) losses: LossDetector,
+    pub(crate) fill_factor: FillFactor,
     health: HealthCell,
     state: Mutex<MonitorState>,
 }
@@ -46,7 +48,7 @@ struct MonitorState {
 impl Monitor {
     pub(crate) fn new(names: &Names, health: &HealthCell) -> Self {
         let losses = LossDetector::new(names, health.clone());
-        Self { losses, health: health.clone(), state: Mutex::default() }
+        Self { losses, fill_factor: FillFactor::new(names), health: health.clone(), state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, MonitorState> {
@@ -59,7 +61,8 @@ impl Monitor {
             return Ok(());
         }
         self.check_server(connections).await.or_else(ignore_refusal)?;
-        self.losses.check(connections).await.or_else(ignore_refusal)
+        self.losses.check(connections).await.or_else(ignore_refusal)?;
+        self.fill_factor.adapt(connections).await.or_else(ignore_refusal)
     }
 
     /// Records that a purge has finished. `has_more` is whether the next purge follows immediately.

@@ -1,6 +1,7 @@
 //! Schema migrations, and the startup check that the schema exists and has the right version.
 
 pub(crate) mod additive;
+pub(crate) mod fill_factor;
 
 use einmal::store::queue::MAX_RUN;
 use einmal::{StoreError, StoreErrorKind};

@@ -1,5 +1,7 @@
 //! Writes to claimed keys, such as renewals, completions and failures, through the SQL function `settle`.
 
+pub(crate) mod renewal;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +11,7 @@ use einmal::{DedupKey, StoreError, StoredResult};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use crate::Isolation;
 use crate::batch::BatchItem;
 use crate::error::CallError;
 use crate::pool::Param;
@@ -42,14 +45,10 @@ impl BatchItem for SettleRequest {
         store: &StoreInner,
         items: &[&Self],
     ) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
-        if let (Some(single_key), [item]) = (&store.single_key, items)
-            && let Some(response) = single_key.complete(store, item).await?
-        {
-            return Ok(vec![Ok(response)]);
+        if store.isolation != Isolation::ReadCommitted && items.iter().any(|item| renewal::is_renewal(item)) {
+            return Box::pin(renewal::write_skipping_locked(store, items)).await;
         }
-        let arguments = SettleArguments::new(store, items.iter().copied());
-        let rows = store.connections.query(&store.sql.settle, &arguments.params()).await?;
-        Ok(responses(items, &rows))
+        write(store, items).await
     }
 
     fn after_send(store: &StoreInner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
@@ -59,6 +58,20 @@ impl BatchItem for SettleRequest {
     fn on_contention(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
         Err(error)
     }
+}
+
+async fn write(
+    store: &StoreInner,
+    items: &[&SettleRequest],
+) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
+    if let (Some(single_key), [item]) = (&store.single_key, items)
+        && let Some(response) = single_key.complete(store, item).await?
+    {
+        return Ok(vec![Ok(response)]);
+    }
+    let arguments = SettleArguments::new(store, items.iter().copied());
+    let rows = store.connections.query(&store.sql.settle, &arguments.params()).await?;
+    Ok(responses(items, &rows))
 }
 
 /// Returns the requests that the server has applied.

@@ -28,14 +28,14 @@ use tokio_postgres::types::Type;
 use crate::config::{Names, StoreLimits};
 use crate::error::{CallError, Cause};
 use crate::pool::Param;
-use crate::record::{COLUMNS, Columns, encode_fingerprint, fence, fence_to_sql, micros, time};
+use crate::record::{COLUMNS, Columns, DEFERRED, encode_fingerprint, fence, fence_to_sql, micros, time};
 use crate::settle::encode_result;
 use crate::store::{ASYNC_COMMIT, StoreInner};
 
 /// How long a capacity check stays valid. No server is fast enough to insert [`MIN_HEADROOM`] keys in this time.
-const HEADROOM_VALIDITY: Duration = Duration::from_secs(1);
+pub(crate) const HEADROOM_VALIDITY: Duration = Duration::from_secs(1);
 /// How many more keys must fit before the store inserts without counting.
-const MIN_HEADROOM: u64 = 500_000;
+pub(crate) const MIN_HEADROOM: u64 = 500_000;
 
 /// How many of the last keys below a limit are left to the SQL function `claim`, which allocates them one transaction
 /// at a time.
@@ -131,7 +131,8 @@ impl SingleKey {
             INSERT_CLAIM.replace("@BY_SCOPE", by_scope).replace("@ROOM", condition).replace("@COMMIT", commit)
         };
         Self {
-            read_outcome: names.render(&format!("SELECT {COLUMNS} {READ_OUTCOME}")),
+            // A deferred outcome is left to the general statement, which waits until it is durable.
+            read_outcome: names.render(&format!("SELECT {COLUMNS} {READ_OUTCOME} AND t.flags & {DEFERRED} = 0")),
             insert: names.render(&(new("", "") + COUNT_KEY)),
             insert_in_scope: names.render(
                 &INSERT_CLAIM_IN_SCOPE.replace("@COUNTED", COUNT_KEY).replace("@NEW", &new(" + (1::bigint << 62)", &in_scope)),

@@ -25,14 +25,17 @@ use crate::bulk::BulkClaims;
 use crate::capacity::Reclaimer;
 use crate::commit::CommitStatements;
 use crate::config::{Names, PostgresConfig, StoreLimits};
-use crate::durability::preserve_commit_level;
+use crate::durability::{flush_if_deferred, preserve_commit_level};
 use crate::group_commit::GroupCommit;
 use crate::monitor::Monitor;
 use crate::pool::{Connections, Param};
 use crate::queue::settle::WriteWithChanges;
 use crate::queue::{self, PoolCheck};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
+use crate::settle::renewal;
 use crate::single_key::SingleKey;
+use crate::single_write::claim::TryClaim;
+use crate::single_write::lookup::Lookups;
 use crate::suspects::SuspectKeys;
 use crate::{begin, list, schema};
 
@@ -71,7 +74,11 @@ pub(crate) struct StoreInner {
     /// `None` behind a pooler, which preserves neither plans nor settings.
     pub(crate) single_key: Option<SingleKey>,
     pub(crate) bulk: BulkClaims,
+    pub(crate) isolation: crate::Isolation,
+    pub(crate) outcomes: crate::single_write::Statements,
     claims: GroupCommit<ClaimRequest>,
+    pub(crate) try_claims: GroupCommit<TryClaim>,
+    pub(crate) lookups: Lookups,
     settles: GroupCommit<SettleRequest>,
     pub(crate) writes_with_changes: GroupCommit<WriteWithChanges>,
     pub(crate) queue: queue::Statements,
@@ -101,6 +108,8 @@ pub(crate) const ASYNC_COMMIT: &str = ", set_config('synchronous_commit', 'off',
 #[derive(Debug)]
 pub(crate) struct Statements {
     pub(crate) claim: String,
+    pub(crate) blocked_keys: String,
+    pub(crate) renew: String,
     pub(crate) settle: String,
     pub(crate) commits: CommitStatements,
     get: String,
@@ -118,18 +127,19 @@ impl Statements {
             names.render(&format!("SELECT * FROM @@{function}({})", params.join(", ")))
         };
         // Also select an outcome's stored fingerprint, for the versions that the function does not compare.
-        let fingerprint = ", (SELECT t.print FROM @@records t WHERE c.answer IN (2, 3) AND t.key = $1[c.ordinality]) AS print FROM";
-        let claim = format!(
-            "{} WITH ORDINALITY c",
-            call("claim", 14).replacen(" FROM", &names.render(fingerprint), 1)
-        );
+        let fingerprint = "(SELECT t.print FROM @@records t WHERE c.answer IN (2, 3) AND t.key = $1[c.ordinality]) AS print";
+        // This runs after the function, which turns `synchronous_commit` on, and before any flush, which does so again.
+        let commit = if durable_claims {
+            ""
+        } else {
+            ", CASE c.ordinality WHEN 1 THEN set_config('synchronous_commit', 'off', true) END"
+        };
+        let columns = names.render(&format!("*{commit}, {fingerprint}, {}", flush_if_deferred("c.o_flags")));
+        let claim = format!("{} WITH ORDINALITY c", call("claim", 14).replacen('*', &columns, 1));
         Self {
-            claim: if durable_claims {
-                preserve_commit_level(&claim)
-            } else {
-                // This runs after the function, which turns `synchronous_commit` on.
-                claim.replace("SELECT *", &format!("SELECT *{ASYNC_COMMIT}"))
-            },
+            claim: if durable_claims { preserve_commit_level(&claim) } else { claim },
+            blocked_keys: call("blocked_keys", 2),
+            renew: renewal::statement(names),
             settle: preserve_commit_level(&call("settle", 12)),
             commits: CommitStatements::new(names),
             get: names.render(&format!("SELECT {COLUMNS}, {RECORD}, @@now() FROM @@records t WHERE t.key = $1")),
@@ -195,7 +205,11 @@ impl PostgresStore {
             single_key: single_key
                 .then(|| SingleKey::new(&config.names, &config.limits, config.durable_claims)),
             bulk: BulkClaims::new(&config.names, config.durable_claims),
+            isolation: config.isolation,
+            outcomes: crate::single_write::Statements::new(&config.names),
             claims: GroupCommit::new(calls),
+            try_claims: GroupCommit::new(calls),
+            lookups: Lookups::new(&config.names, calls),
             settles: GroupCommit::new(calls),
             writes_with_changes: GroupCommit::new(calls),
             queue: queue::Statements::new(&config.names, config.allow_read_only),
@@ -232,6 +246,8 @@ impl PostgresStore {
     #[doc(alias = "wait_idle", alias = "drain")]
     pub async fn rest(&self) {
         self.inner.claims.wait_idle().await;
+        self.inner.try_claims.wait_idle().await;
+        self.inner.lookups.wait_idle().await;
         self.inner.settles.wait_idle().await;
         self.inner.writes_with_changes.wait_idle().await;
     }

@@ -64,6 +64,7 @@ const STEPS: &[Step] = &[
         requires: "queue_meta",
         sql: include_str!("../sql/additive/queue_amend.sql"),
     },
+    Step { name: "single_write", requires: "meta", sql: include_str!("../sql/additive/single_write.sql") },
 ];
 
 /// The lock timeouts of successive tries at a step. Workers queue up behind a step that waits for a lock, so the

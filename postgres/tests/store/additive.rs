@@ -9,17 +9,18 @@ use crate::common::claim;
 use crate::common::database::Database;
 use crate::queue::pools::pools_and_amends;
 
-const ALL_STEPS: [&str; 6] = [
+const ALL_STEPS: [&str; 7] = [
     "step_queue_amend",
     "step_queue_delayed_accepted",
     "step_queue_pool",
     "step_queue_ready_accepted",
     "step_queue_replica_identity",
     "step_replica_identity",
+    "step_single_write",
 ];
 
 /// Creates the schema of version 0.1.1, or that of version 0.1.0 if `with_queue` is false.
-async fn create_old_schema(with_queue: bool) -> Option<Database> {
+pub(crate) async fn create_old_schema(with_queue: bool) -> Option<Database> {
     let database = Database::create().await?;
     let (config, client) = (database.config().build().unwrap(), database.client().await);
     database.run("CREATE SCHEMA einmal").await;
@@ -117,7 +118,7 @@ async fn step_for_a_missing_queue_stays_pending_until_the_queue_exists() {
     for step in additive_migrations(&config) {
         database.client().await.batch_execute(&step.sql).await.unwrap();
     }
-    assert_eq!(applied_steps(&database).await, ["step_replica_identity"]);
+    assert_eq!(applied_steps(&database).await, ["step_replica_identity", "step_single_write"]);
     migrate(&config).await.unwrap();
     assert_eq!(applied_steps(&database).await, ALL_STEPS);
 }
