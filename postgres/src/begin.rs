@@ -6,15 +6,19 @@
 //!
 //! A handler starts only after the server has confirmed its `BEGIN`. If the `BEGIN` failed unnoticed, the handler's
 //! writes would autocommit. The transaction is therefore open before the handler's first statement, but the timeouts
-//! that would end it are paused until that statement.
+//! that would end it are paused until that statement. A transaction that holds locks from the start has a
+//! [heartbeat](crate::heartbeat) instead.
 
 use std::time::Duration;
 
 use einmal::claim::{Claim, SettleRequest, Token, Transition};
 use scopeguard::ScopeGuard;
 use tokio::time::Instant;
+use tokio_postgres::Error;
 
 use crate::error::CallError;
+use crate::isolation::Isolation;
+use crate::pipeline::{ReadyStatement, pipeline};
 use crate::pool::Connections;
 use crate::server::ServerInfo;
 use crate::session::PooledSession;
@@ -40,8 +44,8 @@ pub(crate) struct TimeLimits {
     /// because those count as a failed attempt, and a lock that another transaction holds is not this message's
     /// fault.
     pub(crate) lock: u128,
-    /// The idle timeout until the handler's first statement, while the transaction holds no lock. It is longer than
-    /// the handler may run.
+    /// The idle timeout until the handler's first statement. If the transaction holds no lock until then, it is
+    /// longer than the handler may run.
     pub(crate) paused_idle: u128,
 }
 
@@ -58,6 +62,16 @@ impl TimeLimits {
         }
     }
 
+    /// Returns the timeouts of a transaction that holds locks from the start, and so must not be idle beyond the lease.
+    pub(crate) const fn with_locks(self) -> Self {
+        Self { paused_idle: self.idle, ..self }
+    }
+
+    /// Returns whether the handler's first statement has any timeout to [resume](Self::resume).
+    pub(crate) const fn has_paused(self, user: &ServerInfo) -> bool {
+        self.paused_idle != self.idle || user.transaction_timeout.is_some()
+    }
+
     /// Applies the user's own timeouts where they are stricter.
     pub(crate) fn within(self, user: &ServerInfo) -> Self {
         let stricter = |ours: u128, users: Option<u128>| users.map_or(ours, |users| users.min(ours));
@@ -71,13 +85,13 @@ impl TimeLimits {
     }
 
     /// Returns the statements that set the timeouts, with the idle and transaction timeouts paused. `scope` is
-    /// `SESSION` or `LOCAL`.
+    /// `SESSION` or `LOCAL`. They also reset the default that [`Opening::with_locks`] must differ from.
     fn set_paused(self, scope: &str, user: &ServerInfo) -> String {
         let Self { statement, lock, paused_idle, .. } = self;
         let transaction = user.transaction_timeout.map(|_| format!("; SET {scope} transaction_timeout = 0"));
         format!(
             "SET {scope} idle_in_transaction_session_timeout = {paused_idle}; SET {scope} statement_timeout = {statement}; \
-             SET {scope} lock_timeout = {lock}{}",
+             SET {scope} lock_timeout = {lock}; SET {scope} default_transaction_deferrable = off{}",
             transaction.unwrap_or_default()
         )
     }
@@ -94,9 +108,6 @@ impl TimeLimits {
     }
 }
 
-/// Begins a transaction. It omits `READ WRITE`, which would override the `default_transaction_read_only` that stops
-/// writes to an old primary.
-const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 pub(crate) const COMMIT_AND_BEGIN: &str = "COMMIT; BEGIN ISOLATION LEVEL READ COMMITTED";
 
 /// Warns if handlers' transactions get a weaker isolation level than the user's other transactions.
@@ -104,11 +115,11 @@ pub(crate) async fn warn_of_lower_isolation(connections: &Connections) {
     // A failure to connect is ignored here: handlers report it themselves, and the store may have no inbox handlers.
     let Ok(client) = connections.for_handler().await else { return };
     let default = PooledSession::take(client).server.default_isolation;
-    if matches!(default.as_str(), "repeatable read" | "serializable") {
+    if Isolation::from_setting(&default) > connections.isolation {
         tracing::warn!(
-            "default_transaction_isolation is {default}, but a handler's `PostgresTx` runs at READ COMMITTED, because \
-             lease renewals update the row that its commit updates: in such handlers, lock the rows that you read and \
-             then write, with SELECT … FOR UPDATE"
+            "default_transaction_isolation is {default}, but a handler's `PostgresTx` runs at {}: set `isolation` in the \
+             store's configuration, or lock the rows that you read and then write, with SELECT … FOR UPDATE",
+            connections.isolation.sql()
         );
     }
 }
@@ -122,9 +133,12 @@ pub(crate) struct EarlyBegin {
 
 impl EarlyBegin {
     /// Decides whether the commit of `requests` should also begin the next transaction. Behind a pooler it never
-    /// does, because the open transaction would keep a server connection from other clients.
+    /// does, because the open transaction would keep a server connection from other clients. Nor does it above
+    /// `READ COMMITTED`, where the `BEGIN` is sent with the statement that locks the claims.
     pub(crate) fn after(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
-        let last = requests.last().filter(|_| store.has_session_state())?;
+        let last = requests
+            .last()
+            .filter(|_| store.has_session_state() && store.isolation == Isolation::ReadCommitted)?;
         let next = (last.verb == Transition::Started).then_some(last.claim.token);
         (next.is_some() || store.connections.has_waiting_handlers())
             .then(|| Self { sent_at: Instant::now(), next })
@@ -146,31 +160,89 @@ pub(crate) async fn begin(
     new_connection: bool,
 ) -> Result<PooledSession, CallError> {
     let (connections, requested_at) = (&store.connections, Instant::now());
-    let mut client =
-        if new_connection { connections.new_for_handler().await } else { connections.for_handler().await }?;
+    let mut client = acquire(connections, new_connection).await?;
     let limits = limits.within(&client.server);
-    let has_limits = client.time_limits.replace(limits) == Some(limits);
-    let rollback = match client.early_begin.take() {
-        Some(early_begin) if has_limits && early_begin.is_usable_for(claim, requested_at) => {
-            return Ok(client);
-        }
-        Some(_) => "ROLLBACK; ",
-        None => "",
-    };
-    let set = |scope| limits.set_paused(scope, &client.server);
-    let sql = match (store.has_session_state(), has_limits) {
-        (true, true) => format!("{rollback}{BEGIN}"),
-        (true, false) => format!("{rollback}BEGIN; {}; {COMMIT_AND_BEGIN}", set("SESSION")),
-        (false, _) => format!("{BEGIN}; {}", set("LOCAL")),
-    };
-    // Close the connection if this fails or is cancelled, so that the next handler does not get it. It may lead to a
-    // server that became read-only in a failover, or still have a response pending.
-    let client = scopeguard::guard(client, |client| drop(PooledSession::take(client)));
-    if !connections.begin_on(&client, &sql).await? {
-        connections.reconnect_all();
-        return Err(CallError::unavailable(
-            "PostgreSQL has become read-only, as the old primary does in a switchover, so the store reconnects",
-        ));
+    if client.time_limits == Some(limits)
+        && client.early_begin.take_if(|early_begin| early_begin.is_usable_for(claim, requested_at)).is_some()
+    {
+        return Ok(client);
     }
-    Ok(ScopeGuard::into_inner(client))
+    let opening = Opening::new(store, client, limits, "");
+    if !connections.begin_on(&opening.client, &opening.sql).await? {
+        return Err(read_only_error(connections));
+    }
+    Ok(opening.into_client())
+}
+
+async fn acquire(connections: &Connections, new_connection: bool) -> Result<PooledSession, CallError> {
+    if new_connection {
+        Box::pin(connections.new_for_handler()).await
+    } else {
+        connections.for_handler().await
+    }
+}
+
+/// Replaces all connections, and returns the error for a server that no longer accepts writes.
+pub(crate) fn read_only_error(connections: &Connections) -> CallError {
+    connections.reconnect_all();
+    CallError::unavailable(
+        "PostgreSQL has become read-only, as the old primary does in a switchover, so the store reconnects",
+    )
+}
+
+/// A connection on which a transaction is being begun.
+///
+/// Dropping it closes the connection, so that the next handler does not get it. It may lead to a server that became
+/// read-only in a failover, or still have a response pending.
+pub(crate) struct Opening {
+    pub(crate) client: ScopeGuard<PooledSession, fn(PooledSession)>,
+    pub(crate) limits: TimeLimits,
+    /// The statements that begin the transaction and set its timeouts.
+    sql: String,
+}
+
+impl Opening {
+    fn new(store: &StoreInner, mut client: PooledSession, limits: TimeLimits, mode: &str) -> Self {
+        let has_limits = client.time_limits.replace(limits) == Some(limits);
+        let rollback = if client.early_begin.take().is_some() { "ROLLBACK; " } else { "" };
+        let (set, level) = (|scope| limits.set_paused(scope, &client.server), store.isolation.sql());
+        // `READ WRITE` would override the `default_transaction_read_only` that stops writes to an old primary.
+        let sql = match (store.has_session_state(), has_limits) {
+            (true, true) => format!("{rollback}BEGIN ISOLATION LEVEL {level}{mode}"),
+            (true, false) => {
+                format!("{rollback}BEGIN; {}; COMMIT; BEGIN ISOLATION LEVEL {level}{mode}", set("SESSION"))
+            }
+            (false, _) => format!("BEGIN ISOLATION LEVEL {level}{mode}; {}", set("LOCAL")),
+        };
+        Self { client: scopeguard::guard(client, |client| drop(PooledSession::take(client))), limits, sql }
+    }
+
+    /// Acquires a connection for a transaction whose first statement locks its records. The transaction is marked as
+    /// `DEFERRABLE`, by which [that statement](crate::single_write::sql) knows that the `BEGIN` succeeded.
+    pub(crate) async fn with_locks(
+        store: &StoreInner,
+        claim: &Claim,
+        time_limit: Duration,
+        new_connection: bool,
+    ) -> Result<Self, CallError> {
+        let client = acquire(&store.connections, new_connection).await?;
+        let limits = TimeLimits::new(claim, time_limit).with_locks().within(&client.server);
+        Ok(Self::new(store, client, limits, " DEFERRABLE"))
+    }
+
+    /// Begins the transaction and runs `first`, in one round trip. The inner error belongs to `first`.
+    pub(crate) async fn begin_then(&self, first: &ReadyStatement<'_>) -> Result<Result<u64, Error>, Error> {
+        pipeline(self.client.batch_execute(&self.sql), first.execute()).await.map(|((), rows)| rows)
+    }
+
+    /// Releases the locks, and returns the connection to the pool.
+    pub(crate) async fn roll_back(self, store: &StoreInner) -> Result<(), CallError> {
+        store.connections.execute_on(&self.client, "ROLLBACK").await?;
+        drop(self.into_client());
+        Ok(())
+    }
+
+    pub(crate) fn into_client(self) -> PooledSession {
+        ScopeGuard::into_inner(self.client)
+    }
 }

@@ -8,6 +8,7 @@ use einmal::{InvalidSetting, Password, Tls};
 use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::address::{self, Address};
+use crate::isolation::Isolation;
 
 /// The maximum length of a schema name or table prefix, in bytes. PostgreSQL truncates identifiers at 63 bytes.
 const MAX_NAME: usize = 32;
@@ -38,6 +39,7 @@ pub struct PostgresConfig {
     pub(crate) tx_connections: usize,
     pub(crate) timeout: Duration,
     pub(crate) durable_claims: bool,
+    pub(crate) isolation: Isolation,
     pub(crate) pooler: bool,
     pub(crate) allow_read_only: bool,
     pub(crate) tls: Tls,
@@ -109,6 +111,7 @@ impl PostgresConfig {
             tx_connections: 16,
             timeout: SECOND * 10,
             durable_claims: true,
+            isolation: Isolation::default(),
             pooler: false,
             allow_read_only: false,
             tls: Tls::default(),
@@ -160,6 +163,7 @@ pub struct PostgresConfigBuilder {
     tx_connections: usize,
     timeout: Duration,
     durable_claims: bool,
+    isolation: Isolation,
     pooler: bool,
     allow_read_only: bool,
     tls: Tls,
@@ -260,6 +264,13 @@ impl PostgresConfigBuilder {
         self
     }
 
+    /// Sets the isolation level of handlers' transactions. The default is [`Isolation::ReadCommitted`], whatever the
+    /// server's default is.
+    pub const fn isolation(mut self, isolation: Isolation) -> Self {
+        self.isolation = isolation;
+        self
+    }
+
     /// Declares that the connections go through a transaction pooler, such as PgBouncer in `transaction` mode.
     ///
     /// The store then keeps no session state. It uses no named prepared statements, which makes each call somewhat
@@ -333,6 +344,7 @@ impl PostgresConfigBuilder {
             tx_connections: self.tx_connections,
             timeout: self.timeout,
             durable_claims: self.durable_claims,
+            isolation: self.isolation,
             pooler,
             allow_read_only: self.allow_read_only,
             tls,

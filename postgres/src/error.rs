@@ -5,6 +5,7 @@ use std::error::Error;
 use std::io;
 
 use einmal::{ErrorChain, StoreError, StoreErrorKind};
+use tokio_postgres::error::SqlState;
 
 /// A failed call to the server.
 #[derive(Debug)]
@@ -143,6 +144,9 @@ pub(crate) fn error_class(error: &tokio_postgres::Error) -> ErrorClass {
 
 /// Converts a handler's error into a store error whose kind determines whether it counts as an attempt.
 pub(crate) fn handler_store_error(error: &tokio_postgres::Error, counts_as_attempt: bool) -> StoreError {
+    if error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE) {
+        return StoreError::conflict(describe(error));
+    }
     let kind = if counts_as_attempt { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable };
     StoreError::new(kind, describe(error))
 }

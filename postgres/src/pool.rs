@@ -12,13 +12,15 @@ use deadpool::Runtime;
 use deadpool::managed::{self, PoolError, QueueMode, TimeoutType};
 use einmal::worker::HealthCell;
 use futures_util::FutureExt;
-use futures_util::future::{join, try_join};
+use futures_util::future::join;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, SimpleQueryMessage, Statement};
 
 use crate::config::PostgresConfig;
 use crate::error::{CallError, Cause, classify, error_chain};
+use crate::isolation::Isolation;
+use crate::pipeline::{ReadyStatement, pipeline};
 use crate::sequences::{self, Sequences};
 use crate::server::{CurrentServer, IDENTITY};
 use crate::session::{ConnectContext, Manager, PooledSession};
@@ -44,6 +46,7 @@ pub(crate) struct Connections {
     handlers: Pool,
     pub(crate) timeout: Duration,
     pub(crate) pooler: bool,
+    pub(crate) isolation: Isolation,
     pub(crate) current_server: CurrentServer,
     /// The check of the schema's SQL sequences. It is `None` until the schema is known to exist.
     pub(crate) sequences: Option<Arc<Sequences>>,
@@ -95,6 +98,7 @@ impl Connections {
             handlers: pool(config.tx_connections, config.server.clone())?,
             timeout: config.timeout,
             pooler: config.pooler,
+            isolation: config.isolation,
             current_server,
             sequences: None,
         })
@@ -233,17 +237,9 @@ impl Connections {
         params: &[Param<'_>],
         then: impl Future<Output = T>,
     ) -> Result<T, CallError> {
-        let prepared = if self.pooler {
-            None
-        } else {
-            Some(self.with_timeout(pin!(prepared(client, sql, params))).await?)
-        };
-        let statement = pin!(async {
-            match &prepared {
-                Some((statement, values)) => client.execute(statement, values).await.map(drop),
-                None => client.query_typed(sql, params).await.map(drop),
-            }
-        });
+        let statement =
+            self.with_timeout(pin!(ReadyStatement::new(client, self.pooler, sql, params))).await?;
+        let statement = pin!(statement.execute());
         let mut first = pin!(self.with_timeout(statement));
         // The client sends a statement when its future is first polled.
         if let Some(response) = first.as_mut().now_or_never() {
@@ -251,7 +247,7 @@ impl Connections {
             return Ok(then.await);
         }
         let (first, then) = join(first, then).await;
-        first.map(|()| then)
+        first.map(|_| then)
     }
 
     /// Runs `sql` and the statements in `then` in a single round trip. The outer error belongs to `sql`.
@@ -263,21 +259,20 @@ impl Connections {
         then: &str,
     ) -> Result<Result<(), CallError>, CallError> {
         self.with_timeout(pin!(async {
-            let prepared = if self.pooler { None } else { Some(prepared(client, sql, params).await?) };
-            let statement = async {
-                match &prepared {
-                    Some((statement, values)) => client.execute(statement, values).await.map(drop),
-                    None => client.query_typed(sql, params).await.map(drop),
-                }
-            };
-            // Each is sent when it is first polled. If the client refuses the first, the second is never sent.
-            Ok(try_join(statement, client.batch_execute(then).map(Ok)).await?.1.map_err(classify))
+            let statement = ReadyStatement::new(client, self.pooler, sql, params).await?;
+            Ok(pipeline(statement.execute(), client.batch_execute(then)).await?.1.map_err(classify))
         }))
         .await
     }
 
     pub(crate) fn has_waiting_handlers(&self) -> bool {
         self.handlers.status().waiting > 0
+    }
+
+    /// Returns whether a handler's connection may serve another transaction without returning to the pool.
+    pub(crate) fn may_keep(&self, client: &PooledSession) -> bool {
+        !self.has_waiting_handlers()
+            && self.handlers.manager().is_reusable(client, PooledSession::metrics(client))
     }
 
     pub(crate) fn store_pool_size(&self) -> usize {
@@ -298,7 +293,7 @@ impl Connections {
 
     /// Applies the call timeout. The caller pins the future, because passing it by value would store this large
     /// future twice.
-    async fn with_timeout<T>(
+    pub(crate) async fn with_timeout<T>(
         &self,
         call: Pin<&mut impl Future<Output = Result<T, tokio_postgres::Error>>>,
     ) -> Result<T, CallError> {

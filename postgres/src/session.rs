@@ -19,6 +19,7 @@ use tokio_postgres::{Config, Error, Socket};
 
 use crate::begin::{EarlyBegin, TimeLimits};
 use crate::error::{CallError, connect_error, error_chain};
+use crate::heartbeat::Heartbeat;
 use crate::server::{CurrentServer, ServerInfo};
 
 /// A connection that is checked out of a pool.
@@ -49,6 +50,7 @@ pub(crate) struct Session {
     pub(crate) early_begin: Option<EarlyBegin>,
     /// The timeouts of the last handler transaction on this connection.
     pub(crate) time_limits: Option<TimeLimits>,
+    pub(crate) heartbeat: Heartbeat,
     /// The number of the handler's statements that may still be running.
     pub(crate) in_flight: AtomicUsize,
     /// Asks the server to cancel the running statement.
@@ -98,12 +100,21 @@ impl Manager {
                     server,
                     early_begin: None,
                     time_limits: None,
+                    heartbeat: Heartbeat::default(),
                     in_flight,
                     cancel,
                 })
             })
         };
         Self { connect: Box::new(connect), invalidated_at: Mutex::new(None), current_server }
+    }
+
+    /// Returns whether the connection is open, and still leads to the right server.
+    pub(crate) fn is_reusable(&self, session: &Session, metrics: &Metrics) -> bool {
+        let invalidated_at = *self.invalidated_at.lock().unwrap_or_else(PoisonError::into_inner);
+        !session.is_closed()
+            && session.server.identity == self.current_server.get()
+            && invalidated_at.is_none_or(|invalidated_at| metrics.created > invalidated_at)
     }
 
     /// Discards every existing connection when it is next requested.
@@ -122,12 +133,7 @@ impl managed::Manager for Manager {
     }
 
     async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<CallError> {
-        let invalidated_at = *self.invalidated_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_on_other_server = session.server.identity != self.current_server.get();
-        if session.is_closed()
-            || is_on_other_server
-            || invalidated_at.is_some_and(|invalidated_at| metrics.created <= invalidated_at)
-        {
+        if !self.is_reusable(session, metrics) {
             return Err(RecycleError::message("the connection is closed or outdated"));
         }
         Ok(())

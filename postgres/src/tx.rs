@@ -1,8 +1,7 @@
 //! The inbox on the store's own pool: [`PostgresTx`] commits a handler's writes together with its outcome.
 //!
 //! The update that completes the claim is the last statement before the commit. If it is refused, everything is
-//! rolled back. The isolation level is `READ COMMITTED`, because lease renewals update the same row. At a higher
-//! level, every handler that outlives a renewal would be rolled back.
+//! rolled back. For a transaction that inserts its outcomes first, see [`single_write`](crate::single_write).
 //!
 //! A handler's statements fail with a `StoreError`, so that a deadlock or a lost connection does not count as an
 //! attempt. A statement that runs longer than the lease does count, and so does a transaction that is idle for that
@@ -18,6 +17,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{Claim, SettleRequest, Token};
 use einmal::store::queue::QueueChanges;
+use einmal::store::single_write::SingleWriteStore;
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
 use tokio_postgres::error::SqlState;
@@ -28,15 +28,21 @@ use crate::begin::{COMMIT_AND_BEGIN, EarlyBegin, TimeLimits, begin};
 use crate::cancel::{HandlerConnection, cancel_on_drop};
 use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{CallError, Cause, ErrorClass, error_class, handler_store_error};
+use crate::heartbeat::Heartbeat;
+use crate::isolation::Isolation;
+use crate::isolation::lock::begin_with_locks;
+use crate::isolation::postponed::Postponed;
 use crate::queue::attach::AttachArguments;
 use crate::queue::with_remedy;
+use crate::session::PooledSession;
+use crate::single_write::Inserted;
 use crate::store::{PostgresStore, StoreInner};
 
 /// The transaction that an inbox handler writes through.
 ///
 /// Nothing is stored before [`commit`](TransactionalStore::commit), and dropping the transaction rolls it back. The
-/// handler may use savepoints, but must not send `COMMIT` or `ROLLBACK`. The isolation level is `READ COMMITTED`, so
-/// lock the rows that you read and then write, for example with `SELECT … FOR UPDATE`.
+/// handler may use savepoints, but must not send `COMMIT` or `ROLLBACK`. The default [`Isolation`] is `READ
+/// COMMITTED`, at which you must lock the rows that you read and then write, for example with `SELECT … FOR UPDATE`.
 ///
 /// The server ends a transaction that is idle for longer than the lease, and a statement that runs for longer than
 /// the lease. Both count as a failed attempt, because they would recur on every run. Do any other slow work before
@@ -64,8 +70,9 @@ use crate::store::{PostgresStore, StoreInner};
 ///
 /// After an error, the transaction is unusable unless it is rolled back to a savepoint.
 pub struct PostgresTx {
-    client: HandlerConnection,
-    store: Arc<StoreInner>,
+    /// Shared only with the heartbeat, while that runs.
+    pub(crate) client: Arc<HandlerConnection>,
+    pub(crate) store: Arc<StoreInner>,
     key: DedupKey,
     token: Token,
     /// Whether the key hit an ambiguous error before. This is then a new connection, and another such error counts as
@@ -75,6 +82,9 @@ pub struct PostgresTx {
     first_error: Mutex<Option<StoreError>>,
     /// The queue changes since the last savepoint. They are sent with the commit, which saves a round trip.
     changes: Vec<QueueChanges>,
+    pub(crate) postponed: Postponed,
+    /// Set if the transaction was begun with its outcomes.
+    pub(crate) inserted: Option<Inserted>,
     /// Whether the timeouts that end the transaction have yet to be started.
     timeouts_paused: AtomicBool,
     is_committed: bool,
@@ -89,6 +99,7 @@ impl fmt::Debug for PostgresTx {
 /// Sends the rollback without waiting for it. The next user of the connection queues behind it.
 impl Drop for PostgresTx {
     fn drop(&mut self) {
+        self.client.heartbeat.stop();
         if !self.is_committed {
             let _ = self.client.batch_execute("ROLLBACK").now_or_never();
         }
@@ -96,6 +107,47 @@ impl Drop for PostgresTx {
 }
 
 impl PostgresTx {
+    pub(crate) fn new(
+        store: &Arc<StoreInner>,
+        client: PooledSession,
+        claim: &Claim,
+        is_suspect: bool,
+    ) -> Self {
+        Self {
+            client: Arc::new(cancel_on_drop(client, store.has_session_state())),
+            store: Arc::clone(store),
+            key: claim.key.clone(),
+            token: claim.token,
+            is_suspect,
+            first_error: Mutex::default(),
+            changes: Vec::new(),
+            postponed: Postponed::default(),
+            inserted: None,
+            timeouts_paused: AtomicBool::new(true),
+            is_committed: false,
+        }
+    }
+
+    /// Turns a committed transaction into the one that was chained to it.
+    pub(crate) fn reuse_for(&mut self, claim: &Claim) {
+        self.clear_suspicion();
+        (self.key, self.token) = (claim.key.clone(), claim.token);
+        self.first_error = Mutex::default();
+        self.changes.clear();
+        self.timeouts_paused = AtomicBool::new(true);
+    }
+
+    fn clear_suspicion(&mut self) {
+        if std::mem::take(&mut self.is_suspect) {
+            self.store.suspects.remove(&self.key);
+        }
+    }
+
+    /// Keeps the transaction open until the handler's first statement, although its idle timeout is running.
+    pub(crate) fn start_heartbeat(&self, claim: &Claim, time_limit: Duration) {
+        Heartbeat::start(&self.client, claim.rules.lease, time_limit);
+    }
+
     /// Runs a statement, and returns its rows.
     ///
     /// # Errors
@@ -177,8 +229,11 @@ impl PostgresTx {
     /// Starts the paused timeouts. Call this before any statement that can take a lock. It costs no round trip, and
     /// if it fails, so does that statement.
     fn resume_timeouts(&self) {
-        if self.timeouts_paused.swap(false, Ordering::Relaxed)
-            && let Some(limits) = self.client.time_limits
+        if !self.timeouts_paused.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        self.client.heartbeat.stop();
+        if let Some(limits) = self.client.time_limits.filter(|limits| limits.has_paused(&self.client.server))
         {
             let _ = self.client.batch_execute(&limits.resume(&self.client.server)).now_or_never();
         }
@@ -186,7 +241,7 @@ impl PostgresTx {
 
     /// Starts the timeouts and disables cancellation. A commit that is cancelled while it waits for a standby would
     /// become visible before the standby has it.
-    fn prepare_commit(&self) {
+    pub(crate) fn prepare_commit(&self) {
         self.resume_timeouts();
         self.client.in_flight.store(0, Ordering::Relaxed);
     }
@@ -197,7 +252,7 @@ impl PostgresTx {
 
     /// Sends the queue changes and the statement in `then` in one round trip. If the changes fail, the server refuses
     /// that statement, or treats a `COMMIT` as a rollback.
-    async fn send_changes_then<T>(
+    pub(crate) async fn send_changes_then<T>(
         &self,
         then: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
@@ -213,21 +268,26 @@ impl PostgresTx {
 
     /// Finishes the transaction. Returns `false` if it was rolled back because of a conflict with another
     /// transaction.
-    fn end(
+    pub(crate) async fn end(
         mut self,
         committed: Result<(), CallError>,
         early_begin: Option<EarlyBegin>,
     ) -> Result<bool, StoreError> {
-        self.is_committed = committed.is_ok();
-        self.client.early_begin = early_begin.filter(|_| self.is_committed);
-        if self.is_committed && self.is_suspect {
-            self.store.suspects.remove(&self.key);
+        if let Err(failure) = committed {
+            return if failure.cause == Cause::Contended { Ok(false) } else { Err(self.error(failure)) };
         }
-        match committed {
-            Ok(()) => Ok(true),
-            Err(failure) if failure.cause == Cause::Contended => Ok(false),
-            Err(failure) => Err(self.error(failure)),
+        self.clear_suspicion();
+        // The heartbeat has stopped, so the connection is no longer shared.
+        if let Some(client) = Arc::get_mut(&mut self.client) {
+            client.early_begin = early_begin;
+            self.is_committed = true;
         }
+        if !self.postponed.is_empty() {
+            let send = Box::pin(std::mem::take(&mut self.postponed).send(Arc::clone(&self.store)));
+            drop(self);
+            send.await;
+        }
+        Ok(true)
     }
 }
 
@@ -240,24 +300,31 @@ impl TransactionalStore for PostgresStore {
     }
 
     async fn begin_for(&self, claim: &Claim, time_limit: Duration) -> Result<PostgresTx, StoreError> {
-        let store = Arc::clone(&self.inner);
-        let is_suspect = store.suspects.has(&claim.key);
-        let client = begin(&store, claim, TimeLimits::new(claim, time_limit), is_suspect)
-            .await
-            .map_err(|failure| failure.error)?;
-        let client = cancel_on_drop(client, store.has_session_state());
-        let (key, token, first_error) = (claim.key.clone(), claim.token, Mutex::default());
-        Ok(PostgresTx {
-            client,
-            store,
-            key,
-            token,
-            is_suspect,
-            first_error,
-            changes: Vec::new(),
-            timeouts_paused: AtomicBool::new(true),
-            is_committed: false,
-        })
+        self.begin_for_many(claim, &[], time_limit).await
+    }
+
+    async fn begin_for_many(
+        &self,
+        first: &Claim,
+        others: &[&Claim],
+        time_limit: Duration,
+    ) -> Result<PostgresTx, StoreError> {
+        let (store, is_suspect) = (&self.inner, self.inner.suspects.has(&first.key));
+        if store.isolation > Isolation::ReadCommitted {
+            let locked = Box::pin(begin_with_locks(store, first, others, time_limit, is_suspect)).await;
+            // Work whose claim is not held needs no lock: it commits without an outcome, or is refused.
+            if let Some(client) = locked.map_err(|failure| failure.error)? {
+                let tx = PostgresTx::new(store, client, first, is_suspect);
+                tx.start_heartbeat(first, time_limit);
+                return Ok(tx);
+            }
+        }
+        let begun = begin(store, first, TimeLimits::new(first, time_limit), is_suspect).await;
+        Ok(PostgresTx::new(store, begun.map_err(|failure| failure.error)?, first, is_suspect))
+    }
+
+    fn single_write(&self) -> Option<&dyn SingleWriteStore<Tx = PostgresTx>> {
+        Some(self)
     }
 
     async fn commit(
@@ -285,10 +352,14 @@ impl TransactionalStore for PostgresStore {
             // The statement for the queue changes serves the same purpose.
             tx.send_changes_then(tx.run("COMMIT")).await
         };
-        tx.end(committed, None)
+        tx.end(committed, None).await
     }
 
-    async fn attach(&self, tx: &mut PostgresTx, changes: QueueChanges) -> Result<(), StoreError> {
+    async fn attach(&self, tx: &mut PostgresTx, mut changes: QueueChanges) -> Result<(), StoreError> {
+        if let Some(inserted) = &mut tx.inserted {
+            inserted.may_defer &= changes.is_empty();
+        }
+        tx.postponed.take_removal(self.inner.isolation, &mut changes);
         if !changes.is_empty() {
             tx.changes.push(changes);
         }
@@ -299,7 +370,11 @@ impl TransactionalStore for PostgresStore {
         true
     }
 
-    async fn commit_many(&self, tx: PostgresTx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+    async fn commit_many(
+        &self,
+        mut tx: PostgresTx,
+        mut requests: Vec<SettleRequest>,
+    ) -> Result<bool, StoreError> {
         let store = &self.inner;
         if !Arc::ptr_eq(&tx.store, store) {
             return Err(StoreError::new(
@@ -308,6 +383,7 @@ impl TransactionalStore for PostgresStore {
             ));
         }
         tx.prepare_commit();
+        tx.postponed.take_start(store.isolation, &mut requests);
         let early_begin = EarlyBegin::after(store, &requests);
         let commit = if early_begin.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
         let statement = Statement::new(store, &requests);
@@ -318,6 +394,7 @@ impl TransactionalStore for PostgresStore {
             }
             committed => {
                 tx.end(committed.flatten().inspect(|()| store.remember_committed(&requests)), early_begin)
+                    .await
             }
         }
     }
@@ -342,6 +419,8 @@ impl TransactionalStore for PostgresStore {
     async fn roll_back_to_savepoint(&self, tx: &mut PostgresTx, number: usize) -> bool {
         tx.first_error = Mutex::default();
         tx.changes.clear();
+        // This can drop earlier removals too, which is safe.
+        tx.postponed = Postponed::default();
         // The rollback can undo the statement that started the timeouts.
         tx.timeouts_paused = AtomicBool::new(true);
         tx.run(&format!("ROLLBACK TO einmal_{number}")).await.is_ok()

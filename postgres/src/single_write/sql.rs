@@ -1,0 +1,128 @@
+//! The statements of a handler's transaction that holds the locks of its records from the start.
+//!
+//! Existing rows are reached through upserts. An upsert always uses the index, whatever the table's size was when it was
+//! planned, and it takes no predicate lock, which would make unrelated `SERIALIZABLE` transactions conflict.
+//!
+//! Errors are raised with invalid casts, because plain SQL has no other way to do so.
+
+use tokio_postgres::error::SqlState;
+
+use crate::config::Names;
+use crate::durability::COMMIT_LEVEL;
+
+/// Raised by a statement that runs outside the transaction that Einmal began, where it would otherwise autocommit.
+pub(crate) const NOT_OPEN: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
+const RAISE_NOT_OPEN: &str = "('einmal: the transaction has ended: ' || pg_backend_pid()::text)::boolean";
+
+/// Raised before the commit if the server has been made read-only, as the old primary is in a switchover.
+pub(crate) const NOT_PRIMARY: SqlState = SqlState::INVALID_DATETIME_FORMAT;
+
+/// Recognises a transaction that was begun as `DEFERRABLE`. That mode has no effect on a transaction that writes, so it
+/// serves as a mark that costs no statement.
+const IS_MARKED: &str =
+    "current_setting('transaction_deferrable') <> current_setting('default_transaction_deferrable')";
+
+/// Returns whether an insert that failed with this SQLSTATE leaves its keys to ordinary claims: a key has a record or is
+/// locked, or the fencing token is not above the barrier.
+pub(crate) fn needs_claim(state: &str) -> bool {
+    matches!(state, "23505" | "EINML") || crate::error::is_contended(state)
+}
+
+/// Inserts one outcome. The parameters are the key, token, fingerprint, fencing token, time of the lookup, retention,
+/// flags, and the handler's `lock_timeout`.
+const INSERT_ONE: &str = "INSERT INTO @@records VALUES (
+    $4, $4, $5, @@now() + $6, $5 + $6, @@now(), $4, 0, 0, 0, 1, 4, CASE WHEN @BEFORE IS NOT NULL THEN $7 END, 2, $1, NULL, $2, $3
+) RETURNING @AFTER";
+
+/// Like [`INSERT_ONE`], but the first three parameters are arrays, which must be sorted by key.
+const INSERT_MANY: &str = "WITH new AS (
+    INSERT INTO @@records SELECT $4, $4, $5, c.at + $6, $5 + $6, c.at, $4, 0, 0, 0, 1, 4, $7, 2, i.key, NULL, i.token, i.print
+    FROM (SELECT (SELECT @@now() WHERE @BEFORE IS NOT NULL)) c (at), unnest($1, $2, $3) i (key, token, print)
+    RETURNING 1
+)
+SELECT count(*), @AFTER FROM new";
+
+const BEFORE_INSERT: &str = "set_config('lock_timeout', '10', @ASSERT_OPEN)";
+/// The barrier is read last, so that it includes a record of the same key that was deleted concurrently.
+const AFTER_INSERT: &str =
+    "set_config('lock_timeout', $8, $4 > pg_sequence_last_value('@@barrier') OR @@below_barrier() > 0)";
+
+/// The last statement before the commit of one outcome without a result. `$1` says whether the commit is deferred.
+///
+/// Keys are counted in a sequence, which takes no lock. That comes last, because a sequence is not rolled back.
+const FINISH_ONE: &str = "SELECT @PREPARE_COMMIT, nextval('@@made')";
+
+/// The general form of [`FINISH_ONE`]. `$2` is the number of completed keys. The keys `$3` get the results `$4` and the
+/// additional flags `$5`, and their retention `$6` starts again.
+const FINISH_MANY: &str = "WITH stored AS (
+    INSERT INTO @@records AS t
+    SELECT 0, 0, 0, @@now() + $6, 0, @@now(), NULL, 0, 0, 0, 1, 4, i.flags, NULL, i.key, NULL, NULL, NULL, i.data
+    FROM unnest($3, $4, $5) i (key, data, flags) WHERE @OPEN
+    ON CONFLICT (key) DO UPDATE SET
+        data = excluded.data, flags = t.flags | excluded.flags, expires_at = excluded.expires_at, until = excluded.until
+    RETURNING 1
+)
+SELECT count(*), @PREPARE_COMMIT, (SELECT count(nextval('@@made')) FROM generate_series(1, (SELECT $2))) FROM stored";
+
+const PREPARE_COMMIT: &str = "set_config('synchronous_commit', CASE WHEN $1 THEN 'off' ELSE @LEVEL END,
+    CASE current_setting('default_transaction_read_only') WHEN 'off' THEN @ASSERT_OPEN
+    ELSE ('einmal: the server is read-only: ' || pg_backend_pid()::text)::date IS NULL END)";
+
+/// Locks the records of ordinary claims, given their sorted keys and their tokens. It writes a row only for a claim that
+/// is no longer held, and the transaction must then be rolled back.
+const LOCK_CLAIMS: &str = "INSERT INTO @@records AS t
+SELECT 0, 0, 0, 0, 0, 0, NULL, 0, 0, 0, 0, 0, 0, NULL, i.key, i.token FROM unnest($1, $2) i (key, token) WHERE @ASSERT_OPEN
+ON CONFLICT (key) DO UPDATE SET flags = t.flags WHERE t.token IS DISTINCT FROM excluded.token";
+
+#[derive(Debug)]
+pub(crate) struct Statements {
+    pub(crate) insert_one: String,
+    pub(crate) insert_many: String,
+    pub(crate) finish_one: String,
+    pub(crate) finish_many: String,
+    pub(crate) lock_claims: String,
+    /// Returns a row if the key `$1` was completed with the token `$2`.
+    pub(crate) find_completion: String,
+    /// Deletes the records of the keys `$1`.
+    pub(crate) delete_unused: String,
+    /// Subtracts `$1` from the number of keys.
+    pub(crate) uncount: String,
+}
+
+impl Statements {
+    /// Returns the statements for the store's own pool.
+    pub(crate) fn new(names: &Names) -> Self {
+        Self::with_guard(names, IS_MARKED)
+    }
+
+    /// `is_open` is an SQL condition that is true only inside a transaction that Einmal began.
+    pub(crate) fn with_guard(names: &Names, is_open: &str) -> Self {
+        let parts = [
+            ("@BEFORE", BEFORE_INSERT),
+            ("@AFTER", AFTER_INSERT),
+            ("@PREPARE_COMMIT", PREPARE_COMMIT),
+            ("@LEVEL", COMMIT_LEVEL),
+            ("@ASSERT_OPEN", "CASE WHEN @OPEN THEN true ELSE @RAISE END"),
+            ("@RAISE", RAISE_NOT_OPEN),
+            ("@OPEN", is_open),
+        ];
+        let render = |sql: &str| {
+            names.render(&parts.iter().fold(sql.to_owned(), |sql, (name, part)| sql.replace(name, part)))
+        };
+        Self {
+            insert_one: render(INSERT_ONE),
+            insert_many: render(INSERT_MANY),
+            finish_one: render(FINISH_ONE),
+            finish_many: render(FINISH_MANY),
+            lock_claims: render(LOCK_CLAIMS),
+            find_completion: render(
+                "SELECT 1 FROM @@records WHERE key = $1 AND ended_token = $2 AND state = 4",
+            ),
+            delete_unused: render("DELETE FROM @@records WHERE key = ANY ($1) AND @OPEN"),
+            uncount: render(
+                "INSERT INTO @@counts AS c VALUES ('', @@shard(), -$1)
+                ON CONFLICT (scope, shard) DO UPDATE SET keys = c.keys + excluded.keys",
+            ),
+        }
+    }
+}
