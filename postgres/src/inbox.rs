@@ -4,9 +4,12 @@ mod begin;
 #[cfg(feature = "diesel-async")]
 pub(crate) mod diesel;
 mod errors;
+mod isolation;
 mod pool;
+mod single_write;
 #[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
 mod sqlx;
+mod statements;
 
 use std::error::Error;
 use std::fmt;
@@ -20,6 +23,7 @@ use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use einmal::store::queue::{QueueChanges, QueueStore};
+use einmal::store::single_write::SingleWriteStore;
 use einmal::store::{LocalState, RecordPage, RecordQuery};
 use einmal::{
     Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,
@@ -28,6 +32,7 @@ use einmal::{
 
 use self::begin::{IS_WRITABLE, READ_ONLY, StaleStatements};
 use self::errors::explain;
+use self::statements::TextStatements;
 use crate::begin::TimeLimits;
 use crate::commit;
 use crate::durability::preserve_commit_level;
@@ -35,6 +40,7 @@ use crate::error::is_contended;
 use crate::queue::attach::AttachArguments;
 use crate::queue::{PoolCheck, remedy};
 use crate::schema::QUEUE_VERSION;
+use crate::single_write::arguments::LockArguments;
 use crate::store::PostgresStore;
 
 pub use pool::{ClientError, TxPool};
@@ -78,11 +84,18 @@ const SETTLE: &str = "SELECT 1 FROM @@settle(
 ///
 /// The pool's role needs at least `USAGE` on Einmal's schema, and `SELECT` and `UPDATE` on `records`. To send
 /// messages, it needs the same privileges on the queue's tables and sequence as the store.
+/// [Single writes](einmal::InboxMode) also need `INSERT` and `DELETE` on `records`, and `USAGE` on the sequences `made`
+/// and `barrier`. Without them, the inbox logs the missing grants and writes a claim first.
+///
+/// Transactions run at the store's [isolation level](crate::Isolation). A level above `READ COMMITTED` needs `INSERT`
+/// on `records`.
 pub struct Inbox<P> {
     store: PostgresStore,
     pool: Arc<P>,
     settle: Arc<str>,
+    sql: Arc<TextStatements>,
     stale: Arc<StaleStatements>,
+    has_single_write: bool,
 }
 
 impl<P> Clone for Inbox<P> {
@@ -91,7 +104,9 @@ impl<P> Clone for Inbox<P> {
             store: self.store.clone(),
             pool: Arc::clone(&self.pool),
             settle: Arc::clone(&self.settle),
+            sql: Arc::clone(&self.sql),
             stale: Arc::clone(&self.stale),
+            has_single_write: self.has_single_write,
         }
     }
 }
@@ -110,6 +125,9 @@ impl<P> fmt::Debug for Inbox<P> {
 /// the server's certificate, and it treats `sslmode=prefer` as no TLS. For other settings, or behind PgBouncer, use
 /// [`Inbox::new`].
 ///
+/// Handlers run at the pool's default [isolation level](crate::Isolation). To raise it, add
+/// `options[default_transaction_isolation]=serializable` to the pool's URL.
+///
 /// # Errors
 /// Fails if the pool does not [reveal its address](TxPool::store_config), or for the same reasons as
 /// [`PostgresStore::migrate_and_connect`] and [`Inbox::new`].
@@ -122,9 +140,14 @@ pub async fn inbox<P: TxPool>(pool: P) -> Result<Inbox<P>, StoreError> {
     };
     let config =
         pool.store_config().ok_or_else(|| misuse("this pool does not reveal its address".to_owned()))?;
-    let config =
+    let mut config =
         config.build().map_err(|error| misuse(format!("the pool's settings can't be used: {error}")))?;
-    Inbox::new(PostgresStore::migrate_and_connect(config).await?, pool).await
+    let pool = Arc::new(pool);
+    // The next steps report why a pool can't connect.
+    if let Some(level) = isolation::pool_default(Arc::clone(&pool), config.timeout).await {
+        config.isolation = config.isolation.max(level);
+    }
+    Inbox::from_shared_pool(PostgresStore::migrate_and_connect(config).await?, pool).await
 }
 
 impl<P: TxPool> Inbox<P> {
@@ -138,8 +161,13 @@ impl<P: TxPool> Inbox<P> {
     ///
     /// # Errors
     /// Fails if the pool connects to a different database, its role lacks a privilege, or its transactions are
-    /// read-only or not `READ COMMITTED`. Also fails if the store has only one connection of its own.
+    /// read-only or have a higher isolation level than the store's. Also fails if the store has only one connection of
+    /// its own.
     pub async fn new(store: PostgresStore, pool: P) -> Result<Self, StoreError> {
+        Self::from_shared_pool(store, Arc::new(pool)).await
+    }
+
+    async fn from_shared_pool(store: PostgresStore, pool: Arc<P>) -> Result<Self, StoreError> {
         let misuse = |problem: &str| Err(StoreError::new(StoreErrorKind::Misuse, problem));
         if store.inner.connections.store_pool_size() < 2 {
             return misuse("store_connections must be at least 2 when the inbox uses your own pool");
@@ -148,9 +176,11 @@ impl<P: TxPool> Inbox<P> {
         let mut inbox = Self {
             settle: preserve_commit_level(&store.inner.names.render(&format!("{SETTLE} AND {IS_OPEN}")))
                 .into(),
+            sql: Arc::new(TextStatements::new(&store.inner)),
             store,
-            pool: Arc::new(pool),
+            pool,
             stale: Arc::default(),
+            has_single_write: false,
         };
         let (mut tx, matching_rows) = inbox.begin_with(begin::is_server(), vec![server]).await?;
         if matching_rows != 1 {
@@ -158,11 +188,15 @@ impl<P: TxPool> Inbox<P> {
                 "the pool leads to another database than the store: effects and outcomes must be in the same database",
             );
         }
-        let isolation = "SELECT 1 WHERE current_setting('transaction_isolation') = 'read committed'";
-        if let Ok(0) = P::execute(&mut tx, isolation, &[]).await {
-            return misuse(
-                "the pool's isolation must be READ COMMITTED, because otherwise a handler could not commit after its lease was renewed",
-            );
+        let configured = inbox.store.inner.isolation;
+        if let Ok(level) = isolation::read_level::<P>(&mut tx).await
+            && level > configured
+        {
+            return misuse(&format!(
+                "the pool's transactions are {}, but the store's are {}: set `isolation(Isolation::{level:?})` in its `PostgresConfig`",
+                level.sql(),
+                configured.sql()
+            ));
         }
         if let Ok(0) = P::execute(&mut tx, IS_WRITABLE, &[]).await {
             return misuse(READ_ONLY);
@@ -174,6 +208,17 @@ impl<P: TxPool> Inbox<P> {
                 "the pool's role needs USAGE on the schema {schema:?}, and SELECT and UPDATE on its records table: {error}"
             ));
         }
+        let may_insert =
+            inbox.store.inner.names.render("SELECT 1 WHERE has_table_privilege('@@records', 'INSERT')");
+        if inbox.locks_claims()
+            && let Ok(0) = P::execute(&mut tx, &may_insert, &[]).await
+        {
+            return misuse("above READ COMMITTED, the pool's role also needs INSERT on the records table");
+        }
+        inbox.has_single_write = inbox
+            .check_single_write(&mut tx)
+            .await
+            .map_err(|error| inbox.error(None, &explain::<P>(&error)))?;
         let without_pool_check = inbox.clone();
         inbox.store.pool_check = Some(Arc::new(PoolCheck {
             run: Box::new(move || Box::pin(without_pool_check.clone().check_queue())),
@@ -242,7 +287,28 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn begin_for(&self, claim: &Claim, time_limit: Duration) -> Result<P::Tx, StoreError> {
-        self.begin_for_handler(TimeLimits::new(claim, time_limit), claim.counters.failures > 0).await
+        self.begin_for_many(claim, &[], time_limit).await
+    }
+
+    async fn begin_for_many(
+        &self,
+        first: &Claim,
+        others: &[&Claim],
+        time_limit: Duration,
+    ) -> Result<P::Tx, StoreError> {
+        let (limits, is_retry) = (TimeLimits::new(first, time_limit), first.counters.failures > 0);
+        // If a claim is lost, no lock is needed, because the commit refuses it.
+        if self.locks_claims()
+            && let Some(tx) =
+                self.begin_with_locked_claims(LockArguments::new(first, others), limits, is_retry).await?
+        {
+            return Ok(tx);
+        }
+        self.begin_for_handler(limits, is_retry).await
+    }
+
+    fn single_write(&self) -> Option<&dyn SingleWriteStore<Tx = P::Tx>> {
+        self.has_single_write.then_some(self)
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
@@ -261,7 +327,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
             return Ok(());
         }
         let (store, params) = (&self.store.inner, AttachArguments::new([(1, &changes)]).text_params());
-        if self.execute_queue_statement(tx, &store.queue.attach.text_params_if_open, &params).await? == 0 {
+        if self.execute_queue_statement(tx, &self.sql.attach_if_open, &params).await? == 0 {
             // The transaction is either the user's own, or has ended without its handler noticing. In the second case
             // the `LOCK` fails, which keeps the entries from being autocommitted.
             self.execute_queue_statement(
@@ -279,18 +345,23 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         true
     }
 
-    async fn commit_many(&self, tx: P::Tx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+    async fn commit_many(&self, tx: P::Tx, mut requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
         if requests.is_empty() {
             return self.commit_alone(tx).await;
         }
+        let start = self.take_unlocked_start(&mut requests);
         let params = commit::arguments(&self.store.inner, &requests).text_params();
-        self.commit_after(tx, &requests, &self.settle, &params).await
+        let is_committed = self.commit_after(tx, &requests, &self.settle, &params).await?;
+        if is_committed && let Some(start) = start {
+            self.store_start(start).await;
+        }
+        Ok(is_committed)
     }
 
     async fn savepoint(&self, tx: &mut P::Tx, number: usize) -> Result<(), StoreError> {
         let result = P::execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await;
         result.map_err(|error| self.error(None, &explain::<P>(&error)))?;
-        // Only the first handler of a shared transaction starts without locks.
+        // Only the first handler of a shared transaction can start without locks.
         if number == 0 {
             begin::pause_timeouts::<P>(tx);
         }

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use einmal::{StoreError, StoreErrorKind};
 use tokio::time::Instant;
+use tokio_postgres::error::SqlState;
 
 use super::errors::explain;
-use super::{Inbox, TxPool};
+use super::statements::TextStatements;
+use super::{ClientError, Inbox, TxPool};
 use crate::begin::TimeLimits;
 use crate::error::error_chain;
 use crate::server::{IDENTITY, timeout_millis};
+use crate::single_write::sql::{NOT_OPEN, needs_claim};
 
 pub(super) const READ_ONLY: &str = "the pool's transactions are read-only: check that its address leads to the primary, \
     and its default_transaction_read_only";
@@ -25,7 +28,7 @@ pub(super) const IS_WRITABLE: &str = "SELECT 1 WHERE current_setting('transactio
 ///
 /// It selects no row if the connection is read-only, leads to a different server than `$5`, or has a statement that
 /// was prepared more than `$6` microseconds ago. A negative `$6` skips that last check.
-static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
+pub(super) static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT set_config('idle_in_transaction_session_timeout', least(own.idle, $1::text::int8)::text, true),
             set_config('statement_timeout', least(own.statement, $2::text::int8)::text, true),
@@ -44,12 +47,18 @@ static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
+/// The number of parameters of [`SET_LIMITS`].
+pub(super) const LIMIT_PARAMS: usize = 6;
+
+pub(super) type SelectStatement = fn(&TextStatements) -> &String;
+
 /// Pauses the idle and transaction timeouts. They are not needed before the first statement, because the transaction
-/// holds no lock until then.
+/// holds no lock until then. A transaction that begins with locks has a paused timeout of 0, and is never paused.
 const PAUSE_TIMEOUTS: &str = "SELECT set_config('einmal.idle_timeout', current_setting('idle_in_transaction_session_timeout'), true),
         set_config('einmal.transaction_timeout', coalesce(current_setting('transaction_timeout', true), '0'), true);
     SELECT set_config('idle_in_transaction_session_timeout', current_setting('einmal.paused_idle_timeout'), true),
-        CASE WHEN current_setting('einmal.transaction_timeout') <> '0' THEN set_config('transaction_timeout', '0', true) END";
+        CASE WHEN current_setting('einmal.transaction_timeout') <> '0' THEN set_config('transaction_timeout', '0', true) END
+    WHERE current_setting('einmal.paused_idle_timeout') <> '0'";
 const RESUME_TIMEOUTS: &str =
     "SELECT set_config('idle_in_transaction_session_timeout', current_setting('einmal.idle_timeout'), true),
     CASE WHEN current_setting('einmal.transaction_timeout') <> '0' THEN
@@ -109,6 +118,39 @@ impl<P: TxPool> Inbox<P> {
         Ok(tx)
     }
 
+    /// Begins a transaction whose first statement sets the timeouts and locks records. Returns it with that statement's
+    /// row count, or `None` if the records were contended or the connection had to be repaired.
+    pub(super) async fn begin_with_locks(
+        &self,
+        statement: SelectStatement,
+        params: Vec<String>,
+        limits: TimeLimits,
+        is_retry: bool,
+    ) -> Result<Option<(P::Tx, u64)>, StoreError> {
+        let (inbox, started) = (self.clone(), Instant::now());
+        self.detached(async move {
+            let mut tx = inbox.begin_on_pool(is_retry).await?;
+            let limit_params = inbox.limit_params(TimeLimits { paused_idle: 0, ..limits });
+            let params = Vec::from_iter(limit_params.into_iter().chain(params));
+            let error = match P::execute(&mut tx, statement(&inbox.sql), &params).await {
+                Ok(rows) => return Ok(Some((tx, rows))),
+                Err(error) => explain::<P>(&error),
+            };
+            let state = if let ClientError::Server { state, .. } = &error { state.as_str() } else { "" };
+            if [NOT_OPEN.code(), SqlState::READ_ONLY_SQL_TRANSACTION.code()].contains(&state) {
+                // The checks can't run in the aborted transaction.
+                P::execute(&mut tx, "ROLLBACK AND CHAIN", &[]).await.map_err(error_text::<P>)?;
+                inbox.check_connection(tx, limits, started).await?;
+            } else if !needs_claim(state) {
+                // As in `set_limits`, the statement may be stale.
+                let _ = P::clear_statement_cache(&mut tx).await;
+                return Err(error.to_string());
+            }
+            Ok(None)
+        })
+        .await
+    }
+
     /// Runs `begin` as a task, because a client that is cancelled during `BEGIN` returns the connection with its
     /// transaction open. No failure here counts as an attempt.
     async fn detached<T: Send + 'static>(
@@ -133,47 +175,76 @@ impl<P: TxPool> Inbox<P> {
     }
 
     async fn find_usable_connection(&self, limits: TimeLimits, is_retry: bool) -> Result<P::Tx, String> {
-        let (connections, started) = (&self.store.inner.connections, Instant::now());
-        while started.elapsed() < connections.timeout {
-            let mut tx = self.pool.begin().await.map_err(error_text::<P>)?;
-            // The handler may have failed on a stale statement without passing the client's error on.
-            if is_retry {
-                P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
-            }
-            if self.set_limits(&mut tx, limits).await? {
+        let started = Instant::now();
+        while started.elapsed() < self.store.inner.connections.timeout {
+            let tx = self.begin_on_pool(is_retry).await?;
+            if let Some(tx) = self.check_connection(tx, limits, started).await? {
                 return Ok(tx);
-            }
-            let wrong_server = self.wrong_server(&mut tx).await?;
-            if wrong_server.is_none() {
-                P::execute(&mut tx, "DISCARD PLANS", &[]).await.map_err(error_text::<P>)?;
-                P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
-                if self.set_limits(&mut tx, limits).await? {
-                    return Ok(tx);
-                }
-            }
-            let is_old =
-                selects_row::<P>(&mut tx, IS_OLDER_SESSION, &[started.elapsed().as_micros().to_string()])
-                    .await?;
-            close::<P>(tx).await;
-            // Even a new connection is unusable, so opening another one would not help.
-            if let Some(reason) = wrong_server.filter(|_| !is_old) {
-                // The store, and not the pool, may be the one that is still connected to the old primary.
-                if reason == OTHER_SERVER {
-                    connections.reconnect_all();
-                }
-                return Err(reason.to_owned());
             }
         }
         Err("its connections are being replaced after a switchover or a schema change".to_owned())
     }
 
+    async fn begin_on_pool(&self, is_retry: bool) -> Result<P::Tx, String> {
+        let begin = if self.locks_claims() {
+            self.pool.begin_with_isolation(self.store.inner.isolation)
+        } else {
+            self.pool.begin()
+        };
+        let mut tx = begin.await.map_err(error_text::<P>)?;
+        // The handler may have failed on a stale statement without passing the client's error on.
+        if is_retry {
+            P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
+        }
+        Ok(tx)
+    }
+
+    /// Sets the timeouts of `tx`, and repairs its connection if necessary. Returns `None` if it was closed instead.
+    async fn check_connection(
+        &self,
+        mut tx: P::Tx,
+        limits: TimeLimits,
+        started: Instant,
+    ) -> Result<Option<P::Tx>, String> {
+        if self.set_limits(&mut tx, limits).await? {
+            return Ok(Some(tx));
+        }
+        let wrong_server = self.wrong_server(&mut tx).await?;
+        if wrong_server.is_none() {
+            P::execute(&mut tx, "DISCARD PLANS", &[]).await.map_err(error_text::<P>)?;
+            P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
+            if self.set_limits(&mut tx, limits).await? {
+                return Ok(Some(tx));
+            }
+        }
+        let is_old =
+            selects_row::<P>(&mut tx, IS_OLDER_SESSION, &[started.elapsed().as_micros().to_string()]).await?;
+        close::<P>(tx).await;
+        // Even a new connection is unusable, so opening another one would not help.
+        if let Some(reason) = wrong_server.filter(|_| !is_old) {
+            // The store, and not the pool, may be the one that is still connected to the old primary.
+            if reason == OTHER_SERVER {
+                self.store.inner.connections.reconnect_all();
+            }
+            return Err(reason.to_owned());
+        }
+        Ok(None)
+    }
+
+    fn limit_params(&self, limits: TimeLimits) -> [String; LIMIT_PARAMS] {
+        [
+            limits.idle.to_string(),
+            limits.statement.to_string(),
+            limits.lock.to_string(),
+            limits.paused_idle.to_string(),
+            self.store.inner.connections.current_server.get().to_string(),
+            self.stale.min_age().map_or_else(|| "-1".to_owned(), |age| age.as_micros().to_string()),
+        ]
+    }
+
     /// Sets the transaction's timeouts. Returns `false` if the connection is not usable.
     async fn set_limits(&self, tx: &mut P::Tx, limits: TimeLimits) -> Result<bool, String> {
-        let TimeLimits { idle, statement, lock, paused_idle } = limits;
-        let mut params = Vec::from([idle, statement, lock, paused_idle].map(|millis| millis.to_string()));
-        params.push(self.store.inner.connections.current_server.get().to_string());
-        params.push(self.stale.min_age().map_or_else(|| "-1".to_owned(), |age| age.as_micros().to_string()));
-        let is_set = selects_row::<P>(tx, &SET_LIMITS, &params).await;
+        let is_set = selects_row::<P>(tx, &SET_LIMITS, &self.limit_params(limits)).await;
         if is_set.is_err() {
             // This statement can be stale too, as after a `DEALLOCATE ALL`. The first error is the one to report.
             let _ = P::clear_statement_cache(tx).await;

@@ -16,6 +16,7 @@ use futures_util::{FutureExt, TryFutureExt};
 use scopeguard::ScopeGuard;
 
 use super::{ClientError, TxPool};
+use crate::isolation::Isolation;
 
 type Connection = Box<dyn DerefMut<Target = AsyncPgConnection> + Send>;
 
@@ -50,6 +51,16 @@ impl DieselPool {
                 .map_err(|error| einmal::ErrorChain::from_display(&error).to_string())
                 .boxed()
         }))
+    }
+
+    async fn check_out(&self) -> Result<DieselTx, Error> {
+        let no_connection =
+            |reason| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(reason));
+        let connection = self.0().await.map_err(no_connection)?;
+        Ok(DieselTx {
+            connection: scopeguard::guard(connection, roll_back),
+            before_next_use: Cell::new(None),
+        })
     }
 }
 
@@ -120,14 +131,15 @@ impl TxPool for DieselPool {
     type Error = Error;
 
     async fn begin(&self) -> Result<DieselTx, Error> {
-        let no_connection =
-            |reason| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(reason));
-        let connection = self.0().await.map_err(no_connection)?;
-        let mut tx = DieselTx {
-            connection: scopeguard::guard(connection, roll_back),
-            before_next_use: Cell::new(None),
-        };
+        let mut tx = self.check_out().await?;
         Manager::begin_transaction(&mut *tx).await?;
+        Ok(tx)
+    }
+
+    async fn begin_with_isolation(&self, isolation: Isolation) -> Result<DieselTx, Error> {
+        let mut tx = self.check_out().await?;
+        Manager::begin_transaction_sql(&mut *tx, &format!("BEGIN ISOLATION LEVEL {}", isolation.sql()))
+            .await?;
         Ok(tx)
     }
 

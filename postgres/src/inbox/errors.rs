@@ -3,6 +3,7 @@
 use std::error::Error;
 
 use einmal::{DedupKey, ErrorChain, StoreError, StoreErrorKind};
+use tokio_postgres::error::SqlState;
 
 use super::{ClientError, Inbox, TxPool};
 use crate::error::{ErrorClass, IDLE_REMEDY, error_chain, error_class_of_sqlstate};
@@ -66,6 +67,9 @@ impl<P: TxPool> Inbox<P> {
     /// key.
     fn classify(&self, key: Option<&DedupKey>, error: &ClientError, mut text: String) -> StoreError {
         let class = match error {
+            ClientError::Server { state, .. } if state == SqlState::T_R_SERIALIZATION_FAILURE.code() => {
+                return StoreError::conflict(text);
+            }
             ClientError::Server { state, .. } => {
                 if MAY_BE_STALE.contains(&state.as_str()) {
                     self.stale.report();

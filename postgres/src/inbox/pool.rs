@@ -7,6 +7,7 @@ use async_trait::async_trait;
 
 use crate::config::PostgresConfigBuilder;
 use crate::error::describe_server_error;
+use crate::isolation::Isolation;
 
 /// A connection pool of any PostgreSQL client, for an [`Inbox`](crate::Inbox). This crate implements it for sqlx and
 /// diesel-async, behind features.
@@ -19,6 +20,14 @@ pub trait TxPool: Send + Sync + 'static {
 
     /// Takes a connection, and begins a transaction.
     async fn begin(&self) -> Result<Self::Tx, Self::Error>;
+
+    /// Like [`begin`](Self::begin), for a level above `READ COMMITTED`. By default it follows `begin` with
+    /// `SET TRANSACTION`, which costs a round trip, and fails if `begin` has already run a query at another level.
+    async fn begin_with_isolation(&self, isolation: Isolation) -> Result<Self::Tx, Self::Error> {
+        let mut tx = self.begin().await?;
+        Self::execute(&mut tx, &format!("SET TRANSACTION ISOLATION LEVEL {}", isolation.sql()), &[]).await?;
+        Ok(tx)
+    }
 
     /// Runs one statement whose parameters all have the type `text`. Returns the number of rows that it selected or
     /// changed.

@@ -38,7 +38,7 @@ fn store_config(
 }
 
 macro_rules! pool {
-    ($sqlx:ident, $trusted:path) => {
+    ($sqlx:ident, $trusted:path $(, $begin_with:ident)?) => {
         #[async_trait]
         impl TxPool for $sqlx::PgPool {
             type Tx = $sqlx::Transaction<'static, $sqlx::Postgres>;
@@ -47,6 +47,10 @@ macro_rules! pool {
             async fn begin(&self) -> Result<Self::Tx, Self::Error> {
                 self.begin().await
             }
+
+            $(async fn begin_with_isolation(&self, isolation: crate::Isolation) -> Result<Self::Tx, Self::Error> {
+                self.$begin_with($trusted(format!("BEGIN ISOLATION LEVEL {}", isolation.sql()))).await
+            })?
 
             async fn execute(tx: &mut Self::Tx, sql: &str, params: &[String]) -> Result<u64, Self::Error> {
                 let query = params.iter().fold($sqlx::query($trusted(sql)), |query, param| query.bind(param));
@@ -94,7 +98,8 @@ macro_rules! pool {
     };
 }
 
+// Early releases of sqlx 0.8 have no `begin_with`.
 #[cfg(feature = "sqlx-0_8")]
 pool!(sqlx, std::convert::identity);
 #[cfg(feature = "sqlx-0_9")]
-pool!(sqlx_0_9, sqlx_0_9::AssertSqlSafe);
+pool!(sqlx_0_9, sqlx_0_9::AssertSqlSafe, begin_with);

@@ -1,0 +1,195 @@
+//! The [`SingleWriteStore`] implementation for the user's pool. A transaction takes as many round trips as under an
+//! ordinary claim: `BEGIN`, the insert, the handler's statements, a final check, and `COMMIT`.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest};
+use einmal::store::single_write::{
+    Begin, Finish, Finished, Lookup, LookupResponse, NewKey, SingleWriteStore,
+};
+use einmal::{StoreError, StoreErrorKind};
+use tokio_postgres::types::Type;
+
+use super::begin::{READ_ONLY, SelectStatement};
+use super::errors::explain;
+use super::statements::bytea_array;
+use super::{ClientError, Inbox, TxPool};
+use crate::begin::TimeLimits;
+use crate::error::is_contended;
+use crate::isolation::Isolation;
+use crate::settle::{bytea_literal, text_array};
+use crate::single_write::arguments::{FinishArguments, InsertArguments};
+use crate::single_write::sql::NOT_PRIMARY;
+use crate::single_write::{self, claim, lookup};
+
+/// The retention runs from the insert. The commit restarts it if the transaction took more than this share of it.
+const MAX_RETENTION_SHARE: f64 = 0.01;
+
+const HAS_PRIVILEGES: &str = "SELECT 1 WHERE has_table_privilege('@@records', 'INSERT')
+    AND has_table_privilege('@@records', 'DELETE') AND has_sequence_privilege('@@made', 'USAGE, UPDATE')
+    AND has_sequence_privilege('@@barrier', 'USAGE, SELECT')";
+const GRANTS: &str =
+    "GRANT INSERT, DELETE ON @@records TO <role>; GRANT USAGE ON @@made, @@barrier TO <role>";
+/// A commit takes a read-only default for a switchover, even if the pool begins its transactions as `READ WRITE`.
+const IS_WRITABLE_BY_DEFAULT: &str =
+    "SELECT 1 WHERE current_setting('default_transaction_read_only') = 'off'";
+
+#[async_trait]
+impl<P: TxPool> SingleWriteStore for Inbox<P> {
+    type Tx = P::Tx;
+
+    async fn look_up(&self, lookup: Lookup<'_>) -> Result<LookupResponse, StoreError> {
+        lookup::look_up(&self.store.inner, lookup).await
+    }
+
+    async fn claim_without_waiting(
+        &self,
+        requests: Vec<ClaimRequest>,
+    ) -> Vec<Result<ClaimAnswer, StoreError>> {
+        claim::without_waiting(&self.store.inner, requests).await
+    }
+
+    async fn begin_with_outcomes(&self, begin: Begin<'_>) -> Result<Option<P::Tx>, StoreError> {
+        let Some(NewKey { claim, .. }) = begin.keys.first() else { return Ok(None) };
+        let mut params = insert_params(&InsertArguments::new(claim, &begin));
+        // A serializable read would conflict with the inserts of neighbouring keys.
+        let may_read = self.store.inner.isolation != Isolation::Serializable;
+        let (statement, unchecked): (SelectStatement, _) = match (begin.keys, begin.after) {
+            ([_], Some(after)) if may_read => {
+                params.extend([bytea(&after.key.encode()), bytea(after.token.as_bytes())]);
+                (|sql| &sql.insert_one_after, None)
+            }
+            ([_], after) => (|sql| &sql.insert_one, after),
+            (_, after) => (|sql| &sql.insert_many, after),
+        };
+        let limits = TimeLimits::new(claim, begin.time_limit);
+        let Some((tx, _)) = self.begin_with_locks(statement, params, limits, false).await? else {
+            return Ok(None);
+        };
+        Ok(match unchecked {
+            Some(after) => self.has_completion(after).await?.then_some(tx),
+            None => Some(tx),
+        })
+    }
+
+    async fn commit_outcomes(&self, tx: P::Tx, finish: Finish<'_>) -> Result<Finished<P::Tx>, StoreError> {
+        let key = finish.completed.first().map(|first| &first.claim.key);
+        match self.finish_and_commit(tx, finish).await {
+            Ok(()) => {
+                key.into_iter().for_each(|key| self.store.inner.suspects.remove(key));
+                if !finish.is_deferred {
+                    self.store.inner.remember_committed(finish.completed);
+                }
+                Ok(Finished::Committed(None))
+            }
+            Err(Refusal::ReadOnly) => {
+                self.store.inner.connections.reconnect_all();
+                Err(StoreError::new(StoreErrorKind::Unavailable, READ_ONLY))
+            }
+            Err(Refusal::Client(ClientError::Server { state, .. })) if is_contended(&state) => {
+                Ok(Finished::Conflict)
+            }
+            Err(Refusal::Client(error)) => Err(self.error(key, &error)),
+        }
+    }
+}
+
+/// The reason why a commit failed.
+enum Refusal {
+    ReadOnly,
+    Client(ClientError),
+}
+
+impl<P: TxPool> Inbox<P> {
+    /// Returns whether the pool of `tx` can insert outcomes, and logs the fix if it can't.
+    pub(super) async fn check_single_write(&self, tx: &mut P::Tx) -> Result<bool, P::Error> {
+        let names = &self.store.inner.names;
+        let reason = if P::execute(tx, &names.render(HAS_PRIVILEGES), &[]).await? == 0 {
+            format!("its role lacks privileges: {}", names.render(GRANTS))
+        } else if P::execute(tx, IS_WRITABLE_BY_DEFAULT, &[]).await? == 0 {
+            "its default_transaction_read_only is on".to_owned()
+        } else {
+            return Ok(true);
+        };
+        tracing::info!("the pool supports only `InboxMode::ClaimFirst`, because {reason}");
+        Ok(false)
+    }
+
+    async fn has_completion(&self, claim: &Claim) -> Result<bool, StoreError> {
+        let (key, token) = (claim.key.encode(), claim.token.as_bytes().as_slice());
+        let sql = &self.store.inner.outcomes.find_completion;
+        Ok(!self.store.rows(sql, &[(&key, Type::BYTEA), (&token, Type::BYTEA)]).await?.is_empty())
+    }
+
+    async fn finish_and_commit(&self, mut tx: P::Tx, finish: Finish<'_>) -> Result<(), Refusal> {
+        let refusal = |error| match explain::<P>(&error) {
+            ClientError::Server { state, .. } if state == NOT_PRIMARY.code() => Refusal::ReadOnly,
+            error => Refusal::Client(error),
+        };
+        if !finish.unused.is_empty() {
+            let keys = text_array(finish.unused.iter().map(|claim| Some(bytea_literal(&claim.key.encode()))));
+            P::execute(&mut tx, &self.sql.delete_unused, &[keys]).await.map_err(refusal)?;
+        }
+        // Only the server knows the transaction's age, so the rare old transaction takes a second statement.
+        let retention =
+            finish.completed.first().map_or(0.0, |first| first.claim.rules.retention.as_secs_f64());
+        for (age, max_age) in
+            [(Duration::ZERO, retention * MAX_RETENTION_SHARE), (Duration::MAX, f64::INFINITY)]
+        {
+            let arguments =
+                FinishArguments::new(&self.store.inner, finish.completed, finish.is_deferred, age);
+            let (sql, params) = self.finish_statement(&arguments, max_age);
+            if P::execute(&mut tx, sql, &params).await.map_err(refusal)? > 0 {
+                break;
+            }
+        }
+        let committed = P::commit(tx).await.map_err(|error| explain::<P>(&error));
+        if let Err(ClientError::Server { .. }) = committed {
+            let keys = i64::try_from(finish.completed.len()).unwrap_or_default();
+            single_write::uncount(&self.store.inner, keys).await;
+        }
+        committed.map_err(Refusal::Client)
+    }
+
+    fn finish_statement(&self, arguments: &FinishArguments, max_age: f64) -> (&str, Vec<String>) {
+        if arguments.completed == 1 && arguments.keys.is_empty() {
+            return (&self.sql.finish_one, vec![arguments.is_deferred.to_string(), max_age.to_string()]);
+        }
+        let params = vec![
+            arguments.is_deferred.to_string(),
+            arguments.completed.to_string(),
+            bytea_array(&arguments.keys),
+            nullable_bytea_array(&arguments.results),
+            text_array(arguments.flags.iter().map(Some)),
+            arguments.retention.to_string(),
+            max_age.to_string(),
+        ];
+        (&self.sql.finish_many, params)
+    }
+}
+
+fn insert_params(arguments: &InsertArguments<'_>) -> Vec<String> {
+    let bytes = match (&*arguments.keys, &*arguments.tokens, &*arguments.fingerprints) {
+        // A text parameter cannot be NULL, so a missing fingerprint is sent as empty.
+        ([key], [token], [fingerprint]) => {
+            [bytea(key), bytea(token), bytea(fingerprint.as_deref().unwrap_or_default())]
+        }
+        (keys, tokens, fingerprints) => {
+            [bytea_array(keys), bytea_array(tokens), nullable_bytea_array(fingerprints)]
+        }
+    };
+    let numbers = [arguments.fence, arguments.first_at, arguments.retention, arguments.flags.into()];
+    bytes.into_iter().chain(numbers.map(|number| number.to_string())).collect()
+}
+
+fn nullable_bytea_array(items: &[Option<Vec<u8>>]) -> String {
+    text_array(items.iter().map(|bytes| bytes.as_deref().map(bytea_literal)))
+}
+
+/// Formats bytes as a parameter, which has one backslash less than an array element.
+fn bytea(bytes: &[u8]) -> String {
+    let mut text = bytea_literal(bytes);
+    text.remove(0);
+    text
+}

@@ -1,0 +1,88 @@
+//! The [statements](crate::single_write::sql) of a transaction that locks its records from the start, adapted to a
+//! client that sends text parameters and cannot pipeline.
+//!
+//! The first statement also sets the timeouts and checks the connection, which saves a round trip. It fails with
+//! [`NOT_OPEN`](crate::single_write::sql::NOT_OPEN) if the connection is not usable.
+
+use super::IS_OPEN;
+use super::begin::{LIMIT_PARAMS, SET_LIMITS};
+use crate::settle::{bytea_literal, text_array};
+use crate::single_write::Statements;
+use crate::store::StoreInner;
+
+#[derive(Debug)]
+pub(super) struct TextStatements {
+    pub(super) insert_one: String,
+    /// Also requires a completion, whose key and token are two more parameters.
+    pub(super) insert_one_after: String,
+    pub(super) insert_many: String,
+    pub(super) lock_claims: String,
+    /// Both forms take a maximum age in seconds as their last parameter, and select no row in an older transaction.
+    pub(super) finish_one: String,
+    pub(super) finish_many: String,
+    pub(super) delete_unused: String,
+    /// Attaches queue changes if the inbox's transaction is open, and keeps its commit from being deferred.
+    pub(super) attach_if_open: String,
+}
+
+impl TextStatements {
+    pub(super) fn new(store: &StoreInner) -> Self {
+        let first = Statements::with_guard(&store.names, "@SET_LIMITS");
+        let with_limits = |sql: &str, types: &[&str], condition: &str| {
+            let set_limits = format!(
+                "(SELECT set_config('einmal.lock_timeout', current_setting('lock_timeout'), true)
+                FROM ({} OFFSET 0) limits WHERE {condition}) IS NOT NULL",
+                *SET_LIMITS
+            );
+            bind(sql, LIMIT_PARAMS, types).replace("@SET_LIMITS", &set_limits)
+        };
+        let insert_types = |bytes| [bytes, bytes, bytes, "int8", "int8", "int8", "int2"];
+        let insert = |sql: &str, bytes, condition: &str| {
+            with_limits(
+                &sql.replace("$8", "current_setting('einmal.lock_timeout')"),
+                &insert_types(bytes),
+                condition,
+            )
+        };
+        let one = first.insert_one.replace("$3", "nullif($3, '')");
+        let after = bind(&first.find_completion, LIMIT_PARAMS + insert_types("bytea").len(), &["bytea"; 2]);
+
+        let last = Statements::with_guard(&store.names, IS_OPEN);
+        let finish = |sql: &str, types: &[&str]| {
+            let sql =
+                sql.replace("$1", "($1 AND current_setting('einmal.attached', true) IS DISTINCT FROM 'on')");
+            bind(
+                &format!("{sql} HAVING date_part('epoch', clock_timestamp() - now()) <= ${}", types.len()),
+                0,
+                types,
+            )
+        };
+        Self {
+            insert_one: insert(&one, "bytea", "true"),
+            insert_one_after: insert(&one, "bytea", &format!("EXISTS ({after})")),
+            insert_many: insert(&first.insert_many, "bytea[]", "true"),
+            lock_claims: with_limits(&first.lock_claims, &["bytea[]"; 2], "true"),
+            finish_one: finish(&last.finish_one, &["bool", "float8"]),
+            finish_many: finish(
+                &last.finish_many,
+                &["bool", "int8", "bytea[]", "bytea[]", "int2[]", "int8", "float8"],
+            ),
+            delete_unused: bind(&last.delete_unused, 0, &["bytea[]"]),
+            attach_if_open: format!(
+                "SELECT set_config('einmal.attached', 'on', true) FROM ({} OFFSET 0) attached",
+                store.queue.attach.text_params_if_open
+            ),
+        }
+    }
+}
+
+pub(super) fn bytea_array(items: &[impl AsRef<[u8]>]) -> String {
+    text_array(items.iter().map(|bytes| Some(bytea_literal(bytes.as_ref()))))
+}
+
+/// Casts the parameters of `sql`, at most nine, from text to `types`, and adds `offset` to their numbers.
+fn bind(sql: &str, offset: usize, types: &[&str]) -> String {
+    (1..).zip(types).fold(sql.replace('$', "$?"), |sql, (number, name): (usize, _)| {
+        sql.replace(&format!("$?{number}"), &format!("${}::text::{name}", offset + number))
+    })
+}
